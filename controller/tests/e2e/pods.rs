@@ -432,14 +432,14 @@ struct Container {
     is_ready: bool,
 }
 
-/// Containers of all pods whose name begins with `name`.
+/// Containers of all pods whose name begins with `name`. Deleted pods are left out: the API lists them until the kubelet has cleaned up.
 fn containers(cluster: &Cluster, name: &str) -> Vec<Container> {
     let pods = cluster.kubectl_json(&["get", "pods", "-A"]);
     let mut found = Vec::new();
     for pod in pods["items"].as_array().unwrap() {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let metadata = &pod["metadata"];
-        if !text(&metadata["name"]).starts_with(name) {
+        if !text(&metadata["name"]).starts_with(name) || !metadata["deletionTimestamp"].is_null() {
             continue;
         }
         for container in pod["status"]["containerStatuses"].as_array().into_iter().flatten() {
