@@ -438,13 +438,14 @@ impl Bench<'_> {
         self.save_snapshot(&file).await?;
         let saved = begun.elapsed();
         let begun = Instant::now();
-        let restored = restore_snapshot(program, &file, dir)?.then(|| begun.elapsed());
+        restore_snapshot(program, &file, dir)?;
+        let restored = begun.elapsed();
 
         self.server.kill()?;
         let restarted = program.start(dir).await.context("after kill -9")?;
         let restart = restarted.ready_after;
         restarted.stop().await?;
-        let mut figures = vec![
+        Ok(vec![
             (Metric::List1kP50, ms(of_1k)),
             (Metric::List100kP50, ms(of_100k)),
             (Metric::List1mP50, ms(of_1m)),
@@ -455,9 +456,8 @@ impl Bench<'_> {
             (Metric::LoadedDisk, mb(on_disk)),
             (Metric::Restart, ms(restart)),
             (Metric::SnapshotSave, ms(saved)),
-        ];
-        figures.extend(restored.map(|restored| (Metric::SnapshotRestore, ms(restored))));
-        Ok(figures)
+            (Metric::SnapshotRestore, ms(restored)),
+        ])
     }
 
     /// Writes what the server sends to a file, as `etcdctl snapshot save` does.
@@ -471,17 +471,18 @@ impl Bench<'_> {
     }
 }
 
-/// Makes a new store of a snapshot. False: a member of a group takes what etcd's tool has made.
-fn restore_snapshot(program: &Program, file: &Path, dir: &Path) -> Result<bool> {
+/// Makes a new store of a snapshot.
+fn restore_snapshot(program: &Program, file: &Path, dir: &Path) -> Result<()> {
     let restored = dir.join("restored");
     let (tool, target) = match program.kind {
         Kind::Ours => (program.path.clone(), format!("--endpoint=sqlite://{}", restored.display())),
         Kind::Etcd => (program.path.with_file_name("etcdutl"), format!("--data-dir={}", restored.display())),
-        Kind::Raft | Kind::Kine => return Ok(false),
+        Kind::Raft => (program.path.clone(), format!("--data-dir={}", restored.display())),
+        Kind::Kine => unreachable!("Go kine has no snapshots"),
     };
     let done = Command::new(tool).args(["snapshot", "restore"]).arg(file).arg(target).output()?;
     ensure!(done.status.success(), "restore: {}", String::from_utf8_lossy(&done.stderr));
-    Ok(true)
+    Ok(())
 }
 
 /// Disk space of the files below `dir`.

@@ -38,10 +38,11 @@ pub use sql::{
     Address as SqlAddress, AddressError as SqlAddressError, Failure as SqlFailure, Health as SqlHealth,
     HealthReport as SqlHealthReport, Options as SqlOptions, OutageReport as SqlOutageReport, Tls as SqlTls,
 };
-pub use sqlite::{Durable, Filler, OpenError as SqliteError, Options as SqliteOptions};
+pub use sqlite::{Durable, OpenError as SqliteError, Options as SqliteOptions};
 pub(crate) use sqlite::{beside, directory_of, sync_directory};
 
 use crate::apply::{Identity, Term};
+use crate::batch::{Record, RowRef};
 use crate::metrics::members::Members;
 use crate::mvcc::State;
 use crate::rows::{Deadlines, ReadOrder, RowReader, Storage};
@@ -71,10 +72,14 @@ pub enum OpenError {
     Sql(#[from] sql::Failure),
     #[error("a store in memory can't be made from a file; give --endpoint sqlite:///path/to/file")]
     NotDurable,
-    #[error(
-        "a snapshot can't be restored into a PostgreSQL or MySQL database yet; give --endpoint sqlite:///path/to/file"
-    )]
-    NotIntoSql,
+    #[error("{0} has a store already; a new one can only be made where there is none")]
+    Occupied(String),
+}
+
+impl From<rowfiles::OpenError> for OpenError {
+    fn from(error: rowfiles::OpenError) -> Self {
+        OpenError::Raft(error.into())
+    }
 }
 
 /// An open backend.
@@ -147,12 +152,43 @@ impl Endpoint {
         fill: impl FnOnce(&mut Filler) -> Result<T, E>,
     ) -> Result<T, E> {
         match self {
-            Endpoint::Sqlite(options) => sqlite::create(options, fill),
-            // The first start takes it over.
-            Endpoint::Raft(options) => sqlite::create(&sqlite::Options::of(&options.database), fill),
-            Endpoint::Sql(_) => Err(OpenError::NotIntoSql.into()),
+            Endpoint::Sqlite(options) => sqlite::create(options, |filler| fill(&mut Filler::Sqlite(filler))),
+            Endpoint::Raft(options) => {
+                raft::create(options, |receiver| fill(&mut Filler::RowFiles(receiver)))
+            }
+            Endpoint::Sql(options) => {
+                sql::create(&options.address, |filler, runtime| fill(&mut Filler::Sql(filler, runtime)))
+            }
             Endpoint::Memory => Err(OpenError::NotDurable.into()),
         }
+    }
+}
+
+/// A new store that is not served yet. It takes rows in ascending order of their revisions, then records.
+pub enum Filler<'a, 'c> {
+    Sqlite(&'a mut sqlite::Filler<'c>),
+    RowFiles(&'a mut rowfiles::Receiver),
+    Sql(&'a mut sql::Filler<'c>, &'a tokio::runtime::Handle),
+}
+
+impl Filler<'_, '_> {
+    /// Appends a row, which gets the next location.
+    pub fn row(&mut self, row: RowRef<'_>) -> Result<(), OpenError> {
+        match self {
+            Filler::Sqlite(filler) => filler.row(row)?,
+            Filler::RowFiles(receiver) => receiver.append(row)?,
+            Filler::Sql(filler, runtime) => runtime.block_on(filler.row(row.to_row()))?,
+        }
+        Ok(())
+    }
+
+    pub fn record(&mut self, record: Record) -> Result<(), OpenError> {
+        match self {
+            Filler::Sqlite(filler) => filler.record(&record)?,
+            Filler::RowFiles(receiver) => receiver.record(record),
+            Filler::Sql(filler, runtime) => runtime.block_on(filler.record(record))?,
+        }
+        Ok(())
     }
 }
 

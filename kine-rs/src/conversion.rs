@@ -1,4 +1,4 @@
-//! The way back from a raft group of one member to a SQLite database, in place; and a copy of a database for a restore.
+//! The way back from a raft group of one member to a SQLite database, in place; from that to a database server; and a copy for a restore.
 //!
 //! Invariant: whenever the process or the machine stops, the store is either the member or the database, whole. The database is made
 //! under another name. Then the directory of the log is renamed: from that moment on the database is the store, and `complete` puts it in
@@ -7,7 +7,8 @@
 
 use crate::auth::sessions;
 use crate::backend::{
-    Endpoint, OpenError, RaftOptions, SqliteError, beside, directory_of, rows_directory, sync_directory,
+    Endpoint, Filler, OpenError, RaftOptions, SqlOptions, SqliteError, beside, directory_of, rows_directory,
+    sync_directory,
 };
 use crate::batch::Record;
 use crate::config::{PROGRESS_INTERVAL, REPLY_BYTES, WATCH_BYTES};
@@ -40,6 +41,8 @@ pub enum ConversionError {
     Pin(#[from] PinLost),
     #[error(transparent)]
     Revision(#[from] RevisionTooHigh),
+    #[error("cannot start a runtime: {0}")]
+    Runtime(io::Error),
     #[error("{path}: {error}")]
     File { path: PathBuf, error: io::Error },
 }
@@ -62,7 +65,7 @@ pub fn to_sqlite(member: &RaftOptions) -> Result<(), ConversionError> {
         fs::remove_file(&database)
             .map_err(|error| ConversionError::File { path: database.clone(), error })?;
     }
-    copy(&Endpoint::Raft(Box::new(member.clone())), &database, 0)?;
+    copy(&Endpoint::Raft(Box::new(member.clone())), &Endpoint::sqlite(&database), 0)?;
     let failed = |error| ConversionError::File { path: member.log_dir.clone(), error };
     fs::rename(&member.log_dir, log_until_complete(member)).map_err(failed)?;
     sync_directory(directory_of(&member.log_dir)).map_err(failed)?;
@@ -92,12 +95,30 @@ pub fn complete(member: &RaftOptions) -> io::Result<()> {
     fs::remove_dir_all(log_until_complete(member))
 }
 
+/// Moves the store of a SQLite database to a PostgreSQL or MySQL database that has none. The file is kept with `.moved` behind its name.
+/// After a crash both may have the store. Blocks.
+///
+/// # Errors
+/// When the server's database has a store, or something can't be read or written.
+pub fn to_server(database: &Path, server: SqlOptions) -> Result<(), ConversionError> {
+    let (name, kept) = (server.address.to_string(), beside(database, ".moved"));
+    copy(&Endpoint::sqlite(database), &Endpoint::Sql(server), 0)?;
+    let failed = |error| ConversionError::File { path: database.to_owned(), error };
+    for suffix in ["", "-wal", "-shm", ".index"] {
+        if beside(database, suffix).exists() {
+            fs::rename(beside(database, suffix), beside(&kept, suffix)).map_err(failed)?;
+        }
+    }
+    tracing::info!("the store goes on in the {name}; {} is not used any more", kept.display());
+    sync_directory(directory_of(database)).map_err(failed)
+}
+
 /// Makes a new database of everything that a store has: one of ours, or a database of the Go kine, which becomes ours. The revision is
 /// raised as by [`Restore`](crate::snapshot::Restore). Blocks.
 ///
 /// # Errors
 /// When something can't be read or written. There is no new database then.
-pub fn copy(from: &Endpoint, database: &Path, bump_revision: u64) -> Result<(), ConversionError> {
+pub fn copy(from: &Endpoint, to: &Endpoint, bump_revision: u64) -> Result<(), ConversionError> {
     let options = store::Options {
         cache_bytes: 0,
         reply_bytes: REPLY_BYTES,
@@ -110,21 +131,22 @@ pub fn copy(from: &Endpoint, database: &Path, bump_revision: u64) -> Result<(), 
         slow_apply: None,
         lease_checkpoints: false,
     };
-    let (store, threads) = Store::open(from, &options)?;
-    let copied = copy_open(&store, database, bump_revision);
-    threads.stop();
-    copied
+    to.create(|filler| {
+        let (store, threads) = Store::open(from, &options)?;
+        let copied = copy_open(&store, filler, bump_revision);
+        threads.stop();
+        copied
+    })
 }
 
-fn copy_open(store: &Store, database: &Path, bump_revision: u64) -> Result<(), ConversionError> {
+fn copy_open(store: &Store, filler: &mut Filler, bump_revision: u64) -> Result<(), ConversionError> {
     let members = store.group().map_or(1, |group| group.membership().members.len());
     if members > 1 {
         return Err(ConversionError::Members(members));
     }
     // After a start the last changes are in the log only.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    let failed = |error| ConversionError::File { path: database.to_owned(), error };
-    runtime.map_err(failed)?.block_on(store.read(Freshness::Linearizable))?;
+    runtime.map_err(ConversionError::Runtime)?.block_on(store.read(Freshness::Linearizable))?;
     let (view, pin) = store.pin(None);
     // The files may have rows that compaction has removed.
     let mut known = Vec::with_capacity(view.versions() as usize);
@@ -135,19 +157,17 @@ fn copy_open(store: &Store, database: &Path, bump_revision: u64) -> Result<(), C
         let raised = raised(view.revision, bump_revision)?;
         records.extend([Record::RevisionFloor(raised), Record::CompactRevision(raised)]);
     }
-    Endpoint::sqlite(database).create(|filler| {
-        let mut next = ScanFrom::Location(0);
-        loop {
-            pin.touch()?;
-            let rows = store.reader().scan(next, ROWS_MAX, BYTES_MAX)?;
-            let Some(last) = rows.last() else { break };
-            next = ScanFrom::Location(last.version.location + 1);
-            for row in rows.iter().filter(|row| known.binary_search(&row.version.location).is_ok()) {
-                filler.row(row)?;
-            }
+    let mut next = ScanFrom::Location(0);
+    loop {
+        pin.touch()?;
+        let rows = store.reader().scan(next, ROWS_MAX, BYTES_MAX)?;
+        let Some(last) = rows.last() else { break };
+        next = ScanFrom::Location(last.version.location + 1);
+        for row in rows.iter().filter(|row| known.binary_search(&row.version.location).is_ok()) {
+            filler.row(row.into())?;
         }
-        Ok(records.iter().try_for_each(|record| filler.record(record))?)
-    })
+    }
+    Ok(records.into_iter().try_for_each(|record| filler.record(record))?)
 }
 
 fn database_until_complete(member: &RaftOptions) -> PathBuf {

@@ -5,6 +5,7 @@
 //! of its client, and is one ahead of it at most. `restore` is the way back.
 
 mod etcd_dir;
+mod fields;
 mod restore;
 mod save;
 

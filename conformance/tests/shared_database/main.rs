@@ -3,6 +3,7 @@
 mod faults;
 mod proxy;
 mod refusals;
+mod restore;
 mod takeover;
 
 use std::collections::BTreeMap;

@@ -109,7 +109,7 @@ impl<'a> Restore<'a> {
         // The restored controller is the first of its cluster, whether the saved one was or not.
         remove(&at(KEYS).join(authorities::IMPORTED))?;
         tracing::info!("Restore step: datastore");
-        let database = at(DATABASE).join("state.db");
+        let database = Endpoint::sqlite(at(DATABASE).join("state.db"));
         remove(&at(DATABASE))?;
         if at(ETCD_SNAPSHOT).exists() {
             restore_snapshot(&at(ETCD_SNAPSHOT), &database)?;
@@ -171,11 +171,11 @@ fn check_vacant(paths: &Paths) -> Result<(), RestoreError> {
     }
 }
 
-fn restore_snapshot(file: &Path, database: &Path) -> Result<(), RestoreError> {
+fn restore_snapshot(file: &Path, database: &Endpoint) -> Result<(), RestoreError> {
     let source = File::open(file).map_err(FileError::on("read", file))?;
     let how = Options { trailer: TrailerPolicy::Required, bump_revision: BUMP_REVISION, keeps_alarms: false };
-    let restored = snapshot::restore(source, &Endpoint::sqlite(database), how)
-        .map_err(|error| RestoreError::Snapshot(Box::new(error)))?;
+    let restored =
+        snapshot::restore(source, database, how).map_err(|error| RestoreError::Snapshot(Box::new(error)))?;
     for name in &restored.unknown {
         tracing::warn!("left out of the datastore, because this release does not know it: {name}");
     }

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kine_rs::backend::{self, RaftIdentity, RaftOptions, RaftStart};
+use kine_rs::backend::{self, OpenError, RaftIdentity, RaftOptions, RaftStart, SqlAddress};
 use kine_rs::conversion::{self, ConversionError};
 use worker::files::{self, Access, FileError};
 use worker::paths::Paths;
@@ -32,12 +32,14 @@ pub enum Held {
 }
 
 /// Conversion that the configured datastore needs before it can go on with the data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Conversion {
+#[derive(Debug, Clone, Copy)]
+enum Conversion<'a> {
     /// None, or one that the datastore does by itself.
     None,
     FromEtcd,
     FromRaft,
+    /// From SQLite to this database, unless it has a store.
+    ToServer(&'a SqlAddress),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -63,6 +65,13 @@ pub enum ExistingError {
     Shared(usize),
     #[error("cannot convert the datastore to SQLite")]
     Conversion(#[source] Box<ConversionError>),
+    #[error(
+        "both {held} and {configured} have data of a cluster: to go on with the former, configure a new or empty database; to go on with \
+         the latter, move {held} away"
+    )]
+    Both { held: PathBuf, configured: String },
+    #[error("cannot move the data of this cluster from {held} to {configured}")]
+    Move { held: PathBuf, configured: String, source: Box<ConversionError> },
 }
 
 impl Held {
@@ -83,7 +92,11 @@ impl Held {
 
     /// # Errors
     /// When the configured datastore can't go on with the data.
-    fn conversion(self, datastore: &Datastore, paths: &Paths) -> Result<Conversion, ExistingError> {
+    fn conversion<'a>(
+        self,
+        datastore: &'a Datastore,
+        paths: &Paths,
+    ) -> Result<Conversion<'a>, ExistingError> {
         let configured = || place(datastore, paths);
         match (self, datastore) {
             (Held::Nothing, Datastore::Raft { .. }) => check_not_lost(configured(), paths)?,
@@ -100,6 +113,9 @@ impl Held {
                 });
             }
             (_, Datastore::Sqlite { file }) if has_content(file) => {}
+            (Held::Sqlite, Datastore::Postgres(address) | Datastore::Mysql(address)) => {
+                return Ok(Conversion::ToServer(address));
+            }
             // It may be the very etcd that is configured.
             (Held::Etcd, Datastore::ExternalEtcd(_)) => {}
             (Held::Etcd, _) => {
@@ -120,6 +136,14 @@ pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError>
     match Held::read(paths)?.conversion(datastore, paths)? {
         Conversion::None => Ok(()),
         Conversion::FromEtcd => Ok(upstream_etcd::take_over(&paths.etcd_dir(), &paths.database())?),
+        Conversion::ToServer(address) => {
+            let (held, configured) = (paths.database_dir(), place(datastore, paths));
+            tracing::info!("moving the data in {} to {configured}, if that has none", held.display());
+            conversion::to_server(&paths.database(), address.clone().into()).map_err(|error| match error {
+                ConversionError::Open(OpenError::Occupied(_)) => ExistingError::Both { held, configured },
+                error => ExistingError::Move { held, configured, source: Box::new(error) },
+            })
+        }
         Conversion::FromRaft => {
             // The start matters only if the conversion to raft was interrupted before the group was founded.
             let member = RaftOptions { start: found(paths, &peer_url("localhost"))?, ..member(paths) };
@@ -177,7 +201,7 @@ fn has_content(database: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kine_rs::backend::{SqlAddress, SqlTls};
+    use kine_rs::backend::SqlTls;
 
     use super::*;
     use crate::config::ExternalCluster;
@@ -188,7 +212,7 @@ mod tests {
     fn no_datastore_begins_empty_beside_the_clusters_data() {
         let rows = [
             ("nothing", ["goes on", "goes on", "goes on", "goes on", "goes on", "goes on"]),
-            ("db/state.db", ["goes on", "goes on", "refused", "goes on", "refused", "refused"]),
+            ("db/state.db", ["goes on", "goes on", "refused", "goes on", "moved", "refused"]),
             ("db/state.rows/1", ["goes on", "FromRaft", "refused", "goes on", "refused", "refused"]),
             ("etcd/member/snap", ["FromEtcd", "FromEtcd", "refused", "goes on", "refused", "goes on"]),
         ];
@@ -210,6 +234,7 @@ mod tests {
             let found =
                 datastores.map(|datastore| match Held::read(paths).unwrap().conversion(&datastore, paths) {
                     Ok(Conversion::None) => "goes on".to_owned(),
+                    Ok(Conversion::ToServer(_)) => "moved".to_owned(),
                     Ok(conversion) => format!("{conversion:?}"),
                     Err(error) => {
                         let text = error.to_string();

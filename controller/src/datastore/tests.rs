@@ -5,7 +5,9 @@ use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use conformance::database::{self, Database};
 use kine_rs::bbolt::etcd::{Image, Member, Meta, RecordKey, SnapshotPlanner, SnapshotWriter};
+use kine_rs::config::parse_endpoint;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use time::OffsetDateTime;
@@ -199,6 +201,38 @@ pub async fn end_of_group() {
     while fs::read_dir("/proc/self/task").unwrap().any(is_raft) {
         tokio::task::yield_now().await;
     }
+}
+
+/// `k0s restore` leaves a SQLite database, so this is also the way of a backup into a database server.
+#[tokio::test(flavor = "multi_thread")]
+async fn data_moves_from_sqlite_to_a_database_that_has_none() {
+    let _alone = GROUP.lock().await;
+    let database = Database::start(database::Engine::Postgres, database::Durable::Yes).unwrap();
+    let Endpoint::Sql(options) = parse_endpoint(&database.endpoint_of("k0s")).unwrap() else { panic!() };
+    let postgres = config::Datastore::Postgres(options.address);
+    let with_key = async |key| {
+        let machine = Machine::with_keys();
+        let running = machine.start(&machine.sqlite()).await.unwrap();
+        running.call("lease/grant", json!({"ID": "7", "TTL": "3600"})).await;
+        running.put(key, 7).await;
+        let content = running.content().await;
+        running.stop().await;
+        (machine, content)
+    };
+    let content_on = async |machine: &Machine, datastore: &config::Datastore| {
+        let running = machine.start(datastore).await.unwrap();
+        let content = running.content().await;
+        running.stop().await;
+        content
+    };
+    let ((first, moved), (second, kept)) = (with_key("first").await, with_key("second").await);
+    assert_eq!(content_on(&first, &postgres).await, moved);
+    let error = second.start(&postgres).await.err().unwrap().to_string();
+    assert!(error.contains("configure a new or empty database"), "{error}");
+    assert_eq!(content_on(&first, &postgres).await, moved);
+    assert_eq!(content_on(&second, &second.sqlite()).await, kept);
+    let copy = config::Datastore::Sqlite { file: first.paths.database_dir().join("state.db.moved") };
+    assert_eq!(content_on(&first, &copy).await, moved);
 }
 
 #[tokio::test(flavor = "multi_thread")]

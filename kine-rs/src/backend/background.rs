@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 /// Nice value: the thread still gets about a tenth of a core that others want.
@@ -41,9 +42,17 @@ pub fn yield_to_others() {
 /// Waits until a part of a file, which was just written, is on its way to the disk. A thread that writes much calls this after each small
 /// part: otherwise a commit may have to wait until the file system has written everything that it has gathered.
 pub fn write_out(file: &File, from: u64, len: u64) -> io::Result<()> {
-    use std::os::fd::AsRawFd;
     let flags =
         libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    sync_file_range(file, from, len, flags)
+}
+
+/// Makes the disk begin to write a part of a file, and doesn't wait for it.
+pub fn begin_write_out(file: &File, from: u64, len: u64) -> io::Result<()> {
+    sync_file_range(file, from, len, libc::SYNC_FILE_RANGE_WRITE)
+}
+
+fn sync_file_range(file: &File, from: u64, len: u64, flags: libc::c_uint) -> io::Result<()> {
     // SAFETY: the descriptor is open, and the other arguments are numbers.
     let status = unsafe {
         libc::sync_file_range(file.as_raw_fd(), from as libc::off64_t, len as libc::off64_t, flags)

@@ -12,9 +12,9 @@
 mod mailbox;
 mod transfer;
 
-use super::rowfiles::{self, Applied, RowFiles, RowWriter};
+use super::rowfiles::{self, Applied, Receiver, RowFiles, RowWriter, WriteSpeed};
 use super::space::Space;
-use super::sqlite::LockFile;
+use super::sqlite::{LockFile, directory_of};
 use super::{Group, Opened};
 use crate::apply::{Identity, Term};
 use crate::batch::{Batch, LEVEL, Location, Version};
@@ -129,6 +129,11 @@ impl Options {
             removal: None,
             level: LEVEL,
         }
+    }
+
+    /// Such a member in the `--data-dir` of our `etcd`.
+    pub fn in_data_dir(data_dir: &Path, start: Start) -> Self {
+        Options::new(&data_dir.join("member/state.db"), &data_dir.join("member/raft"), start)
     }
 }
 
@@ -257,6 +262,24 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
             strangers: Mutex::new(Some(strangers)),
         }),
     })
+}
+
+/// Makes the rows of a member that has never started, of what `fill` puts into them. Its first start founds a group with them.
+pub fn create<T, E: From<super::OpenError>>(
+    options: &Options,
+    fill: impl FnOnce(&mut Receiver) -> Result<T, E>,
+) -> Result<T, E> {
+    let failed = |error: rowfiles::OpenError| super::OpenError::from(error);
+    let rows = rowfiles::Options::beside(&options.database, options.fsync);
+    let _lock = rowfiles::lock(&rows.dir).map_err(failed)?;
+    if rows.dir.exists() || options.database.exists() || !matches!(identity(&options.log_dir), Ok(None)) {
+        return Err(super::OpenError::Occupied(directory_of(&rows.dir).display().to_string()).into());
+    }
+    rowfiles::remove_received(&rows.dir).map_err(failed)?;
+    let mut receiver = Receiver::begin(&rows, WriteSpeed::Full).map_err(failed)?;
+    let filled = fill(&mut receiver)?;
+    receiver.finish(Applied::default()).and_then(|()| receiver.replace()).map_err(failed)?;
+    Ok(filled)
 }
 
 /// One and a half elections in whole heartbeats, rounded up to seconds, as in etcd.

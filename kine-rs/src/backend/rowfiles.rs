@@ -21,6 +21,7 @@ mod writer;
 
 pub use error::OpenError;
 pub use files::RowFiles;
+pub use fill::WriteSpeed;
 pub use format::Applied;
 pub use open::{Opened, lock, open};
 pub use receive::{Receiver, is_set_aside, remove_received, set_aside};

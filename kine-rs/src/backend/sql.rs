@@ -13,6 +13,7 @@ mod address;
 mod append;
 mod connection;
 mod failure;
+mod fill;
 mod follow;
 mod health;
 mod leases;
@@ -25,9 +26,10 @@ mod turns;
 
 pub use address::{Address, AddressError, Tls};
 pub use failure::Failure;
+pub use fill::Filler;
 pub use health::{Health, HealthReport, OutageReport};
 
-use super::Opened;
+use super::{OpenError, Opened};
 use crate::apply::Identity;
 use crate::rows::ReadOrder;
 use follow::Shared;
@@ -69,6 +71,11 @@ struct Place {
     id: i64,
     /// Location of the first row after the batch.
     next_location: i64,
+}
+
+impl Place {
+    /// The empty batch that every store begins with.
+    const FIRST: Place = Place { seq: 0, id: 0, next_location: 1 };
 }
 
 /// Threads for everything but the driver. Dropping it waits for nothing, so it may be dropped anywhere.
@@ -120,6 +127,24 @@ pub fn open(Options { address, health }: &Options) -> Result<Opened, Failure> {
         group: None,
         metrics: Some(metrics.registry.clone()),
     })
+}
+
+/// Makes a new store of what `fill` puts into it, in one transaction. Refuses a database that has a store. Blocks.
+pub fn create<T, E: From<OpenError>>(
+    address: &Address,
+    fill: impl FnOnce(&mut Filler, &Handle) -> Result<T, E>,
+) -> Result<T, E> {
+    let background = Background::start();
+    let runtime = background.handle();
+    let mut connection = runtime.block_on(schema::connect(address)).map_err(OpenError::Sql)?;
+    if !runtime.block_on(schema::begin_new(&mut connection, address)).map_err(OpenError::Sql)? {
+        return Err(OpenError::Occupied(address.to_string()).into());
+    }
+    let mut filler = Filler::new(&mut connection, address);
+    let filled = fill(&mut filler, runtime)?;
+    runtime.block_on(filler.finish()).map_err(OpenError::Sql)?;
+    runtime.block_on(schema::finish(&mut connection, address)).map_err(OpenError::Sql)?;
+    Ok(filled)
 }
 
 struct Started {

@@ -287,11 +287,12 @@ impl Etcd {
             unreachable!("etcd's flags describe a member");
         };
         let is_new = !options.database.exists() && !rows_directory(&options.database).exists();
-        let has_started = matches!(raft_identity(&options.log_dir), Ok(Some(_)));
+        let identity = raft_identity(&options.log_dir);
+        let has_started = matches!(identity, Ok(Some(_)));
         if !has_started && member.join("wal").exists() {
             take_over(&self.data_dir, options, is_new)?;
-        } else if is_new {
-            if !has_started && member.join("snap/db").exists() {
+        } else if is_new || matches!(identity, Ok(None)) {
+            if is_new && !has_started && member.join("snap/db").exists() {
                 return Err(VerifyError::ForeignLog(self.data_dir.clone()));
             }
             self.first_start.check()?;
@@ -336,7 +337,7 @@ fn take_over(data_dir: &Path, options: &mut RaftOptions, is_new: bool) -> Result
     }
     if is_new {
         tracing::info!(data_dir = %data_dir.display(), "taking over the data of a real etcd");
-        etcd.restore(&Endpoint::sqlite(&options.database)).map_err(failed)?;
+        etcd.restore(&Endpoint::Raft(Box::new(options.clone()))).map_err(failed)?;
     }
     let founder = |member: &Member| RaftMember {
         id: member.id,

@@ -53,6 +53,32 @@ const FOR_SERVERS: [&str; 4] = ["ca_file", "cert_file", "key_file", "skip_verify
 /// Flags that have no effect unless there are both a certificate and its key. kine then serves without TLS, too.
 const FOR_TLS: [&str; 3] = ["server_cert_file", "server_key_file", "trusted_ca_file"];
 
+#[derive(Debug, clap::Args)]
+pub(super) struct DatabaseTls {
+    /// CA that has signed the certificate of the database server
+    #[arg(long, env = "KINE_CA_FILE", value_parser = PathBuf::from_str)]
+    ca_file: Option<PathBuf>,
+    /// Certificate of this server for the database server
+    #[arg(long, env = "KINE_CERT_FILE", value_parser = PathBuf::from_str)]
+    cert_file: Option<PathBuf>,
+    /// Key of --cert-file
+    #[arg(long, env = "KINE_KEY_FILE", value_parser = PathBuf::from_str)]
+    key_file: Option<PathBuf>,
+    /// Accept any certificate of the database server
+    #[arg(long, env = "KINE_SKIP_VERIFY", value_parser = parse_bool, num_args = 0..=1, require_equals = true,
+        default_missing_value = "true", default_value = "false", hide_default_value = true)]
+    skip_verify: bool,
+}
+
+impl From<DatabaseTls> for SqlTls {
+    fn from(flags: DatabaseTls) -> SqlTls {
+        let files = [flags.ca_file, flags.cert_file, flags.key_file];
+        let [ca_file, cert_file, key_file] =
+            files.map(|file| file.filter(|file| !file.as_os_str().is_empty()));
+        SqlTls { ca_file, cert_file, key_file, skip_verify: flags.skip_verify }
+    }
+}
+
 /// Serves the etcd v3 API from an SQL database.
 #[derive(Debug, Parser)]
 #[command(
@@ -75,19 +101,8 @@ pub struct Args {
         hide_env_values = true
     )]
     endpoint: String,
-    /// CA that has signed the certificate of the database server
-    #[arg(long, env = "KINE_CA_FILE", value_parser = PathBuf::from_str)]
-    ca_file: Option<PathBuf>,
-    /// Certificate of this server for the database server
-    #[arg(long, env = "KINE_CERT_FILE", value_parser = PathBuf::from_str)]
-    cert_file: Option<PathBuf>,
-    /// Key of --cert-file
-    #[arg(long, env = "KINE_KEY_FILE", value_parser = PathBuf::from_str)]
-    key_file: Option<PathBuf>,
-    /// Accept any certificate of the database server
-    #[arg(long, env = "KINE_SKIP_VERIFY", value_parser = parse_bool, num_args = 0..=1, require_equals = true,
-        default_missing_value = "true", default_value = "false", hide_default_value = true)]
-    skip_verify: bool,
+    #[command(flatten)]
+    database_tls: DatabaseTls,
     /// Certificate of this server for its clients
     #[arg(long, env = "KINE_SERVER_CERT_FILE", value_parser = PathBuf::from_str)]
     server_cert_file: Option<PathBuf>,
@@ -248,14 +263,7 @@ impl Flags {
             |id: &&str| matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
         let flag = |id: &str| format!("--{}", id.replace('_', "-"));
         let mut args = Args::from_arg_matches(&matches)?;
-        for file in [
-            &mut args.ca_file,
-            &mut args.cert_file,
-            &mut args.key_file,
-            &mut args.server_cert_file,
-            &mut args.server_key_file,
-            &mut args.trusted_ca_file,
-        ] {
+        for file in [&mut args.server_cert_file, &mut args.server_key_file, &mut args.trusted_ca_file] {
             file.take_if(|file| file.as_os_str().is_empty());
         }
         let has_server = ["postgres", "mysql"].iter().any(|scheme| args.endpoint.starts_with(scheme));
@@ -274,13 +282,7 @@ impl Args {
         if self.metrics_enable_profiling {
             return Err(FlagError::Profiling);
         }
-        let database_tls = SqlTls {
-            ca_file: self.ca_file,
-            cert_file: self.cert_file,
-            key_file: self.key_file,
-            skip_verify: self.skip_verify,
-        };
-        let endpoint = parse_endpoint_with(&self.endpoint, &database_tls)?;
+        let endpoint = parse_endpoint_with(&self.endpoint, &self.database_tls.into())?;
         let endpoint = if self.unsafe_no_fsync { endpoint.without_fsync() } else { endpoint };
         let files = self.server_cert_file.zip(self.server_key_file);
         let tls = files.map(|(cert_file, key_file)| Tls {
@@ -371,7 +373,7 @@ mod tests {
             "--trusted-ca-file=ca",
             "--ca-file=",
         ]);
-        assert_eq!(flags.args.ca_file, None);
+        assert_eq!(SqlTls::from(flags.args.database_tls).ca_file, None);
         assert_eq!(
             flags.ignored,
             [

@@ -1,7 +1,9 @@
 //! `kine snapshot`: work with snapshot files, without serving anything. Saving is `etcdctl snapshot save`.
 
+use super::kine::DatabaseTls;
+use crate::backend::{Endpoint, RaftOptions, RaftStart};
 use crate::bbolt::etcd::TrailerPolicy;
-use crate::config::{ParseError, parse_endpoint};
+use crate::config::{ParseError, parse_endpoint_with};
 use crate::snapshot::{Restore, RestoreError, restore};
 use clap::{Parser, Subcommand};
 use std::fs::File;
@@ -17,12 +19,11 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Make a new database from a snapshot file
+    /// Make a new store from a snapshot file
     Restore {
         file: PathBuf,
-        /// The database to make: sqlite:///path/to/file
-        #[arg(long, env = "KINE_ENDPOINT", hide_env_values = true)]
-        endpoint: String,
+        #[command(flatten)]
+        target: Target,
         /// Take a file without its SHA-256: one copied from a data directory (member/snap/db)
         #[arg(long)]
         skip_hash_check: bool,
@@ -35,10 +36,36 @@ enum Task {
     },
 }
 
+#[derive(Debug, clap::Args)]
+struct Target {
+    /// The database to make: sqlite:///path/to/file, or postgres://... or mysql://... without a store
+    #[arg(long, env = "KINE_ENDPOINT", hide_env_values = true, required_unless_present = "data_dir")]
+    endpoint: Option<String>,
+    /// Make the data directory of a member instead, for this program under the name etcd
+    #[arg(long, conflicts_with = "endpoint")]
+    data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    tls: DatabaseTls,
+}
+
+impl Target {
+    fn endpoint(self) -> Result<Endpoint, RunError> {
+        let Some(dir) = self.data_dir else {
+            return Ok(parse_endpoint_with(&self.endpoint.unwrap_or_default(), &self.tls.into())?);
+        };
+        if dir.join("member/snap").exists() {
+            return Err(RunError::OfEtcd(dir));
+        }
+        Ok(Endpoint::Raft(Box::new(RaftOptions::in_data_dir(&dir, RaftStart::Existing))))
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error(transparent)]
     Endpoint(#[from] ParseError),
+    #[error("--data-dir {0} has the data of a real etcd; name a new directory")]
+    OfEtcd(PathBuf),
     #[error("snapshot {path}: {error}")]
     File { path: PathBuf, error: std::io::Error },
     #[error("snapshot {path}")]
@@ -49,8 +76,8 @@ pub enum RunError {
 pub fn run(arguments: impl Iterator<Item = String>) -> Result<(), RunError> {
     // The first argument is the program, the second is `snapshot`.
     let Args { task } = Args::parse_from(arguments.skip(1));
-    let Task::Restore { file: path, endpoint, skip_hash_check, bump_revision, mark_compacted: _ } = task;
-    let endpoint = parse_endpoint(&endpoint)?;
+    let Task::Restore { file: path, target, skip_hash_check, bump_revision, mark_compacted: _ } = task;
+    let endpoint = target.endpoint()?;
     let source = File::open(&path).map_err(|error| RunError::File { path: path.clone(), error })?;
     let trailer = if skip_hash_check { TrailerPolicy::Skipped } else { TrailerPolicy::Required };
     let restored = restore(source, &endpoint, Restore { trailer, bump_revision, keeps_alarms: true })

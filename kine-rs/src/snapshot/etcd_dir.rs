@@ -4,6 +4,7 @@
 //! (`member/wal`), and completes it when it is stopped properly. So the database is taken only if the log ends with it.
 //! Nothing in the directory is changed. Called by the `etcd` of this release and by `controller`.
 
+use super::fields::{Field, Fields};
 use super::{Restore, RestoreError, Restored, restore};
 use crate::backend::Endpoint;
 use crate::bbolt::etcd::{Image, Member, SnapshotReadError, SnapshotReader, TrailerPolicy};
@@ -159,54 +160,6 @@ impl Log {
             }
             offset += 8 + length;
         }
-    }
-}
-
-/// Fields of a protobuf message that has numbers and bytes only. An item is `None` where the message is damaged.
-struct Fields<'a>(&'a [u8]);
-
-type Field<'a> = (u64, u64, &'a [u8]);
-
-impl<'a> Iterator for Fields<'a> {
-    type Item = Option<Field<'a>>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        (!self.0.is_empty()).then(|| {
-            let field = self.field();
-            if field.is_none() {
-                self.0 = &[];
-            }
-            field
-        })
-    }
-}
-
-impl<'a> Fields<'a> {
-    fn field(&mut self) -> Option<Field<'a>> {
-        let tag = self.varint()?;
-        let value = self.varint()?;
-        match tag & 7 {
-            0 => Some((tag >> 3, value, &[])),
-            2 => {
-                let (bytes, rest) = self.0.split_at_checked(usize::try_from(value).ok()?)?;
-                self.0 = rest;
-                Some((tag >> 3, 0, bytes))
-            }
-            _ => None,
-        }
-    }
-
-    fn varint(&mut self) -> Option<u64> {
-        let mut value = 0;
-        for shift in (0..64).step_by(7) {
-            let (first, rest) = self.0.split_first()?;
-            self.0 = rest;
-            value |= u64::from(first & 0x7f) << shift;
-            if first & 0x80 == 0 {
-                return Some(value);
-            }
-        }
-        None
     }
 }
 

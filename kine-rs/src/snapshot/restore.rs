@@ -1,20 +1,18 @@
-//! Making a fresh database from a snapshot file of etcd, or of ours: all of it in one transaction, or nothing.
+//! Making a new store, on any backend, from a snapshot file of etcd or of ours: all of it, or nothing.
 //!
 //! It keeps the same things as etcdutl's restore: keys with their history, revisions, leases (which begin anew), alarms, users and roles. Ids of
 //! the cluster and its member are new, as there. Called by `kine snapshot restore`.
 
+use super::fields::Fields;
 use crate::backend::{Endpoint, Filler, OpenError, SqliteError};
-use crate::batch::{Record, Row, Version};
+use crate::batch::{Record, RowRef, Version};
 use crate::bbolt::etcd::{
     Auth, Image, RecordKey, RevisionRecord, SnapshotReadError, SnapshotReader, TrailerPolicy,
 };
 use crate::bbolt::{ReadAt, verify_trailer};
 use crate::lease::{TTL_MAX_SECONDS, TTL_MIN_SECONDS};
 use crate::mvcc::FOREIGN_REVISION_MAX;
-use bytes::Bytes;
-use prost::Message;
 use proto::etcdserverpb::AlarmMember;
-use proto::mvccpb::KeyValue;
 use std::thread;
 
 /// Options of a restore, as etcdutl has them.
@@ -43,7 +41,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Database(#[from] OpenError),
     #[error("record {main}/{sub}: not a KeyValue")]
-    Value { main: i64, sub: i64, source: prost::DecodeError },
+    Value { main: i64, sub: i64 },
     #[error("record {main}/{sub}: it says mod revision {found}, create revision {create}, version {version}")]
     Revisions { main: i64, sub: i64, found: i64, create: i64, version: i64 },
     #[error(transparent)]
@@ -105,7 +103,7 @@ fn fill(
         restored.revision = record.key.main.max(1);
         // Without content it only says that the revision was reached.
         if !record.value.is_empty() {
-            filler.row(&row(record)?)?;
+            filler.row(row(record)?)?;
             restored.rows += 1;
         }
     }
@@ -117,7 +115,7 @@ fn fill(
     }
     for record in records_of(image, compacted, restored.revision) {
         if how.keeps_alarms || !matches!(record, Record::AlarmRaised { .. }) {
-            filler.record(&record)?;
+            filler.record(record)?;
         }
     }
     Ok(restored)
@@ -129,27 +127,31 @@ pub(crate) fn raised(revision: i64, by: u64) -> Result<i64, RevisionTooHigh> {
     raised.ok_or(RevisionTooHigh { revision, by })
 }
 
-fn row(record: RevisionRecord<'_>) -> Result<Row, RestoreError> {
+/// Reads a protobuf `KeyValue`. The location is the filler's to give.
+fn row(record: RevisionRecord<'_>) -> Result<RowRef<'_>, RestoreError> {
     let RecordKey { main, sub, tombstone } = record.key;
-    let kv = KeyValue::decode(record.value).map_err(|source| RestoreError::Value { main, sub, source })?;
-    let sound = kv.mod_revision == main && (1..=main).contains(&kv.create_revision) && kv.version > 0;
-    if !tombstone && !sound {
-        let (found, create, version) = (kv.mod_revision, kv.create_revision, kv.version);
-        return Err(RestoreError::Revisions { main, sub, found, create, version });
+    let mut row = RowRef { sub, version: Version::default(), key: &[], value: &[] };
+    for field in Fields(record.value) {
+        let Some((field, number, bytes)) = field else { return Err(RestoreError::Value { main, sub }) };
+        match field {
+            1 => row.key = bytes,
+            2 => row.version.create_revision = number as i64,
+            3 => row.version.mod_revision = number as i64,
+            4 => row.version.version = number as i64,
+            5 => (row.value, row.version.value_len) = (bytes, bytes.len() as u32),
+            6 => row.version.lease = number as i64,
+            _ => {}
+        }
     }
-    let (version, value) =
-        if tombstone { (Version::default(), Bytes::new()) } else { (version(&kv), kv.value) };
-    Ok(Row { sub, key: kv.key, version: Version { mod_revision: main, ..version }, value })
-}
-
-/// The location is the filler's to give.
-fn version(kv: &KeyValue) -> Version {
-    Version {
-        create_revision: kv.create_revision,
-        version: kv.version,
-        lease: kv.lease,
-        value_len: kv.value.len() as u32,
-        ..Version::default()
+    let Version { mod_revision: found, create_revision: create, version, .. } = row.version;
+    if row.key.is_empty() {
+        Err(RestoreError::Value { main, sub })
+    } else if tombstone {
+        Ok(RowRef { version: Version { mod_revision: main, ..Version::default() }, value: &[], ..row })
+    } else if found == main && (1..=main).contains(&create) && version > 0 {
+        Ok(row)
+    } else {
+        Err(RestoreError::Revisions { main, sub, found, create, version })
     }
 }
 

@@ -117,7 +117,7 @@ fn a_copy_of_kines_database_has_its_keys_and_a_later_revision() {
     let dir = Dir::new();
     let (database, copied) = (dir.join("kine.db"), dir.join("state.db"));
     unpack(NEWEST, &database);
-    conversion::copy(&Endpoint::sqlite(&database), &copied, 1000).expect("a copy");
+    conversion::copy(&Endpoint::sqlite(&database), &Endpoint::sqlite(&copied), 1000).expect("a copy");
     let (ours, copy) = (Server::kine(&database), Server::kine(&copied));
     let revision = |server: &Server| server.json(&["get", "x"])["header"]["revision"].as_i64();
     assert_eq!(copy.content(0), ours.content(0));

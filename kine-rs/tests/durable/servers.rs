@@ -74,13 +74,35 @@ impl Server {
 
     /// Members of ours on directories that `etcdutl snapshot restore` has made, started as etcd's manual says.
     pub fn our_members(program: &Path, members: &[(String, PathBuf, String)]) -> Vec<Self> {
+        Server::members_with(program, members, |_, _| {})
+    }
+
+    fn members_with(
+        program: &Path,
+        members: &[(String, PathBuf, String)],
+        flags: impl Fn(&mut Command, &str),
+    ) -> Vec<Self> {
         let started = members.iter().map(|(name, data_dir, peer_url)| {
-            let (command, address) = etcd_command(program, name, data_dir, peer_url);
+            let (mut command, address) = etcd_command(program, name, data_dir, peer_url);
+            flags(&mut command, peer_url);
             Server::spawn(command, address, data_dir.with_extension("log"))
         });
         // None of them answers alone.
         let started: Vec<Self> = started.collect();
         started.into_iter().map(Server::ready).collect()
+    }
+
+    /// Members of ours that found a cluster.
+    pub fn our_founders(program: &Path, members: &[(String, PathBuf, String)]) -> Vec<Self> {
+        let cluster: Vec<String> = members.iter().map(|(name, _, url)| format!("{name}={url}")).collect();
+        Server::members_with(program, members, |command, peer_url| {
+            command.args([
+                "--initial-cluster",
+                &cluster.join(","),
+                "--initial-advertise-peer-urls",
+                peer_url,
+            ]);
+        })
     }
 
     fn start(command: Command, address: String, log: PathBuf) -> Self {

@@ -187,6 +187,39 @@ fn ours_takes_the_place_of_etcd_on_its_data_directory() {
 }
 
 #[test]
+fn members_found_a_cluster_on_directories_that_we_have_restored() {
+    let dir = Dir::new();
+    let program = dir.join("etcd");
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_kine"), &program).expect("a link");
+    let theirs = Server::etcd(&dir.join("theirs"), &free_url());
+    populate(&theirs);
+    let (file, damaged) = (dir.join("snapshot.db"), dir.join("damaged.db"));
+    theirs.ctl(&["snapshot", "save", text(&file)]);
+    let mut bytes = std::fs::read(&file).expect("the snapshot");
+    *bytes.last_mut().expect("a digest") ^= 1;
+    std::fs::write(&damaged, bytes).expect("a file");
+    let errors = |file: &Path, data_dir: &Path| {
+        let arguments = ["snapshot", "restore", text(file), "--data-dir", text(data_dir)];
+        stderr(&Command::new(env!("CARGO_BIN_EXE_kine")).args(arguments).output().expect("kine runs"))
+    };
+    assert!(errors(&file, &dir.join("theirs")).contains("has the data of a real etcd"));
+    let members = ["a", "b", "c"].map(|name| (name.to_owned(), dir.join(name), free_url()));
+    for (_, data_dir, _) in &members {
+        assert!(errors(&damaged, data_dir).contains("SHA-256"));
+        assert_eq!(std::fs::read_dir(data_dir.join("member")).expect("a directory").count(), 1, "the lock");
+        assert_eq!(errors(&file, data_dir), "");
+        assert!(errors(&file, data_dir).contains("has a store already"));
+    }
+    let ours = Server::our_founders(&program, &members);
+    ours.iter().for_each(|member| assert_same(&theirs, member));
+    for server in [&theirs, &ours[0]] {
+        server.ctl(&["put", "after", "v"]);
+    }
+    ours.into_iter().for_each(Server::kill);
+    Server::our_members(&program, &members).iter().for_each(|member| assert_same(&theirs, member));
+}
+
+#[test]
 fn snapshots_contain_users_and_roles() {
     const ROOT: [&str; 2] = ["--user", "root:secret"];
     let dir = Dir::new();

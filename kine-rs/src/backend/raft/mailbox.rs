@@ -82,7 +82,7 @@ impl StateMachine for Mailbox {
     }
 
     fn receive_snapshot(&self) -> io::Result<Box<dyn SnapshotSink>> {
-        Receiver::begin(&self.rows)
+        Receiver::begin(&self.rows, rowfiles::WriteSpeed::Gentle)
             .map(|receiver| Box::new(Incoming::new(receiver)) as _)
             .map_err(io::Error::other)
     }

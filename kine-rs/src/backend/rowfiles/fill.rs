@@ -2,7 +2,7 @@
 
 use super::format::{self, Commit, Header};
 use super::segment::{Entry, Segment};
-use crate::backend::background::write_out;
+use crate::backend::background::{begin_write_out, write_out};
 use crate::batch::RowRef;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -11,7 +11,17 @@ use std::path::PathBuf;
 /// Bytes written at a time.
 const WRITE_BYTES: usize = 1 << 20;
 
+/// Speed at which a file is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteSpeed {
+    /// Each part waits for the disk, so that commits of the running store never wait behind much.
+    Gentle,
+    /// No store runs yet. The disk writes one part while the next is made.
+    Full,
+}
+
 pub struct Filler {
+    speed: WriteSpeed,
     segment: Segment,
     buffer: Vec<u8>,
     /// Offset of the buffer in the file.
@@ -19,10 +29,10 @@ pub struct Filler {
 }
 
 impl Filler {
-    pub fn begin(path: PathBuf, header: Header) -> io::Result<Filler> {
+    pub fn begin(path: PathBuf, header: Header, speed: WriteSpeed) -> io::Result<Filler> {
         let mut buffer = Vec::with_capacity(2 * WRITE_BYTES);
         header.encode(&mut buffer);
-        Ok(Filler { segment: Segment::create(path, header)?, buffer, offset: 0 })
+        Ok(Filler { speed, segment: Segment::create(path, header)?, buffer, offset: 0 })
     }
 
     /// Size of the file so far.
@@ -51,7 +61,8 @@ impl Filler {
 
     fn write(&mut self) -> io::Result<()> {
         self.segment.file.write_all_at(&self.buffer, self.offset)?;
-        write_out(&self.segment.file, self.offset, self.buffer.len() as u64)?;
+        let write = if self.speed == WriteSpeed::Gentle { write_out } else { begin_write_out };
+        write(&self.segment.file, self.offset, self.buffer.len() as u64)?;
         self.offset = self.bytes();
         self.buffer.clear();
         Ok(())

@@ -2,6 +2,7 @@
 
 use super::Options;
 use super::error::OpenError;
+use super::fill::WriteSpeed;
 use super::format::Applied;
 use super::receive::Receiver;
 use crate::backend::sqlite;
@@ -18,7 +19,7 @@ pub fn import(options: &Options, database: &Path) -> Result<(), OpenError> {
     let sqlite::Database { writer, reader, state, .. } =
         sqlite::open_database(&sqlite::Options::of(database))?;
     tracing::info!(database = %database.display(), rows = %options.dir.display(), "the database goes on in row files");
-    let mut receiver = Receiver::begin(options)?;
+    let mut receiver = Receiver::begin(options, WriteSpeed::Full)?;
     receiver.add(&Batch { records: state.records(), ..Batch::default() })?;
     let mut next = ScanFrom::Location(0);
     loop {

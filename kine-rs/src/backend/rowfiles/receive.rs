@@ -5,7 +5,7 @@
 
 use super::Options;
 use super::error::OpenError;
-use super::fill::Filler;
+use super::fill::{Filler, WriteSpeed};
 use super::format::{Applied, Commit, Header};
 use super::segment;
 use crate::backend::background;
@@ -22,6 +22,7 @@ const RECEIVED: &str = ".received";
 
 pub struct Receiver {
     options: Options,
+    speed: WriteSpeed,
     /// Directory that the store is written to. No other receiver has the same one.
     new: PathBuf,
     next: Header,
@@ -33,40 +34,55 @@ pub struct Receiver {
 
 impl Receiver {
     /// Begins a new directory beside the rows.
-    pub fn begin(options: &Options) -> Result<Receiver, OpenError> {
+    pub fn begin(options: &Options, speed: WriteSpeed) -> Result<Receiver, OpenError> {
         let next_location = State::default().next_location;
         let next = Header { id: rand::random(), sequence: 1, first: next_location };
         let new = beside(&options.dir, &format!("{RECEIVED}.{:016x}", next.id));
         let created = std::fs::DirBuilder::new().mode(0o700).create(&new);
         created.map_err(|error| OpenError::io(&new, error))?;
-        Ok(Receiver { options: options.clone(), next, filler: None, records: Vec::new(), next_location, new })
+        Ok(Receiver {
+            options: options.clone(),
+            speed,
+            next,
+            filler: None,
+            records: Vec::new(),
+            next_location,
+            new,
+        })
     }
 
     /// Adds rows, which keep their locations, and records.
     pub fn add(&mut self, batch: &Batch) -> Result<(), OpenError> {
         self.records.extend_from_slice(&batch.records);
-        self.add_rows(batch).map_err(|error| OpenError::io(&self.new, error))
+        let added = batch.rows.iter().try_for_each(|row| self.add_row(&row.into()));
+        added.map_err(|error| OpenError::io(&self.new, error))
     }
 
-    fn add_rows(&mut self, batch: &Batch) -> io::Result<()> {
-        for row in &batch.rows {
-            let location = row.version.location;
-            let is_far = location - self.next.first > u64::from(u32::MAX);
-            if self.filler.as_ref().is_some_and(|filler| is_far || filler.bytes() >= self.options.file_bytes)
-            {
-                self.complete_file()?;
-            }
-            if self.filler.is_none() {
-                self.next.first = location;
-                self.filler =
-                    Some(Filler::begin(self.new.join(segment::name(self.next.sequence)), self.next)?);
-            }
-            let filler = self.filler.as_mut().expect("it was begun");
-            filler.row(&RowRef::from(row));
-            filler.flush()?;
-            self.next_location = location + 1;
+    /// Adds a row, which gets the next location.
+    pub fn append(&mut self, mut row: RowRef<'_>) -> Result<(), OpenError> {
+        row.version.location = self.next_location;
+        self.add_row(&row).map_err(|error| OpenError::io(&self.new, error))
+    }
+
+    pub fn record(&mut self, record: Record) {
+        self.records.push(record);
+    }
+
+    fn add_row(&mut self, row: &RowRef<'_>) -> io::Result<()> {
+        let location = row.version.location;
+        let is_far = location - self.next.first > u64::from(u32::MAX);
+        if self.filler.as_ref().is_some_and(|filler| is_far || filler.bytes() >= self.options.file_bytes) {
+            self.complete_file()?;
         }
-        Ok(())
+        if self.filler.is_none() {
+            self.next.first = location;
+            let path = self.new.join(segment::name(self.next.sequence));
+            self.filler = Some(Filler::begin(path, self.next, self.speed)?);
+        }
+        let filler = self.filler.as_mut().expect("it was begun");
+        filler.row(row);
+        self.next_location = location + 1;
+        filler.flush()
     }
 
     fn complete_file(&mut self) -> io::Result<()> {
@@ -116,7 +132,10 @@ impl Drop for Receiver {
     /// Removes a store that was not wanted, unless `replace` has moved it.
     fn drop(&mut self) {
         let dir = std::mem::take(&mut self.new);
-        if dir.exists() {
+        if self.speed == WriteSpeed::Full {
+            // If this fails, the next start removes it.
+            remove(&dir).ok();
+        } else if dir.exists() {
             // If no thread can be started, the next start removes it.
             std::thread::Builder::new().name("kine-discard".into()).spawn(move || discard(&dir)).ok();
         }
@@ -208,7 +227,7 @@ mod tests {
             open(&options, &dir.path().join("state.db"), Arc::default(), lock, 0).unwrap().state.index
         };
         let receive = || {
-            let mut receiver = Receiver::begin(&options).unwrap();
+            let mut receiver = Receiver::begin(&options, WriteSpeed::Gentle).unwrap();
             receiver.add(&Batch { records: State::default().records(), ..Batch::default() }).unwrap();
             receiver
         };

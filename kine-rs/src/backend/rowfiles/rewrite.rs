@@ -6,7 +6,7 @@
 
 use super::Options;
 use super::files::RowFiles;
-use super::fill::Filler;
+use super::fill::{Filler, WriteSpeed};
 use super::format::Commit;
 use super::segment::{self, Entry, Segment, Usage};
 use super::sync::Progress;
@@ -246,7 +246,7 @@ impl Task {
     /// Writes the new file, and gives it the name of the first that it replaces.
     fn write(&self, run: &Run, kept: &[Vec<Range<u64>>]) -> io::Result<Segment> {
         let first = &run.segments[0];
-        let mut filler = Filler::begin(temporary(first), first.header)?;
+        let mut filler = Filler::begin(temporary(first), first.header, WriteSpeed::Gentle)?;
         for (segment, kept) in run.segments.iter().zip(kept) {
             for spans in kept.chunks(ROWS_MAX) {
                 segment.visit(spans, &mut |_, row| filler.row(&row)).map_err(io::Error::other)?;

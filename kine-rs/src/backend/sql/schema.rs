@@ -3,7 +3,7 @@
 use super::address::{Address, Login};
 use super::connection::{Columns, Connection, Value, quick};
 use super::failure::{Failure, Kind};
-use super::takeover;
+use super::{Place, takeover};
 use crate::apply::{Identity, Term};
 use crate::backend::new_identity;
 use crate::batch::{Record, StoredRecord};
@@ -61,6 +61,9 @@ CREATE TABLE IF NOT EXISTS kine_head (
     term BIGINT NOT NULL
 ){engine};
 ";
+
+const CLEAR: &str = "DELETE FROM kine_rows; DELETE FROM kine_batches; DELETE FROM kine_records;
+DELETE FROM kine_leases; DELETE FROM kine_head;";
 
 /// Connects, and creates the database itself if it does not exist.
 pub async fn connect(address: &Address) -> Result<Connection, Failure> {
@@ -177,6 +180,32 @@ pub async fn is_halted(connection: &mut Connection) -> Result<bool, Error> {
 /// there is some, in one transaction: without that row the next start does it again. It also does so if kine's table is still there,
 /// because a kine may have written to it since.
 async fn create(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
+    let format = lock_tables(connection, address).await?;
+    let is_outdated = format == Some(UNFINISHED) && takeover::is_due(connection, address).await?;
+    if format.is_none() || is_outdated {
+        let has_data = takeover::claim(connection, address).await?;
+        begin(connection, address, if is_outdated { CLEAR } else { "" }).await?;
+        if has_data {
+            takeover::convert(connection, address).await?;
+        }
+    }
+    finish(connection, address).await
+}
+
+/// Begins a store that the caller fills. Nothing of it stays without `finish`. Returns false if the database has a store already, ours or a
+/// Go kine's.
+pub async fn begin_new(connection: &mut Connection, address: &Address) -> Result<bool, Failure> {
+    if takeover::is_due(connection, address).await? || lock_tables(connection, address).await?.is_some() {
+        return Ok(false);
+    }
+    // The caller may need long to read the next rows.
+    let patient = "SET LOCAL idle_in_transaction_session_timeout = '10min';";
+    begin(connection, address, if connection.is_postgres() { patient } else { "" }).await?;
+    Ok(true)
+}
+
+/// Takes the lock, and creates the tables that are missing. Returns the format of the store in them, if there is one.
+async fn lock_tables(connection: &mut Connection, address: &Address) -> Result<Option<i64>, Failure> {
     let is_postgres = connection.is_postgres();
     let words = if is_postgres {
         [("{bytes}", "BYTEA"), ("{name}", "BYTEA"), ("{engine}", "")]
@@ -188,42 +217,39 @@ async fn create(connection: &mut Connection, address: &Address) -> Result<(), Fa
         ]
     };
     let tables = words.iter().fold(TABLES.to_owned(), |text, (word, with)| text.replace(word, with));
-    // MySQL ends a transaction when it creates or renames a table. Serializable: no kine can add rows behind those that were read.
-    let (lock, begin, end) = if is_postgres {
-        ("START TRANSACTION; SELECT pg_advisory_xact_lock(1802071653)", "", "COMMIT")
+    let lock = if is_postgres {
+        "START TRANSACTION; SELECT pg_advisory_xact_lock(1802071653)"
     } else {
-        (
-            "SELECT GET_LOCK('kine_tables', 3600)",
-            "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; START TRANSACTION;",
-            "COMMIT; SELECT RELEASE_LOCK('kine_tables')",
-        )
+        "SELECT GET_LOCK('kine_tables', 3600)"
     };
     let run = connection.run(format!("{lock}; {tables}"));
     run.await.map_err(|error| address.failure(error))?;
     let format = quick(address, connection.numbers("SELECT format FROM kine_head WHERE id = 1", &[])).await?;
-    let is_outdated = format == Some([UNFINISHED]) && takeover::is_due(connection, address).await?;
-    if format.is_none() || is_outdated {
-        let has_data = takeover::claim(connection, address).await?;
-        let Identity { cluster_id, member_id, term } = new_identity();
-        let (cluster_id, member_id) = (cluster_id as i64, member_id as i64);
-        let clear = if is_outdated {
-            "DELETE FROM kine_rows; DELETE FROM kine_batches; DELETE FROM kine_records;
-             DELETE FROM kine_leases; DELETE FROM kine_head;"
-        } else {
-            ""
-        };
-        let rows = format!(
-            "{begin} {clear} INSERT INTO kine_batches VALUES (0, 0, 1, '');
-             INSERT INTO kine_head VALUES (1, {UNFINISHED}, {cluster_id}, {member_id}, {})",
-            term.get()
-        );
-        // Without a time limit: there can be millions of rows to delete.
-        connection.run(rows).await.map_err(|error| address.failure(error))?;
-        if has_data {
-            takeover::convert(connection, address).await?;
-        }
-    }
+    Ok(format.map(|[format]| format))
+}
+
+/// Makes an empty store with new ids, in a transaction that runs the statements `first` before.
+async fn begin(connection: &mut Connection, address: &Address, first: &str) -> Result<(), Failure> {
+    // MySQL ends a transaction when it creates or renames a table. Serializable: no kine can add rows behind those that were read.
+    let start = match connection.is_postgres() {
+        true => "",
+        false => "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; START TRANSACTION;",
+    };
+    let Identity { cluster_id, member_id, term } = new_identity();
+    let (cluster_id, member_id, term) = (cluster_id as i64, member_id as i64, term.get());
+    let Place { seq, id, next_location } = Place::FIRST;
+    let rows = format!(
+        "{start} {first} INSERT INTO kine_batches VALUES ({seq}, {id}, {next_location}, '');
+         INSERT INTO kine_head VALUES (1, {UNFINISHED}, {cluster_id}, {member_id}, {term})"
+    );
+    // Without a time limit: there can be millions of rows to delete.
+    connection.run(rows).await.map_err(|error| address.failure(error))
+}
+
+/// Commits the store, and releases the lock.
+pub async fn finish(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     takeover::reserve(connection, address).await?;
+    let end = if connection.is_postgres() { "COMMIT" } else { "COMMIT; SELECT RELEASE_LOCK('kine_tables')" };
     let finish = format!("UPDATE kine_head SET format = {FORMAT} WHERE format = {UNFINISHED}; {end}");
     quick(address, connection.run(finish)).await
 }

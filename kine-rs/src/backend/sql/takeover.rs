@@ -3,13 +3,12 @@
 //! The table is renamed last, so that a takeover that fails leaves kine's database as it was. An empty table takes its place, which no
 //! kine can use.
 
+use super::RETRY_AFTER;
 use super::address::Address;
-use super::append::{Appending, append};
 use super::connection::{Columns, Connection, Value, quick};
 use super::failure::Failure;
-use super::{Place, RETRY_AFTER, load};
+use super::fill::Filler;
 use crate::backend::go_kine::{Change, KEPT, Lives, RESERVE, TABLE, Unsound};
-use crate::batch::{Batch, Row};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -112,24 +111,24 @@ pub async fn convert(connection: &mut Connection, address: &Address) -> Result<(
     let compacted = quick(address, connection.numbers(COMPACTED, &[])).await?;
     let unsound = |error: Unsound| Failure::refused(address, error.to_string());
     let mut lives = Lives::since(compacted.map_or(0, |[revision]| revision));
-    let mut place = quick(address, load::newest(connection)).await?;
+    let mut filler = Filler::new(connection, address);
     let (mut last, mut count) = (0, 0);
     loop {
-        let changes = quick(address, changes(connection, last)).await?;
+        let changes = quick(address, changes(filler.connection, last)).await?;
         let Some(newest) = changes.last() else { break };
         last = newest.revision;
-        let mut rows: Vec<Row> = Vec::new();
         for change in changes {
-            if let Some(mut row) = lives.apply(change).map_err(unsound)? {
-                row.version.location = (place.next_location + rows.len() as i64) as u64;
-                rows.push(row);
+            if let Some(row) = lives.apply(change).map_err(unsound)? {
+                filler.row(row).await?;
+                count += 1;
             }
         }
-        count += rows.len();
-        store(connection, address, &mut place, Batch { rows, ..Batch::default() }).await?;
     }
     let (records, revision) = lives.finish(last).map_err(unsound)?;
-    store(connection, address, &mut place, Batch { records, ..Batch::default() }).await?;
+    for record in records {
+        filler.record(record).await?;
+    }
+    filler.finish().await?;
     tracing::info!(
         rows = count,
         revision,
@@ -159,23 +158,4 @@ async fn changes(connection: &mut Connection, after: i64) -> Result<Vec<Change>,
     };
     connection.query(CHANGES, &[Value::Number(after), Value::Number(ROWS_MAX)], take).await?;
     Ok(changes)
-}
-
-async fn store(
-    connection: &mut Connection,
-    address: &Address,
-    place: &mut Place,
-    batch: Batch,
-) -> Result<(), Failure> {
-    let next = Place {
-        seq: place.seq + 1,
-        id: rand::random_range(1..i64::MAX),
-        next_location: place.next_location + batch.rows.len() as i64,
-    };
-    let appending =
-        Appending { batch: &batch, place: next, after: place.id, is_locked: true, wakes_as: None };
-    let is_stored = quick(address, append(connection, &appending)).await?;
-    assert!(is_stored, "other processes wait for the tables");
-    *place = next;
-    Ok(())
 }

@@ -13,7 +13,7 @@ use super::lock::LockFile;
 use super::options::Options;
 use super::records;
 use super::tables::{PAGE_SIZE, create_tables};
-use crate::batch::{Record, Row, RowRef, Version};
+use crate::batch::{Record, RowRef, Version};
 use rusqlite::Connection;
 use rustix::fs::{Advice, fadvise};
 use std::fs::File;
@@ -37,9 +37,9 @@ impl<'c> Filler<'c> {
     }
 
     /// Appends a row. Rows come in ascending order of revision and place; each gets the next location.
-    pub fn row(&mut self, row: &Row) -> Result<(), OpenError> {
+    pub fn row(&mut self, row: RowRef<'_>) -> Result<(), OpenError> {
         let version = Version { location: self.next_location, ..row.version };
-        let placed = RowRef { version, ..row.into() };
+        let placed = RowRef { version, ..row };
         self.packer.add(self.connection, &placed).map_err(|error| self.failed(error))?;
         self.next_location += 1;
         if let Some(disk) = &mut self.disk {

@@ -93,7 +93,7 @@ fn convert(path: &Path, connection: &Connection) -> Result<(u64, i64), OpenError
     let mut rows = statement.query([]).map_err(failed)?;
     while let Some(row) = rows.next().map_err(failed)? {
         if let Some(row) = lives.apply(read(row).map_err(failed)?).map_err(corrupt)? {
-            filler.row(&row)?;
+            filler.row((&row).into())?;
             count += 1;
         }
     }

@@ -4,14 +4,10 @@ use super::first_start::FirstStart;
 use super::listeners::MADE_FOR_PEERS;
 use super::{Flags, VerifyError};
 use crate::backend::RaftOptions;
-use crate::batch::LEVEL;
 use crate::config::Tls;
 use raftstore::{Address, AllowedNames, TlsFiles};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-/// Directory of the log, below that of the member.
-const LOG: &str = "raft";
 
 /// Time for which `--strict-reconfig-check` wants a quorum to have been connected.
 const CONNECTED_FOR: Duration = Duration::from_secs(5);
@@ -75,12 +71,8 @@ pub fn options(
         "existing" => first_start.join(),
         _ => first_start.found(),
     };
-    let member_dir = data_dir.join("member");
     Ok(RaftOptions {
-        log_dir: member_dir.join(LOG),
         fsync: !flags.bool("unsafe-no-fsync"),
-        database: member_dir.join("state.db"),
-        start,
         force_new_cluster: flags.bool("force-new-cluster"),
         listen,
         may_be_unreachable: !flags.0.is_given("listen-peer-urls"),
@@ -89,8 +81,7 @@ pub fn options(
         election: Duration::from_millis(flags.uint("election-timeout")),
         learners_max: flags.int("max-learners").try_into().unwrap_or(0),
         connected_for: flags.bool("strict-reconfig-check").then_some(CONNECTED_FOR),
-        removal: None,
-        level: LEVEL,
+        ..RaftOptions::in_data_dir(data_dir, start)
     })
 }
 

@@ -1,7 +1,7 @@
 //! Random stores that are written, compacted, rewritten, cut off anywhere and opened again, beside a model that has every batch.
 
 use super::*;
-use crate::backend::rowfiles::{Opened, Receiver, lock, open};
+use crate::backend::rowfiles::{Opened, Receiver, WriteSpeed, lock, open};
 use crate::batch::Row;
 use crate::mvcc::Garbage;
 use rand::rngs::StdRng;
@@ -228,7 +228,7 @@ fn space_of_dead_rows_is_given_back_and_a_received_store_takes_the_place() {
     let after = store.files.size();
     assert!(after.allocated < before / 20 && after.in_use <= after.allocated, "{before}: {after:?}");
     store.check();
-    let mut receiver = Receiver::begin(&store.options).unwrap();
+    let mut receiver = Receiver::begin(&store.options, WriteSpeed::Gentle).unwrap();
     let rows = store.files.scan(crate::rows::ScanFrom::Location(0), usize::MAX, usize::MAX).unwrap();
     receiver.add(&Batch { records: store.state().records(), ..Batch::default() }).unwrap();
     receiver.add(&Batch { rows, ..Batch::default() }).unwrap();
