@@ -104,6 +104,8 @@ pub struct Log<V: Vfs> {
     buffer: Vec<u8>,
     /// Time that the last sync took.
     sync_time: Duration,
+    /// True if the last batch has a checkpoint.
+    has_checkpoint: bool,
 }
 
 impl<V: Vfs> Log<V> {
@@ -144,6 +146,7 @@ impl<V: Vfs> Log<V> {
             return Err(error);
         }
         let has = |kind| records.iter().any(|record| record.kind == kind);
+        self.has_checkpoint = has(Kind::Start) || has(Kind::Reset);
         if !(broken(Rule::SyncVotes) && has(Kind::Vote) || broken(Rule::SyncEntries) && has(Kind::Entry)) {
             let started = Instant::now();
             // Never temporary: the kernel may have dropped the data.
@@ -219,6 +222,11 @@ impl<V: Vfs> Log<V> {
     /// Size of the last batch, and the time that its sync took.
     pub fn last_write(&self) -> (usize, Duration) {
         (self.buffer.len(), self.sync_time)
+    }
+
+    /// True if the last batch has moved the beginning of the log.
+    pub fn wrote_checkpoint(&self) -> bool {
+        self.has_checkpoint
     }
 
     /// Number of bytes that the log's files take.

@@ -37,6 +37,8 @@ pub enum Measured {
         bytes: usize,
         write: Duration,
         sync: Duration,
+        /// True if it has moved the beginning of the log.
+        has_checkpoint: bool,
     },
     Sent {
         to: u64,

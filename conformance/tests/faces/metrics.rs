@@ -2,13 +2,13 @@
 
 use crate::process::{Face, Ports, etcdctl, etcds, get, post, same};
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
 
 /// Series of etcd that are absent here, by how they begin, and why.
 const ABSENT: &[(&str, &str)] = &[
     ("go_", "there is no Go"),
     ("promhttp_", "nor its client of Prometheus"),
     ("etcd_grpc_proxy_", "of another program"),
-    ("etcd_snap_fsync_", "there is no small file beside a snapshot"),
     ("etcd_debugging_snap_", "raft's snapshots"),
     ("etcd_debugging_disk_backend_commit_", "phases of bbolt's commit"),
     ("etcd_debugging_server_watch_send_loop_", "phases of etcd's loop"),
@@ -132,6 +132,22 @@ fn load(face: &Face, ports: Ports) {
         let answer = post(ports.client(), "/v3/kv/txn", body);
         assert_eq!(answer["code"], serde_json::Value::Null, "{answer}");
     }
+    // A gRPC message of one byte, which is no protobuf.
+    std::fs::write(face.file("malformed"), [0, 0, 0, 0, 1, 0xff]).expect("a file");
+    for method in ["Watch/Watch", "Lease/LeaseKeepAlive"] {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "--http2-prior-knowledge",
+            "--max-time",
+            "60",
+            "-H",
+            "content-type: application/grpc",
+            "--data-binary",
+            "@malformed",
+        ]);
+        curl.arg(format!("http://127.0.0.1:{}/etcdserverpb.{method}", ports.client));
+        curl.current_dir(face.file("")).output().expect("curl runs");
+    }
     run(&["compact", "5", "--physical"]);
     run(&["defrag"]);
     run(&["snapshot", "save", "snapshot.db"]);
@@ -178,6 +194,7 @@ fn every_series_of_etcd_is_there_and_counts_the_same() {
     for name in [
         "etcd_mvcc_put_total",
         "etcd_mvcc_txn_total",
+        "etcd_network_server_stream_failures_total",
         "etcd_debugging_mvcc_keys_total",
         "etcd_debugging_mvcc_current_revision",
         "etcd_debugging_mvcc_compact_revision",

@@ -52,7 +52,8 @@ impl Lease for Api {
         let mut requests = request.into_inner();
         let api = self.clone();
         Ok(Response::new(Box::pin(async_stream::try_stream! {
-            while let Some(LeaseKeepAliveRequest { id }) = requests.message().await? {
+            let failed = |status: &Status| api.store.metrics().grpc.receive_failed("lease-keepalive", status);
+            while let Some(LeaseKeepAliveRequest { id }) = requests.message().await.inspect_err(failed)? {
                 let view = api.store.view();
                 if view.auth.enabled {
                     let caller = api.identify(&credentials)?;

@@ -43,6 +43,7 @@ impl Api {
         async_stream::try_stream! {
             // As etcd: a client that has no more requests still gets its events.
             let mut more_requests = true;
+            let failed = |status: &Status| self.store.metrics().grpc.receive_failed("watch", status);
             loop {
                 let next = tokio::select! {
                     item = stream.queue.pop() => Next::Send(item),
@@ -56,7 +57,7 @@ impl Api {
                             yield frame;
                         }
                     }
-                    Next::Handle(request) => match request? {
+                    Next::Handle(request) => match request.inspect_err(failed)? {
                         Some(request) => self.handle(&credentials, &stream, request).await,
                         None => more_requests = false,
                     },

@@ -7,9 +7,10 @@ use super::{counter, counters, histogram_opts, register};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, Registry};
 use prost_reflect::MethodDescriptor;
 use std::collections::HashMap;
+use std::error::Error;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
-use tonic::Code;
+use tonic::{Code, Status};
 
 const LABELS: [&str; 3] = ["grpc_type", "grpc_service", "grpc_method"];
 /// grpc-go's default bounds of `grpc_server_handling_seconds`.
@@ -73,6 +74,7 @@ impl Versions {
 pub struct Grpc {
     versions: Versions,
     methods: HashMap<String, Arc<Method>, foldhash::fast::RandomState>,
+    stream_failures: IntCounterVec,
     pub received_bytes: IntCounter,
     pub sent_bytes: IntCounter,
 }
@@ -148,6 +150,12 @@ impl Grpc {
         Grpc {
             versions: Versions { family: versions, known: Mutex::default() },
             methods,
+            stream_failures: counters(
+                registry,
+                "etcd_network_server_stream_failures_total",
+                "Streams that ended because a request could not be read",
+                &["Type", "API"],
+            ),
             received_bytes: bytes(
                 "etcd_network_client_grpc_received_bytes_total",
                 "Bytes received from clients",
@@ -159,6 +167,14 @@ impl Grpc {
     /// The counters for requests of clients that report this version.
     pub fn version(&self, version: Option<&str>) -> OfVersion {
         self.versions.find(version)
+    }
+
+    /// Counts a stream of `api` whose next request could not be read, unless its client has gone.
+    pub fn receive_failed(&self, api: &str, status: &Status) {
+        // Only errors of the connection have a source.
+        if status.source().is_none() {
+            self.stream_failures.with_label_values(&["receive", api]).inc();
+        }
     }
 
     /// Gives every method a series for every code, which etcd's methods have from the start. Called when metrics are scraped.

@@ -16,6 +16,7 @@ pub struct Members {
     written_bytes: Gauge,
     write_seconds: Histogram,
     sync_seconds: Histogram,
+    checkpoint_sync_seconds: Histogram,
     snapshot_sync_seconds: Histogram,
     snapshot_seconds: Histogram,
     sent_bytes: IntCounterVec,
@@ -82,6 +83,12 @@ impl Default for Members {
                 &registry,
                 "etcd_disk_wal_fsync_duration_seconds",
                 "Time to sync a batch in the log",
+                DISK_BUCKETS,
+            ),
+            checkpoint_sync_seconds: histogram(
+                &registry,
+                "etcd_snap_fsync_duration_seconds",
+                "Time to sync the record that lets the log begin at a later entry",
                 DISK_BUCKETS,
             ),
             snapshot_sync_seconds: histogram(
@@ -194,10 +201,13 @@ impl Members {
     pub fn observe(&self, measured: Measured) {
         let id = |id: u64| format!("{id:x}");
         match measured {
-            Measured::LogWritten { bytes, write, sync } => {
+            Measured::LogWritten { bytes, write, sync, has_checkpoint } => {
                 self.written_bytes.add(bytes as f64);
                 self.write_seconds.observe(write.as_secs_f64());
                 self.sync_seconds.observe(sync.as_secs_f64());
+                if has_checkpoint {
+                    self.checkpoint_sync_seconds.observe(sync.as_secs_f64());
+                }
             }
             Measured::Sent { to, bytes } => {
                 self.traffic(to, |traffic| traffic.sent_bytes.inc_by(bytes as u64))

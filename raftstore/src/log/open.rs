@@ -150,6 +150,7 @@ impl<V: Vfs> Log<V> {
             previous: 0,
             buffer: Vec::new(),
             sync_time: std::time::Duration::ZERO,
+            has_checkpoint: false,
             vfs: vfs.clone(),
         };
         for sequence in sequences {

@@ -338,12 +338,13 @@ impl Task {
 
     fn wrote(&mut self, (log, result, time): Finished) {
         let (bytes, sync) = log.last_write();
+        let has_checkpoint = log.wrote_checkpoint();
         self.log = Some(log);
         match result {
             Ok(written) => {
                 self.stall(None);
                 let write = time.saturating_sub(sync);
-                self.state_machine.observe(Measured::LogWritten { bytes, write, sync });
+                self.state_machine.observe(Measured::LogWritten { bytes, write, sync, has_checkpoint });
                 self.machine.written(written);
             }
             Err(WriteError { error, again: Some(write) }) => {
