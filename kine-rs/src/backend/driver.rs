@@ -8,7 +8,12 @@
 //! flight. A command is answered only when its batch, and every batch before it, is durable. A batch that is lost takes effect
 //! nowhere: its commands, and those of all batches after it, are evaluated again.
 
+mod proposal;
+mod signals;
 mod upkeep;
+
+pub use proposal::{AnswerAt, Proposal, QueuedBytes, Waiting, WriteReply};
+pub use signals::{Gauges, Signals};
 
 use super::answers::{self, Answers, Forwarded};
 use super::hashes::{Before, HASHED_KEYS_MAX, Hashing};
@@ -16,10 +21,9 @@ use super::indexer::Indexer;
 use super::park::block_on;
 use super::sweep::Sweep;
 use crate::apply::{ApplyError, Command, Effects, Machine, Reply};
-use crate::auth::Caller;
 use crate::auth::sessions::Sessions;
 use crate::batch::{Location, Record, RequestId, Version};
-use crate::budget::{Budget, Reserved, UNCOUNTED_BYTES_MAX};
+use crate::budget::{Budget, UNCOUNTED_BYTES_MAX};
 use crate::cache::ValueCache;
 use crate::fatal::stop_process;
 use crate::lease::Lessor;
@@ -32,12 +36,13 @@ use crate::txn::REPLY_BYTES_MAX;
 use crate::watch::Publisher;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use proposal::{Outcome, answer};
 use proto::etcdserverpb::AlarmType;
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
 /// Most commands of one batch; more wait for the next.
 const BATCH_COMMANDS_MAX: usize = 4096;
@@ -62,115 +67,10 @@ enum Load {
     Idle,
 }
 
-type Outcome = Result<WriteReply, ApplyError>;
-
-/// Reply to a command, and the memory that is reserved for it when it is large.
-pub struct WriteReply {
-    pub reply: Reply,
-    pub held: Option<Reserved>,
-}
-
-/// A command on its way through the driver.
-pub struct Proposal {
-    pub caller: Caller,
-    pub command: Command,
-    /// `None`: nobody waits for the reply.
-    pub reply: Option<oneshot::Sender<Outcome>>,
-    pub weight: QueuedBytes,
-    pub answer: AnswerAt,
-    /// The request of another member that this command comes from.
-    pub forwarded: Option<Forwarded>,
-}
-
-/// When a command is answered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AnswerAt {
-    Commit,
-    /// Once the rows that a compaction made invisible are gone, except those that a client still reads.
-    Removal,
-}
-
 /// A request that is served also while the log takes no batch, as on a leader that was cut off.
 pub enum Request {
     Defragment { reply: oneshot::Sender<()> },
     Size { reply: oneshot::Sender<Size> },
-}
-
-/// Signals from other threads, beside the mailbox.
-pub struct Signals {
-    wake: Notify,
-    stop: AtomicBool,
-    /// True if this process may append.
-    leads: AtomicBool,
-    /// Number of the last linearizable read that can be answered.
-    readable: watch::Sender<u64>,
-    /// Place in the log of the last batch that another process has ordered and this one has published.
-    absorbed: watch::Sender<u64>,
-}
-
-impl Default for Signals {
-    fn default() -> Self {
-        Signals {
-            wake: Notify::new(),
-            stop: AtomicBool::new(false),
-            leads: AtomicBool::new(true),
-            readable: watch::Sender::new(0),
-            absorbed: watch::Sender::new(0),
-        }
-    }
-}
-
-impl Signals {
-    /// Makes the driver look for news of the log, the indexer, the sweep and the pins.
-    pub fn wake(&self) {
-        self.wake.notify_one();
-    }
-
-    pub fn leads(&self) -> bool {
-        self.leads.load(Ordering::Relaxed)
-    }
-
-    /// Reads up to this number can be answered.
-    pub fn answer(&self, number: u64) {
-        // An earlier read can be answered after a later one: by another thread.
-        let is_later = |last: &mut u64| {
-            let is_later = number > *last;
-            *last = number.max(*last);
-            is_later
-        };
-        self.readable.send_if_modified(is_later);
-    }
-
-    /// Waits until the read with this number can be answered.
-    pub async fn readable(&self, number: u64) {
-        let mut readable = self.readable.subscribe();
-        readable.wait_for(|answered| *answered >= number).await.expect("the sender is part of this");
-    }
-
-    /// Waits until the batch at this place in the log, and all before it, are published here.
-    pub async fn absorbed(&self, index: u64) {
-        let mut absorbed = self.absorbed.subscribe();
-        absorbed.wait_for(|absorbed| *absorbed >= index).await.expect("the sender is part of this");
-    }
-
-    pub fn is_stopping(&self) -> bool {
-        self.stop.load(Ordering::Acquire)
-    }
-
-    /// Ends the driver after the commands that were sent before.
-    pub fn stop(&self) {
-        self.stop.store(true, Ordering::Release);
-        self.wake();
-    }
-}
-
-/// State of the driver that others may look at.
-#[derive(Default)]
-pub struct Gauges {
-    /// Bytes that the store had allocated after the last commit, for the quota.
-    pub allocated: AtomicU64,
-    /// The last batch did not fit on the disk.
-    pub disk_full: AtomicBool,
 }
 
 pub struct Driver {
@@ -721,15 +621,6 @@ impl Driver {
     }
 }
 
-/// Sends replies. A reply to a client that has gone is dropped.
-fn answer(answers: impl IntoIterator<Item = (Option<oneshot::Sender<Outcome>>, Outcome)>) {
-    for (waiter, outcome) in answers {
-        if let Some(waiter) = waiter {
-            drop(waiter.send(outcome));
-        }
-    }
-}
-
 /// Replaces the successful replies of a round whose effects could not be stored.
 fn fail(round: &mut Round, error: impl Fn() -> ApplyError) {
     round.hashes.clear();
@@ -737,37 +628,6 @@ fn fail(round: &mut Round, error: impl Fn() -> ApplyError) {
         if outcome.is_ok() {
             *outcome = Err(error());
         }
-    }
-}
-
-/// Commands that were sent to the driver and are not answered yet.
-#[derive(Default)]
-pub struct Waiting {
-    pub commands: AtomicUsize,
-    bytes: AtomicUsize,
-}
-
-/// A command's place among those that wait, given back when it is answered or dropped.
-pub struct QueuedBytes {
-    bytes: usize,
-    waiting: Arc<Waiting>,
-}
-
-impl QueuedBytes {
-    /// Adds a command to those that wait; `None` when they would exceed `bytes_max`.
-    pub fn add(waiting: &Arc<Waiting>, command: &Command, bytes_max: usize) -> Option<QueuedBytes> {
-        let bytes = command.bytes();
-        let weight = QueuedBytes { bytes, waiting: waiting.clone() };
-        waiting.commands.fetch_add(1, Ordering::Relaxed);
-        let before = waiting.bytes.fetch_add(bytes, Ordering::Relaxed);
-        (before + bytes <= bytes_max).then_some(weight)
-    }
-}
-
-impl Drop for QueuedBytes {
-    fn drop(&mut self) {
-        self.waiting.commands.fetch_sub(1, Ordering::Relaxed);
-        self.waiting.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 

@@ -1,0 +1,81 @@
+//! State that the driver shares with other threads: they wake it, wait for it, and read its gauges.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::sync::{Notify, watch};
+
+/// Signals from other threads, beside the mailbox.
+pub struct Signals {
+    pub(super) wake: Notify,
+    stop: AtomicBool,
+    /// True if this process may append.
+    pub(super) leads: AtomicBool,
+    /// Number of the last linearizable read that can be answered.
+    readable: watch::Sender<u64>,
+    /// Place in the log of the last batch that another process has ordered and this one has published.
+    pub(super) absorbed: watch::Sender<u64>,
+}
+
+impl Default for Signals {
+    fn default() -> Self {
+        Signals {
+            wake: Notify::new(),
+            stop: AtomicBool::new(false),
+            leads: AtomicBool::new(true),
+            readable: watch::Sender::new(0),
+            absorbed: watch::Sender::new(0),
+        }
+    }
+}
+
+impl Signals {
+    /// Makes the driver look for news of the log, the indexer, the sweep and the pins.
+    pub fn wake(&self) {
+        self.wake.notify_one();
+    }
+
+    pub fn leads(&self) -> bool {
+        self.leads.load(Ordering::Relaxed)
+    }
+
+    /// Reads up to this number can be answered.
+    pub fn answer(&self, number: u64) {
+        // An earlier read can be answered after a later one: by another thread.
+        let is_later = |last: &mut u64| {
+            let is_later = number > *last;
+            *last = number.max(*last);
+            is_later
+        };
+        self.readable.send_if_modified(is_later);
+    }
+
+    /// Waits until the read with this number can be answered.
+    pub async fn readable(&self, number: u64) {
+        let mut readable = self.readable.subscribe();
+        readable.wait_for(|answered| *answered >= number).await.expect("the sender is part of this");
+    }
+
+    /// Waits until the batch at this place in the log, and all before it, are published here.
+    pub async fn absorbed(&self, index: u64) {
+        let mut absorbed = self.absorbed.subscribe();
+        absorbed.wait_for(|absorbed| *absorbed >= index).await.expect("the sender is part of this");
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stop.load(Ordering::Acquire)
+    }
+
+    /// Ends the driver after the commands that were sent before.
+    pub fn stop(&self) {
+        self.stop.store(true, Ordering::Release);
+        self.wake();
+    }
+}
+
+/// State of the driver that others may look at.
+#[derive(Default)]
+pub struct Gauges {
+    /// Bytes that the store had allocated after the last commit, for the quota.
+    pub allocated: AtomicU64,
+    /// The last batch did not fit on the disk.
+    pub disk_full: AtomicBool,
+}
