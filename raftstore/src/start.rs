@@ -117,14 +117,23 @@ async fn check_unknown(
     Surroundings { tls, listeners, election }: &Surroundings<'_>,
 ) -> Result<(), PrepareError> {
     let others = members.iter().filter(|member| member.id != id);
-    let asked =
-        others.map(|other| tokio::time::timeout(ANSWER_MAX + *election, roster::ask(&other.peer_urls, *tls)));
     let knows = |Roster { membership, .. }: &Roster| membership.member(id).is_some_and(Member::has_started);
     let answers = tokio::select! {
-        answers = join_all(asked) => answers,
+        answers = rosters(others, *tls, *election) => answers,
         never = roster::excuse(listeners, *tls) => match never {},
     };
-    if answers.iter().flatten().flatten().any(knows) { Err(PrepareError::Bootstrapped(id)) } else { Ok(()) }
+    if answers.iter().any(knows) { Err(PrepareError::Bootstrapped(id)) } else { Ok(()) }
+}
+
+/// Asks members which cluster they are in. Returns the answers that come in time.
+async fn rosters(
+    members: impl Iterator<Item = &Member>,
+    tls: Option<&Tls>,
+    election: Duration,
+) -> Vec<Roster> {
+    let asked = members
+        .map(|member| tokio::time::timeout(ANSWER_MAX + election, roster::ask(&member.peer_urls, tls)));
+    join_all(asked).await.into_iter().flatten().flatten().collect()
 }
 
 pub struct Prepared<V: Vfs> {
@@ -159,10 +168,8 @@ impl<V: Vfs> Prepared<V> {
     pub async fn others_answer(&self, tls: Option<&Tls>, election: Duration) -> bool {
         let Ok(members) = self.members() else { return false };
         let others = members.voters().filter(|member| member.id != self.owner.member);
-        let asked = others
-            .map(|other| tokio::time::timeout(ANSWER_MAX + election, roster::ask(&other.peer_urls, tls)));
-        let answers = join_all(asked).await;
-        let same = answers.iter().flatten().flatten().filter(|roster| roster.cluster == self.owner.cluster);
+        let answers = rosters(others, tls, election).await;
+        let same = answers.iter().filter(|roster| roster.cluster == self.owner.cluster);
         same.count() >= members.quorum()
     }
 

@@ -417,7 +417,11 @@ impl Driver {
 
     fn append(&mut self, round: Round) {
         let effects = self.machine.take_effects();
-        match self.storage.append(&effects.batch) {
+        let appended = self.storage.append(&effects.batch);
+        if matches!(appended, Err(CommitError::Full)) {
+            self.note_space(false);
+        }
+        match appended {
             Ok(appended) => {
                 let ticket = match appended {
                     Appended::Durable => None,
@@ -428,20 +432,14 @@ impl Driver {
                 self.work.commands_max = BATCH_COMMANDS_MAX.min(2 * self.work.commands_max);
                 self.complete_durable();
             }
-            Err(error @ (CommitError::Full | CommitError::TooLarge)) if round.answers.len() > 1 => {
-                if matches!(error, CommitError::Full) {
-                    self.note_space(false);
-                }
+            Err(CommitError::Full | CommitError::TooLarge) if round.answers.len() > 1 => {
                 // Halved until the command that doesn't fit has a batch of its own: then only this command is refused. On a full disk there
                 // is still space for deletions.
                 self.work.commands_max = round.answers.len() / 2;
                 self.roll_back();
                 self.order_again(round);
             }
-            Err(CommitError::Full) => {
-                self.note_space(false);
-                self.refuse(round, || ApplyError::NoSpace);
-            }
+            Err(CommitError::Full) => self.refuse(round, || ApplyError::NoSpace),
             Err(CommitError::TooLarge) => self.refuse(round, || ApplyError::TooLarge),
             // The clients learn that the server has stopped.
             Err(CommitError::Stopping) => self.roll_back(),
