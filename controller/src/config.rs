@@ -138,7 +138,7 @@ section! {
 pub struct Overrides<'a> {
     /// `--storage`.
     pub storage: Option<StorageType>,
-    /// For a file that chooses none.
+    /// Used if neither the flag nor the file chooses one.
     pub default_storage: StorageType,
     /// `--data-dir`.
     pub data_dir: &'a Path,
@@ -200,7 +200,9 @@ pub enum ParseError {
 pub fn parse(text: &[u8], overrides: &Overrides<'_>, host: &HostAddresses) -> Result<Loaded, ParseError> {
     let document = document::parse(text)?;
     let mut default = ClusterConfig::default_on(host);
-    default.spec.storage.kind = overrides.default_storage;
+    if overrides.storage.is_none() {
+        default.spec.storage.kind = overrides.default_storage;
+    }
     let mut config = default.clone();
     let mut report = Report::default();
     if document.is_followed {
@@ -393,6 +395,17 @@ mod tests {
             ClusterConfig::default().spec.datastore(Path::new("/data")),
             Ok(Datastore::Raft { .. })
         ));
+    }
+
+    #[test]
+    fn the_flag_wins_over_the_default_of_a_single_node() {
+        let datastore = |storage| {
+            let data_dir = Path::new("/data");
+            let overrides = Overrides { storage, default_storage: StorageType::Kine, data_dir };
+            parse(b"", &overrides, &host("192.0.2.10")).unwrap().config.spec.datastore(data_dir).unwrap()
+        };
+        assert!(matches!(datastore(None), Datastore::Sqlite { .. }));
+        assert!(matches!(datastore(Some(StorageType::Raft)), Datastore::Raft { .. }));
     }
 
     #[test]
