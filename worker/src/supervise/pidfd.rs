@@ -22,7 +22,9 @@ impl PidFd {
     pub fn open(pid: Pid) -> io::Result<Option<PidFd>> {
         let fd = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(fd) => fd,
-            Err(Errno::SRCH) => return Ok(None),
+            // The last two: the number is in use, but by a thread, or by the session or group of a process that has ended. Kernels differ
+            // in which of them they report.
+            Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
         // SAFETY: the `OwnedFd` is open, moves into the `AsyncFd`, is only borrowed from there, and always
@@ -55,5 +57,16 @@ impl PidFd {
             (Some(code), _) => Exit::Code(code),
             (None, signal) => Exit::Signal(signal.unwrap_or_default()),
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_number_of_a_thread_is_no_process() {
+        let opened = std::thread::spawn(|| PidFd::open(rustix::thread::gettid())).join().unwrap();
+        assert!(opened.unwrap().is_none());
     }
 }
