@@ -13,8 +13,9 @@ pub use rustix::process::Signal;
 
 use crate::accounts::User;
 
-/// Default time for a component to become ready (as upstream k0s).
-pub const READY_WITHIN: Duration = Duration::from_secs(120);
+/// Default time for a component to become ready. On a slow machine kube-apiserver needs more than upstream's two minutes, because the pods
+/// start at the same time.
+pub const READY_WITHIN: Duration = Duration::from_secs(300);
 /// Default interval of the probe of a ready component (as upstream k0s).
 pub const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// Default time for a component to stop (as upstream k0s).
