@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek};
 use std::os::unix::fs::MetadataExt;
@@ -181,25 +182,30 @@ impl Bundles {
         if !names.is_empty() && names.iter().all(is_imported) {
             return Ok(0);
         }
-        self.run_ctr(path).await?;
+        // The import can't sync the files that it unpacks. After a power cut they would be empty, and containerd would never notice.
+        self.run_ctr(path, ["images", "import", "--no-unpack"], path.as_ref()).await?;
         for name in &names {
+            // containerd leaves out images for other kinds of machines.
+            let Some(target) = client.image(name).await?.and_then(|image| image.target) else { continue };
+            let unpack = ["snapshots", "unpack", "--sync-fs"];
+            if let Err(error) = self.run_ctr(path, unpack, target.digest.as_ref()).await {
+                tracing::warn!("{name} is left packed until a pod needs it: {error}");
+            }
             let mut image = known.get(name).cloned().unwrap_or_default();
             image.sources.insert(source.clone(), modified.to_owned());
-            match client.set_labels(image.labelled(name)).await {
-                // An image for another kind of machine.
-                Err(status) if status.code() == tonic::Code::NotFound => {}
-                done => done?,
-            }
+            client.set_labels(image.labelled(name)).await?;
         }
         Ok(names.len())
     }
 
-    async fn run_ctr(&self, path: &Path) -> Result<(), ImportError> {
+    /// Runs a step of the import of the bundle at `path`.
+    async fn run_ctr(&self, path: &Path, command: [&str; 3], operand: &OsStr) -> Result<(), ImportError> {
         let output = Command::new(&self.ctr)
             .arg("--address")
             .arg(&self.socket)
-            .args(["--namespace", NAMESPACE, "images", "import"])
-            .arg(path)
+            .args(["--namespace", NAMESPACE])
+            .args(command)
+            .arg(operand)
             .stdin(Stdio::null())
             .kill_on_drop(true)
             .output()
@@ -245,7 +251,7 @@ impl Pinned {
             labels.insert(PINNED.to_owned(), "pinned".to_owned());
             labels.insert(SOURCES.to_owned(), serde_json::json!(self.sources).to_string());
         }
-        Image { name: name.to_owned(), labels: labels.into_iter().collect(), target: Some(Target {}) }
+        Image { name: name.to_owned(), labels: labels.into_iter().collect(), target: Some(Target::default()) }
     }
 }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use conformance::disk::{self, Disk};
 use image::{Image, MANIFEST_TYPE, descriptor, digest};
 use serde_json::json;
 use worker::containerd::client::Client;
@@ -63,6 +64,30 @@ async fn images_are_pinned_as_long_as_a_file_has_them() {
     assert_eq!(containerd.pinned().await, ["example.com/a:2", "example.com/b:1", "example.com/d:1"]);
 }
 
+#[tokio::test]
+async fn files_of_an_imported_image_survive_a_power_cut() {
+    if !requirement::is_met(
+        disk::is_possible(),
+        disk::NEEDS,
+        "files_of_an_imported_image_survive_a_power_cut",
+    ) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::mount(dir.path()).unwrap();
+    let containerd = Containerd::start(dir.path()).await;
+    let directory = dir.path().join("images");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("a.tar"), archive("io.containerd.image.name", "example.com/a:1")).unwrap();
+    let (ctr, socket) = (bin_dir().join("ctr"), containerd.socket.clone());
+    Bundles { directory, ctr, socket, progress: Progress::default() }.update().await;
+    disk.cut_power([containerd.process.id()]).unwrap();
+    drop(containerd);
+    disk.restore_power().unwrap();
+    let unpacked = dir.path().join("root/io.containerd.snapshotter.v1.overlayfs/snapshots/1/fs/file");
+    assert_eq!(fs::read_to_string(unpacked).unwrap(), "example.com/a:1");
+}
+
 /// An OCI layout with one image, whose name is in this annotation.
 fn archive(annotation: &str, name: &str) -> Vec<u8> {
     let image = Image::new(name);
@@ -77,14 +102,7 @@ fn archive(annotation: &str, name: &str) -> Vec<u8> {
     ];
     let blobs = image.blobs.into_iter().chain([image.manifest]);
     files.extend(blobs.map(|blob| (format!("blobs/{}", digest(&blob).replace(':', "/")), blob)));
-    let mut archive = tar::Builder::new(Vec::new());
-    for (path, content) in files {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(content.len() as u64);
-        header.set_mode(0o644);
-        archive.append_data(&mut header, path, content.as_slice()).unwrap();
-    }
-    archive.into_inner().unwrap()
+    image::tar(files)
 }
 
 fn bin_dir() -> PathBuf {

@@ -71,9 +71,12 @@ pub struct Image {
     pub target: Option<Target>,
 }
 
-/// The image's manifest. Its fields are not used here.
+/// The image's manifest.
 #[derive(Clone, PartialEq, Message)]
-pub struct Target {}
+pub struct Target {
+    #[prost(string, tag = "2")]
+    pub digest: String,
+}
 
 #[derive(Clone, PartialEq, Message)]
 struct UpdateImageRequest {
@@ -136,10 +139,17 @@ impl Client {
         }
     }
 
-    /// Images that have this label.
+    pub async fn image(&self, name: &str) -> Result<Option<Image>, Status> {
+        Ok(self.images(format!("name=={name:?}")).await?.pop())
+    }
+
     pub async fn images_with_label(&self, label: &str) -> Result<Vec<Image>, Status> {
+        self.images(format!("labels.{label:?}")).await
+    }
+
+    async fn images(&self, filter: String) -> Result<Vec<Image>, Status> {
         let path = PathAndQuery::from_static("/containerd.services.images.v1.Images/List");
-        let request = ListImagesRequest { filters: vec![format!("labels.{label:?}")] };
+        let request = ListImagesRequest { filters: vec![filter] };
         let answer: ListImagesResponse = self.call(path, request).await?;
         Ok(answer.images)
     }

@@ -1,4 +1,4 @@
-//! A container image without files, for tests of what stores and transports images.
+//! A container image with one file, for tests of what stores and transports images.
 //!
 //! Used by the tests of `worker` and `controller`.
 
@@ -15,15 +15,14 @@ pub struct Image {
 }
 
 impl Image {
-    /// Images with other `content` have other digests.
+    /// `content` is that of its file, `/file`.
     pub fn new(content: &str) -> Image {
-        // The end of an archive, and all of an empty one.
-        let layer = vec![0; 1024];
+        let layer = tar([("file".to_owned(), content.into())]);
         let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
         let configuration = json!({
             "architecture": architecture,
             "os": "linux",
-            "config": {"Env": [content]},
+            "config": {},
             "rootfs": {"type": "layers", "diff_ids": [digest(&layer)]},
         });
         let configuration = configuration.to_string().into_bytes();
@@ -35,6 +34,18 @@ impl Image {
         });
         Image { manifest: manifest.to_string().into_bytes(), blobs: [configuration, layer] }
     }
+}
+
+/// An archive of files, each a path and its content.
+pub fn tar(files: impl IntoIterator<Item = (String, Vec<u8>)>) -> Vec<u8> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for (path, content) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o644);
+        archive.append_data(&mut header, path, content.as_slice()).unwrap();
+    }
+    archive.into_inner().unwrap()
 }
 
 pub fn digest(content: &[u8]) -> String {
