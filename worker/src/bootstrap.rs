@@ -191,6 +191,8 @@ impl ApiAccess {
         if waits {
             tracing::info!("this node has joined the cluster");
         }
+        // The kubelet does not sync it, and from here on the node can't request another one.
+        files::sync(&self.certificate)?;
         write(&paths.kubelet_kubeconfig(), &self.with_certificate(&self.server))?;
         // The token in it has done its work.
         Ok(remove(&bootstrap_copy(paths))?)

@@ -163,6 +163,12 @@ fn write_temporary<E: From<FileError>>(
     Ok(file.sync_all().map_err(failed("sync"))?)
 }
 
+/// Makes a file that another program has written durable, and its name.
+pub fn sync(path: &Path) -> Result<(), FileError> {
+    File::open(path).and_then(|file| file.sync_all()).map_err(FileError::on("sync", path))?;
+    sync_directory_of(path)
+}
+
 fn sync_directory_of(path: &Path) -> Result<(), FileError> {
     let directory = path.parent().expect("a file that was just renamed into place has a parent directory");
     File::open(directory).and_then(|d| d.sync_all()).map_err(FileError::on("sync directory", directory))

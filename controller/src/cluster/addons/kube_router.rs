@@ -9,10 +9,10 @@ const CNI_DIR: &str = "/etc/cni/net.d";
 const CNI_FILE: &str = "/etc/cni/net.d/10-kuberouter.conflist";
 
 /// Writes the network's configuration only once, because kube-router adds the node's address ranges to it. Files of another network
-/// that kubelet would prefer are removed.
+/// that kubelet would prefer are removed. An empty file, as a power cut leaves it, is replaced.
 const INSTALL_CONFIGURATION: &str = "\
 set -e
-[ ! -f /etc/cni/net.d/10-kuberouter.conflist ] || exit 0
+[ ! -s /etc/cni/net.d/10-kuberouter.conflist ] || exit 0
 rm -f /etc/cni/net.d/*.conf
 cp /etc/kube-router/cni-conf.json /etc/cni/net.d/.tmp-kuberouter-cfg
 mv /etc/cni/net.d/.tmp-kuberouter-cfg /etc/cni/net.d/10-kuberouter.conflist
