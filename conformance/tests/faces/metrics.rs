@@ -132,22 +132,6 @@ fn load(face: &Face, ports: Ports) {
         let answer = post(ports.client(), "/v3/kv/txn", body);
         assert_eq!(answer["code"], serde_json::Value::Null, "{answer}");
     }
-    // A gRPC message of one byte, which is no protobuf.
-    std::fs::write(face.file("malformed"), [0, 0, 0, 0, 1, 0xff]).expect("a file");
-    for method in ["Watch/Watch", "Lease/LeaseKeepAlive"] {
-        let mut curl = Command::new("curl");
-        curl.args([
-            "--http2-prior-knowledge",
-            "--max-time",
-            "60",
-            "-H",
-            "content-type: application/grpc",
-            "--data-binary",
-            "@malformed",
-        ]);
-        curl.arg(format!("http://127.0.0.1:{}/etcdserverpb.{method}", ports.client));
-        curl.current_dir(face.file("")).output().expect("curl runs");
-    }
     run(&["compact", "5", "--physical"]);
     run(&["defrag"]);
     run(&["snapshot", "save", "snapshot.db"]);
@@ -194,7 +178,6 @@ fn every_series_of_etcd_is_there_and_counts_the_same() {
     for name in [
         "etcd_mvcc_put_total",
         "etcd_mvcc_txn_total",
-        "etcd_network_server_stream_failures_total",
         "etcd_debugging_mvcc_keys_total",
         "etcd_debugging_mvcc_current_revision",
         "etcd_debugging_mvcc_compact_revision",
@@ -341,4 +324,30 @@ fn watchers_and_their_events_are_counted() {
         counted
     });
     assert_eq!(counted, [1.0, 2.0, 3.0]);
+}
+
+/// etcd counts none of these, because gRPC has cancelled the stream before it looks.
+#[test]
+fn streams_with_malformed_requests_are_counted() {
+    let ([_, face], ports) = (etcds(), Ports::new());
+    let running = face.start(ports, &[]);
+    // A gRPC message of one byte, which is no protobuf.
+    std::fs::write(face.file("malformed"), [0, 0, 0, 0, 1, 0xff]).expect("a file");
+    for method in ["Watch/Watch", "Lease/LeaseKeepAlive"] {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "--http2-prior-knowledge",
+            "--max-time",
+            "60",
+            "-H",
+            "content-type: application/grpc",
+            "--data-binary",
+            "@malformed",
+        ]);
+        curl.arg(format!("http://127.0.0.1:{}/etcdserverpb.{method}", ports.client));
+        curl.current_dir(face.file("")).output().expect("curl runs");
+    }
+    let scrape = Scrape::parse(&get(ports.client(), "/metrics").body);
+    assert_eq!(scrape.sum("etcd_network_server_stream_failures_total"), 2.0);
+    running.end();
 }
