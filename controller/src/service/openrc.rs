@@ -34,8 +34,8 @@ pub fn script(definition: &Definition) -> String {
          rc_ulimit=\"${{rc_ulimit:--n 1048576 -u unlimited}}\"\n\
          \n\
          depend() {{\n\
-         \tneed cgroups net\n\
-         \tuse dns logger\n\
+         \tneed cgroups\n\
+         \tuse net dns logger\n\
          \tafter firewall\n\
          }}\n",
         description = quoted(definition.role.description()),
