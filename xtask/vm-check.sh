@@ -77,7 +77,7 @@ first_boot() {
     k0s start
     eventually serves
     [ "$(pgrep -ox httpd)" = "$pod" ]
-    [ "$(k0s kubectl exec web -- sh -c 'cd /sys/fs/cgroup; cat memory.max || cat memory/memory.limit_in_bytes')" = $((32 << 20)) ]
+    [ "$(k0s kubectl exec web -- sh -c 'cd /sys/fs/cgroup; cat memory.max 2>/dev/null || cat memory/memory.limit_in_bytes')" = $((32 << 20)) ]
 
     step "the power is cut right after a write"
     sync before

@@ -2,13 +2,15 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use worker::files::FileError;
 
 use super::{Definition, ServiceError, output, run};
 
 const RUNLEVEL: &str = "default";
+/// Has a directory for each runlevel, with links to its services.
+const RUNLEVELS: &str = "/etc/runlevels";
 
 /// The script that has `supervise-daemon` keep k0s running.
 ///
@@ -65,8 +67,16 @@ pub fn enable(name: &str) -> Result<(), ServiceError> {
     run("rc-update", &["add", name, RUNLEVEL])
 }
 
+/// Takes the service out of the runlevels that have it. `rc-update --all` would fail for each of the others.
 pub fn disable(name: &str) -> Result<(), ServiceError> {
-    run("rc-update", &["--all", "delete", name])
+    let runlevels = Path::new(RUNLEVELS);
+    for runlevel in fs::read_dir(runlevels).map_err(FileError::on("read", runlevels))? {
+        let runlevel = runlevel.map_err(FileError::on("read", runlevels))?;
+        if runlevel.path().join(name).is_symlink() {
+            run("rc-update", &["delete", name, &runlevel.file_name().to_string_lossy()])?;
+        }
+    }
+    Ok(())
 }
 
 pub fn is_active(name: &str) -> Result<bool, ServiceError> {
