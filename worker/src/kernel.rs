@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 /// Modules, and a path that exists when the kernel has their function.
 const MODULES: [(&str, &str); 4] = [
     ("overlay", "/sys/module/overlay"),
-    ("nf_conntrack", "/proc/sys/net/netfilter"),
+    ("nf_conntrack", "/proc/sys/net/netfilter/nf_conntrack_max"),
     ("br_netfilter", "/proc/sys/net/bridge"),
     ("ip_tables", "/proc/net/ip_tables_names"),
 ];
