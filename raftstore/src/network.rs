@@ -425,7 +425,7 @@ async fn greet(local: Arc<Local>, socket: Socket) -> Option<(Greeting, Connectio
         local.state_machine.stranger(socket);
         return None;
     }
-    let caller = format!("{socket:?}");
+    let caller = socket.caller();
     let greeted = accept(socket, local.tls.as_ref(), |greeting| local.check(greeting)).await;
     greeted.inspect_err(|error| local.log_refusal(&caller, error)).ok()
 }

@@ -86,6 +86,14 @@ pub enum Socket {
 }
 
 impl Socket {
+    /// Address of the other side, for messages.
+    pub fn caller(&self) -> String {
+        match self {
+            Socket::Tcp(stream) => stream.peer_addr().map_or("unknown".into(), |address| address.to_string()),
+            Socket::Unix(_) => "this machine".into(),
+        }
+    }
+
     /// Shows the first bytes without reading them.
     pub async fn peek(&self, bytes: &mut [u8]) -> io::Result<usize> {
         match self {
