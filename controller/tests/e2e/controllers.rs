@@ -27,6 +27,10 @@ const MEDIAN_GAP_MAX: Duration = Duration::from_secs(2);
 /// Pause of a client whose write has failed.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 
+/// Writes that must succeed after an accident, and the time limit for each.
+const WRITES_AFTER: usize = 200;
+const WRITE_MAX: Duration = Duration::from_secs(180);
+
 /// Machines of the test. The last two join for a while.
 const MACHINES: usize = 5;
 
@@ -323,11 +327,10 @@ fn written_through(
         writes.recv().unwrap();
         accident(machines);
         // Further writes after the accident: the first of them ends the gap.
-        let killed = Instant::now();
-        while writes.try_iter().count() < 20 && killed.elapsed() < GAP_MAX * 2 {
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        writes.try_iter().for_each(drop);
+        let go_on = (0..WRITES_AFTER).all(|_| writes.recv_timeout(WRITE_MAX).is_ok());
         stop.store(true, Ordering::Relaxed);
+        assert!(go_on, "writes have stopped after accident {round}");
         writer.join().unwrap()
     });
     let found = machines[&survivor].kubectl(&["get", "configmaps", "-o", "name"]);
