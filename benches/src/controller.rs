@@ -93,7 +93,7 @@ impl Controller {
         fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let path = if kind == Kind::Etcd { self.upstream.join("etcd") } else { self.kine.clone() };
         let exec = Instant::now();
-        let store = Program { kind, path, cores: Vec::new(), database: None }.start(&dir).await?;
+        let store = Program::new(kind, path).start(&dir).await?;
         let Endpoint::Tcp(address) = &store.endpoint else { bail!("the datastore was not started on TCP") };
         let mut command = Command::new(self.upstream.join(API_SERVER));
         let kept = arguments.iter().filter(|argument| !argument.starts_with("--etcd-servers="));

@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use proto::etcdserverpb::{PutRequest, StatusRequest};
+use anyhow::Result;
+use proto::etcdserverpb::PutRequest;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
@@ -16,7 +16,7 @@ use crate::endpoint::Connection;
 use crate::goals::Metric;
 use crate::load::{self, Outcome, Plan};
 use crate::request::{Create, fill};
-use crate::server::{Program, Server};
+use crate::server::{Program, Server, take_leader};
 
 const MEMBERS: usize = 3;
 const CONNECTIONS_EACH: usize = 3;
@@ -86,15 +86,7 @@ async fn create(connections: &[Connection], prefix: &str, duration: Duration) ->
 /// Kills the leader. Returns the time until another member has committed a write of a client that tries again and again, and the time
 /// until a write that was sent at once was answered.
 async fn lose_leader(mut members: Vec<Server>) -> Result<(Duration, Duration)> {
-    let mut leader = None;
-    for (number, member) in members.iter().enumerate() {
-        let status = member.endpoint.connect().await?.maintenance().status(StatusRequest {}).await?;
-        let status = status.into_inner();
-        if status.header.is_some_and(|header| header.member_id == status.leader) {
-            leader = Some(number);
-        }
-    }
-    let leader = members.swap_remove(leader.context("no member leads")?);
+    let mut leader = take_leader(&mut members).await?;
     let (one, other) = (members[0].endpoint.connect().await?, members[1].endpoint.connect().await?);
     let killed = Instant::now();
     leader.kill()?;

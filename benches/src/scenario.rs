@@ -406,7 +406,7 @@ impl Bench<'_> {
         ])
     }
 
-    async fn million(self, program: &Program, dir: &Path) -> Result<Figures> {
+    async fn million(mut self, program: &Program, dir: &Path) -> Result<Figures> {
         let prefix = "/registry/million/";
         let list = || List { kv: self.connection(0).kv(), prefix: prefix.into(), limit: LIST_LIMIT };
         let (small, medium, all) = (self.effort.keys / 1_000, self.effort.keys / 10, self.effort.keys);
@@ -417,7 +417,8 @@ impl Bench<'_> {
         let of_100k = self.load(self.effort.brief(), vec![list()]).await?.latency_at(0.5);
         fill(&self.connections, prefix, medium..all, MILLION_BYTES).await?;
         sleep(SETTLE).await;
-        let (anonymous, on_disk) = (self.process().memory()?.anonymous_bytes, allocated_bytes(dir)?);
+        let (anonymous, on_disk) =
+            (self.process().memory()?.anonymous_bytes, allocated_bytes(self.server.dir())?);
         let of_1m = self.load(self.effort.brief(), vec![list()]).await?.latency_at(0.5);
         let mut pages = ListAll {
             connection: self.connection(0).clone(),
@@ -441,10 +442,9 @@ impl Bench<'_> {
         restore_snapshot(program, &file, dir)?;
         let restored = begun.elapsed();
 
-        self.server.kill()?;
-        let restarted = program.start(dir).await.context("after kill -9")?;
-        let restart = restarted.ready_after;
-        restarted.stop().await?;
+        program.restart(&mut self.server).await.context("after kill -9")?;
+        let restart = self.server.ready_after;
+        self.server.stop().await?;
         Ok(vec![
             (Metric::List1kP50, ms(of_1k)),
             (Metric::List100kP50, ms(of_100k)),

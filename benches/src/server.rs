@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use proto::etcdserverpb::RangeRequest;
+use proto::etcdserverpb::{RangeRequest, StatusRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -103,11 +103,16 @@ pub struct Program {
     pub cores: Vec<usize>,
     /// Endpoint of a database server, for kine and ours; none: a file in the server's directory.
     pub database: Option<String>,
+    /// Members that `start` starts; more than one for etcd and our raft store only.
+    pub members: usize,
 }
 
 #[derive(Debug)]
 pub struct Server {
+    command: Command,
     child: Child,
+    /// The other members of a group that `Program::start` has started.
+    followers: Vec<Server>,
     pub endpoint: Endpoint,
     exec: Instant,
     /// From exec to the first linearizable read that was answered.
@@ -115,16 +120,40 @@ pub struct Server {
 }
 
 impl Program {
+    pub fn new(kind: Kind, path: PathBuf) -> Self {
+        Self { kind, path, cores: Vec::new(), database: None, members: 1 }
+    }
+
     pub fn on(&self, cores: &[usize]) -> Self {
         Self { cores: cores.to_vec(), ..self.clone() }
     }
 
-    /// Starts on the data in `dir`, which may be empty, and waits until the server answers.
+    /// Starts on the data in `dir`, which may be empty, and waits until the server answers. Of a group it returns the leader.
     pub async fn start(&self, dir: &Path) -> Result<Server> {
+        if self.members > 1 {
+            let mut members = self.start_group(dir, self.members).await?;
+            let mut leader = take_leader(&mut members).await?;
+            leader.followers = members;
+            return Ok(leader);
+        }
         let [client, peer] = free_ports(2)?[..] else { unreachable!("two were asked for") };
         let mut server = self.spawn(dir, client, &[peer], 0)?;
-        server.wait(dir).await?;
+        server.wait().await?;
         Ok(server)
+    }
+
+    /// Kills a server and its followers, starts them again, and waits until the server answers.
+    pub async fn restart(&self, server: &mut Server) -> Result<()> {
+        let mut followers = std::mem::take(&mut server.followers);
+        for member in followers.iter_mut().chain([&mut *server]) {
+            member.kill()?;
+        }
+        let exec = Instant::now();
+        for member in followers.iter_mut().chain([&mut *server]) {
+            (member.exec, member.child) = (exec, spawn_on(&self.cores, &mut member.command)?);
+        }
+        server.followers = followers;
+        server.wait().await
     }
 
     /// Starts members of a new group, each in a directory of its own, and waits until all of them answer.
@@ -137,8 +166,8 @@ impl Program {
             std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
             servers.push(self.spawn(dir, clients[number], peers, number)?);
         }
-        for (server, dir) in servers.iter_mut().zip(&dirs) {
-            server.wait(dir).await?;
+        for server in &mut servers {
+            server.wait().await?;
         }
         Ok(servers)
     }
@@ -156,14 +185,14 @@ impl Program {
         let child = spawn_on(&self.cores, &mut command)
             .with_context(|| format!("cannot run {}", self.path.display()))?;
         let endpoint = Endpoint::Tcp(format!("127.0.0.1:{client}"));
-        Ok(Server { child, endpoint, exec, ready_after: Duration::ZERO })
+        Ok(Server { command, child, followers: Vec::new(), endpoint, exec, ready_after: Duration::ZERO })
     }
 }
 
 impl Server {
-    async fn wait(&mut self, dir: &Path) -> Result<()> {
+    async fn wait(&mut self) -> Result<()> {
         while !answers(&self.endpoint).await {
-            let log = dir.join(LOG);
+            let log = self.dir().join(LOG);
             if let Some(status) = self.child.try_wait()? {
                 bail!("the server ended at once ({status}), see {}", log.display());
             }
@@ -176,6 +205,11 @@ impl Server {
         Ok(())
     }
 
+    /// Directory of the server's data and log.
+    pub fn dir(&self) -> &Path {
+        self.command.get_current_dir().expect("a server is started in its directory")
+    }
+
     pub fn process(&self) -> Process {
         Process { pid: self.child.id() }
     }
@@ -184,7 +218,7 @@ impl Server {
         Ok(self.endpoint.connect_many(count).await?)
     }
 
-    pub fn kill(mut self) -> Result<()> {
+    pub fn kill(&mut self) -> Result<()> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
@@ -211,6 +245,18 @@ impl Drop for Server {
         self.child.kill().ok();
         self.child.wait().ok();
     }
+}
+
+/// Takes the leader out of the members of a group.
+pub async fn take_leader(members: &mut Vec<Server>) -> Result<Server> {
+    for (number, member) in members.iter().enumerate() {
+        let status = member.endpoint.connect().await?.maintenance().status(StatusRequest {}).await?;
+        let status = status.into_inner();
+        if status.header.is_some_and(|header| header.member_id == status.leader) {
+            return Ok(members.swap_remove(number));
+        }
+    }
+    bail!("no member leads")
 }
 
 pub(crate) fn log_file(path: &Path) -> Result<File> {

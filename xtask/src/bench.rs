@@ -21,6 +21,9 @@ pub struct Options {
     /// Rows of the goals to measure, for example 7,8,9 [default: all]
     #[arg(long)]
     rows: Option<String>,
+    /// Members of etcd and of our raft store; with more than one, the other servers are left out
+    #[arg(long, default_value_t = 1)]
+    members: u32,
 }
 
 pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -> Result<()> {
@@ -29,6 +32,7 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
     let mut suite = Command::new(release.join("benches"));
     suite.arg("suite").arg("--kine").arg(release.join("kine")).arg("--k0s").arg(release.join("k0s"));
     suite.arg("--upstream").arg(upstream).arg("--work-dir").arg(cache.scratch("bench"));
+    suite.args(["--members", &options.members.to_string()]);
     if options.quick {
         suite.arg("--quick");
     } else {

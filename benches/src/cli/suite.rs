@@ -1,6 +1,7 @@
 //! `benches suite`, which `cargo xtask bench` calls with the paths of everything it has built.
 
 use std::fs;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -36,6 +37,9 @@ pub struct Options {
     /// Servers to measure [default: all]; a row needs both sides
     #[arg(long, value_delimiter = ',')]
     servers: Vec<Kind>,
+    /// Members of etcd and of our raft store; with more than one, the other servers are left out
+    #[arg(long, default_value = "1")]
+    members: NonZeroUsize,
     #[arg(long, default_value_t = 0)]
     server_core: usize,
     #[arg(long, default_value_t = 1)]
@@ -53,7 +57,7 @@ impl Options {
         let effort = if self.quick { Effort::QUICK } else { Effort::FULL };
         let rounds = self.rounds.unwrap_or(if self.quick { 1 } else { 5 });
         ensure!(rounds > 0, "--rounds must be at least 1");
-        let program = |kind, path| Program { kind, path, cores: Vec::new(), database: None };
+        let program = |kind, path| Program { members: self.members.get(), ..Program::new(kind, path) };
         let mut programs = vec![
             program(Kind::Ours, self.kine.clone()),
             program(Kind::Raft, self.kine.clone()),
@@ -61,6 +65,7 @@ impl Options {
             program(Kind::Kine, self.upstream.join("kine")),
         ];
         programs.retain(|program| self.servers.is_empty() || self.servers.contains(&program.kind));
+        programs.retain(|program| program.members == 1 || matches!(program.kind, Kind::Raft | Kind::Etcd));
         let header = self.header(&programs, rounds)?;
         let suite = Suite {
             programs,
@@ -106,6 +111,13 @@ impl Options {
             "- load average at the start (0 is best): {}\n",
             load.split(' ').next().unwrap_or("unknown")
         );
+        if self.members.get() > 1 {
+            text += &format!(
+                "- {} members share the server's core and the disk, except in rows 36 and up. Clients use the leader. CPU and memory \
+                 are the leader's, written bytes those of all members.\n",
+                self.members
+            );
+        }
         for program in programs {
             text += &format!("- {}: {}\n", program.kind.name(), release(&program.path)?);
         }
