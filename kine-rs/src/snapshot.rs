@@ -17,24 +17,22 @@ pub use save::Arriving;
 use crate::about::{About, minor_release};
 use crate::apply::Identity;
 use crate::batch::Location;
+use crate::bbolt::WriteError;
 use crate::bbolt::etcd::{
     Auth, ClusterSettings, ConfState, Image, LeaseRecord, Member, Meta, RecordKey, SnapshotPlan,
     SnapshotPlanner, SnapshotWriter,
 };
-use crate::bbolt::{Digest, Hasher, WriteError};
 use crate::mvcc::hash::{encode, record, record_key};
 use crate::mvcc::{Granted, ReadView, State, Version};
 use crate::pin::{Pin, PinLost};
 use crate::rows::{ReadError, RowReader, RowRef, ScanFrom};
 use proto::etcdserverpb::AlarmMember;
-use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::thread;
 
-/// Rows measured in a walk over the index: 8 MiB, twice that while they are gathered.
-const LENGTHS_MAX: usize = 1 << 19;
+/// Rows measured in a walk over the index: 16 MiB.
+const LENGTHS_MAX: usize = 1 << 20;
 /// Rows and value bytes read at a time: a piece is about as long.
-const PIECE_ROWS_MAX: usize = 1000;
+const PIECE_ROWS_MAX: usize = 2000;
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -45,8 +43,6 @@ pub enum SnapshotError {
     Abandoned(#[from] PinLost),
     #[error(transparent)]
     Write(#[from] WriteError),
-    #[error("no thread can be started: {0}")]
-    Thread(std::io::Error),
 }
 
 /// The view and the rows that a snapshot is made from.
@@ -63,10 +59,6 @@ pub struct Snapshot {
     next: ScanFrom,
     /// `None` once the file is complete.
     writer: Option<SnapshotWriter<Vec<u8>>>,
-    /// The next piece.
-    made: Option<Vec<u8>>,
-    /// Digest of the pieces that were handed out.
-    hasher: Hasher,
     /// A row as it is written.
     record: Vec<u8>,
 }
@@ -77,17 +69,13 @@ impl Snapshot {
         let plan = measure(&source, image)?;
         let file_len = plan.file_len();
         let writer = SnapshotWriter::new(Vec::new(), plan)?;
-        let mut snapshot = Snapshot {
+        Ok(Snapshot {
             source,
             file_len,
             next: ScanFrom::Location(0),
             writer: Some(writer),
-            made: None,
-            hasher: Hasher::default(),
             record: Vec::new(),
-        };
-        snapshot.made = snapshot.make()?;
-        Ok(snapshot)
+        })
     }
 
     /// Length of the file, without the digest.
@@ -97,21 +85,6 @@ impl Snapshot {
 
     /// The next piece of the file, not empty; `None` after the last. Blocks.
     pub fn piece(&mut self) -> Result<Option<Vec<u8>>, SnapshotError> {
-        let Some(piece) = self.made.take() else { return Ok(None) };
-        let mut hasher = std::mem::take(&mut self.hasher);
-        // The digest takes as long as making a piece, so another processor does that meanwhile.
-        self.made = thread::scope(|scope| {
-            let next =
-                thread::Builder::new().name("kine-snapshot".into()).spawn_scoped(scope, || self.make());
-            hasher.update(&piece);
-            next.map_err(SnapshotError::Thread)?.join().unwrap_or_else(|panic| resume_unwind(panic))
-        })?;
-        self.hasher = hasher;
-        Ok(Some(piece))
-    }
-
-    /// Makes a piece.
-    fn make(&mut self) -> Result<Option<Vec<u8>>, SnapshotError> {
         while let Some(mut writer) = self.writer.take() {
             let (mut last, mut written) = (None, Ok(()));
             visit(&self.source, self.next, &mut |row| {
@@ -140,11 +113,6 @@ impl Snapshot {
         }
         Ok(None)
     }
-
-    /// SHA-256 of the file, after its last piece.
-    pub fn digest(self) -> Digest {
-        self.hasher.finish()
-    }
 }
 
 /// Shows the rows of the view from `from` on, up to a piece.
@@ -163,17 +131,14 @@ fn visit(source: &Source, from: ScanFrom, each: &mut dyn FnMut(RowRef<'_>)) -> R
 fn measure(source: &Source, image: &Image) -> Result<SnapshotPlan, SnapshotError> {
     let mut planner = SnapshotPlanner::new(image)?;
     let mut from = 0;
-    loop {
+    while from < source.view.next_location {
         source.pin.touch()?;
-        let lengths = lengths(&source.view, from);
+        let (lengths, end) = lengths(&source.view, from, LENGTHS_MAX);
         for Length { tombstone, len, .. } in &lengths {
             // Of the key, too, only the length counts.
             planner.record(RecordKey { main: 0, sub: 0, tombstone: *tombstone }, *len as usize)?;
         }
-        match lengths.last() {
-            Some(last) if lengths.len() == LENGTHS_MAX => from = last.location + 1,
-            _ => break,
-        }
+        from = end;
     }
     if let Some(key) = raise(source)? {
         planner.record(key, 0)?;
@@ -188,22 +153,22 @@ struct Length {
     len: u32,
 }
 
-/// The first rows from location `from` on, in the order in which they are stored.
-fn lengths(view: &State, from: Location) -> Vec<Length> {
-    let mut found = Vec::new();
+/// The first rows from location `from` on, in the order in which they are stored, and the location at which the others begin.
+fn lengths(view: &State, from: Location, rows_max: usize) -> (Vec<Length>, Location) {
+    let (mut found, mut end) = (Vec::new(), view.next_location);
     view.kept(|key, version| {
-        if version.location >= from {
+        if (from..end).contains(&version.location) {
             let len = record(key.len(), version).encoded_len() as u32;
             found.push(Length { location: version.location, tombstone: version.is_tombstone(), len });
         }
-        if found.len() == 2 * LENGTHS_MAX {
-            found.select_nth_unstable_by_key(LENGTHS_MAX, |length| length.location);
-            found.truncate(LENGTHS_MAX);
+        if found.len() == rows_max {
+            let kept = rows_max / 4 * 3;
+            end = found.select_nth_unstable_by_key(kept, |length| length.location).1.location;
+            found.truncate(kept);
         }
     });
     found.sort_unstable_by_key(|length| length.location);
-    found.truncate(LENGTHS_MAX);
-    found
+    (found, end)
 }
 
 /// True if compaction keeps the row. As in etcd this includes a tombstone of the compacted revision itself.
@@ -257,5 +222,39 @@ pub fn image(view: &State, identity: &Identity, about: &About, members: Vec<Memb
         members,
         removed_members: Vec::new(),
         unknown: Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::{Batch, Row};
+
+    #[test]
+    fn several_walks_measure_every_row_once_and_in_order() {
+        let row = |location: Location| {
+            let revision = location as i64 + 1;
+            let version = Version {
+                mod_revision: revision,
+                create_revision: revision,
+                version: 1,
+                location,
+                ..Version::default()
+            };
+            // Keys are in another order than rows.
+            Row { sub: 0, key: (location * 37 % 101).to_string().into(), version, value: Default::default() }
+        };
+        let mut state = State::default();
+        state.absorb(&Batch { rows: (1..=100).map(row).collect(), ..Batch::default() });
+        for rows_max in [8, 100, 101] {
+            let (mut measured, mut from) = (Vec::new(), 0);
+            while from < state.next_location {
+                let (found, end) = lengths(&state, from, rows_max);
+                assert!(found.len() <= rows_max);
+                measured.extend(found.iter().map(|length| length.location));
+                from = end;
+            }
+            assert_eq!(measured, Vec::from_iter(1..=100));
+        }
     }
 }

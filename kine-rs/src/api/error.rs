@@ -193,9 +193,7 @@ impl From<SnapshotError> for Status {
         match error {
             SnapshotError::Read(error) => error.into(),
             SnapshotError::Abandoned(_) => Status::aborted(format!("etcdserver: {error}")),
-            SnapshotError::Write(_) | SnapshotError::Thread(_) => {
-                Status::internal(format!("etcdserver: {error}"))
-            }
+            SnapshotError::Write(_) => Status::internal(format!("etcdserver: {error}")),
         }
     }
 }

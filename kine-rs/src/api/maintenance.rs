@@ -10,6 +10,7 @@ use super::read::holding;
 use crate::about::minor_release;
 use crate::apply::{ApplyError, Command, Reply};
 use crate::auth::Caller;
+use crate::bbolt::Hasher;
 use crate::metrics::Metrics;
 use crate::mvcc::range::read_revision;
 use crate::mvcc::{Release, State};
@@ -302,19 +303,22 @@ fn stream(
             }))
         };
         let mut making = make(snapshot);
-        let snapshot = loop {
+        let mut hasher = Hasher::default();
+        loop {
             let made = making.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
             let (snapshot, piece) = made?;
-            let Some(piece) = piece else { break snapshot };
+            let Some(piece) = piece else { break };
             making = make(snapshot);
             let mut piece = Bytes::from(piece);
             while !piece.is_empty() {
                 let blob = piece.split_to(piece.len().min(SNAPSHOT_BLOB_BYTES));
                 remaining_bytes -= blob.len() as u64;
+                // Costs as much as encrypting it, which this thread does, too.
+                hasher.update(&blob);
                 yield message(remaining_bytes, blob);
             }
-        };
-        yield message(0, snapshot.digest().to_vec().into());
+        }
+        yield message(0, hasher.finish().to_vec().into());
         metrics.upkeep.snapshot_seconds.observe(started.elapsed().as_secs_f64());
     }
 }
