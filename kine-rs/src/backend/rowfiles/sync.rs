@@ -21,7 +21,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Bytes that are written out at a time. Writes of the log, for which clients wait, are delayed by this much at most.
-const PART_BYTES: u64 = 512 << 10;
+const PART_BYTES: u64 = 256 << 10;
+/// Pause after a part, unless further requests wait. A sync of the log also waits for all parts that the disk has in its cache.
+const PAUSE: Duration = Duration::from_millis(2);
 
 /// Requests that wait. At this bound the writer waits for the disk.
 const REQUESTS_MAX: usize = 16;
@@ -110,7 +112,12 @@ fn run(fsync: bool, asked: &Receiver<Request>, progress: &Progress, sealed: &dyn
                 }
             };
             let is_new = segment.header.sequence > progress.sequence.load(Ordering::Relaxed);
-            match disk.make_durable(segment, is_new, seals.then_some(commit)) {
+            let pause = || {
+                if waiting.is_empty() {
+                    waiting.extend(asked.recv_timeout(PAUSE));
+                }
+            };
+            match disk.make_durable(segment, is_new, seals.then_some(commit), pause) {
                 Ok(()) => {}
                 Err(error) if is_temporary(&error) => {
                     tracing::warn!(file = %segment.path.display(), %error, "cannot complete a row file yet; trying again");
@@ -152,12 +159,18 @@ struct Disk {
 
 impl Disk {
     /// Makes a file durable, and then its table if it is complete. Only an error of writing the table can be temporary.
-    fn make_durable(&mut self, segment: &Segment, is_new: bool, complete: Option<Commit>) -> io::Result<()> {
+    fn make_durable(
+        &mut self,
+        segment: &Segment,
+        is_new: bool,
+        complete: Option<Commit>,
+        pause: impl FnMut(),
+    ) -> io::Result<()> {
         let begin = if self.written.0 == segment.header.sequence { self.written.1 } else { 0 };
         let end = segment.read(|table| table.end);
         if self.fsync {
             // Never temporary: the kernel may have dropped the data.
-            sync(segment, begin..end).map_err(io::Error::other)?;
+            sync(segment, begin..end, pause).map_err(io::Error::other)?;
             if is_new {
                 self.sync_names(segment)?;
             }
@@ -179,9 +192,10 @@ impl Disk {
     }
 }
 
-fn sync(segment: &Segment, new: Range<u64>) -> io::Result<()> {
+fn sync(segment: &Segment, new: Range<u64>, mut pause: impl FnMut()) -> io::Result<()> {
     for begin in new.clone().step_by(PART_BYTES as usize) {
         write_out(&segment.file, begin, PART_BYTES.min(new.end - begin))?;
+        pause();
     }
     segment.file.sync_data()
 }
