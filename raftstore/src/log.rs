@@ -8,6 +8,7 @@
 //! An error is final unless [`is_temporary`] says otherwise: the caller ends the process, because it is unknown which bytes have reached
 //! the disk. After a temporary one, such as a full disk, the same batch can be written again.
 
+mod blocks;
 pub mod inspect;
 mod open;
 mod record;
@@ -21,6 +22,7 @@ pub use segment::Owner;
 
 use crate::rules::{Rule, broken};
 use crate::vfs::{Vfs, VfsFile};
+use blocks::Blocks;
 use bytes::Bytes;
 use segment::SEGMENT_HEADER_BYTES;
 use std::collections::VecDeque;
@@ -94,6 +96,9 @@ pub struct Log<V: Vfs> {
     segments: VecDeque<Segment<V::File>>,
     /// The file for the next segment, which already has its name.
     next: Option<Arc<V::File>>,
+    /// True if `next` has been a segment before.
+    next_is_recycled: bool,
+    blocks: Blocks,
     /// Sequence number of the last file that was created ahead of its use, or is being created.
     preparing: u64,
     /// Offset in the current segment from which on the next file is created.
@@ -139,7 +144,8 @@ impl<V: Vfs> Log<V> {
             });
         }
         let current = self.segments.back_mut().expect("a log has a current segment");
-        if let Err(error) = current.file.write_at(start as u64, &self.buffer) {
+        let zeroed = self.blocks.zero_ahead(&*current.file, start..start + self.buffer.len());
+        if let Err(error) = zeroed.and_then(|()| current.file.write_at(start as u64, &self.buffer)) {
             self.previous = previous;
             // It is not the last batch.
             self.buffer.clear();
@@ -173,7 +179,7 @@ impl<V: Vfs> Log<V> {
             // Writing over a file that has its blocks needs no change of metadata, so each later sync is faster.
             self.vfs.rename(&segment::name(old.sequence), &segment::name(self.current().sequence + 1))?;
             self.vfs.sync_names()?;
-            self.next = Some(old.file);
+            (self.next, self.next_is_recycled) = (Some(old.file), true);
         }
         Ok(())
     }
@@ -246,6 +252,8 @@ impl<V: Vfs> Log<V> {
             None => create(&self.vfs, sequence, self.segment_bytes)?,
         };
         self.segments.push_back(Segment { sequence, file, last_index: 0 });
+        let is_recycled = std::mem::take(&mut self.next_is_recycled);
+        self.blocks = Blocks::reserved(if is_recycled { 0 } else { self.segment_bytes });
         self.prepare_from = self.segment_bytes / 2;
         self.seed = segment::seed(self.owner, sequence);
         self.offset = SEGMENT_HEADER_BYTES;

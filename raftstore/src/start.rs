@@ -229,9 +229,8 @@ pub fn prepare<V: Vfs>(vfs: V, start: &Start, segment_bytes: usize) -> Result<Pr
     if !begun {
         log.write(&first_records(owner.member, start)?)?;
     }
-    drop(log);
     Identity::Member(owner).write(&vfs)?;
-    let (log, contents) = Log::open_with(vfs, owner, segment_bytes)?;
+    let (log, contents) = log.reopen()?;
     Ok(Prepared { owner, log, contents, given })
 }
 

@@ -12,7 +12,7 @@ pub fn inspect(vfs: &impl Vfs, out: &mut impl Write) -> io::Result<()> {
     sequences.sort_unstable();
     for sequence in sequences {
         let name = segment::name(sequence);
-        let bytes = read(&vfs.open(&name)?)?;
+        let bytes = read(&vfs.open(&name)?, u64::MAX)?;
         match segment::read_header(&bytes) {
             Some((found, owner)) if found == sequence => print_segment(&name, &bytes, owner, sequence, out)?,
             _ => writeln!(out, "{name}: prepared for later use")?,

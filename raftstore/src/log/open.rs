@@ -3,6 +3,7 @@
 //! Opening changes nothing but the tail of the last batch: what a crash has torn is cut off, and what is kept is synced, so that
 //! opening may itself be interrupted and repeated. Damage to bytes that had been durable is never cut off silently.
 
+use super::blocks::Blocks;
 use super::record::{HEADER_BYTES, Kind};
 use super::segment::{self, Found, Owner, SEGMENT_HEADER_BYTES};
 use super::{Log, Place, SEGMENT_BYTES, Segment};
@@ -130,6 +131,22 @@ impl<V: Vfs> Log<V> {
         owner: Owner,
         segment_bytes: usize,
     ) -> Result<(Log<V>, Contents<V::File>), OpenError> {
+        Log::open_up_to(vfs, owner, segment_bytes, u64::MAX)
+    }
+
+    /// Reads the log again. Of a new one, it skips the reserved space behind the records.
+    pub fn reopen(self) -> Result<(Log<V>, Contents<V::File>), OpenError> {
+        let end = if self.segments.len() == 1 { self.offset as u64 } else { u64::MAX };
+        Log::open_up_to(self.vfs, self.owner, self.segment_bytes, end)
+    }
+
+    /// No file has a record behind `end`.
+    fn open_up_to(
+        vfs: V,
+        owner: Owner,
+        segment_bytes: usize,
+        end: u64,
+    ) -> Result<(Log<V>, Contents<V::File>), OpenError> {
         let io = |name: &str| {
             let file = vfs.describe(name);
             move |error| OpenError::Io { file, error }
@@ -143,6 +160,8 @@ impl<V: Vfs> Log<V> {
             segment_bytes,
             segments: VecDeque::new(),
             next: None,
+            next_is_recycled: false,
+            blocks: Blocks::reserved(segment_bytes),
             preparing: 0,
             prepare_from: segment_bytes / 2,
             seed: 0,
@@ -156,7 +175,7 @@ impl<V: Vfs> Log<V> {
         for sequence in sequences {
             let name = segment::name(sequence);
             let file = Arc::new(vfs.open(&name).map_err(io(&name))?);
-            let bytes = read(&*file).map_err(io(&name))?;
+            let bytes = read(&*file, end).map_err(io(&name))?;
             if let Some((_, other)) = segment::read_header(&bytes).filter(|(_, other)| *other != owner) {
                 return Err(OpenError::Foreign { file: vfs.describe(&name), owner: other });
             }
@@ -220,8 +239,8 @@ impl<V: Vfs> Log<V> {
     }
 }
 
-pub fn read(file: &impl VfsFile) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; file.length()? as usize];
+pub fn read(file: &impl VfsFile, end: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; file.length()?.min(end) as usize];
     let count = file.read_at(0, &mut bytes)?;
     bytes.truncate(count);
     Ok(bytes)

@@ -59,6 +59,28 @@ fn released_files_are_used_again_and_their_old_records_stay_dead() {
     assert!(fs::read_dir(dir.path()).unwrap().count() <= 3);
 }
 
+#[test]
+fn zeros_go_ahead_of_small_batches_only_and_spare_every_record() {
+    const FILE_BYTES: usize = 1 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    write_file(dir.path(), &vec![0xff; FILE_BYTES]);
+    let open = || Log::open_with(Disk::open(dir.path()).unwrap(), OWNER, FILE_BYTES).unwrap();
+    let file = || fs::read(dir.path().join(segment::name(1))).unwrap();
+    let mut expected = Vec::new();
+    // Each round is a restart. The last one goes beyond the end of the file.
+    for (batches, bytes, ahead) in [(40, 5000, Some(0xff)), (40, 1000, Some(0)), (300, 3000, None)] {
+        let (mut log, _) = open();
+        for _ in 0..batches {
+            let (index, payload) = (expected.len() as u64 + 1, vec![7; bytes]);
+            log.write(&[entry(index, 1, &payload)]).unwrap();
+            expected.push((index, 1, payload));
+        }
+        assert!(ahead.is_none_or(|byte| file()[log.offset + 8192] == byte), "batches of {bytes} bytes");
+    }
+    assert!(entries(&open().1) == expected);
+    assert_eq!(file().len(), FILE_BYTES);
+}
+
 /// Writes two durable batches and one that a crash interrupts. Returns the file, the size of the durable part, and the whole size.
 fn three_batches(dir: &Path) -> (Vec<u8>, usize, usize) {
     let (mut log, _) = open(dir).unwrap();
