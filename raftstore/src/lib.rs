@@ -45,7 +45,7 @@ pub mod vfs;
 mod wire;
 
 pub use event::{CommittedEntry, Event, Install, Leadership, ReadTicket, Role, Ticket};
-pub use machine::{Applied, Follower, ProposeChangeError, Status};
+pub use machine::{Applied, Follower, ProposeChangeError, Status, UNAPPLIED_BYTES_MAX};
 pub use network::FILES_MAX;
 pub use network::requests::{Reply, Request, RequestError};
 pub use network::socket::{Address, Listener, Socket};

@@ -47,7 +47,7 @@ use std::sync::Arc;
 use terms::Answers;
 
 /// Committed payloads that the state machine hasn't applied yet. Further ones wait in the log.
-const UNAPPLIED_BYTES_MAX: usize = 64 << 20;
+pub const UNAPPLIED_BYTES_MAX: usize = 64 << 20;
 
 /// The log may grow to this many times [`Settings::log_bytes_kept`] while a follower catches up.
 const KEPT_FOR_FOLLOWERS: usize = 16;
@@ -151,8 +151,12 @@ pub struct Machine<F: VfsFile> {
     unapplied: VecDeque<(u64, usize)>,
     unapplied_bytes: usize,
     role: Role,
-    /// Number of the next call for an election after the end of the leader's process.
-    call: u32,
+    /// Number of the next call for an election after the end of the leader's process; `None`: none has ended yet.
+    call: Option<u32>,
+    /// Term at the start of this member.
+    first_term: u64,
+    /// Term and index of the last confirmation that was sent since the leader's last heartbeat.
+    confirmed: Option<(u64, u64)>,
     changing: Option<Changing>,
     change_result: Option<Result<(), ProposeChangeError>>,
     ticks: u64,
@@ -225,7 +229,9 @@ impl<F: VfsFile> Machine<F> {
             unapplied: VecDeque::new(),
             unapplied_bytes: 0,
             role: Role::NoLeader { term: vote.term },
-            call: 0,
+            call: None,
+            first_term: vote.term,
+            confirmed: None,
             changing: None,
             change_result: None,
             ticks: 0,
@@ -322,6 +328,8 @@ impl<F: VfsFile> Machine<F> {
         if message.msg_type == MessageType::MsgHeartbeat {
             // raft-rs panics when a leader believes that this member has more than it has.
             message.commit = message.commit.min(self.node.raft.raft_log.last_index());
+            // It may have been lost.
+            self.confirmed = None;
         }
         // Errors are about messages from members that were removed.
         let _ = self.node.step(message);
@@ -562,12 +570,19 @@ impl<F: VfsFile> Machine<F> {
         self.persisted_vote == (state.term, state.vote)
     }
 
+    /// True if the message confirms the same entries again. raft-rs answers each new commit index with one, of no use to the leader.
+    fn is_repetition(&mut self, message: &eraftpb::Message) -> bool {
+        let place = (message.term, message.index);
+        let confirms = message.msg_type == MessageType::MsgAppendResponse && !message.reject;
+        confirms && self.confirmed.replace(place) == Some(place)
+    }
+
     fn send(&mut self, message: eraftpb::Message) {
         if message.msg_type == MessageType::MsgSnapshot {
             let offers = self.node.store().offers.borrow();
             let offer = offers.ready.iter().find(|(member, _)| *member == message.to);
             self.departures.extend(offer.cloned());
-        } else {
+        } else if !self.is_repetition(&message) {
             // raft-rs joins all entries that it has for a follower to one message.
             let messages = wire::Message::from_raft(message);
             self.messages.extend(messages.into_iter().flat_map(|one| one.split(self.settings.message_bytes)));
@@ -594,7 +609,7 @@ impl<F: VfsFile> Machine<F> {
                 None => self.deliver_other(index, term),
             };
             self.delivered = index;
-            if kind == Kind::Entry {
+            if kind == Kind::Entry && bytes > 0 {
                 self.unapplied.push_back((index, bytes));
                 self.unapplied_bytes += bytes;
             }

@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tls::Tls;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// Messages that wait for one member on one channel. Further ones are dropped, which raft repairs.
@@ -154,6 +154,8 @@ pub struct Remote {
     pub local: Arc<Local>,
     pub id: u64,
     addresses: Arc<Mutex<Addresses>>,
+    /// Ends the pauses between attempts to connect.
+    is_back: Arc<Notify>,
 }
 
 struct Addresses {
@@ -166,7 +168,7 @@ struct Addresses {
 impl Remote {
     fn new(local: &Arc<Local>, id: u64, listed: Vec<String>) -> Remote {
         let addresses = Arc::new(Mutex::new(Addresses { listed, reached: None }));
-        Remote { local: Arc::clone(local), id, addresses }
+        Remote { local: Arc::clone(local), id, addresses, is_back: Arc::default() }
     }
 
     fn addresses(&self) -> MutexGuard<'_, Addresses> {
@@ -273,6 +275,13 @@ impl Network {
         }
     }
 
+    /// Connects at once to a member that was out of reach and has connected to here.
+    pub fn call_back(&self, id: u64) {
+        if let Some(peer) = self.peers.get(&id) {
+            peer.remote.is_back.notify_waiters();
+        }
+    }
+
     /// Ends the requests to a member that leads no more. It may be out of reach, and its answers would never come.
     pub fn hang_up(&mut self, id: u64) {
         if let Some(peer) = self.peers.get_mut(&id) {
@@ -344,7 +353,7 @@ async fn feed(remote: Remote, channel: Channel, mut queue: mpsc::Receiver<wire::
         if remote.local.arrivals.send(Arrival::Unreachable(remote.id)).await.is_err() {
             return;
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::timeout(pause, remote.is_back.notified()).await.ok();
         pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }

@@ -204,7 +204,7 @@ enum Happening {
         node: u64,
         from: u64,
     },
-    /// The member calls for an election, because the leader's process has ended.
+    /// The member calls for an election, because it has started or the leader's process has ended.
     Stand {
         node: u64,
         run: u64,
@@ -545,6 +545,7 @@ impl World {
         let phase = self.random.below(TICK);
         self.plan_in(phase, Happening::Tick { node: id, run });
         self.plan_in(SECOND, Happening::Save { node: id, run });
+        self.plan_stand(id, run, self.nodes[&id].run.as_ref().and_then(|run| run.machine.first_call()));
         Ok(())
     }
 

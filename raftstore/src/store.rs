@@ -159,7 +159,8 @@ impl Handle {
         })
     }
 
-    /// Reports the last entry that the state machine has applied.
+    /// Reports the last entry that the state machine has applied, which makes room for further payloads. Its own entries come without
+    /// one, and need no report.
     pub fn applied(&self, index: u64) {
         self.tell(|inbox| inbox.applied = index);
     }

@@ -44,6 +44,8 @@ use transfer::Incoming;
 
 /// Entries that are stored with one commit of the file. More are committed together only while this member catches up.
 const STORED_TOGETHER_MAX: usize = 256;
+/// Payloads after which the log hears that they are applied. Each report wakes its thread.
+const REPORTED_BYTES_MIN: usize = raftstore::UNAPPLIED_BYTES_MAX / 256;
 
 /// With less free space a disk counts as full. The rest is for the batches on their way, those that other members order, and the next file
 /// of the log.
@@ -233,6 +235,7 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
         appended: VecDeque::new(),
         events: VecDeque::new(),
         unstored: Vec::new(),
+        unreported_bytes: 0,
         is_full: false,
         free_bytes: u64::MAX,
         watched_at: None,
@@ -372,6 +375,8 @@ struct Replicated {
     events: VecDeque<raftstore::Event>,
     /// Final batches that are not stored yet. They stay only while the disk has no space for them.
     unstored: Vec<Final>,
+    /// Payloads that the log has delivered since it heard last what is applied.
+    unreported_bytes: usize,
     /// The disk is full, or nearly.
     is_full: bool,
     /// Free space, and when it was looked at last.
@@ -416,7 +421,10 @@ impl Replicated {
             Err(CommitError::Full) => return false,
             Err(error) => stop_process(&error.to_string()),
         }
-        self.group.applied(applied.index);
+        if self.unreported_bytes >= REPORTED_BYTES_MIN {
+            self.unreported_bytes = 0;
+            self.group.applied(applied.index);
+        }
         for Final { applied: Applied { index, .. }, batch, ticket } in self.unstored.drain(..) {
             report(match ticket {
                 Some(ticket) => Event::Durable { index, ticket },
@@ -564,10 +572,13 @@ impl Replicated {
                             assert_eq!(first, ticket, "batches become final in their order");
                             (batch, Some(Ticket(ticket.0)))
                         }
-                        CommittedEntry::Other(bytes) => match Batch::decode(bytes, self.own_level) {
-                            Ok(batch) => (Arc::new(batch), None),
-                            Err(error) => stop_process(&format!("entry {index} of the log: {error}")),
-                        },
+                        CommittedEntry::Other(bytes) => {
+                            self.unreported_bytes += bytes.len();
+                            match Batch::decode(bytes, self.own_level) {
+                                Ok(batch) => (Arc::new(batch), None),
+                                Err(error) => stop_process(&format!("entry {index} of the log: {error}")),
+                            }
+                        }
                     };
                     self.unstored.push(Final { applied: Applied { index, term }, batch, ticket });
                 }

@@ -41,14 +41,18 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(connected_ticks: Option<u64>) -> Cluster {
+    pub fn without_leader(connected_ticks: Option<u64>) -> Cluster {
         let start = |id| {
             let start = Start::Found { id, members: (1..=3).map(member).collect() };
             let Prepared { log, contents, .. } = prepare(SimDisk::default(), &start, 8 << 10).unwrap();
             let settings = Settings { connected_ticks, ..settings(id) };
             (Machine::new(settings, contents, Applied::default()).unwrap(), log)
         };
-        let mut cluster = Cluster { members: (1..=3).map(start).collect(), away: 0, snapshots: Vec::new() };
+        Cluster { members: (1..=3).map(start).collect(), away: 0, snapshots: Vec::new() }
+    }
+
+    pub fn new(connected_ticks: Option<u64>) -> Cluster {
+        let mut cluster = Cluster::without_leader(connected_ticks);
         cluster.machine(1).campaign();
         cluster.settle();
         cluster.machine(1).connected(2, String::new());

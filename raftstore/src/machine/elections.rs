@@ -48,25 +48,33 @@ impl<F: VfsFile> Machine<F> {
         let term = self.node.raft.term;
         self.node.raft.become_follower(term, 0);
         self.turn();
-        self.call = self.turn_to_stand(id);
-        Some(time_of(self.call))
+        self.call = Some(self.turn_to_stand(id));
+        self.call.map(time_of)
+    }
+
+    /// Another member has connected. If this one has just started, all of them may have, and nobody need wait for the election timeout.
+    /// Returns the time after which it calls for an election once, with [`Machine::stand`].
+    pub fn first_call(&self) -> Option<Duration> {
+        (self.call.is_none() && self.node.raft.leader_id == 0).then(|| time_of(self.turn_to_stand(0)))
     }
 
     /// Calls for an election if there is still no leader. Returns the time after which to try again.
     pub fn stand(&mut self) -> Option<Duration> {
-        if self.node.raft.leader_id != 0 {
+        let others_were_first = self.call.is_none() && self.node.raft.term != self.first_term;
+        if self.node.raft.leader_id != 0 || others_were_first {
             return None;
         }
         if self.may_stand() {
             self.campaign();
             self.turn();
         }
-        let now = time_of(self.call);
+        let call = self.call?;
         if broken(Rule::LeaveTimeForElections) {
             return Some(3 * FIRST_CALL);
         }
-        self.call += self.history.latest().voters().count() as u32;
-        (self.call < CALLS_MAX).then(|| time_of(self.call) - now)
+        let next = call + self.history.latest().voters().count() as u32;
+        self.call = Some(next);
+        (next < CALLS_MAX).then(|| time_of(next) - time_of(call))
     }
 
     fn may_stand(&self) -> bool {
@@ -74,6 +82,7 @@ impl<F: VfsFile> Machine<F> {
             && !self.is_behind_log()
             && !self.is_unsynced()
             && self.quarantine == 0
+            && self.answers.is_none()
             && !self.is_full()
     }
 
@@ -123,7 +132,7 @@ fn time_of(call: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use crate::machine::cluster::{member, settings};
+    use crate::machine::cluster::{Cluster, member, settings};
     use crate::machine::{Applied, Machine};
     use crate::membership::Member;
     use crate::sim::disk::SimDisk;
@@ -142,6 +151,26 @@ mod tests {
             machine.stand();
             assert!(machine.take_messages().is_empty());
         }
+    }
+
+    #[test]
+    fn members_that_start_elect_once_and_without_a_timeout() {
+        let mut cluster = Cluster::without_leader(None);
+        let calls = [1, 2, 3].map(|id| cluster.machine(id).first_call().unwrap());
+        assert!(calls[0] < calls[1] && calls[1] < calls[2]);
+        cluster.away = 3;
+        cluster.machine(1).stand();
+        cluster.settle();
+        assert_eq!(cluster.machine(2).first_call(), None);
+        let term = cluster.machine(1).status().term;
+
+        // The member that starts late doesn't disturb the leader.
+        cluster.away = 0;
+        assert_eq!(cluster.machine(3).stand(), None);
+        cluster.settle();
+        cluster.pass(1);
+        let status = cluster.machine(3).status();
+        assert_eq!((status.leader, status.term), (1, term));
     }
 
     #[test]

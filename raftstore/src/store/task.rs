@@ -56,7 +56,7 @@ pub struct Task {
     transfers: u64,
     /// When the first heartbeat went to a member that it has not answered.
     heartbeats: BTreeMap<u64, Instant>,
-    /// When this member calls for an election, because the leader's process has ended.
+    /// When this member calls for an election, because it has started or the leader's process has ended.
     stand_at: Option<Instant>,
     /// Waits for the change that was proposed.
     change: Option<Answer>,
@@ -194,6 +194,9 @@ impl Task {
             Arrival::Connected { from, url } => {
                 self.machine.connected(from, url);
                 self.network.set_contacts(self.machine.contacts());
+                self.network.call_back(from);
+                let first_call = self.machine.first_call().map(|delay| Instant::now() + delay);
+                self.stand_at = self.stand_at.or(first_call);
             }
             Arrival::Disconnected(id) => {
                 if let Some(delay) = self.machine.disconnected(id) {
