@@ -396,7 +396,10 @@ impl<F> Replay<F> {
             let term = before.checked_sub(1).map(|last| hole.entries[last].term);
             !hole.hides_entries || term.is_none_or(|term| term == self.contents.entries[0].term)
         };
-        if !self.contents.entries.is_empty()
+        // Otherwise the damaged record has moved the start, and the files before it are gone.
+        let reaches_start = hole.first <= start + 1;
+        if reaches_start
+            && !self.contents.entries.is_empty()
             && let Some(before) = before.filter(fits)
         {
             hole.entries.truncate(before);

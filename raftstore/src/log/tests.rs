@@ -266,6 +266,24 @@ fn a_damaged_vote_is_reported_unless_there_is_a_newer_one() {
 }
 
 #[test]
+fn a_damaged_start_whose_files_are_gone_is_reported_as_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let record = |kind, index| Record { kind, term: 1, index, payload: Bytes::from_static(&[1; 8]) };
+    let (mut log, _) = open(dir.path()).unwrap();
+    for index in 1..=40 {
+        log.write(&[entry(index, 1, &[7; 100])]).unwrap();
+    }
+    log.write(&[record(Kind::Start, 5)]).unwrap();
+    let damaged = log.offset as u64;
+    log.write(&[record(Kind::Start, 35), record(Kind::Vote, 40)]).unwrap();
+    log.release(35).unwrap();
+    log.write(&[entry(41, 1, b"last")]).unwrap();
+    log.current().file.write_at(damaged, b"damage").unwrap();
+    let hole = open(dir.path()).unwrap().1.hole.expect("entries are missing");
+    assert_eq!((hole.damage.offset, hole.repairable), (damaged, false));
+}
+
+#[test]
 fn an_entry_that_was_replaced_does_not_come_back_where_the_newer_one_is_damaged() {
     // The payload alone, and the whole record.
     for before in [0, record::HEADER_BYTES] {
