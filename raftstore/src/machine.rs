@@ -331,6 +331,9 @@ impl<F: VfsFile> Machine<F> {
             // It may have been lost.
             self.confirmed = None;
         }
+        if matches!(message.msg_type, MessageType::MsgAppend | MessageType::MsgHeartbeat) {
+            self.forget_snapshot_request(message.term);
+        }
         // Errors are about messages from members that were removed.
         let _ = self.node.step(message);
     }

@@ -186,6 +186,13 @@ impl<V: Vfs> Log<V> {
                 log.next.get_or_insert(file);
                 continue;
             };
+            if segment::read_header(&bytes).is_none() {
+                // Its records prove whose file it is. A damaged identity is restored from the header.
+                file.write_at(0, &segment::header(owner, sequence))
+                    .and_then(|()| file.sync())
+                    .map_err(io(&name))?;
+                tracing::warn!("the header of {} was damaged, and is written again", vfs.describe(&name));
+            }
             if let Some(before) = log.segments.back() {
                 // A segment begins after the one before it was synced to its end.
                 if first.header.previous != log.previous || before.sequence + 1 != sequence {

@@ -140,6 +140,16 @@ fn every_damaged_byte_before_the_last_batch_is_reported_with_its_place() {
 }
 
 #[test]
+fn a_damaged_header_is_written_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut file, ..) = three_batches(dir.path());
+    file[20] ^= 1;
+    write_file(dir.path(), &file);
+    assert_eq!(entries(&open(dir.path()).unwrap().1).len(), 6);
+    assert_eq!(owner(&Disk::open(dir.path()).unwrap()).unwrap(), Some(OWNER));
+}
+
+#[test]
 fn the_end_of_a_full_file_can_not_go_missing_unnoticed() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _) = open(dir.path()).unwrap();

@@ -37,17 +37,21 @@ impl<F: VfsFile> Machine<F> {
             }
             return;
         }
-        let raft = &mut self.node.raft;
-        if self.asked_in != raft.term {
-            // The leader of this term can have less of the log than was asked for.
-            (self.asked_in, raft.pending_request_snapshot) = (raft.term, 0);
-        }
+        self.forget_snapshot_request(self.node.raft.term);
+        let raft = &self.node.raft;
         let asked_for = raft.pending_request_snapshot;
         if asked_for != 0 && asked_for <= raft.raft_log.persisted {
             self.confirm_again(asked_for);
         }
         // It is refused while there is no leader, or none of its entries here. The next tick asks again.
         let _ = self.node.request_snapshot();
+    }
+
+    /// Forgets a request from before this term. The new leader can have less of the log than was asked for, and would send nothing.
+    pub(super) fn forget_snapshot_request(&mut self, term: u64) {
+        if self.asked_in < term {
+            (self.asked_in, self.node.raft.pending_request_snapshot) = (term, 0);
+        }
     }
 
     /// Confirms the entries up to `index` to the leader that has sent them. raft-rs confirms nothing while it waits for a snapshot, and the last
@@ -335,5 +339,19 @@ mod tests {
         let records: Vec<Record> =
             [checkpoint(Kind::Incoming, &at, CONDITION)].into_iter().chain((2..=8).map(entry)).collect();
         assert_eq!(restarted(&at, &records).entries.len(), 7);
+    }
+
+    #[test]
+    fn a_new_leader_is_not_asked_for_entries_that_only_the_old_one_had() {
+        let mut cluster = Cluster::new(None);
+        cluster.write(1, 3);
+        let damaged = cluster.machine(3);
+        damaged.renew_state();
+        let mut asked_for = |term| {
+            damaged.receive(crate::wire::Message { kind: 5, from: 1, to: 3, term, ..Default::default() });
+            damaged.node.raft.pending_request_snapshot
+        };
+        assert_ne!(asked_for(2), 0);
+        assert_eq!(asked_for(3), 0);
     }
 }
