@@ -65,7 +65,7 @@ pub struct Suite {
     pub dir: &'static str,
     /// Its tests start servers and etcd's tools from a directory given to them.
     pub tools: bool,
-    /// Number of tests that pass. The sources are pinned, so another number means that something did not run.
+    /// Least number of tests that pass: some skip themselves by timing. The sources are pinned, so a lower number means that something did not run.
     pub passing: usize,
 }
 
@@ -255,7 +255,7 @@ impl Outcome {
         let passed = self.passed.len();
         let Suite { binary, passing, .. } = suite;
         ensure!(
-            passed == *passing,
+            passed >= *passing,
             "{binary}: {passed} tests passed, not {passing}; skipped: {:?}",
             self.skipped
         );
