@@ -72,9 +72,9 @@ enum Workload {
     List,
     /// All of the prefix in one reply, thrown away as it comes
     ListAll,
-    /// The same in pages
+    /// All of the prefix, in pages
     ListPages,
-    /// The same through RangeStream
+    /// All of the prefix, through RangeStream
     ListStream,
     /// count_only of the prefix
     Count,

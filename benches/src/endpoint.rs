@@ -117,7 +117,7 @@ impl Connection {
         LeaseClient::with_origin(self.clone(), origin())
     }
 
-    /// Calls a method and shows the bytes of the answer as they come. What decoding all of it costs is not the server's.
+    /// Calls a method and shows the bytes of the answer as they come. Decoding would add time that is not the server's.
     pub async fn call_raw(
         &mut self,
         path: &'static str,

@@ -295,7 +295,7 @@ const ROWS: &[Row] = &[
     row(44, "the same: bytes written", Metric::ObjectsWritten, Peer(Etcd), [1.0, 2.0, 3.0]),
 ];
 
-/// Rows with the numbers in `wanted`, or all of them where it is empty. What compares a store with etcd is asked of both of ours.
+/// Rows with the numbers in `wanted`, or all of them where it is empty. Comparisons with etcd apply to both of our stores.
 pub fn rows(wanted: &[u32]) -> impl Iterator<Item = Row> {
     let asked =
         move |row: &&Row| wanted.is_empty() || row.number.is_some_and(|number| wanted.contains(&number));

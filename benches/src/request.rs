@@ -332,7 +332,7 @@ impl Caller for ListAll {
 /// Parts of a reply that the next page needs, found while its bytes come and without keeping them.
 #[derive(Debug, Default)]
 struct Page {
-    /// From the first byte of a field on, until all of the field is there.
+    /// Bytes of a field that has not arrived completely.
     incomplete: BytesMut,
     begun: bool,
     header: Vec<u8>,

@@ -347,7 +347,7 @@ impl Bench<'_> {
         Ok(figures)
     }
 
-    /// The same puts twice: without watchers, and with many watchers of other keys.
+    /// Runs the same puts twice: without watchers, and with many watchers of other keys.
     async fn watched(self) -> Result<Figures> {
         let puts = async || {
             let put = |client: u64| {

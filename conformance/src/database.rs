@@ -201,7 +201,7 @@ impl Database {
     }
 
     /// Starts pgbouncer before PostgreSQL. Every transaction of a client may get another session, of which there are a few.
-    /// Returns its port, on which everybody is let in.
+    /// Returns its port, which accepts every client.
     ///
     /// # Errors
     /// When its configuration can't be written.

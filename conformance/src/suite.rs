@@ -2,7 +2,7 @@
 //!
 //! [`SUITES`] are the binaries; [`Bench`] lays out what they expect around them: the server under the name `etcd`, etcd's
 //! tools, fixtures. [`Suite::run`] runs one without the tests that `suites/excluded.txt` names, each under a reason, and
-//! [`Outcome::check`] is the rule: nothing failed, and exactly the stated number passed. What the tests do is theirs; nothing
+//! [`Outcome::check`] is the rule: nothing failed, and exactly the stated number passed. The tests are upstream's; nothing
 //! here knows etcd's API.
 
 use std::collections::BTreeMap;

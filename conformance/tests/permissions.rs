@@ -198,7 +198,7 @@ async fn watch(caller: &Caller) -> Result<(), Status> {
     }
 }
 
-/// Adds a member that is there already.
+/// Adds a member that already exists.
 async fn member_add(caller: &Caller) -> Result<(), Status> {
     send!(
         caller,

@@ -14,7 +14,7 @@ use crate::config::SystemUsers;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Account {
     Root,
-    /// Also of kube-controller-manager, which reads the same files.
+    /// Account of kube-apiserver, and of kube-controller-manager, which reads the same files.
     KubeApiserver,
     KubeScheduler,
     Konnectivity,

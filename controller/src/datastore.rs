@@ -53,7 +53,7 @@ const FOUNDING: &str = "founding";
 
 /// A datastore that serves.
 pub struct Datastore {
-    /// `None`: it is somebody else's etcd.
+    /// `None`: the datastore is an external etcd.
     running: Option<embed::Datastore>,
     removal: Removal,
 }

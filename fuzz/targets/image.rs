@@ -30,7 +30,7 @@ fuzz_target!(init: fuzz::write(SEEDS, image), |data: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-/// The same image with everything right that says nothing about the index.
+/// Returns the image with a valid magic number, version, id, block lengths and checksums; the entries stay as they are.
 fn mended(data: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = data.to_vec();
     let (header, mut rest) = bytes.split_at_mut_checked(HEADER)?;

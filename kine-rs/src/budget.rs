@@ -192,7 +192,7 @@ impl Share {
 /// One reservation of a connection, from the time that it begins to wait.
 struct Entry {
     user: Arc<User>,
-    /// It has the connection's right to do without the common part.
+    /// True for the one reservation of the connection that needs no bytes of the common part.
     has_right: bool,
     /// Bytes of the common part.
     common: usize,
@@ -402,7 +402,7 @@ mod tests {
         let Poll::Ready(Ok(mut first)) = poll(second) else { panic!("it is the first now") };
         held.pop();
         assert!(matches!(poll(next), Poll::Ready(Ok(_))), "its turn has come");
-        // What the first reservation of a connection gives back is there for all.
+        // Bytes that the first reservation of a connection gives back are available to all connections.
         first.shrink(5);
         held.clear();
         drop(first);

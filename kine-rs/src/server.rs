@@ -303,7 +303,7 @@ impl App {
             });
         }
         stop.await;
-        // Until another member leads, this one answers everybody. So clients of the others notice nothing.
+        // This member serves until another one leads, so clients of the other members notice nothing.
         if let Some(group) = api.store.group()
             && tokio::time::timeout(HAND_OVER_MAX, group.resign()).await.is_err()
         {

@@ -823,7 +823,7 @@ async fn a_member_with_a_full_disk_leaves_the_writes_to_the_others() {
         kv.put(put(1)).await.expect("no write is refused");
         assert!(Instant::now() < deadline, "the full member leads");
     }
-    // What the others write doesn't fit any more.
+    // Writes through the other members no longer fit on this member's disk.
     let ballast = fill(&dir, 0);
     for _ in 0..8 {
         kv.put(put(MIB as usize)).await.unwrap();
@@ -860,7 +860,7 @@ async fn a_full_disk_of_an_only_member_refuses_new_values_and_nothing_else() {
     };
     fill(&dir, 48 * MIB);
     assert_refused(&group, &mut kv).await;
-    // It leads to more space.
+    // A deletion is accepted, because it leads to more space.
     kv.delete_range(delete("k000", "")).await.unwrap();
     assert!(!has_key(&group, 0, "k000").await && has_key(&group, 0, "k001").await);
 

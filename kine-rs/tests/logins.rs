@@ -146,7 +146,7 @@ impl Etcdctl {
         self.run_as("root", arguments)
     }
 
-    /// What it printed, and whether it succeeded.
+    /// Runs etcdctl with a certificate. Returns its output, and whether it succeeded.
     fn run_as(&self, certificate: &str, arguments: &[&str]) -> (String, bool) {
         let bin = std::env::var_os("K0S_TEST_BIN_DIR").expect("K0S_TEST_BIN_DIR has etcdctl");
         let file = |name: &str| self.dir.join(name);

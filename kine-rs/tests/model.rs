@@ -438,7 +438,7 @@ proptest! {
         for revision in oldest..=model.revision() {
             read(&sut, &model, &Bytes::from_static(&[0]), &Bytes::from_static(&[0]), revision, 0);
         }
-        // Nothing is kept that nobody can read: live keys at each readable revision and tombstones above the oldest.
+        // Only readable rows are kept: live keys at each readable revision and tombstones above the oldest.
         let readable: BTreeSet<(Bytes, i64)> = (oldest..=model.revision())
             .flat_map(|revision| model.at[revision as usize].values().map(|kv| (kv.key.clone(), kv.mod_revision)))
             .collect();

@@ -271,7 +271,7 @@ impl<F: VfsFile> Machine<F> {
         self.turn();
     }
 
-    /// False if time need not pass for this member: it leads, nobody else is there, and no read is to be tried again.
+    /// Returns false if this member needs no ticks: it leads, it is the only member, and no read is to be tried again.
     pub fn needs_ticks(&self) -> bool {
         !self.is_alone() || self.node.raft.state != StateRole::Leader || self.reads.is_asking()
     }
@@ -448,7 +448,7 @@ impl<F: VfsFile> Machine<F> {
             ProgressState::Replicate => progress.matched,
             ProgressState::Snapshot => progress.pending_snapshot,
         };
-        // What is gone already can't be kept.
+        // Entries that were already purged can't be kept.
         others.map(has).filter(|index| *index >= self.node.store().start.index).min().unwrap_or(u64::MAX)
     }
 
@@ -734,6 +734,6 @@ pub struct Follower {
     pub matched: u64,
     pub active: bool,
     pub receives_snapshot: bool,
-    /// Its disk is full.
+    /// True if the member's disk is full.
     pub is_full: bool,
 }

@@ -30,7 +30,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// True if the member has told the others of itself.
+    /// True if the member has announced itself to the other members.
     pub fn has_started(&self) -> bool {
         self.level > 0
     }

@@ -8,7 +8,7 @@
 pub enum Rule {
     /// A vote is synced before it is sent.
     SyncVotes,
-    /// Entries are synced before the leader hears that they are there.
+    /// Entries are synced before they are acknowledged to the leader.
     SyncEntries,
     /// The commit index is written after the entries that it covers.
     CommitAfterEntries,

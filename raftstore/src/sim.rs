@@ -99,7 +99,7 @@ pub struct Plan {
     pub seed: u64,
     pub trouble: BTreeSet<Trouble>,
     pub founders: u64,
-    /// Virtual time with trouble. The same time again follows without it, at most.
+    /// Virtual time with trouble. A period without trouble follows, at most equally long.
     pub seconds: u64,
 }
 

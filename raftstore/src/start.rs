@@ -29,7 +29,7 @@ pub enum Start {
     Found { id: u64, members: Vec<Member> },
     /// Join a cluster that has already added this member.
     Join { id: u64, cluster: u64, members: Vec<Member> },
-    /// The same, for a member that knows only its own peer URLs and some of the others': it asks them for the rest.
+    /// Like `Join`, for a member that knows only its own peer URLs and some of the others': it asks them for the rest.
     Ask { peer_urls: Vec<String>, others: Vec<String> },
 }
 
@@ -245,11 +245,11 @@ fn remove_unfinished<V: Vfs>(vfs: &V, owner: Owner, segment_bytes: usize) -> Res
     Ok(())
 }
 
-/// Repairs a log in which damage has swallowed entries. What the state machine has already applied isn't needed again. Other lost entries
+/// Repairs a log in which damage has swallowed entries. Entries that the state machine has applied aren't needed. Other lost entries
 /// come back from the leader, and the member doesn't vote before it has them, because it may have confirmed them.
 ///
 /// # Errors
-/// When this is the only member, so that nobody else has the entries, or when more than entries is lost. See [`begin_anew`].
+/// When this is the only member, so that no other has the entries, or when more than entries is lost. See [`begin_anew`].
 pub fn repair<V: Vfs>(vfs: V, prepared: Prepared<V>, state: Applied) -> Result<Prepared<V>, PrepareError> {
     let records = repairs(&prepared, state)?;
     let Some(hole) = &prepared.contents.hole else { return Ok(prepared) };

@@ -206,7 +206,7 @@ impl Handle {
     }
 
     /// Hands the leadership to another voter, and completes when that one leads. Completes at once if this member doesn't lead, or no
-    /// other voter is there.
+    /// other voter is available.
     pub async fn resign(&self) {
         let (done, is_done) = oneshot::channel();
         self.tell(|inbox| inbox.resignations.push(done));

@@ -65,7 +65,7 @@ async fn report(api: &Client, node: &str, deprecations: &[Deprecation]) -> Resul
     }
     let events = Api::<Event>::namespaced(api.clone(), "default");
     for Deprecation { id, message } in deprecations {
-        // The same name every time, so that there is one event for each.
+        // The name is stable, so that each deprecation has one event.
         let name = format!("{node}.{}", id.replace('/', "."));
         let event = json!({
             "apiVersion": "v1",

@@ -4,7 +4,7 @@
 //! files in <data>/images ──► images each contains ──► import where containerd lacks one ──► label: pinned, and by which files
 //! ```
 //! Invariant: an image is pinned, so that the kubelet never deletes it, exactly as long as a file with it exists. The labels are
-//! upstream's and outlive k0s: a restart imports nothing that is there already. `ctr` does the import itself.
+//! upstream's and outlive k0s: a restart does not import an image again. `ctr` does the import itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

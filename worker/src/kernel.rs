@@ -1,7 +1,7 @@
 //! Settings of the kernel that pods need: modules, forwarding of packets, mounts that reach into pods, and a cgroup for them.
 //!
 //! Changes only what differs. Nothing here fails a start: a module may be built into the kernel, and a setting may be read-only in
-//! a container whose host has it right already. What could not be set is logged.
+//! a container whose host has it right already. Failed settings are logged.
 
 use std::fs;
 use std::io;

@@ -64,7 +64,7 @@ fn notice(lost: u64) -> String {
     format!("k0s: the console was not read, so {lost} log lines were lost")
 }
 
-/// Also when the datastore ends the process by itself, the reason is in the log.
+/// Flushes the log at exit, so that it has the reason also when the datastore ends the process.
 extern "C" fn flush_at_exit() {
     flush();
 }

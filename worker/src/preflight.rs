@@ -25,7 +25,7 @@ pub struct Roles {
 pub enum Scope {
     /// Requirements of a node.
     Start,
-    /// Also kernel options that only some networks and services use.
+    /// Requirements of a node, and kernel options that only some networks and services use.
     Everything,
 }
 

@@ -45,7 +45,7 @@ pub struct Status {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Database {
-    /// Its kind, name and address, but neither user nor password.
+    /// Kind, name and address of the database, but neither user nor password.
     pub name: String,
     /// Time of the last round trip. Absent: the database was not reached yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -20,7 +20,7 @@ use crate::sbom::Materials;
 use crate::versions::Versions;
 use crate::{files, images, sbom, upstream, xtables};
 
-/// What follows the Kubernetes release in that of k0s.
+/// Suffix that turns the Kubernetes release into the release of k0s.
 const RELEASE_OF_K0S: &str = "+k0s.0";
 
 /// Limit for a bundle without images, for people who install it through slow connections.

@@ -2,7 +2,7 @@
 //!
 //! apt downloads them and verifies the archive's signatures. Its state is a directory of our own, so neither the packages nor the
 //! package sources of this machine matter, and root is not needed. Packages come from a stable release with its security
-//! updates and are not pinned: the archive keeps no superseded versions. What was downloaded is therefore listed beside the files,
+//! updates and are not pinned: the archive keeps no superseded versions. The downloads are therefore listed beside the files,
 //! for the bill of materials of a bundle.
 
 use std::fs;

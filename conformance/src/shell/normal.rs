@@ -35,7 +35,7 @@ static RULES: LazyLock<Vec<Rule>> = LazyLock::new(|| {
         // Size of the database file, and of the part in use: bbolt's pages differ from ours.
         (r#"("db_?size(?:_?in_?use)?" ?: ?)\d+"#, "${1}SIZE"),
         (r#"("(?:current-db-)?size[-a-z]*" ?: ?)(?:-?\d+|"[^"]*")"#, "${1}SIZE"),
-        // The same in a snapshot, and the hash of the whole file, in which there are ids.
+        // Size of a snapshot, and the hash of its whole file, which contains ids.
         (r#"("(?:hash|totalSize)":)\d+(,"revision"|,"version")"#, "${1}*${2}"),
         (r"(?m)^[0-9a-f]{1,8}(, \d+, \d+), [^,]+(, [\d.]+)$", "HASH${1}, SIZE${2}"),
         (r#"("Hash" : )\d+(\n"Revision" : \d+\n"Keys" : )"#, "${1}HASH${2}"),

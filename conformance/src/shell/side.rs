@@ -180,7 +180,7 @@ impl Side {
         self.outcome(status, &printed)
     }
 
-    /// Waits until the server has that many watchers: etcdctl does not say when its watch is there.
+    /// Waits until the server has that many watchers: etcdctl does not say when its watch is registered.
     ///
     /// # Errors
     /// When it never has.

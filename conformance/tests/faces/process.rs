@@ -241,7 +241,7 @@ impl Running {
         (status, self.log())
     }
 
-    /// Its status when its output is over: then it ends without being told.
+    /// Exit status of the process if its output has ended: it then exits without a signal.
     fn wait_if_over(&mut self) -> Option<ExitStatus> {
         let over = self.log.0.lock().expect("no reader panics").ended;
         over.then(|| self.child.wait().expect("it ends"))

@@ -26,7 +26,7 @@ async fn open(address: SocketAddr, path: &str, headers: &str) -> Result<Socket, 
     );
     stream.write_all(head.as_bytes()).await.expect("sent");
     let mut answer = Vec::new();
-    // Not a byte beyond the head: it would be of the socket.
+    // Reads only the HTTP head: later bytes belong to the WebSocket.
     while !answer.ends_with(b"\r\n\r\n") {
         answer.push(stream.read_u8().await.expect("answered"));
     }

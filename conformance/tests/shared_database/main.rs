@@ -238,7 +238,7 @@ async fn leases(engine: Engine) {
     let left =
         lease.lease_time_to_live(LeaseTimeToLiveRequest { id: 1, keys: true }).await.unwrap().into_inner();
     assert_eq!((left.granted_ttl, left.keys), (2, vec![Bytes::from_static(b"k1")]));
-    // It ends once: one revision more.
+    // The lease expires only once, so the revision grows by one.
     let before =
         kv.range(RangeRequest { key: "k1".into(), ..Default::default() }).await.unwrap().into_inner();
     let revision = before.header.unwrap().revision;

@@ -96,7 +96,7 @@ async fn takes_over(engine: Engine) {
         let error = refusal(engine, &endpoint).await;
         assert!(error.contains("row 1000000 of table kine has no name"), "{error}");
         if engine == Engine::Mariadb {
-            // It stores the converted rows before it renames kine's table, which this user may not do. What kine changes afterwards counts.
+            // It stores the converted rows before it renames kine's table, which this user may not do. Later changes by kine count.
             let weak = format!(
                 "UPDATE kine SET name = 'passing', created = 1 WHERE id = 1000000; CREATE USER IF NOT EXISTS weak@localhost;
                  GRANT SELECT, INSERT, UPDATE, DELETE, CREATE, ALTER ON {name}.* TO weak@localhost"

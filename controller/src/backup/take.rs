@@ -32,7 +32,7 @@ pub enum BackupError {
 /// Writes the archive. Blocks.
 ///
 /// # Errors
-/// When something can't be read or written. What was written can't be restored then.
+/// When reading or writing fails. The partial archive can't be restored.
 pub fn write(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
     let mut archive = Archive {
         builder: Builder::new(GzEncoder::new(out, Compression::fast())),

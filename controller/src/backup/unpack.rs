@@ -1,4 +1,4 @@
-//! Unpacks an archive that anybody may have made.
+//! Unpacks an untrusted archive.
 //!
 //! Invariant: only files and directories are made, all of them below the given directory, and no file is written twice. Files belong to
 //! the user who runs k0s, and only their owner may write to them, whatever the archive says.
@@ -26,7 +26,7 @@ pub enum UnpackError {
     File(#[from] FileError),
 }
 
-/// Unpacks everything into an empty directory. After an error a part of the files is there.
+/// Unpacks everything into an empty directory. After an error, some of the files may exist.
 pub fn unpack(archive: impl Read, directory: &Path) -> Result<(), UnpackError> {
     let mut archive = tar::Archive::new(GzDecoder::new(archive));
     for entry in archive.entries()? {

@@ -38,7 +38,7 @@ struct State {
     checksum: [u8; 32],
     /// Time of the next attempt and the pause before it, if this one has failed.
     retry: Option<(Instant, Duration)>,
-    /// Not logged again while they stay the same.
+    /// The last errors. They are not logged again until they change.
     errors: Vec<String>,
 }
 

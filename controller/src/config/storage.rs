@@ -148,7 +148,7 @@ impl fmt::Display for DatastoreKind {
     }
 }
 
-/// Not the name of a storage type.
+/// Error for a text that names no storage type.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown storage {0:?}: must be one of sqlite, postgres, mysql, raft, etcd, kine")]
 pub struct UnknownStorage(String);

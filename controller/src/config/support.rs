@@ -2,7 +2,7 @@
 //!
 //! The configuration is parsed and checked in full. A setting whose feature is missing is then refused, never ignored:
 //! `not supported yet: spec.extensions.helm.charts`. Setting it to its default is fine. When a feature arrives, its line
-//! here goes. What would have no effect upstream either, or none here for good, is taken with a warning.
+//! here is removed. A setting that has no effect upstream either, or will never have one here, is accepted with a warning.
 
 use std::path::Path;
 

@@ -32,7 +32,7 @@ const TOKEN_BYTES_MAX: u64 = 1024 * 1024;
 pub enum Wanted {
     /// The authorities, for `--init-only`: a place in the datastore would be lost when the process ends.
     Authorities,
-    /// Also a place in the datastore.
+    /// The authorities and a place in the datastore.
     Place,
 }
 

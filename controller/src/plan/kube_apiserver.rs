@@ -170,7 +170,7 @@ fn set_external_etcd(set: &mut Arguments, external: &ExternalCluster) {
     }
 }
 
-/// As one item of a comma-separated list, and as a URL.
+/// URL of a socket, escaped so that it is also one item of a comma-separated list.
 fn unix_url(path: &Path) -> String {
     let mut url = "unix://".to_owned();
     for &byte in path.as_os_str().as_encoded_bytes() {

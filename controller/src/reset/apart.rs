@@ -5,7 +5,7 @@ use rustix::mount::{MountPropagationFlags, mount_change};
 #[path = "../../../worker/tests/support/requirement.rs"]
 mod requirement;
 
-/// Runs `test` on a thread that has left the mounts and the network of this machine. Programs that it starts are there, too.
+/// Runs `test`, and the programs that it starts, with mounts and a network of their own.
 pub fn run(name: &str, test: impl FnOnce() + Send) {
     if !requirement::is_root(name) {
         return;

@@ -161,7 +161,7 @@ fn empty_tables(saved: &str) -> Vec<&str> {
     tables.filter(|table| is_empty(table)).filter_map(|table| table.lines().next()).collect()
 }
 
-/// Returns true for a rule outside of our chains that is there for pods or leads to our chains.
+/// Returns true for a rule outside of our chains that serves pods or leads to our chains.
 fn is_for_pods(rule: &str, is_ours: impl Fn(&str) -> bool) -> bool {
     let words = shlex::split(rule).unwrap_or_default();
     words.iter().zip(words.iter().skip(1)).any(|(option, value)| match option.as_str() {

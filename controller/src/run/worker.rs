@@ -1,6 +1,6 @@
 //! Runs a worker alone: `k0s worker`.
 //!
-//! The same frame as a controller's (locks, status socket, signals) around `worker::role`, which does the work.
+//! Adds locks, the status socket and signal handling, as for a controller, to `worker::role`, which does the work.
 
 use std::convert::Infallible;
 use std::time::Instant;

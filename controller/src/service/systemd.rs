@@ -6,7 +6,7 @@ const SYSTEMCTL: &str = "systemctl";
 
 /// The unit that runs k0s.
 ///
-/// `KillMode=process`: only k0s is told to stop. It stops its components in order, and pods keep running, as they do while k0s is
+/// `KillMode=process`: only k0s gets the signal. It stops its components in order, and pods keep running, as they do while k0s is
 /// upgraded. `Delegate`: k0s and the kubelet make cgroups of their own below that of the unit.
 pub fn unit(definition: &Definition) -> String {
     let name = definition.executable.display().to_string();

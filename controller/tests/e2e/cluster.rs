@@ -213,7 +213,7 @@ impl Cluster {
     }
 
     pub fn dir(&self) -> &Path {
-        self.dir.as_ref().expect("it is there until the drop").path()
+        self.dir.as_ref().expect("only drop takes the directory").path()
     }
 
     pub fn data_dir(&self) -> &Path {

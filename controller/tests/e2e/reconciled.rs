@@ -1,4 +1,4 @@
-//! What k0s keeps true in the API: rights and settings of workers, stacks, dynamic configuration.
+//! Objects that k0s reconciles in the API: rights and settings of workers, stacks, dynamic configuration.
 
 use std::fs;
 use std::io::Write;
@@ -195,7 +195,7 @@ fn a_stack_follows_its_files(cluster: &Cluster, manifests: &Path) {
     let labels = ["-n", "mine", "get", "configmap", "-l", "k0s.k0sproject.io/stack=mine", "-o", "name"];
     assert_eq!(cluster.kubectl(&labels), "configmap/first\nconfigmap/second\n");
 
-    // What others add to an object stays when its manifest changes.
+    // Fields that other clients add to an object stay when its manifest changes.
     cluster.kubectl(&[
         "-n",
         "mine",

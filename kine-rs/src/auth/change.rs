@@ -266,7 +266,7 @@ mod tests {
         stored_accounts().0
     }
 
-    /// The same accounts, and all records that were written to make them.
+    /// Accounts for the tests, and all records that were written to make them.
     fn stored_accounts() -> (Accounts, Vec<Record>) {
         let (mut accounts, mut records) = (Accounts::default(), Vec::new());
         for change in [

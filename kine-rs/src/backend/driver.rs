@@ -281,7 +281,7 @@ impl Driver {
                 Event::Absorb { index, batch } => {
                     debug_assert!(
                         self.work.in_flight.is_empty(),
-                        "nobody else appends while a batch is in flight"
+                        "no other process appends while a batch is in flight"
                     );
                     let compactions = batch.records.iter().filter_map(|record| match record {
                         Record::CompactRevision(revision) => self.before_compaction(*revision),

@@ -3,8 +3,8 @@
 //! A row is written once. Compaction only marks it as dead in memory; a thread copies the live rows of files that are mostly dead
 //! into new ones. `docs/row-files.md` describes the files and says why no crash can lose a row or bring a deleted key back.
 //!
-//! `writer` belongs to the driver's thread, `files` is shared with all readers, `sync` and `rewrite` have a thread each. What a
-//! key or a lease means is known to `mvcc` only.
+//! `writer` belongs to the driver's thread, `files` is shared with all readers, `sync` and `rewrite` have a thread each. Only
+//! `mvcc` knows the meaning of keys and leases.
 
 mod error;
 mod files;

@@ -92,7 +92,7 @@ impl Background {
     }
 
     fn handle(&self) -> &Handle {
-        self.0.as_ref().expect("it is there until it is dropped").handle()
+        self.0.as_ref().expect("only drop takes the runtime").handle()
     }
 }
 

@@ -48,7 +48,7 @@ pub(crate) fn beside(path: &Path, suffix: &str) -> PathBuf {
     path.into()
 }
 
-/// Removes a database that nobody has open, with the files that go with it.
+/// Removes a database that no process has open, with the files that go with it.
 pub(super) fn remove(database: &Path) -> std::io::Result<()> {
     // The database last: without it the others mean nothing.
     for suffix in [".index", ".index.new", "-journal", "-shm", "-wal", ""] {

@@ -1,7 +1,7 @@
 //! Removing compacted rows, in small steps between batches.
 //!
 //! A sweep goes through three stages: a thread finds the locations of garbage in a frozen state; the driver removes these rows in
-//! the order in which they are stored; then the index forgets them. What is garbage follows from the lowest revision that a
+//! the order in which they are stored; then the index forgets them. The set of garbage follows from the lowest revision that a
 //! reader still holds (`Pins`) and from the image that the next start reads (`Indexer`). A sweep begins when one of them has
 //! moved on.
 //!
@@ -56,7 +56,7 @@ enum Stage {
 pub enum Pace {
     /// None: commands are on their way.
     Pause,
-    /// As much as keeps pace with the commands.
+    /// Enough steps to keep pace with the commands.
     Busy,
     /// A step after each batch.
     Hurry,

@@ -212,7 +212,7 @@ impl<W: Write> Writer<W> {
     /// Writes the root bucket and returns the output, which is not flushed.
     ///
     /// # Errors
-    /// Not as planned; the output failed.
+    /// If the records differ from the plan, or the output fails.
     pub fn finish(mut self) -> Result<W, WriteError> {
         let root = self.walk.end(&mut |closed| self.pages.write(closed))?;
         self.roots.extend(root);

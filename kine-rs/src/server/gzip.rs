@@ -11,7 +11,7 @@ use tonic::Status;
 
 pub const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
-/// What has arrived of a compressed body and was not taken yet.
+/// Bytes of a compressed body that have arrived and were not taken yet.
 #[derive(Default)]
 pub struct Compressed {
     waiting: BytesMut,

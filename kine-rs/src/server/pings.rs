@@ -200,7 +200,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Policed<S> {
             buffer.set_filled(before);
             this.dismiss()?;
         }
-        let Protocol::Leaving(leaving) = &mut this.protocol else { unreachable!("it was told to go") };
+        let Protocol::Leaving(leaving) = &mut this.protocol else { unreachable!("the client was dismissed") };
         leaving.poll(&mut this.stream, context, buffer).map(Err)
     }
 }

@@ -60,7 +60,7 @@ pub struct Admitted {
 }
 
 impl Admitted {
-    /// Its response holds memory from here on.
+    /// Notes that the request's response holds memory from now on.
     pub fn hold(&mut self) {
         if !std::mem::replace(&mut self.holding, true) {
             self.connection.holding.fetch_add(1, Ordering::Relaxed);

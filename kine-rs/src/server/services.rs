@@ -36,7 +36,7 @@ pub type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Sent>, Inf
 pub struct Attached {
     /// The call, if it is measured, and the counter for bytes of its answer.
     pub measure: Option<(Call, IntCounter)>,
-    /// Its place among the requests under way. A call through the gateway uses the gateway's.
+    /// The call's place among the requests under way. A call through the gateway uses the gateway's.
     pub admitted: Option<Admitted>,
 }
 
@@ -61,7 +61,7 @@ pub struct Services {
 /// The client of a connection.
 #[derive(Default)]
 pub struct Client {
-    /// Its address, as logs have it.
+    /// The client's address, as it appears in logs.
     pub remote: Arc<str>,
     /// The connection is encrypted.
     pub secure: bool,

@@ -129,7 +129,7 @@ async fn a_new_kind_of_record_waits_until_every_member_knows_it() {
     assert!(matches!(order(&running, checkpoint).await, Err(ApplyError::OldMember)), "it can come back");
     running.push(Running::start(dir.path(), &members, 2, LEVEL).await);
     until("the upgraded member tells what it knows", || levels(&running) == [LEVEL; 3]).await;
-    // The leader's driver is told after the others can see it.
+    // The leader's driver learns of the change after the other members can see it.
     let accepted = async {
         while let Err(error) = order(&running, checkpoint).await {
             assert!(matches!(error, ApplyError::OldMember), "{error}");

@@ -253,7 +253,7 @@ fn response(frames: impl Stream<Item = Result<Frame<Bytes>, Status>> + Send + 's
     response
 }
 
-/// The next message of a stream, with its header, once all of it is there.
+/// The next message of a stream, with its header, once all of it has arrived.
 fn take_message(waiting: &mut BytesMut) -> Result<Option<Bytes>, Status> {
     let Some(header) = waiting.get(..HEADER_BYTES) else { return Ok(None) };
     let length = u32::from_be_bytes(header[1..].try_into().expect("four bytes")) as usize;

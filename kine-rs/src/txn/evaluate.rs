@@ -474,7 +474,7 @@ struct Returned<'a> {
     span: Span<'a>,
     revision: i64,
     keys_max: usize,
-    /// They are the first of the span. Otherwise they can be any.
+    /// True if the returned keys are the first of the span; otherwise they can be any of its keys.
     are_first: bool,
     keys_only: bool,
 }

@@ -77,7 +77,7 @@ fn a_kill_at_any_step_of_an_image_leaves_a_store_that_starts() {
             assert_eq!(server.ctl(&["get", "before", "--print-value-only"]), "v\n");
             images_read += usize::from(server.log().contains("read the image of the index"));
         }
-        // What is acknowledged now is there after the next start, which reads an image.
+        // Writes that are acknowledged now survive the next start, which reads an image.
         assert!(fill(&server, "later", ROWS / 2));
         server.ctl(&["compact", &server.json(&["get", "x"])["header"]["revision"].to_string(), "--physical"]);
         let before = server.content(0);
@@ -105,7 +105,7 @@ fn a_store_goes_on_without_an_image_that_can_not_be_written() {
         assert!(fill(&server, "key", ROWS), "{}", server.log());
         let deadline = Instant::now() + WITHIN;
         while !server.log().contains("no image of the index") {
-            assert!(Instant::now() < deadline, "nobody was told: {}", server.log());
+            assert!(Instant::now() < deadline, "the failure was not logged: {}", server.log());
             std::thread::yield_now();
         }
         assert!(!beside(&database, ".index").exists() && !beside(&database, ".index.new").exists());

@@ -470,7 +470,7 @@ fn writes_wait_for_another_program_that_holds_the_write_lock() {
     });
 }
 
-/// What the servers on a database have logged.
+/// The log of all servers on a database.
 fn log_of(database: &Path) -> String {
     std::fs::read_to_string(database.with_extension("log")).expect("a log")
 }

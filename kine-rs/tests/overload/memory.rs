@@ -187,7 +187,7 @@ async fn names_of_elections_that_are_observed_stay_within_the_budget_of_requests
         assert!(observed.len() < OBSERVERS, "none is refused");
     };
     assert_eq!(refused.message(), "etcdserver: too many requests");
-    // Each name is there twice: as the beginning and as the end of a range.
+    // Each name is held twice: as the beginning and as the end of a range.
     let grown = server.peak_rss_bytes().saturating_sub(before);
     let allowed = 2 * REQUEST_BYTES + SLACK;
     assert!(grown < allowed, "{} MiB, allowed are {}", grown / MIB, allowed / MIB);

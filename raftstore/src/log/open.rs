@@ -29,7 +29,7 @@ pub struct Condition {
     /// which the state machine knows nothing. `None`: it must have all.
     #[prost(uint64, optional, tag = "15")]
     pub state: Option<u64>,
-    /// The same as a record of [`Kind::Quarantine`] behind this one, which a crash could tear off.
+    /// Has the effect of a [`Kind::Quarantine`] record after this one. A crash could tear a separate record off.
     #[prost(uint64, tag = "16")]
     pub quarantine: u64,
     /// See [`Contents::vote_is_lost`].
@@ -398,7 +398,7 @@ impl<F> Replay<F> {
         }
         let next = hole.first + hole.entries.len() as u64;
         let before = (hole.first..=next).contains(&self.first).then(|| (self.first - hole.first) as usize);
-        // What is hidden can have replaced an entry before the damage, unless the terms on both sides are the same.
+        // A hidden entry may have replaced an entry before the damage, unless the terms on both sides are the same.
         let fits = |before: &usize| {
             let term = before.checked_sub(1).map(|last| hole.entries[last].term);
             !hole.hides_entries || term.is_none_or(|term| term == self.contents.entries[0].term)

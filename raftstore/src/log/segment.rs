@@ -2,7 +2,7 @@
 //!
 //! The scan tells a torn tail from damage. The log syncs one batch before it writes the next, and every record says where its
 //! batch begins. So a bad record that lies before the beginning of a later batch had been durable: it is damaged. A bad record
-//! without such a witness belongs to the last batch, which a crash may have torn, and which nobody was told about.
+//! without such a witness belongs to the last batch, which a crash may have torn, and which was never acknowledged.
 //! This file works on bytes in memory and does no input or output.
 
 use super::record::{HEADER_BYTES, Header, Kind};

@@ -14,7 +14,7 @@ const FIRST_CALL: Duration = Duration::from_millis(20);
 /// Number of these calls. Then the election timeout has passed, after which members call anyway.
 const CALLS_MAX: u32 = 6;
 
-/// Its products look random.
+/// Multiplier whose products look random.
 const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl<F: VfsFile> Machine<F> {
@@ -109,7 +109,7 @@ impl<F: VfsFile> Machine<F> {
     }
 
     /// The voter that has most of the log, among those with space on their disks if there are any. `None`: this member doesn't lead, or no
-    /// other voter is there.
+    /// other voter is available.
     pub(super) fn successor(&self) -> Option<Follower> {
         let membership = self.history.latest();
         let votes = |follower: &Follower| {

@@ -1,7 +1,7 @@
 //! Terms of the other members, for a member that may have lost its newest vote to damage.
 //!
 //! Such a member could vote twice in a term, or confirm entries of a leader that it has already left for a newer one. So it takes part in
-//! nothing before every other member has told its term. Members ask for votes, and send entries, only in a term that they have on disk: the
+//! nothing before every other member has sent its term. Members ask for votes, and send entries, only in a term that they have on disk: the
 //! greatest of all terms is at least the one in which this member promised something last. There it can't vote any more.
 //!
 //! Members that were removed are not asked, because they may be gone.
@@ -36,7 +36,7 @@ impl<F: VfsFile> Machine<F> {
         }));
     }
 
-    /// Members that have not told their term yet. They are named after an election timeout, and then from time to time.
+    /// Members that have not sent their term yet. They are returned after an election timeout, and then from time to time.
     pub fn awaited(&self) -> Vec<Member> {
         let timeout = self.settings.election_ticks as u64;
         let is_due = self.ticks % (AWAITED_TIMEOUTS * timeout) == timeout;

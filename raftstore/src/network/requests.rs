@@ -1,6 +1,6 @@
 //! Requests from one member to another, mostly from a follower to the leader. The store doesn't look into them.
 //!
-//! A request whose connection breaks has an unknown outcome, and its sender is told so. One that was never sent is reported as
+//! A request whose connection breaks has an unknown outcome, and is reported that way. One that was never sent is reported as
 //! such, because it may be sent again without risk.
 
 use super::connection::{Channel, Connection, Frames, put_frame};

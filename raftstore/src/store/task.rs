@@ -162,7 +162,7 @@ impl Task {
         }
     }
 
-    /// A leader stops after it has handed over, or when nobody takes over in time.
+    /// A leader stops after it has handed over, or when no member takes over in time.
     fn has_stopped(&self) -> bool {
         let leads = self.machine.status().leader == self.shared.member;
         self.stop_at.is_some_and(|latest| !leads || self.machine.is_alone() || Instant::now() >= latest)

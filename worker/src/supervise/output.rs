@@ -160,7 +160,7 @@ impl Lines {
 struct Rate {
     window: Instant,
     admitted: u32,
-    /// Not logged, and not reported yet.
+    /// Lines that were dropped and whose number was not reported yet.
     dropped: u64,
 }
 

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 pub const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// Its parts as they are stored.
+/// The parts of a container image, as they are stored.
 pub struct Image {
     pub manifest: Vec<u8>,
     /// Configuration and layer.

@@ -221,7 +221,7 @@ fn what_an_interrupted_call_has_left_is_completed_or_replaced() {
         let (dir, (group, files)) = (tempfile::tempdir().unwrap(), small_release());
         let cache = Cache::at(dir.path()).unwrap();
         let server = Server { files, knows_ranges, ..Server::default() };
-        // Once after 20 bytes, and then there is nobody.
+        // The first connection breaks after 20 bytes, the next one at once.
         server.breaks_after.lock().unwrap().extend([20, 0]);
         let (skipped, breaks_after) = (Arc::clone(&server.skipped), Arc::clone(&server.breaks_after));
         let url = server.start();

@@ -1,4 +1,4 @@
-//! What the configuration changes in k0s' own stacks.
+//! Effects of the configuration on k0s' own stacks.
 
 use serde_json::Value;
 

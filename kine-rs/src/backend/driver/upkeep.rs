@@ -105,7 +105,7 @@ impl Driver {
         }
     }
 
-    /// Begins to remove garbage that nobody reads. False: some of it waits only for a hash.
+    /// Begins to remove garbage that no reader holds. Returns false if a running hash holds some of it back.
     fn begin_sweep(&mut self) -> bool {
         if !self.work.sweep.is_idle() {
             return true;

@@ -1,6 +1,6 @@
 //! Reads a directory of row files at start: which files belong to the store, where its end is, and which records it has.
 //!
-//! Files with a table are complete and durable. What was written after them may be lost in part when the power was cut: everything
+//! Files with a table are complete and durable. Data written after them may be partly lost after a power cut: everything
 //! from the first record on that does not verify is cut off, and the log gives it again. Damage before a complete file, or in what the log
 //! has forgotten, is never cut off; the start is refused then, and the files stay as they are.
 

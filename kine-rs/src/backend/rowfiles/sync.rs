@@ -178,7 +178,7 @@ impl Disk {
         self.written = (segment.header.sequence, end);
         let Some(commit) = complete else { return Ok(()) };
         segment.seal(commit, segment.header.sequence, self.fsync).inspect_err(|_| {
-            // Gives the space of half a table back. What stays would only be cut off at the next start.
+            // Frees the space of a partly written table. If this fails, the next start cuts it off.
             segment.file.set_len(end).ok();
         })
     }

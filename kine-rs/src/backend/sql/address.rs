@@ -175,7 +175,7 @@ impl Address {
             _ if trusts_system => PgSslMode::VerifyFull,
             _ if !given("sslmode") && tls.skip_verify => PgSslMode::Require,
             _ if !given("sslmode") && *tls != Tls::default() => PgSslMode::VerifyFull,
-            // As PostgreSQL's own clients: an authority is there to be asked.
+            // As in PostgreSQL's own clients, `require` verifies the server's certificate if an authority is given.
             PgSslMode::Require if has_authority => PgSslMode::VerifyCa,
             mode => mode,
         };

@@ -1,6 +1,6 @@
 //! A connection to either database, and the few ways in which this backend uses it.
 //!
-//! Statements are written once, with `?` for every value. What differs between the databases is here and in `append`.
+//! Statements are written once, with `?` for every value. Differences between the databases are here and in `append`.
 
 use super::address::{Address, Login};
 use super::failure::Failure;
@@ -114,7 +114,7 @@ macro_rules! now {
 pub(super) use now;
 
 const BEGIN: &str = "START TRANSACTION;";
-/// The same settings for a single transaction: behind a pooler the next one may have another session.
+/// Begins a transaction and repeats the session's settings in it: behind a pooler the next one may have another session.
 const POOLED_BEGIN: &str = "START TRANSACTION ISOLATION LEVEL READ COMMITTED;
 SET LOCAL statement_timeout = 0;
 SET LOCAL lock_timeout = '8s';
@@ -132,7 +132,7 @@ pub const STATEMENT_MAX: Duration = Duration::from_secs(10);
 const ROW_MAX: Duration = Duration::from_micros(100);
 /// Time limit for a new connection, with its login. A MySQL server can look for the client's name for ten seconds.
 const CONNECT_MAX: Duration = Duration::from_secs(15);
-/// The same where logins are known to be fast: requests wait meanwhile.
+/// Time limit for a new connection where logins are known to be fast. Shorter, because requests wait meanwhile.
 const FAST_CONNECT_MAX: Duration = Duration::from_secs(3);
 /// Time after which an idle connection is not used again. Firewalls and load balancers forget idle connections after a few minutes, and
 /// tell neither end.
@@ -320,7 +320,7 @@ impl Connection {
         }
     }
 
-    /// Runs several statements in one round trip. The text must have no value of a client but in hexadecimal.
+    /// Runs several statements in one round trip. Values from clients may appear in the text only in hexadecimal.
     pub async fn run(&mut self, sql: String) -> Result<(), Error> {
         let sql = sqlx::raw_sql(AssertSqlSafe(sql));
         match self {

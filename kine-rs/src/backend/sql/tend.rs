@@ -38,7 +38,7 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
     let mut tending = Tending::default();
     loop {
         if let Err(error) = tending.tend(&address, &shared).await {
-            tracing::debug!(%error, "this process can't tell the others that it is there");
+            tracing::debug!(%error, "cannot report to the other processes on the database that this one runs");
             tending.connection = None;
         }
         tokio::time::sleep(INTERVAL).await;

@@ -288,7 +288,7 @@ impl Session {
         let (first, last) = (self.at.next_location, batches[batches.len() - 1].0);
         let mut batches = batches.into_iter().skip(1).peekable();
         let mut rows = Vec::new();
-        // Reports each batch as soon as its rows are there, so that every attempt gets further, however slow the connection is.
+        // Reports each batch as soon as its rows have arrived, so that every attempt gets further, however slow the connection is.
         let mut add = |row: Option<Row>| {
             rows.extend(row);
             while let Some((place, effects)) =

@@ -91,7 +91,7 @@ fn sqlite() -> &'static ffi::sqlite3_io_methods {
     &METHODS.get().expect("files have our methods only once these are known").sqlite
 }
 
-/// Reads from the block, or the whole block first. What is not within one block, or in the last one of the file, is read as it is.
+/// Reads from the cached block, and loads the block first if needed. Reads across blocks, or in the file's last one, bypass the cache.
 ///
 /// # Safety
 /// As for SQLite's method: `into` takes `amount` bytes.

@@ -20,7 +20,7 @@ use std::fs::File;
 use std::num::NonZeroU64;
 use std::path::Path;
 
-/// Bytes of rows after which the kernel is told to begin writing them to the disk.
+/// Bytes of rows after which the kernel is asked to begin writing them to the disk.
 const DISK_BYTES: usize = 16 << 20;
 
 pub struct Filler<'c> {
@@ -68,7 +68,7 @@ struct DiskAhead<'c> {
     file: &'c File,
     /// Bytes of rows since the last time.
     added: usize,
-    /// End of the part of the file that the kernel was told to write.
+    /// End of the part of the file that the kernel was asked to write.
     told: u64,
 }
 

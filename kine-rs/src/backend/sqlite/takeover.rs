@@ -20,7 +20,7 @@ use std::path::Path;
 const COLUMNS: [&str; 8] =
     ["id", "name", "created", "deleted", "create_revision", "prev_revision", "lease", "value"];
 
-/// Makes kine's file ours. Nobody else may have it open.
+/// Converts kine's file to our format. No other process may have it open.
 pub(super) fn take_over(path: &Path) -> Result<(), OpenError> {
     let failed = |error| from_sqlite(path, error);
     let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(failed)?;

@@ -149,7 +149,7 @@ impl SqliteWriter {
         Ok(())
     }
 
-    /// Removes rows without waiting for the disk: after a power cut they are there again, and are removed again.
+    /// Removes rows without waiting for the disk: after a power cut they reappear, and are removed again.
     fn remove_rows(&mut self, locations: &[Location]) -> rusqlite::Result<()> {
         if self.durable == Durable::AtCommit {
             self.connection.execute_batch("PRAGMA synchronous = NORMAL")?;

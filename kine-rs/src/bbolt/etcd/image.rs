@@ -82,7 +82,7 @@ pub struct ConfState {
 pub struct LeaseRecord {
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// As granted.
+    /// Time to live with which the lease was granted, in seconds.
     #[prost(int64, tag = "2")]
     pub ttl: i64,
     /// At the last checkpoint; 0: none, the lease begins anew.

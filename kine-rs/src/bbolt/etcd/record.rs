@@ -15,7 +15,7 @@ const TOMBSTONE: u8 = b't';
 /// Key of a record in the bucket `key`. Its order is the order of the encoded keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordKey {
-    /// Not negative.
+    /// The revision; never negative.
     pub main: i64,
     /// Place among the changes of one revision, from 0.
     pub sub: i64,
@@ -60,7 +60,7 @@ impl RecordKey {
     }
 
     /// # Errors
-    /// Not a key that etcd writes.
+    /// If the bytes are not a key that etcd writes.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordFault> {
         let tombstone = match bytes.len() {
             PLAIN_LEN => false,

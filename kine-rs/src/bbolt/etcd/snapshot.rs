@@ -95,7 +95,7 @@ impl<W: Write> SnapshotWriter<W> {
     /// Adds a revision record; `value` is its protobuf `KeyValue`.
     ///
     /// # Errors
-    /// Not after the record before, not as planned, or the output failed.
+    /// If the record is out of order or differs from the plan, or the output fails.
     pub fn record(&mut self, key: RecordKey, value: &[u8]) -> Result<(), WriteError> {
         self.writer.record(key.encode(&mut [0; MARKED_LEN]), value)
     }
@@ -108,7 +108,7 @@ impl<W: Write> SnapshotWriter<W> {
     /// Completes the database file. The output is not flushed.
     ///
     /// # Errors
-    /// Not as planned, or the output failed.
+    /// If the records differ from the plan, or the output fails.
     pub fn finish(mut self) -> Result<W, WriteError> {
         for (name, bucket) in self.buckets.range(KEY..) {
             write_bucket(&mut self.writer, name, bucket)?;

@@ -1,4 +1,4 @@
-//! Which path is which method.
+//! Maps the HTTP paths of the gateway to gRPC methods.
 
 use prost_reflect::MethodDescriptor;
 use std::collections::HashMap;

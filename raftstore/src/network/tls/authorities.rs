@@ -219,7 +219,7 @@ fn is_signed(
     })
 }
 
-/// Accepts whoever connects with a certificate that the authorities vouch for and that has an allowed name.
+/// Accepts a client whose certificate the authorities vouch for, if it has an allowed name.
 #[derive(Debug)]
 pub struct ClientVerifier {
     pub authorities: Arc<Authorities>,

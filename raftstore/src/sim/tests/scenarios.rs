@@ -105,7 +105,7 @@ pub fn commits_no_entries_instead_of_torn_ones() -> bool {
     })
 }
 
-/// The same when the state machine hasn't installed the snapshot yet that takes the place of the entries.
+/// The commit index is no larger when the state machine hasn't installed the snapshot yet that takes the place of the entries.
 pub fn commits_no_entries_instead_of_a_snapshot() -> bool {
     keeps_commit_index(|mut machine, mut log, _| {
         let membership = machine.membership();
