@@ -3,11 +3,14 @@
 //! One process evaluates a command, the others absorb its effects (`mvcc::State::absorb`). No clock, no randomness, and no I/O
 //! except loading values. Called by the driver; `txn` gives the KV commands their meaning.
 
-use crate::auth::{Access, Accounts, Caller, Change, Refusal, permit};
-use crate::batch::{Answered, Batch, Changesets, Record, Release, RequestId, Row, SessionChange};
-use crate::lease::{Checkpoint, TTL_MAX_SECONDS};
+use crate::auth::{Access, Accounts, Caller, Change, Refusal};
+use crate::batch::{
+    Answered, Batch, Changesets, Record, Release, RequestId, Row, SessionChange, TTL_MAX_SECONDS,
+};
+use crate::lease::Checkpoint;
 use crate::mvcc::State;
 use crate::mvcc::range::Values;
+use crate::permit;
 use crate::rows::{NotNow, ReadError, Recent};
 use crate::txn::{COMPARED_BYTES_MAX, EvaluateError, KEYS_READ_MAX, REPLY_BYTES_MAX, Transaction};
 use bytes::Bytes;

@@ -5,7 +5,7 @@
 //! no permission is used after it was taken away. Passwords are hashed and tokens are made before anything is ordered:
 //! nothing here is random. While auth is off nothing is checked.
 //!
-//! Called by `apply` (changes, permissions of writes) and `api` (tokens, permissions of reads). Texts and codes are `api`'s.
+//! Called by `apply` (changes), `permit` (permissions) and `api` (tokens). Texts and codes are `api`'s.
 
 mod accounts;
 mod change;
@@ -13,7 +13,6 @@ mod intervals;
 pub mod jwt;
 mod options;
 pub mod password;
-pub mod permit;
 pub mod sessions;
 
 pub use accounts::Accounts;

@@ -8,6 +8,7 @@
 mod answers;
 mod background;
 mod driver;
+mod format;
 mod go_kine;
 mod hashes;
 mod image_files;

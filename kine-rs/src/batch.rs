@@ -9,7 +9,7 @@
 mod record;
 mod wire;
 
-pub use record::{Bucket, LEVEL, MalformedRecord, Record, Release, StoredRecord};
+pub use record::{Bucket, LEVEL, MalformedRecord, Record, Release, StoredRecord, TTL_MAX_SECONDS};
 pub use wire::MalformedBatch;
 
 use bytes::Bytes;

@@ -10,9 +10,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-/// etcd's bounds: 1.5 election timeouts rounded up, with its default timeout, and its `MaxLeaseTTL`.
+/// Shortest lease, as in etcd: 1.5 default election timeouts, rounded up.
 pub const TTL_MIN_SECONDS: i64 = 2;
-pub const TTL_MAX_SECONDS: i64 = 9_000_000_000;
 
 /// Most leases named by one `due`, so that a pile of expiries does not hold up other commands.
 const DUE_MAX: usize = 512;

@@ -33,6 +33,7 @@ pub mod watch;
 mod cache;
 mod describe;
 mod fatal;
+mod permit;
 mod pin;
 mod tcp_socket;
 mod unix_socket;

@@ -15,6 +15,7 @@ mod hashed;
 mod health;
 mod http;
 mod keys;
+pub mod length;
 pub mod measured;
 mod pings;
 mod process;

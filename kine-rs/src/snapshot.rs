@@ -23,7 +23,7 @@ use crate::bbolt::etcd::{
     SnapshotPlanner, SnapshotWriter,
 };
 use crate::mvcc::hash::{encode, record, record_key};
-use crate::mvcc::{Granted, ReadView, State, Version};
+use crate::mvcc::{Granted, ReadView, State};
 use crate::pin::{Pin, PinLost};
 use crate::rows::{ReadError, RowReader, RowRef, ScanFrom};
 use proto::etcdserverpb::AlarmMember;
@@ -89,7 +89,7 @@ impl Snapshot {
             let (mut last, mut written) = (None, Ok(()));
             visit(&self.source, self.next, &mut |row| {
                 last = Some(row.version.location);
-                if written.is_ok() && is_kept(&self.source.view, row.key, &row.version) {
+                if written.is_ok() && self.source.view.keeps(row.key, &row.version) {
                     self.record.clear();
                     encode(&row, &mut self.record);
                     written = writer.record(record_key(&row.version, row.sub), &self.record);
@@ -171,14 +171,6 @@ fn lengths(view: &State, from: Location, rows_max: usize) -> (Vec<Length>, Locat
     (found, end)
 }
 
-/// True if compaction keeps the row. As in etcd this includes a tombstone of the compacted revision itself.
-pub fn is_kept(view: &State, key: &[u8], version: &Version) -> bool {
-    let (compacted, revision) = (view.compact_revision, version.mod_revision);
-    revision > compacted
-        || (revision == compacted && version.is_tombstone())
-        || view.get_at(key, compacted).is_some_and(|kept| kept.location == version.location)
-}
-
 /// Record that keeps the revision of the snapshot from going back. etcd takes the revision from the last record, or from the compaction. If
 /// no row of the newest revision is left, a tombstone without a key is added, which has no other effect in etcd.
 fn raise(source: &Source) -> Result<Option<RecordKey>, SnapshotError> {
@@ -228,7 +220,7 @@ pub fn image(view: &State, identity: &Identity, about: &About, members: Vec<Memb
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::{Batch, Row};
+    use crate::batch::{Batch, Row, Version};
 
     #[test]
     fn several_walks_measure_every_row_once_and_in_order() {

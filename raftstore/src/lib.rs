@@ -34,10 +34,12 @@ pub mod log;
 pub mod machine;
 pub mod membership;
 mod network;
+mod request;
 mod rules;
 #[cfg(any(test, feature = "simulator"))]
 pub mod sim;
 pub mod snapshot;
+mod socket;
 pub mod start;
 mod state_machine;
 pub mod store;
@@ -47,11 +49,11 @@ mod wire;
 pub use event::{CommittedEntry, Event, Install, Leadership, ReadTicket, Role, Ticket};
 pub use machine::{Applied, Follower, ProposeChangeError, Status, UNAPPLIED_BYTES_MAX};
 pub use network::FILES_MAX;
-pub use network::requests::{Reply, Request, RequestError};
-pub use network::socket::{Address, Listener, Socket};
 pub use network::tls::{
     AllowedNames, Authorities, ClientVerifier, TlsError, TlsFiles, common_name, member_uri, with_key,
 };
+pub use request::{Reply, Request, RequestError};
+pub use socket::{Address, Listener, Socket};
 pub use start::Start;
 pub use state_machine::{Measured, StateMachine};
 pub use store::{AppendError, Config, Handle, OpenStoreError, Stopped, open};

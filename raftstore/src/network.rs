@@ -6,12 +6,13 @@
 pub mod connection;
 pub mod requests;
 pub mod roster;
-pub mod socket;
 pub mod tls;
 pub mod transfer;
 
 use crate::event::Install;
 use crate::membership::Membership;
+use crate::request::{Question, RequestError};
+use crate::socket::{Accepting, Address, Listener, Socket};
 use crate::state_machine::{Measured, StateMachine};
 use crate::wire;
 use bytes::BytesMut;
@@ -20,7 +21,6 @@ use connection::{
     put_frame,
 };
 use prost::Message as _;
-use socket::{Accepting, Address, Listener, Socket};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
 use std::sync::atomic::AtomicU64;
@@ -119,7 +119,7 @@ pub struct Network {
 struct Peer {
     urgent: mpsc::Sender<wire::Message>,
     entries: mpsc::Sender<wire::Message>,
-    requests: mpsc::Sender<requests::Question>,
+    requests: mpsc::Sender<Question>,
     /// Ends the task that sends requests.
     asking: AbortHandle,
     remote: Remote,
@@ -297,14 +297,14 @@ impl Network {
     }
 
     /// Queues a request to another member. Its result says if it wasn't sent.
-    pub fn request(&self, to: u64, question: requests::Question) {
+    pub fn request(&self, to: u64, question: Question) {
         match self.peers.get(&to) {
             Some(peer) => {
                 if let Err(mpsc::error::TrySendError::Full(question)) = peer.requests.try_send(question) {
-                    question.fail(requests::RequestError::NotSent);
+                    question.fail(RequestError::NotSent);
                 }
             }
-            None => question.fail(requests::RequestError::NotSent),
+            None => question.fail(RequestError::NotSent),
         }
     }
 

@@ -11,8 +11,8 @@ use crate::machine::{
 use crate::membership::{Change, Member, Membership};
 use crate::network::connection::ConnectError;
 use crate::network::roster::{self, Roster};
-use crate::network::socket::Listener;
 use crate::network::tls::Tls;
+use crate::socket::Listener;
 use crate::vfs::Vfs;
 use bytes::Bytes;
 use futures::future::join_all;

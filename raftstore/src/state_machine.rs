@@ -1,9 +1,9 @@
 //! The trait that the owner of the state implements.
 
 use crate::event::Event;
-use crate::network::requests::Request;
-use crate::network::socket::Socket;
+use crate::request::Request;
 use crate::snapshot::{SnapshotSink, SnapshotSource};
+use crate::socket::Socket;
 use std::io;
 use std::time::Duration;
 

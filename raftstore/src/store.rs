@@ -11,9 +11,9 @@ use crate::machine::{
 };
 use crate::membership::{Change, Membership};
 use crate::network::Network;
-use crate::network::requests::{Question, RequestError};
-use crate::network::socket::Listener;
 use crate::network::tls::{Tls, TlsError, TlsFiles};
+use crate::request::{Question, RequestError};
+use crate::socket::Listener;
 use crate::start::{
     PrepareError, Prepared, Start, Surroundings, begin_anew, force_new_cluster, prepare, repair,
 };

@@ -9,7 +9,6 @@
 mod error;
 mod files;
 mod fill;
-pub(super) mod format;
 mod import;
 mod open;
 mod receive;
@@ -19,10 +18,10 @@ mod segment;
 mod sync;
 mod writer;
 
+pub use super::format::Applied;
 pub use error::OpenError;
 pub use files::RowFiles;
 pub use fill::WriteSpeed;
-pub use format::Applied;
 pub use open::{Opened, lock, open};
 pub use receive::{Receiver, is_set_aside, remove_received, set_aside};
 pub use writer::RowWriter;

@@ -2,11 +2,13 @@
 //!
 //! A record is an assignment: the last one of a name counts, so absorbing a record twice does no harm.
 
-use crate::lease::TTL_MAX_SECONDS;
 use prost::Message;
 use proto::authpb::{Role, User};
 use proto::etcdserverpb::Member;
 use std::sync::Arc;
+
+/// Longest lease: etcd's `MaxLeaseTTL`.
+pub const TTL_MAX_SECONDS: i64 = 9_000_000_000;
 
 /// Kinds of records that this release knows, as a number that grows with every new kind. A new kind is written only when all members
 /// know it, so that they can be upgraded one after the other. Level 3 has no new record but short keys (see `wire`).

@@ -8,7 +8,7 @@
 
 use super::history::Past;
 use super::tree::Span;
-use super::{Location, State};
+use super::{Location, State, Version};
 
 /// Which past versions are garbage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +32,14 @@ impl Garbage {
 }
 
 impl State {
+    /// True if compaction keeps the row. As in etcd this includes a tombstone of the compacted revision itself.
+    pub fn keeps(&self, key: &[u8], version: &Version) -> bool {
+        let (compacted, revision) = (self.compact_revision, version.mod_revision);
+        revision > compacted
+            || (revision == compacted && version.is_tombstone())
+            || self.get_at(key, compacted).is_some_and(|kept| kept.location == version.location)
+    }
+
     /// The lowest locations of garbage, in ascending order, `locations_max` at most. Walks the history of all keys.
     pub fn garbage(&self, garbage: Garbage, locations_max: usize) -> Vec<Location> {
         let mut found = Vec::new();

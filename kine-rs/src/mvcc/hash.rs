@@ -5,8 +5,8 @@
 
 use super::tree::Span;
 use super::{State, Version};
+use crate::batch::RowRef;
 use crate::bbolt::etcd::{KeyValueLen, RECORD_KEY_BYTES_MAX, RecordKey};
-use crate::rows::RowRef;
 use bytes::BufMut;
 
 /// etcd's bucket of revisions.

@@ -2,7 +2,7 @@
 //!
 //! `measured` lets them through here as they arrive, so that no service needs to know. As in etcd, gzip is the only encoding.
 
-use super::measured::{HEADER_BYTES, check_length};
+use super::length::{HEADER_BYTES, check_length};
 use ::http::{HeaderMap, header::HeaderName};
 use bytes::{BufMut, Bytes, BytesMut};
 use flate2::read::GzDecoder;

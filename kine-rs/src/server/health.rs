@@ -1,6 +1,6 @@
 //! gRPC's health service. Its one answer is "serving", because a server that can't serve ends its process.
 
-use super::measured::HEADER_BYTES;
+use super::length::HEADER_BYTES;
 use bytes::{BufMut, Bytes};
 use futures::{Stream, StreamExt, stream};
 use prost::Message;

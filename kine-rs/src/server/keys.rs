@@ -4,7 +4,8 @@
 //! each. Error texts are those of the other services; `measured` limits the size of requests. Called by `services` and `tunnel`.
 
 use super::gzip::ENCODING;
-use super::measured::{HEADER_BYTES, Received};
+use super::length::HEADER_BYTES;
+use super::measured::Received;
 use crate::api::Api;
 use crate::api::reply::Encoded;
 use crate::budget::GrowingReserve;

@@ -4,6 +4,7 @@
 //! among the requests under way, and the memory of a reply that is not small until the connection has sent all of it.
 
 use super::gzip::Compressed;
+use super::length::{HEADER_BYTES, check_length};
 use super::requests::Admitted;
 use super::stalls;
 use crate::api::error::NO_LEADER_IN_CLUSTER;
@@ -26,8 +27,6 @@ use tonic::body::Body;
 use tonic::codegen::StdError;
 use tonic::{Code, Status};
 
-/// Length of gRPC's header of a message: a flag for compression, and the length.
-pub const HEADER_BYTES: usize = 5;
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// etcd has no such limit.
 pub const UNFINISHED: &str = "etcdserver: the request was not sent to its end in time";
@@ -147,15 +146,6 @@ impl Counted {
             None => Poll::Pending,
         }
     }
-}
-
-/// Refuses a message that is too large, with grpc-go's error, as soon as its length is known.
-pub fn check_length(length: usize, bytes_max: usize) -> Result<(), Status> {
-    if length > bytes_max {
-        let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
-        return Err(Status::resource_exhausted(text));
-    }
-    Ok(())
 }
 
 impl From<Incoming> for Received {

@@ -5,7 +5,8 @@
 //! again, so a client notices a change of the leader only by the time it takes.
 
 use super::hashed::Hashed;
-use super::measured::{HEADER_BYTES, Received, Sent};
+use super::length::HEADER_BYTES;
+use super::measured::{Received, Sent};
 use super::services::Services;
 use crate::about::About;
 use crate::api::Api;

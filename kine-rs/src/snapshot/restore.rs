@@ -5,12 +5,12 @@
 
 use super::fields::Fields;
 use crate::backend::{Endpoint, Filler, OpenError, SqliteError};
-use crate::batch::{Record, RowRef, Version};
+use crate::batch::{Record, RowRef, TTL_MAX_SECONDS, Version};
 use crate::bbolt::etcd::{
     Auth, Image, RecordKey, RevisionRecord, SnapshotReadError, SnapshotReader, TrailerPolicy,
 };
 use crate::bbolt::{ReadAt, verify_trailer};
-use crate::lease::{TTL_MAX_SECONDS, TTL_MIN_SECONDS};
+use crate::lease::TTL_MIN_SECONDS;
 use crate::mvcc::FOREIGN_REVISION_MAX;
 use proto::etcdserverpb::AlarmMember;
 use std::thread;

@@ -7,8 +7,8 @@
 //! Every machine that can use a member's address can send a refusal. So a refusal ends the connection and nothing else: a member that reads
 //! that it was removed asks again, see [`super::roster`].
 
-use super::socket::{Address, Socket};
 use super::tls::{Tls, speaks_for};
+use crate::socket::{Address, Socket};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use rustix::net::sockopt;
 use rustls::CertificateError;

@@ -5,84 +5,15 @@
 
 use super::connection::{Channel, Connection, Frames, put_frame};
 use super::{Local, Remote};
+use crate::request::{Question, Reply, Request, RequestError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 /// Requests to one member without an answer. Further ones are refused.
 pub const REQUESTS_MAX: usize = 4096;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RequestError {
-    #[error("no leader can be reached: the request was not sent")]
-    NotSent,
-    #[error(
-        "the connection to the leader broke, or the leader changed: the outcome of the request is unknown"
-    )]
-    Unknown,
-}
-
-/// A request on its way out.
-pub struct Question {
-    pub body: Bytes,
-    pub answer: oneshot::Sender<Result<Bytes, RequestError>>,
-}
-
-impl Question {
-    pub fn fail(self, error: RequestError) {
-        // The asker may have given up.
-        let _ = self.answer.send(Err(error));
-    }
-}
-
-/// A request from another member. Dropping it without an answer tells the sender that the outcome is unknown.
-pub struct Request {
-    /// Member that asks.
-    pub from: u64,
-    pub body: Bytes,
-    pub reply: Reply,
-}
-
-pub struct Reply {
-    id: u64,
-    /// Absent once the answer was sent.
-    asker: Option<Asker>,
-}
-
-enum Asker {
-    Connection(mpsc::Sender<(u64, Option<Bytes>)>),
-    Here(oneshot::Sender<Result<Bytes, RequestError>>),
-}
-
-impl Question {
-    /// Turns the question into a request to this member itself.
-    pub fn ask_here(self, from: u64) -> Request {
-        Request { from, body: self.body, reply: Reply { id: 0, asker: Some(Asker::Here(self.answer)) } }
-    }
-}
-
-impl Reply {
-    pub fn send(mut self, answer: Bytes) {
-        self.finish(Some(answer));
-    }
-
-    fn finish(&mut self, answer: Option<Bytes>) {
-        match self.asker.take() {
-            // The queue has room for every request that is let in.
-            Some(Asker::Connection(answers)) => drop(answers.try_send((self.id, answer))),
-            Some(Asker::Here(asker)) => drop(asker.send(answer.ok_or(RequestError::Unknown))),
-            None => {}
-        }
-    }
-}
-
-impl Drop for Reply {
-    fn drop(&mut self) {
-        self.finish(None);
-    }
-}
 
 /// Sends requests to another member and hands out the answers.
 pub async fn ask(remote: Remote, mut questions: mpsc::Receiver<Question>) {
@@ -155,7 +86,7 @@ pub async fn answer(local: &Local, from: u64, connection: Connection) -> io::Res
                     return Err(ErrorKind::InvalidData.into());
                 }
                 under_way += 1;
-                let reply = Reply { id: frame.get_u64(), asker: Some(Asker::Connection(sender.clone())) };
+                let reply = Reply::over(sender.clone(), frame.get_u64());
                 local.state_machine.request(Request { from, body: frame, reply });
             }
             count = answers.recv_many(&mut finished, 64) => {

@@ -5,10 +5,10 @@ use super::connection::{
     Channel, ConnectError, Connection, Frames, GREETING_TIMEOUT, Greeting, Refusal, accept, connect,
     put_frame,
 };
-use super::socket::{Accepting, Listener};
 use super::tls::Tls;
 use super::{Local, Remote};
 use crate::membership::{Member, Membership};
+use crate::socket::{Accepting, Listener};
 use bytes::BytesMut;
 use futures::future::join_all;
 use prost::Message;

@@ -9,7 +9,6 @@ use crate::batch::{Batch, LEVEL};
 use crate::mvcc::ReadView;
 use crate::pin::Pin;
 use crate::rows::{RowReader, ScanFrom};
-use crate::snapshot::is_kept;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raftstore::snapshot::{CHUNK_BYTES_MAX, SnapshotSink, SnapshotSource};
 use std::any::Any;
@@ -54,7 +53,7 @@ impl Outgoing {
         rows.retain(|row| row.version.location < self.view.next_location);
         self.next = rows.last().map(|last| ScanFrom::Location(last.version.location + 1));
         // Compacted rows disappear meanwhile: a value could go out, and the deletion that came after it could not.
-        rows.retain(|row| is_kept(&self.view, &row.key, &row.version));
+        rows.retain(|row| self.view.keeps(&row.key, &row.version));
         // A batch has rows with consecutive locations only.
         for run in rows.chunk_by(|a, b| a.version.location + 1 == b.version.location) {
             self.put(&Batch { rows: run.to_vec(), ..Batch::default() });

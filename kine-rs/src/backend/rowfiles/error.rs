@@ -1,6 +1,6 @@
 //! Reasons why row files can't be opened.
 
-use super::format::FORMAT;
+use crate::backend::format::FORMAT;
 use crate::backend::sqlite::{self, LockError};
 use std::io;
 use std::path::{Path, PathBuf};

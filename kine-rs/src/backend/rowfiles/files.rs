@@ -3,8 +3,8 @@
 //! Invariant: the files are in the order of their rows, and each location is in one of them at most. The writer appends to the last
 //! one; `rewrite` replaces others. A reader keeps the file that it reads, whatever happens to its name.
 
-use super::format::HEADER_BYTES;
 use super::segment::Segment;
+use crate::backend::format::HEADER_BYTES;
 use crate::batch::{Location, RowRef, Version};
 use crate::mvcc::State;
 use crate::rows::{ReadError, RowReader, ScanFrom, Size};

@@ -1,8 +1,8 @@
 //! Writes a complete file, row after row: for rewritten files, and for stores that come from elsewhere.
 
-use super::format::{self, Commit, Header};
 use super::segment::{Entry, Segment};
 use crate::backend::background::{begin_write_out, write_out};
+use crate::backend::format::{self, Commit, Header};
 use crate::batch::RowRef;
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -3,8 +3,8 @@
 use super::Options;
 use super::error::OpenError;
 use super::fill::WriteSpeed;
-use super::format::Applied;
 use super::receive::Receiver;
+use crate::backend::format::Applied;
 use crate::backend::sqlite;
 use crate::batch::Batch;
 use crate::rows::{RowReader, ScanFrom};

@@ -2,13 +2,13 @@
 
 use super::error::OpenError;
 use super::files::RowFiles;
-use super::format::{Header, Record as Stored};
 use super::receive;
 use super::recover::{Recovered, Scanner, recover};
 use super::segment::{self, Segment};
 use super::writer::{RowWriter, Tail};
 use super::{Options, import};
 use crate::backend::Images;
+use crate::backend::format::{Header, Record as Stored};
 use crate::backend::image_files::ImageFiles;
 use crate::backend::sqlite::{self, LockFile};
 use crate::batch::{Batch, Location, Record, Row, RowRef};
@@ -82,7 +82,7 @@ pub fn open(
 /// The first file of a new store.
 fn begin(dir: &Path) -> io::Result<Recovered> {
     let state = State::default();
-    let commit = super::format::Commit { next_location: state.next_location, ..Default::default() };
+    let commit = crate::backend::format::Commit { next_location: state.next_location, ..Default::default() };
     let header = Header { id: rand::random(), sequence: 1, first: state.next_location };
     let records = state.records();
     let (segment, offset) = segment::begin(dir, header, &records, None, commit)?;

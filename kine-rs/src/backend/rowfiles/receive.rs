@@ -6,9 +6,9 @@
 use super::Options;
 use super::error::OpenError;
 use super::fill::{Filler, WriteSpeed};
-use super::format::{Applied, Commit, Header};
 use super::segment;
 use crate::backend::background;
+use crate::backend::format::{Applied, Commit, Header};
 use crate::backend::sqlite::{beside, directory_of, sync_directory};
 use crate::batch::{Batch, Location, Record, RowRef};
 use crate::mvcc::State;

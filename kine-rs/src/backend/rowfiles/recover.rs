@@ -5,9 +5,9 @@
 //! has forgotten, is never cut off; the start is refused then, and the files stay as they are.
 
 use super::error::OpenError;
-use super::format::{self, Commit, HEADER_BYTES, Header, Record as Stored, Trailer};
 use super::segment::{self, Entry, Segment};
 use super::writer::Tail;
+use crate::backend::format::{self, Commit, HEADER_BYTES, Header, Record as Stored, Trailer};
 use crate::batch::{Record, StoredRecord};
 use crate::mvcc::image::ImageId;
 use std::collections::BTreeMap;

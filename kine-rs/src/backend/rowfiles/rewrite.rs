@@ -7,10 +7,10 @@
 use super::Options;
 use super::files::RowFiles;
 use super::fill::{Filler, WriteSpeed};
-use super::format::Commit;
 use super::segment::{self, Entry, Segment, Usage};
 use super::sync::Progress;
 use crate::backend::background;
+use crate::backend::format::Commit;
 use crate::backend::sqlite::{directory_of, sync_directory};
 use crate::mvcc::State;
 use std::io;

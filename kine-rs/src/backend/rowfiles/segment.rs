@@ -3,7 +3,7 @@
 //! Invariants: rows are in the order of their locations. Bytes of a file never change once they were written; only the last file
 //! grows. The table keeps dead rows until the file is rewritten, because it says what the disk has.
 
-use super::format::{self, ALIGNMENT, Commit, HEADER_BYTES, Header, Record, TRAILER_BYTES, Trailer};
+use crate::backend::format::{self, ALIGNMENT, Commit, HEADER_BYTES, Header, Record, TRAILER_BYTES, Trailer};
 use crate::batch::{Location, Record as StoreRecord, RowRef};
 use crate::mvcc::image::ImageId;
 use crate::rows::ReadError;

@@ -4,9 +4,9 @@
 //! nothing before it can be missing. A failed sync stops the process. A table for which there is no space is written later; until then
 //! nothing after it counts as durable, and the log keeps it.
 
-use super::format::Commit;
 use super::segment::Segment;
 use crate::backend::background::write_out;
+use crate::backend::format::Commit;
 use crate::backend::sqlite::directory_of;
 use crate::fatal::stop_process;
 use raftstore::log::is_temporary;

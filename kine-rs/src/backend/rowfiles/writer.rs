@@ -8,10 +8,10 @@ mod tests;
 
 use super::Options;
 use super::files::RowFiles;
-use super::format::{self, Applied, Commit, Header};
 use super::rewrite::Rewriter;
 use super::segment::{Entry, Segment, begin, name};
 use super::sync::{Request, Syncer};
+use crate::backend::format::{self, Applied, Commit, Header};
 use crate::backend::sqlite::LockFile;
 use crate::batch::{Batch, Location, Record, Version};
 use crate::mvcc::State;

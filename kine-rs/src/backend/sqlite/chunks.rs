@@ -5,7 +5,7 @@
 //! removals cheap, and leaves no page half empty. A chunk is never changed: where some of its rows are removed, the others
 //! become a chunk of their own.
 
-use crate::backend::rowfiles::format::{self, Record};
+use crate::backend::format::{self, Record};
 use crate::batch::{Location, Row, RowRef};
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension};

@@ -2,7 +2,8 @@
 
 use super::deadline::Deadline;
 use crate::budget::{GrowingReserve, UNCOUNTED_BYTES_MAX};
-use crate::server::measured::{Arrivals, HEADER_BYTES, Sent, UNFINISHED};
+use crate::server::length::HEADER_BYTES;
+use crate::server::measured::{Arrivals, Sent, UNFINISHED};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::Stream;
 use http_body::Frame;

@@ -1,4 +1,5 @@
 //! Bytes of a row file: header, records, and the table that a complete file ends with. No I/O.
+//! The SQLite backend stores its rows as the same records.
 //!
 //! Every record has a checksum that begins with the id of the directory, so nothing else is ever taken for a record.
 //! `docs/row-files.md` has the layout byte by byte.

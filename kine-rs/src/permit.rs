@@ -3,7 +3,7 @@
 //! A transaction needs the rights of every operation of both branches and of its compares, nested ones too, whichever runs.
 //! A caller may use a lease if it may write all keys attached to the lease.
 
-use super::{Access, Caller, Refusal};
+use crate::auth::{Access, Caller, Refusal};
 use crate::mvcc::State;
 use bytes::Bytes;
 use proto::etcdserverpb::request_op::Request;
