@@ -160,8 +160,8 @@ impl Database {
         let started = Instant::now();
         while let Err(error) = self.administer("SELECT 1") {
             if started.elapsed() > START_MAX {
-                let told = format!("{:?} does not answer; see {}", self.engine, self.dir.display());
-                return Err(error.context(told));
+                let text = format!("{:?} does not answer; see {}", self.engine, self.dir.display());
+                return Err(error.context(text));
             }
             std::thread::sleep(Duration::from_millis(20));
         }

@@ -5,11 +5,12 @@
 //! [`transcript`] compares it with files, [`differential`] compares two servers on programs that [`generate`] makes up, and
 //! [`shrink`] makes what they found small.
 //! [`shell`] does the same to command lines of etcd's own programs.
-//! [`told`] compares a Go kine with ours on one database.
+//! [`contents`] compares a Go kine with ours on one database.
 //! [`server::Server`] owns the process under test, [`database::Database`] a database server for it, [`disk::Disk`] a disk whose power
 //! can be cut. Nothing in here links the datastore: servers are reached by address.
 
 pub mod command;
+pub mod contents;
 pub mod database;
 pub mod differential;
 pub mod disk;
@@ -26,7 +27,6 @@ pub mod shrink;
 pub mod streams;
 pub mod suite;
 pub mod symbol;
-pub mod told;
 pub mod transcript;
 
 use std::collections::BTreeSet;

@@ -270,14 +270,14 @@ impl Outcome {
             ensure!(self.failed.is_empty(), "{binary}: failed: {:?}", self.failed);
             return Ok(());
         };
-        let told: Vec<String> = failures(trouble)
+        let reports: Vec<String> = failures(trouble)
             .into_iter()
             .map(|name| format!("{name}:\n{}", end(said(trouble, name))))
             .collect();
-        if told.is_empty() {
+        if reports.is_empty() {
             bail!("{binary} failed; its output ends with:\n{}", end(trouble.lines()));
         }
-        bail!("{binary}: failed: {:?}\n{}", self.failed, told.join("\n"))
+        bail!("{binary}: failed: {:?}\n{}", self.failed, reports.join("\n"))
     }
 }
 

@@ -3,7 +3,7 @@
 //! One process evaluates a command, the others absorb its effects (`mvcc::State::absorb`). No clock, no randomness, and no I/O
 //! except loading values. Called by the driver; `txn` gives the KV commands their meaning.
 
-use crate::auth::{Access, Accounts, Caller, Change, Refusal};
+use crate::auth::{Access, AccountChange, Accounts, Caller, Refusal};
 use crate::batch::{
     Answered, Batch, Changesets, Record, Release, RequestId, Row, SessionChange, TTL_MAX_SECONDS,
 };
@@ -53,7 +53,7 @@ pub enum Command {
     /// Stores how much time leases have left, unless their ids have been granted anew since.
     LeaseCheckpoint(Vec<Checkpoint>),
     Alarm(AlarmRequest),
-    Accounts(Change),
+    Accounts(AccountChange),
     /// A login whose password was compared while the accounts were at `auth_revision`.
     Authenticate {
         user: String,
@@ -509,7 +509,7 @@ impl Machine {
         AlarmResponse { header: self.header(), alarms }
     }
 
-    fn change_accounts(&mut self, change: Change) -> Result<Reply, ApplyError> {
+    fn change_accounts(&mut self, change: AccountChange) -> Result<Reply, ApplyError> {
         let mut accounts = Accounts::clone(&self.state.auth);
         let touched = accounts.apply(change)?;
         self.state.auth = Arc::new(accounts);
@@ -657,8 +657,12 @@ mod tests {
             Command::Put(PutRequest { key: key.clone(), ..Default::default() }),
             Command::DeleteRange(delete),
             Command::Txn(txn.into()),
-            Command::Accounts(Change::AddRole { name: name.clone() }),
-            Command::Accounts(Change::RevokePermission { role: String::new(), key, range_end: Bytes::new() }),
+            Command::Accounts(AccountChange::AddRole { name: name.clone() }),
+            Command::Accounts(AccountChange::RevokePermission {
+                role: String::new(),
+                key,
+                range_end: Bytes::new(),
+            }),
             Command::Authenticate { user: name.clone(), token_prefix: String::new(), auth_revision: 1 },
             Command::PeerUrls([name].into()),
         ] {

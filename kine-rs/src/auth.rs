@@ -16,8 +16,8 @@ pub mod password;
 pub mod sessions;
 
 pub use accounts::Accounts;
-pub use change::{Change, Touched};
-pub use options::{Options, OptionsError, Tokens};
+pub use change::{AccountChange, Touched};
+pub use options::{AuthOptions, OptionsError, Tokens};
 
 use std::sync::Arc;
 

@@ -86,7 +86,7 @@ impl<'a> From<&'a Row> for RowRef<'a> {
 
 /// One change as watchers see it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Change {
+pub struct KeyChange {
     pub key: Bytes,
     /// `version.version == 0`: the key was deleted.
     pub version: Version,
@@ -99,7 +99,7 @@ pub struct Change {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Changeset {
     pub revision: i64,
-    pub changes: Vec<Change>,
+    pub changes: Vec<KeyChange>,
 }
 
 impl Changeset {
@@ -108,12 +108,12 @@ impl Changeset {
     pub fn push(&mut self, row: &Row, old: Option<Version>) {
         let old = match old {
             Some(old) if old.mod_revision == self.revision => {
-                let replaced = |change: &Change| change.version.location.cmp(&old.location);
+                let replaced = |change: &KeyChange| change.version.location.cmp(&old.location);
                 self.changes.binary_search_by(replaced).ok().and_then(|at| self.changes[at].old)
             }
             old => old,
         };
-        self.changes.push(Change {
+        self.changes.push(KeyChange {
             key: row.key.clone(),
             version: row.version,
             value: row.value.clone(),

@@ -47,7 +47,7 @@ pub struct Config {
     pub watch_bytes: usize,
     pub request_bytes: usize,
     pub progress_interval: Duration,
-    pub auth: auth::Options,
+    pub auth: auth::AuthOptions,
     pub auto_compaction: Option<AutoCompaction>,
     /// Store how much time leases have left, so that a restart or a new leader doesn't give them their full time again.
     pub lease_checkpoints: bool,
@@ -210,7 +210,7 @@ impl Default for Config {
             watch_bytes: WATCH_BYTES,
             request_bytes: REQUEST_BYTES,
             progress_interval: PROGRESS_INTERVAL,
-            auth: auth::Options::default(),
+            auth: auth::AuthOptions::default(),
             auto_compaction: None,
             comparison_interval: COMPARISON_INTERVAL,
             slow: SlowAccess::default(),

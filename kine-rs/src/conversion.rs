@@ -119,7 +119,7 @@ pub fn to_server(database: &Path, server: SqlOptions) -> Result<(), ConversionEr
 /// # Errors
 /// When something can't be read or written. There is no new database then.
 pub fn copy(from: &Endpoint, to: &Endpoint, bump_revision: u64) -> Result<(), ConversionError> {
-    let options = store::Options {
+    let options = store::StoreOptions {
         cache_bytes: 0,
         reply_bytes: REPLY_BYTES,
         watch_bytes: WATCH_BYTES,

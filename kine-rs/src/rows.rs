@@ -3,7 +3,7 @@
 //! A backend knows batches, rows and records, but not what a key, a lease or an alarm means. It implements `Log` and `Rows` for
 //! the driver's thread, which owns it, and `RowReader` for all other threads.
 
-pub use crate::batch::{Change, Changeset, Row, RowRef};
+pub use crate::batch::{Changeset, KeyChange, Row, RowRef};
 
 use crate::batch::{Batch, LEVEL, Location, Version};
 use crate::mvcc::image::ImageId;

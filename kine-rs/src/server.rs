@@ -44,14 +44,14 @@ use crate::backend::OpenError;
 use crate::budget::{Budget, Share};
 use crate::config::{Config, Connections, Http, Listen, Listener, Serves};
 use crate::metrics::Metrics;
-use crate::store::{Freshness, Options, Store, Threads};
+use crate::store::{Freshness, Store, StoreOptions, Threads};
 use crate::{tcp_socket, unix_socket};
 use accept::{Accept, Accepted, Places, is_true};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use measured::Arrivals;
 use pings::Policed;
-use service::Faces;
+use service::Router;
 use services::Client;
 use stalls::{Draining, Tasks};
 use std::future::Future;
@@ -156,7 +156,7 @@ impl App {
         let (of_members, wanted): (Vec<_>, Vec<_>) =
             wanted.into_iter().partition(|listener| listener.serves == Serves::Peers);
         let mut doors = open(wanted, config.reuse_port)?;
-        let options = Options {
+        let options = StoreOptions {
             cache_bytes: config.cache_bytes,
             reply_bytes: config.reply_bytes,
             watch_bytes: config.watch_bytes,
@@ -274,9 +274,9 @@ impl App {
             message_bytes_max: api.limits.message_bytes_max(),
             stall_max: connections.stall_max,
         };
-        let faces = Faces::new(api.clone(), http, arrivals);
+        let router = Router::new(api.clone(), http, arrivals);
         if let Some(requests) = api.store.peer_requests() {
-            background.spawn(tunnel::serve(faces.services().clone(), requests));
+            background.spawn(tunnel::serve(router.services().clone(), requests));
         }
         if let (Some(group), Some(here)) = (api.store.group(), tunnel::here(&api.store, &api.about)) {
             background.spawn(tunnel::publish(api.store.clone(), group.clone(), here));
@@ -284,10 +284,10 @@ impl App {
         }
         let mut acceptors = JoinSet::new();
         for Door { bound, security, serves } in doors {
-            let (faces, requests, closed) = (faces.serving(serves), requests.clone(), closed.clone());
+            let (router, requests, closed) = (router.serving(serves), requests.clone(), closed.clone());
             let places = places.clone();
             let reception = Reception {
-                faces,
+                router,
                 security,
                 options: connections,
                 requests,
@@ -408,7 +408,7 @@ fn bind_unix(path: &Path) -> std::io::Result<UnixListener> {
 /// Settings for the connections of one listener.
 #[derive(Clone)]
 struct Reception {
-    faces: Faces,
+    router: Router,
     security: Security,
     options: Connections,
     requests: requests::All,
@@ -469,7 +469,7 @@ impl Reception {
     }
 
     fn rejected(&self, remote: &str, error: &std::io::Error) {
-        let who = if self.faces.are_for_peers() { "peer" } else { "client" };
+        let who = if self.router.is_for_peers() { "peer" } else { "client" };
         // Probes of load balancers connect and leave: nothing to warn of.
         if error.kind() == std::io::ErrorKind::UnexpectedEof {
             tracing::debug!(remote_addr = remote, %error, "rejected connection on {who} endpoint");
@@ -480,7 +480,7 @@ impl Reception {
 
     /// The least time between two pings of a client; `None`: they are not counted.
     fn ping_interval_min(&self, secure: bool) -> Option<Duration> {
-        let beside_http = secure && self.faces.are_all();
+        let beside_http = secure && self.router.serves_everything();
         let counted = self.options.pings_counted_beside_http || !beside_http;
         self.options.client_ping_interval_min.filter(|_| counted)
     }
@@ -513,9 +513,9 @@ impl Reception {
             .timer(TokioTimer::new())
             .header_read_timeout(HANDSHAKE_TIMEOUT);
         let requests = client.connection.clone();
-        let (faces, taken_over) = self.faces.of_client(client);
+        let (router, taken_over) = self.router.of_client(client);
         let (stream, turns) = turns::gather(stream);
-        let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), faces);
+        let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), router);
         tokio::pin!(connection);
         let result = loop {
             tokio::select! {

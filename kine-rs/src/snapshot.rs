@@ -46,7 +46,7 @@ pub enum SnapshotError {
 }
 
 /// The view and the rows that a snapshot is made from.
-pub struct Source {
+pub struct PinnedRows {
     pub view: ReadView,
     pub pin: Pin,
     pub reader: Arc<dyn RowReader>,
@@ -54,7 +54,7 @@ pub struct Source {
 
 /// A snapshot under way.
 pub struct Snapshot {
-    source: Source,
+    source: PinnedRows,
     file_len: u64,
     next: ScanFrom,
     /// `None` once the file is complete.
@@ -65,7 +65,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Measures the store. Blocks.
-    pub fn plan(source: Source, image: &Image) -> Result<Self, SnapshotError> {
+    pub fn plan(source: PinnedRows, image: &Image) -> Result<Self, SnapshotError> {
         let plan = measure(&source, image)?;
         let file_len = plan.file_len();
         let writer = SnapshotWriter::new(Vec::new(), plan)?;
@@ -116,7 +116,7 @@ impl Snapshot {
 }
 
 /// Shows the rows of the view from `from` on, up to a piece.
-fn visit(source: &Source, from: ScanFrom, each: &mut dyn FnMut(RowRef<'_>)) -> Result<(), SnapshotError> {
+fn visit(source: &PinnedRows, from: ScanFrom, each: &mut dyn FnMut(RowRef<'_>)) -> Result<(), SnapshotError> {
     source.pin.touch()?;
     let end = source.view.next_location;
     let mut inside = |row: RowRef<'_>| {
@@ -128,7 +128,7 @@ fn visit(source: &Source, from: ScanFrom, each: &mut dyn FnMut(RowRef<'_>)) -> R
 }
 
 /// Takes the lengths from the index, which has them all: the rows themselves are read once, when they are sent.
-fn measure(source: &Source, image: &Image) -> Result<SnapshotPlan, SnapshotError> {
+fn measure(source: &PinnedRows, image: &Image) -> Result<SnapshotPlan, SnapshotError> {
     let mut planner = SnapshotPlanner::new(image)?;
     let mut from = 0;
     while from < source.view.next_location {
@@ -173,7 +173,7 @@ fn lengths(view: &State, from: Location, rows_max: usize) -> (Vec<Length>, Locat
 
 /// Record that keeps the revision of the snapshot from going back. etcd takes the revision from the last record, or from the compaction. If
 /// no row of the newest revision is left, a tombstone without a key is added, which has no other effect in etcd.
-fn raise(source: &Source) -> Result<Option<RecordKey>, SnapshotError> {
+fn raise(source: &PinnedRows) -> Result<Option<RecordKey>, SnapshotError> {
     let view = &source.view;
     let last = source.reader.scan_heads(ScanFrom::Revision(view.revision), 1)?;
     let told = last.first().is_some_and(|row| row.version.mod_revision == view.revision);

@@ -66,7 +66,7 @@ tokio::task_local! {
 }
 
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct StoreOptions {
     /// Budget of the value cache.
     pub cache_bytes: usize,
     /// Budget of replies that are not small.
@@ -171,12 +171,12 @@ pub struct Threads {
 
 impl Store {
     /// Opens the endpoint and starts serving it. Blocks while the index is rebuilt.
-    pub fn open(endpoint: &Endpoint, options: &Options) -> Result<(Store, Threads), OpenError> {
+    pub fn open(endpoint: &Endpoint, options: &StoreOptions) -> Result<(Store, Threads), OpenError> {
         Ok(Self::start(endpoint.open()?, options))
     }
 
     /// Starts serving a backend that is open.
-    pub fn start(opened: Opened, options: &Options) -> (Store, Threads) {
+    pub fn start(opened: Opened, options: &StoreOptions) -> (Store, Threads) {
         let Opened {
             mut storage,
             reader,

@@ -399,8 +399,8 @@ fn an_image_that_a_start_did_not_use_is_never_used_again() {
     });
 }
 
-fn options() -> store::Options {
-    store::Options {
+fn options() -> store::StoreOptions {
+    store::StoreOptions {
         cache_bytes: 1 << 20,
         progress_interval: Duration::from_secs(600),
         session_ttl: Duration::from_secs(300),

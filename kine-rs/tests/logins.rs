@@ -1,7 +1,7 @@
 //! How a server identifies its callers: by signed tokens, by simple tokens, and by the names in their certificates.
 
 use kine_rs::auth::jwt::{JwtOptions, TTL_DEFAULT};
-use kine_rs::auth::{Options, Tokens};
+use kine_rs::auth::{AuthOptions, Tokens};
 use kine_rs::backend::Endpoint;
 use kine_rs::config::{Config, Listen, Tls};
 use kine_rs::embed::Datastore;
@@ -97,7 +97,7 @@ async fn a_signed_token_is_old_after_a_change_of_roles() {
     std::fs::write(&key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
     let jwt =
         JwtOptions { method: "ES256".into(), public_key: None, private_key: Some(key), ttl: TTL_DEFAULT };
-    let auth = Options { tokens: Tokens::Jwt(jwt), ..Options::default() };
+    let auth = AuthOptions { tokens: Tokens::Jwt(jwt), ..AuthOptions::default() };
     let server = Server::start(Config { auth, ..Config::default() });
     let channel = server.connect().await;
     enable(&channel).await;
@@ -174,7 +174,7 @@ fn with_client_certificates(certificate_names_user: bool) -> (Server, Etcdctl, t
         trusted_ca_file: Some(file("ca.pem")),
         ..Tls::new(file("localhost.pem"), file("localhost.key"))
     };
-    let auth = Options { certificate_names_user, ..Options::default() };
+    let auth = AuthOptions { certificate_names_user, ..AuthOptions::default() };
     let server = Server::start(Config { tls: Some(tls), auth, ..Config::default() });
     let etcdctl = Etcdctl { dir: dir.path().to_path_buf(), port: server.port() };
     for arguments in [

@@ -178,7 +178,7 @@ fn start_with(in_flight_max: usize) -> (Store, Threads, Arc<Shared>) {
     let opened = Endpoint::Memory.open().unwrap();
     let shared = Arc::<Shared>::default();
     let storage = Box::new(Held { rows: opened.storage, shared: shared.clone(), in_flight_max });
-    let options = store::Options {
+    let options = store::StoreOptions {
         // No values are cached: each comes from a batch in flight or from the storage.
         cache_bytes: 0,
         reply_bytes: 16 << 20,

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use conformance::command::Command;
+use conformance::contents;
 use conformance::parse;
 use conformance::server::{Flavor, Options, Server};
 use conformance::session::Session;
-use conformance::told;
 use rusqlite::Connection;
 
 /// Default number of revisions that kine does not compact. Its releases before 0.13 have no flag for another number.
@@ -52,9 +52,9 @@ async fn main() -> Result<()> {
         let answer = step(line, &tried, &mut server, &mut session).await.with_context(|| line.to_owned())?;
         tried = answer.unwrap_or(tried);
     }
-    let told = told::told(&server.endpoint()).await?;
+    let text = contents::contents(&server.endpoint()).await?;
     server.kill()?;
-    compress(told.as_bytes(), &directory.join(format!("{version}.txt.gz")))?;
+    compress(text.as_bytes(), &directory.join(format!("{version}.txt.gz")))?;
     for suffix in ["", "-wal"] {
         let file = fs::read(server.dir().join(format!("state.db{suffix}")))?;
         compress(&file, &directory.join(format!("{version}.db{suffix}.gz")))?;
@@ -127,7 +127,7 @@ fn key_of(words: &str) -> Result<&str> {
 
 async fn wait_until_compacted(server: &Server, revision: i64) -> Result<()> {
     let started = Instant::now();
-    while !told::is_compacted(&server.endpoint(), revision).await? {
+    while !contents::is_compacted(&server.endpoint(), revision).await? {
         ensure!(started.elapsed() < COMPACTED_WITHIN, "not compacted within {COMPACTED_WITHIN:?}");
         tokio::time::sleep(POLL).await;
     }

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
+use conformance::contents::contents;
 use conformance::database::{Database, Engine};
 use conformance::server::{Flavor, Options, Server, connect, kine_path, upstream_path};
-use conformance::told::told;
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
@@ -49,7 +49,7 @@ async fn a_snapshot_is_restored_completely_or_not_at_all() {
     let mut bytes = std::fs::read(&file).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&damaged, bytes).unwrap();
-    let expected = told(&etcd.endpoint()).await.unwrap();
+    let expected = contents(&etcd.endpoint()).await.unwrap();
 
     for engine in [Engine::Postgres, Engine::Mariadb] {
         let database = Database::shared(engine);
@@ -62,7 +62,7 @@ async fn a_snapshot_is_restored_completely_or_not_at_all() {
         assert!(restore(&file, &endpoint).unwrap_err().contains("has a store already"));
 
         let server = Server::start(flavor(engine), on(&endpoint)).await.unwrap();
-        assert!(told(&server.endpoint()).await.unwrap() == expected, "{engine:?}");
+        assert!(contents(&server.endpoint()).await.unwrap() == expected, "{engine:?}");
         let mut leases = LeaseClient::new(connect(&server.endpoint()).await.unwrap());
         let lease = leases.lease_time_to_live(LeaseTimeToLiveRequest { id: LEASE, keys: true }).await;
         let lease = lease.unwrap().into_inner();

@@ -109,10 +109,10 @@ async fn takes_over(engine: Engine) {
         }
         database.sql(name, "DELETE FROM kine WHERE id = 1000000").unwrap();
         let server = start().await;
-        let told = conformance::told::told(&server.endpoint()).await.unwrap();
-        assert_eq!(told.lines().collect::<Vec<_>>(), expected, "{types:?}");
+        let text = conformance::contents::contents(&server.endpoint()).await.unwrap();
+        assert_eq!(text.lines().collect::<Vec<_>>(), expected, "{types:?}");
         drop(server);
-        assert_eq!(conformance::told::told(&start().await.endpoint()).await.unwrap(), told, "once");
+        assert_eq!(conformance::contents::contents(&start().await.endpoint()).await.unwrap(), text, "once");
         assert_ne!(database.sql(name, "SELECT COUNT(*) FROM kine_before_takeover").unwrap(), "0");
         // A Go kine would begin an empty store, so it must not start any more.
         let mut theirs = Command::new("timeout");
@@ -124,7 +124,7 @@ async fn takes_over(engine: Engine) {
         assert!(said.contains(missing), "{said}");
         // Stores of earlier releases have no such table, so a kine may have made its own. They are used nevertheless.
         database.sql(name, "DROP TABLE kine; CREATE TABLE kine (id INTEGER PRIMARY KEY)").unwrap();
-        assert_eq!(conformance::told::told(&start().await.endpoint()).await.unwrap(), told);
+        assert_eq!(conformance::contents::contents(&start().await.endpoint()).await.unwrap(), text);
     }
 }
 

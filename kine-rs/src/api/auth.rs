@@ -8,7 +8,7 @@ use super::blocking::blocking;
 use super::error::{PASSWORD_TOO_LONG, VERIFY_ONLY};
 use crate::apply::{ApplyError, Command, Reply};
 use crate::auth::password::{self, HashError};
-use crate::auth::{Caller, Change, ROOT, Refusal};
+use crate::auth::{AccountChange, Caller, ROOT, Refusal};
 use crate::mvcc::ReadView;
 use crate::store::{Freshness, ProposeError};
 use base64::Engine;
@@ -43,7 +43,7 @@ impl Auth for Api {
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
         let caller = self.root_caller(&request)?;
-        let header = self.change_accounts(caller, Change::Enable).await?;
+        let header = self.change_accounts(caller, AccountChange::Enable).await?;
         Ok(Response::new(AuthEnableResponse { header }))
     }
 
@@ -52,7 +52,7 @@ impl Auth for Api {
         request: Request<AuthDisableRequest>,
     ) -> Result<Response<AuthDisableResponse>, Status> {
         let caller = self.root_caller(&request)?;
-        let header = self.change_accounts(caller, Change::Disable).await?;
+        let header = self.change_accounts(caller, AccountChange::Disable).await?;
         Ok(Response::new(AuthDisableResponse { header }))
     }
 
@@ -97,7 +97,7 @@ impl Auth for Api {
             false if name.is_empty() => Some(Bytes::new()),
             false => Some(self.hash_password(password).await?),
         };
-        let header = self.change_accounts(caller, Change::AddUser { name, password_hash }).await?;
+        let header = self.change_accounts(caller, AccountChange::AddUser { name, password_hash }).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
     }
 
@@ -133,7 +133,7 @@ impl Auth for Api {
     ) -> Result<Response<AuthUserDeleteResponse>, Status> {
         let caller = self.root_caller(&request)?;
         let AuthUserDeleteRequest { name } = request.into_inner();
-        let header = self.change_accounts(caller, Change::DeleteUser { name }).await?;
+        let header = self.change_accounts(caller, AccountChange::DeleteUser { name }).await?;
         Ok(Response::new(AuthUserDeleteResponse { header }))
     }
 
@@ -148,7 +148,8 @@ impl Auth for Api {
         } else {
             self.hash_password(password).await?
         };
-        let header = self.change_accounts(caller, Change::ChangePassword { name, password_hash }).await?;
+        let header =
+            self.change_accounts(caller, AccountChange::ChangePassword { name, password_hash }).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
 
@@ -158,7 +159,7 @@ impl Auth for Api {
     ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
         let caller = self.root_caller(&request)?;
         let AuthUserGrantRoleRequest { user, role } = request.into_inner();
-        let header = self.change_accounts(caller, Change::GrantRole { user, role }).await?;
+        let header = self.change_accounts(caller, AccountChange::GrantRole { user, role }).await?;
         Ok(Response::new(AuthUserGrantRoleResponse { header }))
     }
 
@@ -168,7 +169,7 @@ impl Auth for Api {
     ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
         let caller = self.root_caller(&request)?;
         let AuthUserRevokeRoleRequest { name: user, role } = request.into_inner();
-        let header = self.change_accounts(caller, Change::RevokeRole { user, role }).await?;
+        let header = self.change_accounts(caller, AccountChange::RevokeRole { user, role }).await?;
         Ok(Response::new(AuthUserRevokeRoleResponse { header }))
     }
 
@@ -178,7 +179,7 @@ impl Auth for Api {
     ) -> Result<Response<AuthRoleAddResponse>, Status> {
         let caller = self.root_caller(&request)?;
         let AuthRoleAddRequest { name } = request.into_inner();
-        let header = self.change_accounts(caller, Change::AddRole { name }).await?;
+        let header = self.change_accounts(caller, AccountChange::AddRole { name }).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
     }
 
@@ -215,7 +216,7 @@ impl Auth for Api {
     ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
         let caller = self.root_caller(&request)?;
         let AuthRoleDeleteRequest { role: name } = request.into_inner();
-        let header = self.change_accounts(caller, Change::DeleteRole { name }).await?;
+        let header = self.change_accounts(caller, AccountChange::DeleteRole { name }).await?;
         Ok(Response::new(AuthRoleDeleteResponse { header }))
     }
 
@@ -226,7 +227,8 @@ impl Auth for Api {
         let caller = self.root_caller(&request)?;
         let AuthRoleGrantPermissionRequest { name: role, perm } = request.into_inner();
         let permission = perm.ok_or(Refusal::NoPermission)?;
-        let header = self.change_accounts(caller, Change::GrantPermission { role, permission }).await?;
+        let header =
+            self.change_accounts(caller, AccountChange::GrantPermission { role, permission }).await?;
         Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
     }
 
@@ -236,7 +238,7 @@ impl Auth for Api {
     ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
         let caller = self.root_caller(&request)?;
         let AuthRoleRevokePermissionRequest { role, key, range_end } = request.into_inner();
-        let change = Change::RevokePermission { role, key, range_end };
+        let change = AccountChange::RevokePermission { role, key, range_end };
         let header = self.change_accounts(caller, change).await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
     }
@@ -264,7 +266,7 @@ impl Api {
     async fn change_accounts(
         &self,
         caller: Caller,
-        change: Change,
+        change: AccountChange,
     ) -> Result<Option<ResponseHeader>, Status> {
         match self.store.propose(caller, Command::Accounts(change)).await? {
             Reply::Accounts(header) => Ok(Some(header)),

@@ -5,7 +5,7 @@
 
 use super::Api;
 use crate::auth::jwt::{Claims, Jwt, JwtError, VerifyOnly};
-use crate::auth::{Caller, Options, Refusal, Tokens};
+use crate::auth::{AuthOptions, Caller, Refusal, Tokens};
 use http::{Extensions, HeaderMap};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -26,7 +26,7 @@ pub struct Authenticator {
 
 impl Authenticator {
     /// Reads the keys of signed tokens.
-    pub fn load(options: &Options) -> Result<Self, JwtError> {
+    pub fn load(options: &AuthOptions) -> Result<Self, JwtError> {
         let jwt = match &options.tokens {
             Tokens::Simple { .. } => None,
             Tokens::Jwt(options) => Some(Jwt::load(options)?),

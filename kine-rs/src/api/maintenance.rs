@@ -15,7 +15,7 @@ use crate::metrics::Metrics;
 use crate::mvcc::range::read_revision;
 use crate::mvcc::{Release, State};
 use crate::rows::ReadError;
-use crate::snapshot::{PIECE_BYTES_MAX, Snapshot, Source, image};
+use crate::snapshot::{PIECE_BYTES_MAX, PinnedRows, Snapshot, image};
 use crate::store::{ProposeError, Store};
 use bytes::Bytes;
 use proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -186,7 +186,7 @@ impl Maintenance for Api {
         let taken = self.store.replies().take(SNAPSHOT_BYTES).await?;
         let (view, pin) = self.store.pin(None);
         let image = image(&view, self.store.identity(), &self.about, self.recorded_members(&view));
-        let source = Source { view, pin, reader: self.store.reader().clone() };
+        let source = PinnedRows { view, pin, reader: self.store.reader().clone() };
         let snapshot = blocking(move || Ok(Snapshot::plan(source, &image)?)).await?;
         let sent = stream(snapshot, minor_release(&self.about.version), self.store.metrics().clone());
         let sent: Self::SnapshotStream = Box::pin(sent);

@@ -9,7 +9,7 @@
 
 use super::Api;
 use super::blocking::blocking;
-use super::reply::{Body, Encoded, Failed, HeldReply, Long, Message, Outline, Rows, Source};
+use super::reply::{Body, Encoded, Failed, HeldReply, Long, LongReply, Message, Outline, Rows};
 use crate::apply::Identity;
 use crate::auth::{Caller, Refusal};
 use crate::budget::{Reserved, UNCOUNTED_BYTES_MAX};
@@ -228,7 +228,7 @@ impl Api {
         let planned = blocking(move || {
             let (view, pin) = api.store.pin(Some(PIN_MAX));
             read.permit(&view)?;
-            let message = read.plan(&view, api.store.identity(), &mut Stored(&api.store))?;
+            let message = read.plan(&view, api.store.identity(), &mut StoreValues(&api.store))?;
             message.check_len()?;
             read.count(&api.store, &message.outline());
             if message.bytes() > WHOLE_BYTES_MAX {
@@ -263,7 +263,7 @@ impl Api {
                     sorted.shrink(message.held_bytes());
                 }
                 let messages = Box::new(std::iter::once(message));
-                let source = Source { store: self.store.clone(), view, rows, messages, _sorted: sorted };
+                let source = LongReply { store: self.store.clone(), view, rows, messages, _sorted: sorted };
                 Ok(Encoded { outline, ..in_pieces(source, reserved) })
             }
         }
@@ -313,7 +313,7 @@ impl Api {
         blocking(move || {
             let (view, _pin) = store.pin(Some(PIN_MAX));
             permit::range(&view, &caller, &request)?;
-            Ok(range(&view, &request, &mut Stored(&store))?)
+            Ok(range(&view, &request, &mut StoreValues(&store))?)
         })
         .await
     }
@@ -340,7 +340,7 @@ impl Api {
         let reserved = self.store.replies().take(Message::default().writing_bytes()).await?;
         let rows = Rows::Until { revision };
         let source =
-            Source { store: self.store.clone(), view, rows, messages: Box::new(chunks), _sorted: None };
+            LongReply { store: self.store.clone(), view, rows, messages: Box::new(chunks), _sorted: None };
         Ok(in_pieces(source, reserved))
     }
 }
@@ -402,7 +402,7 @@ pub(super) fn holding<T>(message: T, reserved: Option<Reserved>) -> Response<T> 
 }
 
 /// A reply that is written while the client reads it.
-fn in_pieces(source: Source, reserved: Reserved) -> Encoded {
+fn in_pieces(source: LongReply, reserved: Reserved) -> Encoded {
     let held = HeldReply::from(reserved);
     let body = Body::Pieces(Long::new(source, held.clone()));
     Encoded { body, held: Some(held), outline: Outline::default() }
@@ -424,9 +424,9 @@ impl Values for InMemory<'_> {
 }
 
 /// Values from memory or disk; blocks.
-struct Stored<'a>(&'a Store);
+struct StoreValues<'a>(&'a Store);
 
-impl Values for Stored<'_> {
+impl Values for StoreValues<'_> {
     type Error = ReadError;
 
     fn load(&mut self, versions: &[Version]) -> Result<Vec<Bytes>, ReadError> {

@@ -243,7 +243,7 @@ fn record(key_len: usize, version: &Version, shown: Shown) -> KeyValueLen {
 }
 
 /// The messages of a long reply, and the view they are planned on.
-pub struct Source {
+pub struct LongReply {
     pub store: Store,
     pub view: ReadView,
     pub rows: Rows,
@@ -289,7 +289,7 @@ impl From<Failed> for Status {
 
 /// A reply that is being written.
 struct Writing {
-    source: Source,
+    source: LongReply,
     parts: VecDeque<Part>,
     /// Bytes of the current message that are still to come.
     left: usize,
@@ -328,7 +328,7 @@ impl Writing {
                     self.parts.pop_front();
                 }
                 Some(Part::KeyValues(versions)) => {
-                    let Source { store, view, .. } = &self.source;
+                    let LongReply { store, view, .. } = &self.source;
                     let end = before - before % PIECE_BYTES + PIECE_BYTES;
                     let mut show = |versions: &[Version], each: &mut dyn FnMut(usize, &[u8])| {
                         Ok(store.visit_values(versions, each)?)
@@ -416,7 +416,7 @@ enum Stage {
 }
 
 impl Long {
-    pub fn new(source: Source, held: HeldReply) -> Self {
+    pub fn new(source: LongReply, held: HeldReply) -> Self {
         let writing = Writing { source, parts: VecDeque::new(), left: 0, before: 0, held };
         Long { stage: Stage::Planned(Box::new(writing)) }
     }

@@ -10,7 +10,7 @@ use proto::authpb::permission::Type;
 use proto::authpb::{Permission, Role, User, UserAddOptions};
 
 #[derive(Clone, Debug)]
-pub enum Change {
+pub enum AccountChange {
     Enable,
     Disable,
     AddUser {
@@ -50,21 +50,25 @@ pub enum Change {
     },
 }
 
-impl Change {
+impl AccountChange {
     /// Bytes of what the client sent.
     pub fn bytes(&self) -> usize {
         match self {
-            Change::Enable | Change::Disable => 0,
-            Change::AddUser { name, password_hash } => {
+            AccountChange::Enable | AccountChange::Disable => 0,
+            AccountChange::AddUser { name, password_hash } => {
                 name.len() + password_hash.as_ref().map_or(0, Bytes::len)
             }
-            Change::ChangePassword { name, password_hash } => name.len() + password_hash.len(),
-            Change::DeleteUser { name } | Change::AddRole { name } | Change::DeleteRole { name } => {
-                name.len()
+            AccountChange::ChangePassword { name, password_hash } => name.len() + password_hash.len(),
+            AccountChange::DeleteUser { name }
+            | AccountChange::AddRole { name }
+            | AccountChange::DeleteRole { name } => name.len(),
+            AccountChange::GrantRole { user, role } | AccountChange::RevokeRole { user, role } => {
+                user.len() + role.len()
             }
-            Change::GrantRole { user, role } | Change::RevokeRole { user, role } => user.len() + role.len(),
-            Change::GrantPermission { role, permission: Permission { key, range_end, .. } }
-            | Change::RevokePermission { role, key, range_end } => role.len() + key.len() + range_end.len(),
+            AccountChange::GrantPermission { role, permission: Permission { key, range_end, .. } }
+            | AccountChange::RevokePermission { role, key, range_end } => {
+                role.len() + key.len() + range_end.len()
+            }
         }
     }
 }
@@ -78,19 +82,21 @@ pub struct Touched {
 }
 
 impl Accounts {
-    pub fn apply(&mut self, change: Change) -> Result<Touched, Refusal> {
+    pub fn apply(&mut self, change: AccountChange) -> Result<Touched, Refusal> {
         let mut touched = Touched::default();
         match change {
-            Change::Enable => return self.enable(),
-            Change::Disable => {
+            AccountChange::Enable => return self.enable(),
+            AccountChange::Disable => {
                 if !self.enabled {
                     return Ok(touched);
                 }
                 self.store(Record::AuthEnabled(false), &mut touched);
                 touched.ended = Some(SessionChange::EndAll);
             }
-            Change::AddUser { name, password_hash } => self.add_user(&name, password_hash, &mut touched)?,
-            Change::DeleteUser { name } => {
+            AccountChange::AddUser { name, password_hash } => {
+                self.add_user(&name, password_hash, &mut touched)?
+            }
+            AccountChange::DeleteUser { name } => {
                 if self.enabled && name == ROOT {
                     return Err(Refusal::InvalidManagement);
                 }
@@ -98,13 +104,13 @@ impl Accounts {
                 self.store(Record::User(name.clone(), None), &mut touched);
                 touched.ended = Some(SessionChange::End { user: name });
             }
-            Change::ChangePassword { name, password_hash } => {
+            AccountChange::ChangePassword { name, password_hash } => {
                 let mut user = self.user(&name).ok_or(Refusal::UserNotFound)?.clone();
                 user.password = if no_password(&user) { Bytes::new() } else { password_hash };
                 self.store(Record::User(name.clone(), Some(user)), &mut touched);
                 touched.ended = Some(SessionChange::End { user: name });
             }
-            Change::GrantRole { user, role } => {
+            AccountChange::GrantRole { user, role } => {
                 let mut granted = self.user(&user).ok_or(Refusal::UserNotFound)?.clone();
                 if role != ROOT && !self.roles.contains_key(&role) {
                     return Err(Refusal::RoleNotFound);
@@ -113,7 +119,7 @@ impl Accounts {
                 granted.roles.insert(at, role);
                 self.store(Record::User(user, Some(granted)), &mut touched);
             }
-            Change::RevokeRole { user, role } => {
+            AccountChange::RevokeRole { user, role } => {
                 if self.enabled && user == ROOT && role == ROOT {
                     return Err(Refusal::InvalidManagement);
                 }
@@ -124,7 +130,7 @@ impl Accounts {
                 revoked.roles.retain(|held| *held != role);
                 self.store(Record::User(user, Some(revoked)), &mut touched);
             }
-            Change::AddRole { name } => {
+            AccountChange::AddRole { name } => {
                 if name.is_empty() {
                     return Err(Refusal::NoRoleName);
                 }
@@ -134,11 +140,11 @@ impl Accounts {
                 let role = Role { name: name.clone().into(), key_permission: Vec::new() };
                 self.store(Record::Role(name, Some(role)), &mut touched);
             }
-            Change::DeleteRole { name } => self.delete_role(&name, &mut touched)?,
-            Change::GrantPermission { role, permission } => {
+            AccountChange::DeleteRole { name } => self.delete_role(&name, &mut touched)?,
+            AccountChange::GrantPermission { role, permission } => {
                 self.grant(&role, permission, &mut touched)?;
             }
-            Change::RevokePermission { role: name, key, range_end } => {
+            AccountChange::RevokePermission { role: name, key, range_end } => {
                 let mut role = self.role(&name).ok_or(Refusal::RoleNotFound)?.clone();
                 let before = role.key_permission.len();
                 role.key_permission.retain(|held| held.key != key || held.range_end != range_end);
@@ -249,16 +255,16 @@ mod tests {
         Permission { perm_type: perm_type as i32, key: key.into(), range_end: range_end.into() }
     }
 
-    fn grant(role: &str, permission: Permission) -> Change {
-        Change::GrantPermission { role: name(role), permission }
+    fn grant(role: &str, permission: Permission) -> AccountChange {
+        AccountChange::GrantPermission { role: name(role), permission }
     }
 
-    fn add_user(user: &str) -> Change {
-        Change::AddUser { name: name(user), password_hash: Some("hash".into()) }
+    fn add_user(user: &str) -> AccountChange {
+        AccountChange::AddUser { name: name(user), password_hash: Some("hash".into()) }
     }
 
-    fn grant_role(user: &str, role: &str) -> Change {
-        Change::GrantRole { user: name(user), role: name(role) }
+    fn grant_role(user: &str, role: &str) -> AccountChange {
+        AccountChange::GrantRole { user: name(user), role: name(role) }
     }
 
     /// Root, and alice with a role that may read `a..c`.
@@ -273,10 +279,10 @@ mod tests {
             add_user("root"),
             grant_role("root", "root"),
             add_user("alice"),
-            Change::AddRole { name: name("reader") },
+            AccountChange::AddRole { name: name("reader") },
             grant("reader", permission(Type::Read, "a", "c")),
             grant_role("alice", "reader"),
-            Change::Enable,
+            AccountChange::Enable,
         ] {
             records.extend(accounts.apply(change).unwrap().records);
         }
@@ -295,8 +301,8 @@ mod tests {
         let unchanged = accounts.apply(grant_role("alice", "reader")).unwrap();
         assert!(unchanged.records.is_empty(), "a role that is held already");
         assert_eq!(accounts.revision, 7);
-        accounts.apply(Change::Disable).unwrap();
-        accounts.apply(Change::Disable).unwrap();
+        accounts.apply(AccountChange::Disable).unwrap();
+        accounts.apply(AccountChange::Disable).unwrap();
         assert_eq!(accounts.revision, 8);
     }
 
@@ -310,7 +316,7 @@ mod tests {
         accounts.apply(grant("reader", permission(Type::Write, "a", "c"))).unwrap();
         assert_eq!(may(&accounts, "alice", Access::Read, "b"), Err(Refusal::Denied));
         assert_eq!(may(&accounts, "alice", Access::Write, "b"), Ok(()));
-        accounts.apply(Change::DeleteRole { name: name("reader") }).unwrap();
+        accounts.apply(AccountChange::DeleteRole { name: name("reader") }).unwrap();
         assert_eq!(may(&accounts, "alice", Access::Write, "b"), Err(Refusal::Denied));
         assert!(accounts.user("alice").unwrap().roles.is_empty());
     }
@@ -330,7 +336,7 @@ mod tests {
     fn a_login_from_before_a_change_is_refused_as_old() {
         let mut accounts = accounts();
         let caller = Caller::User { name: "alice".into(), auth_revision: accounts.revision };
-        accounts.apply(Change::AddRole { name: name("other") }).unwrap();
+        accounts.apply(AccountChange::AddRole { name: name("other") }).unwrap();
         let read = accounts.check_keys(&caller, Access::Read, &"a".into(), &Bytes::new());
         assert_eq!(read, Err(Refusal::OldRevision));
     }
@@ -338,27 +344,29 @@ mod tests {
     #[test]
     fn root_keeps_its_power_while_auth_is_on() {
         let mut accounts = accounts();
-        let revoke = Change::RevokeRole { user: name(ROOT), role: name(ROOT) };
-        for change in
-            [revoke.clone(), Change::DeleteUser { name: name(ROOT) }, Change::DeleteRole { name: name(ROOT) }]
-        {
+        let revoke = AccountChange::RevokeRole { user: name(ROOT), role: name(ROOT) };
+        for change in [
+            revoke.clone(),
+            AccountChange::DeleteUser { name: name(ROOT) },
+            AccountChange::DeleteRole { name: name(ROOT) },
+        ] {
             assert_eq!(accounts.apply(change).unwrap_err(), Refusal::InvalidManagement);
         }
-        accounts.apply(Change::Disable).unwrap();
+        accounts.apply(AccountChange::Disable).unwrap();
         accounts.apply(revoke).unwrap();
-        assert_eq!(accounts.apply(Change::Enable).unwrap_err(), Refusal::NoRootRole);
-        accounts.apply(Change::DeleteUser { name: name(ROOT) }).unwrap();
-        assert_eq!(accounts.apply(Change::Enable).unwrap_err(), Refusal::NoRootUser);
+        assert_eq!(accounts.apply(AccountChange::Enable).unwrap_err(), Refusal::NoRootRole);
+        accounts.apply(AccountChange::DeleteUser { name: name(ROOT) }).unwrap();
+        assert_eq!(accounts.apply(AccountChange::Enable).unwrap_err(), Refusal::NoRootUser);
     }
 
     #[test]
     fn the_logins_of_a_user_end_with_the_password_or_the_user() {
         let mut accounts = accounts();
-        let change = Change::ChangePassword { name: name("alice"), password_hash: "new".into() };
+        let change = AccountChange::ChangePassword { name: name("alice"), password_hash: "new".into() };
         assert_eq!(accounts.apply(change).unwrap().ended, Some(SessionChange::End { user: name("alice") }));
-        let change = Change::DeleteUser { name: name("alice") };
+        let change = AccountChange::DeleteUser { name: name("alice") };
         assert_eq!(accounts.apply(change).unwrap().ended, Some(SessionChange::End { user: name("alice") }));
-        assert_eq!(accounts.apply(Change::Disable).unwrap().ended, Some(SessionChange::EndAll));
+        assert_eq!(accounts.apply(AccountChange::Disable).unwrap().ended, Some(SessionChange::EndAll));
     }
 
     #[test]

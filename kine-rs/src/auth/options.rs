@@ -5,7 +5,7 @@ use super::{password, sessions};
 use std::time::Duration;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct AuthOptions {
     pub tokens: Tokens,
     /// Cost of hashing a new password, see `password`.
     pub bcrypt_cost: u32,
@@ -21,9 +21,9 @@ pub enum Tokens {
     Jwt(JwtOptions),
 }
 
-impl Default for Options {
+impl Default for AuthOptions {
     fn default() -> Self {
-        Options {
+        AuthOptions {
             tokens: Tokens::Simple { ttl: sessions::TTL_DEFAULT },
             bcrypt_cost: password::COST_DEFAULT,
             certificate_names_user: false,

@@ -357,8 +357,11 @@ impl Driver {
             Command::Compact { revision } => self.before_compaction(*revision),
             _ => None,
         };
-        let mut stored =
-            Stored { in_flight: &self.work.in_flight, cache: &self.cache, storage: self.storage.as_mut() };
+        let mut stored = AppendedValues {
+            in_flight: &self.work.in_flight,
+            cache: &self.cache,
+            storage: self.storage.as_mut(),
+        };
         let started = Instant::now();
         let result = self.machine.apply(caller, command, &mut stored);
         self.applied.observe(command, &result, started.elapsed());
@@ -630,7 +633,7 @@ fn fail(round: &mut Round, error: impl Fn() -> ApplyError) {
 }
 
 /// Values of appended rows: those of batches in flight, then the cache, then the storage.
-struct Stored<'a> {
+struct AppendedValues<'a> {
     in_flight: &'a VecDeque<Flight>,
     cache: &'a ValueCache,
     storage: &'a mut dyn Storage,
@@ -644,11 +647,11 @@ fn value_in_flight(in_flight: &VecDeque<Flight>, location: Location) -> Bytes {
     rows[(location - rows[0].version.location) as usize].value.clone()
 }
 
-impl Values for Stored<'_> {
+impl Values for AppendedValues<'_> {
     type Error = ReadError;
 
     fn load(&mut self, versions: &[Version]) -> Result<Vec<Bytes>, ReadError> {
-        let Stored { in_flight, cache, storage } = self;
+        let AppendedValues { in_flight, cache, storage } = self;
         let first = in_flight.iter().find_map(|flight| flight.effects.batch.rows.first());
         let first = first.map_or(Location::MAX, |row| row.version.location);
         load_before(

@@ -31,7 +31,7 @@ pub enum Unsound {
 }
 
 /// A row of kine's table.
-pub struct Change {
+pub struct KineRow {
     pub revision: i64,
     pub name: Vec<u8>,
     pub created: bool,
@@ -42,7 +42,7 @@ pub struct Change {
     pub value: Vec<u8>,
 }
 
-impl Change {
+impl KineRow {
     /// True for a row that kine has written in place of a missing id. It changes no key.
     fn is_gap(&self) -> bool {
         self.deleted && !self.created && self.name == format!("gap-{}", self.revision).as_bytes()
@@ -74,7 +74,7 @@ impl Lives {
     }
 
     /// Takes the next change. Returns the row that it becomes, if it becomes one.
-    pub fn apply(&mut self, mut change: Change) -> Result<Option<Row>, Unsound> {
+    pub fn apply(&mut self, mut change: KineRow) -> Result<Option<Row>, Unsound> {
         if change.revision <= self.last || change.name.is_empty() {
             return Err(Unsound::Row(change.revision));
         }
@@ -112,14 +112,14 @@ impl Lives {
     }
 
     /// Notes that history is missing: the change replaces a version that is not in the table, although it was not compacted.
-    fn miss(&mut self, change: &Change) {
+    fn miss(&mut self, change: &KineRow) {
         let before = self.keys.get(&change.name).map_or(0, |life| life.mod_revision);
         if !change.created && change.prev_revision > before.max(self.whole_since) {
             self.whole_since = change.revision;
         }
     }
 
-    fn put(&mut self, change: &Change, told: Option<i64>) -> &Life {
+    fn put(&mut self, change: &KineRow, told: Option<i64>) -> &Life {
         let revision = change.revision;
         let life = self.keys.entry(change.name.clone()).or_insert_with(|| {
             let is_update = !change.created && (1..revision).contains(&change.create_revision);

@@ -73,7 +73,7 @@ fn text(error: &dyn std::error::Error) -> String {
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn a_written_file_is_read_back() {
     let content = sample();
     let file = write(&content);
     assert_eq!(file.len() % PAGE_SIZE, 0);

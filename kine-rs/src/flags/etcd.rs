@@ -446,7 +446,7 @@ impl Flags<'_> {
         Ok(switches)
     }
 
-    fn auth(&self, warnings: &mut Vec<String>) -> Result<auth::Options, VerifyError> {
+    fn auth(&self, warnings: &mut Vec<String>) -> Result<auth::AuthOptions, VerifyError> {
         let ttl = match self.uint("auth-token-ttl") {
             0 => TTL_DEFAULT,
             seconds => Duration::from_secs(seconds),
@@ -458,7 +458,7 @@ impl Flags<'_> {
             warnings.push(format!("use default bcrypt cost instead of the invalid given cost {cost}"));
             BCRYPT_COST_DEFAULT
         };
-        Ok(auth::Options {
+        Ok(auth::AuthOptions {
             tokens: Tokens::parse(self.0.text("auth-token"), ttl, parse_duration)?,
             bcrypt_cost,
             certificate_names_user: self.bool("client-cert-auth") && !CLIENTS.are_self_signed(self),

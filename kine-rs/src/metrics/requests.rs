@@ -4,7 +4,7 @@
 
 use super::{Metrics, counter, histogram_opts, register};
 use crate::apply::{ApplyError, Command, Reply};
-use crate::auth::Change;
+use crate::auth::AccountChange;
 use crate::describe;
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry};
 use std::sync::{Arc, OnceLock};
@@ -60,17 +60,17 @@ impl Kind {
             Command::Authenticate { .. } => Kind::Authenticate,
             Command::Downgrade { .. } => Kind::DowngradeInfoSet,
             Command::Accounts(change) => match change {
-                Change::Enable => Kind::AuthEnable,
-                Change::Disable => Kind::AuthDisable,
-                Change::AddUser { .. } => Kind::AuthUserAdd,
-                Change::DeleteUser { .. } => Kind::AuthUserDelete,
-                Change::ChangePassword { .. } => Kind::AuthUserChangePassword,
-                Change::GrantRole { .. } => Kind::AuthUserGrantRole,
-                Change::RevokeRole { .. } => Kind::AuthUserRevokeRole,
-                Change::AddRole { .. } => Kind::AuthRoleAdd,
-                Change::DeleteRole { .. } => Kind::AuthRoleDelete,
-                Change::GrantPermission { .. } => Kind::AuthRoleGrantPermission,
-                Change::RevokePermission { .. } => Kind::AuthRoleRevokePermission,
+                AccountChange::Enable => Kind::AuthEnable,
+                AccountChange::Disable => Kind::AuthDisable,
+                AccountChange::AddUser { .. } => Kind::AuthUserAdd,
+                AccountChange::DeleteUser { .. } => Kind::AuthUserDelete,
+                AccountChange::ChangePassword { .. } => Kind::AuthUserChangePassword,
+                AccountChange::GrantRole { .. } => Kind::AuthUserGrantRole,
+                AccountChange::RevokeRole { .. } => Kind::AuthUserRevokeRole,
+                AccountChange::AddRole { .. } => Kind::AuthRoleAdd,
+                AccountChange::DeleteRole { .. } => Kind::AuthRoleDelete,
+                AccountChange::GrantPermission { .. } => Kind::AuthRoleGrantPermission,
+                AccountChange::RevokePermission { .. } => Kind::AuthRoleRevokePermission,
             },
         })
     }

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_is_what_was_written() {
+    fn a_written_image_is_read_back() {
         for keys in [1, 12, 20_000] {
             let state = state(keys);
             let bytes = image(&state);

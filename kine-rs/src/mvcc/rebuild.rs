@@ -12,12 +12,12 @@ pub struct Rebuild {
     state: State,
     /// All keys, one after the other.
     keys: Vec<u8>,
-    rows: Vec<Stored>,
+    rows: Vec<GatheredRow>,
 }
 
 /// A row on its way into the index: its key is `keys[start..end]`.
 #[derive(Clone, Copy)]
-struct Stored {
+struct GatheredRow {
     start: usize,
     end: usize,
     version: Version,
@@ -35,14 +35,14 @@ impl Rebuild {
     pub fn row(&mut self, key: &[u8], version: Version) {
         let start = self.keys.len();
         self.keys.extend_from_slice(key);
-        self.rows.push(Stored { start, end: self.keys.len(), version });
+        self.rows.push(GatheredRow { start, end: self.keys.len(), version });
     }
 
     /// Adds rows that all come after those added so far.
     pub fn append(&mut self, later: Rebuild) {
         let base = self.keys.len();
         self.keys.extend_from_slice(&later.keys);
-        self.rows.extend(later.rows.into_iter().map(|row| Stored {
+        self.rows.extend(later.rows.into_iter().map(|row| GatheredRow {
             start: row.start + base,
             end: row.end + base,
             ..row
@@ -56,7 +56,7 @@ impl Rebuild {
             state.revision = state.revision.max(last.version.mod_revision);
             state.next_location = last.version.location + 1;
         }
-        let key = |row: &Stored| &keys[row.start..row.end];
+        let key = |row: &GatheredRow| &keys[row.start..row.end];
         // Stable: rows of one key stay in the order they were written in.
         rows.sort_by(|a, b| key(a).cmp(key(b)));
         let mut past = Vec::new();

@@ -27,7 +27,7 @@ const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 type Session = Box<dyn FnOnce(BoxFuture<'static, ()>) -> BoxFuture<'static, ()> + Send>;
 
 /// A way to answer a counted call.
-type Answer = fn(&Calls, Request<Received>, Attached) -> ResponseFuture;
+type Handler = fn(&Calls, Request<Received>, Attached) -> ResponseFuture;
 
 #[derive(Clone)]
 pub struct Calls {
@@ -84,7 +84,7 @@ impl Calls {
         &self,
         mut request: Request<Received>,
         admitted: Option<Admitted>,
-        answer: Answer,
+        answer: Handler,
     ) -> ResponseFuture {
         let compressed = Compressed::of(request.headers_mut());
         let request = request.map(|body| body.compressed(compressed));
@@ -132,7 +132,7 @@ impl Calls {
     }
 
     /// Answers a call whose client wants an error if there is no leader.
-    fn led(&self, request: Request<Received>, attached: Attached, answer: Answer) -> ResponseFuture {
+    fn led(&self, request: Request<Received>, attached: Attached, answer: Handler) -> ResponseFuture {
         let store = &self.services.api.store;
         if !store.has_leader() {
             let refusal = Status::unavailable(NO_LEADER_IN_CLUSTER).into_http();

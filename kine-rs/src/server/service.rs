@@ -19,15 +19,15 @@ use tonic::Status;
 use tonic::body::Body;
 
 #[derive(Clone)]
-pub struct Faces {
+pub struct Router {
     calls: Calls,
     http: Arc<Http>,
     serves: Serves,
 }
 
-impl Faces {
+impl Router {
     pub fn new(api: Api, http: Arc<Http>, arrivals: Arrivals) -> Self {
-        Faces { calls: Calls::new(api, arrivals), http, serves: Serves::Everything }
+        Router { calls: Calls::new(api, arrivals), http, serves: Serves::Everything }
     }
 
     pub fn services(&self) -> &Services {
@@ -36,32 +36,32 @@ impl Faces {
 
     /// The service for a listener that serves this much.
     pub fn serving(&self, serves: Serves) -> Self {
-        Faces { serves, ..self.clone() }
+        Router { serves, ..self.clone() }
     }
 
-    pub fn are_for_peers(&self) -> bool {
+    pub fn is_for_peers(&self) -> bool {
         self.serves == Serves::Peers
     }
 
     /// True if the listener serves plain HTTP besides gRPC.
-    pub fn are_all(&self) -> bool {
+    pub fn serves_everything(&self) -> bool {
         self.serves == Serves::Everything
     }
 
     /// The service for one connection, and the place of its session when it leaves HTTP.
     pub fn of_client(self, client: Client) -> (Self, TakenOver) {
         let (calls, taken_over) = self.calls.of_client(client);
-        (Faces { calls, ..self }, taken_over)
+        (Router { calls, ..self }, taken_over)
     }
 
     fn http(&self, request: Request<Incoming>, admitted: Admitted) -> ResponseFuture {
-        let faces = self.clone();
+        let router = self.clone();
         Box::pin(async move {
             let (parts, body) = request.into_parts();
             let (body, unread) = unread::lend(body);
             let request = Request::from_parts(parts, Body::new(body));
-            let response = faces.answer(request).await;
-            unread.discard(faces.calls.arrivals().stall_max).await;
+            let response = router.answer(request).await;
+            unread.discard(router.calls.arrivals().stall_max).await;
             Ok(attach(response, Attached { measure: None, admitted: Some(admitted) }))
         })
     }
@@ -110,7 +110,7 @@ impl Faces {
     }
 }
 
-impl hyper::service::Service<Request<Incoming>> for Faces {
+impl hyper::service::Service<Request<Incoming>> for Router {
     type Response = Response<Sent>;
     type Error = Infallible;
     type Future = ResponseFuture;

@@ -7,7 +7,7 @@ use crate::api::Api;
 use crate::api::caller::Credentials;
 use crate::api::contest::Leader;
 use crate::apply::{ApplyError, Command, Reply};
-use crate::auth::{Caller, Change};
+use crate::auth::{AccountChange, Caller};
 use crate::backend::{Endpoint, Forwarded, RaftOptions};
 use crate::batch::{LEVEL, RequestId, SessionChange};
 use crate::config::{Config, Listen};
@@ -150,9 +150,9 @@ async fn a_new_kind_of_record_waits_until_every_member_knows_it() {
 async fn use_forgotten_login(members: &[Running]) {
     let name = || "root".to_owned();
     for change in [
-        Change::AddUser { name: name(), password_hash: Some(Default::default()) },
-        Change::GrantRole { user: name(), role: name() },
-        Change::Enable,
+        AccountChange::AddUser { name: name(), password_hash: Some(Default::default()) },
+        AccountChange::GrantRole { user: name(), role: name() },
+        AccountChange::Enable,
     ] {
         order(members, |_| Command::Accounts(change.clone())).await.unwrap();
     }

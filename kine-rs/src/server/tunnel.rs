@@ -120,7 +120,7 @@ struct Call {
 
 /// The leader's answer.
 #[derive(Clone, PartialEq, Message)]
-struct Answer {
+struct LeaderAnswer {
     #[prost(bytes = "bytes", tag = "1")]
     body: Bytes,
     #[prost(int32, tag = "2")]
@@ -135,7 +135,7 @@ struct Answer {
 /// An answer, and the memory that it holds until the client has it. A small one holds none.
 #[derive(Default)]
 struct Reply {
-    answer: Answer,
+    answer: LeaderAnswer,
     held: Option<HeldReply>,
 }
 
@@ -287,7 +287,7 @@ impl Leader for ToLeader {
         let call = Call { path, body, token, certificate_name, ..Call::default() };
         let (services, group) = (self.services.clone(), self.group.clone());
         Box::pin(async move {
-            let Answer { mut body, code, message, .. } = order(&services, &group, call).await.answer;
+            let LeaderAnswer { mut body, code, message, .. } = order(&services, &group, call).await.answer;
             if code != Code::Ok as i32 {
                 return Err(Status::new(Code::from(code), message));
             }
@@ -301,7 +301,7 @@ impl Leader for ToLeader {
         // There is no runtime any more when the last requests are dropped at the end of the process.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
-                let Answer { code, message, .. } = order(&services, &group, call).await.answer;
+                let LeaderAnswer { code, message, .. } = order(&services, &group, call).await.answer;
                 if code != Code::Ok as i32 {
                     tracing::debug!(
                         error = message,
@@ -394,7 +394,7 @@ async fn ask_and_hold(services: &Services, group: &raftstore::Handle, call: &mut
 }
 
 /// Counts the memory of an answer that another member has made.
-fn hold(store: &Store, path: &str, answer: Answer) -> Reply {
+fn hold(store: &Store, path: &str, answer: LeaderAnswer) -> Reply {
     let bytes = answer.body.len();
     if bytes <= UNCOUNTED_BYTES_MAX {
         return Reply { answer, held: None };
@@ -411,10 +411,11 @@ fn hold(store: &Store, path: &str, answer: Answer) -> Reply {
     }
 }
 
-async fn ask_leader(group: &raftstore::Handle, call: &Call) -> Answer {
-    let failed = |code, message: &str| Answer { code, message: message.to_owned(), ..Answer::default() };
+async fn ask_leader(group: &raftstore::Handle, call: &Call) -> LeaderAnswer {
+    let failed =
+        |code, message: &str| LeaderAnswer { code, message: message.to_owned(), ..LeaderAnswer::default() };
     match group.request(call.encode_to_vec().into()).await {
-        Ok(answer) => Answer::decode(answer).unwrap_or_else(|_| failed(UNKNOWN_OUTCOME, "")),
+        Ok(answer) => LeaderAnswer::decode(answer).unwrap_or_else(|_| failed(UNKNOWN_OUTCOME, "")),
         Err(RequestError::NotSent) => failed(Code::Unavailable as i32, NO_LEADER_IN_CLUSTER),
         Err(RequestError::Unknown) => failed(UNKNOWN_OUTCOME, ""),
     }
@@ -522,24 +523,24 @@ pub async fn serve(services: Services, mut requests: mpsc::Receiver<PeerRequest>
                     if let (Some(group), Ok(member)) = (services.store().group(), Member::decode(call.body)) {
                         group.change(publication(member)).await.ok();
                     }
-                    Answer::default()
+                    LeaderAnswer::default()
                 } else if call.path == PROGRESS {
                     let group = services.store().group().filter(|_| services.store().leads());
                     let progress = group.map(Progress::here).unwrap_or_default();
-                    Answer { body: progress.encode_to_vec().into(), ..Answer::default() }
+                    LeaderAnswer { body: progress.encode_to_vec().into(), ..LeaderAnswer::default() }
                 } else if call.path == HASH && services.store().leads() {
                     let hashed = Hashed::here(services.store(), None).await.unwrap_or_default();
-                    Answer { body: hashed.encode_to_vec().into(), ..Answer::default() }
+                    LeaderAnswer { body: hashed.encode_to_vec().into(), ..LeaderAnswer::default() }
                 } else if call.path == CORRUPT && services.store().leads() {
                     raise_corrupt(services.store(), call.member);
-                    Answer::default()
+                    LeaderAnswer::default()
                 } else if services.store().leads() {
                     let reply = services.call(&call).await;
                     held = reply.held;
-                    Answer { index: services.store().view().index, ..reply.answer }
+                    LeaderAnswer { index: services.store().view().index, ..reply.answer }
                 } else {
                     let (code, message) = (Code::Unavailable as i32, LEADER_CHANGED.to_owned());
-                    Answer { code, message, ..Answer::default() }
+                    LeaderAnswer { code, message, ..LeaderAnswer::default() }
                 };
                 let encoded = reply.encode_to_vec().into();
                 // The memory of a large reply counts until the other member has it.
@@ -593,13 +594,15 @@ impl Reply {
         };
         match Status::from_header_map(collected.trailers().unwrap_or(&parts.headers)) {
             Some(status) if status.code() != Code::Ok => Reply::refusing(&status),
-            _ => Reply { answer: Answer { body: collected.to_bytes(), ..Answer::default() }, held },
+            _ => {
+                Reply { answer: LeaderAnswer { body: collected.to_bytes(), ..LeaderAnswer::default() }, held }
+            }
         }
     }
 
     fn refusing(status: &Status) -> Reply {
         let (code, message) = (status.code() as i32, status.message().to_owned());
-        Reply { answer: Answer { code, message, ..Answer::default() }, held: None }
+        Reply { answer: LeaderAnswer { code, message, ..LeaderAnswer::default() }, held: None }
     }
 
     fn into_response(self) -> Response<Body> {
@@ -671,7 +674,7 @@ impl Call {
     }
 }
 
-impl Answer {
+impl LeaderAnswer {
     /// True if no member has acted on the request, so that it can be sent again.
     fn has_changed_nothing(&self) -> bool {
         self.code == Code::Unavailable as i32

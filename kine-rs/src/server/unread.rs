@@ -17,16 +17,16 @@ use tokio::time::timeout;
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The body for the handler. It goes to `Unread` when the handler drops it.
-pub struct Lent {
+pub struct LentBody {
     body: Option<Incoming>,
     back: Option<oneshot::Sender<Incoming>>,
 }
 
 pub struct Unread(oneshot::Receiver<Incoming>);
 
-pub fn lend(body: Incoming) -> (Lent, Unread) {
+pub fn lend(body: Incoming) -> (LentBody, Unread) {
     let (back, unread) = oneshot::channel();
-    (Lent { body: Some(body), back: Some(back) }, Unread(unread))
+    (LentBody { body: Some(body), back: Some(back) }, Unread(unread))
 }
 
 impl Unread {
@@ -40,13 +40,13 @@ impl Unread {
     }
 }
 
-impl Lent {
+impl LentBody {
     fn body(&self) -> &Incoming {
         self.body.as_ref().expect("it is here until drop")
     }
 }
 
-impl Body for Lent {
+impl Body for LentBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -66,7 +66,7 @@ impl Body for Lent {
     }
 }
 
-impl Drop for Lent {
+impl Drop for LentBody {
     fn drop(&mut self) {
         if let (Some(body), Some(back)) = (self.body.take(), self.back.take()) {
             // Nobody waits for it any more after the answer.

@@ -12,7 +12,7 @@ use super::queue::Queue;
 use super::recent::Entry;
 use crate::cache::ValueCache;
 use crate::mvcc::{ReadView, State, Version};
-use crate::rows::{Change, Changeset, ReadError, Row, RowReader};
+use crate::rows::{Changeset, KeyChange, ReadError, Row, RowReader};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
@@ -102,7 +102,7 @@ impl Job {
         if let Some(mut step) = step {
             let next = step.next;
             for behind in self.watchers.iter_mut().filter(|behind| behind.next < next) {
-                let load = |change: &Change| prev_kv(&self.cache, self.history.reader.as_ref(), change);
+                let load = |change: &KeyChange| prev_kv(&self.cache, self.history.reader.as_ref(), change);
                 behind.feed(&mut step, upto, &self.queue, &self.memory, load)?;
                 behind.next = next;
                 if !self.queue.has_room() {
@@ -155,7 +155,7 @@ impl Behind {
         revision: i64,
         queue: &Queue,
         memory: &WatchBudget,
-        load: impl Fn(&Change) -> Result<Option<KeyValue>, ReadError>,
+        load: impl Fn(&KeyChange) -> Result<Option<KeyValue>, ReadError>,
     ) -> Result<(), ReadError> {
         let create = &self.create;
         let Step { block, next, places, entry } = step;
@@ -176,19 +176,19 @@ impl Behind {
     }
 }
 
-fn change(view: &ReadView, row: Row) -> Change {
+fn change(view: &ReadView, row: Row) -> KeyChange {
     let created = !row.version.is_tombstone() && row.version.version == 1;
     // As etcd: the value before the compact revision is not readable, though it may still be stored.
     let readable = row.version.mod_revision > view.compact_revision;
     let old = if created || !readable { None } else { view.before(&row.key, row.version.mod_revision) };
-    Change { key: row.key, version: row.version, value: row.value, old }
+    KeyChange { key: row.key, version: row.version, value: row.value, old }
 }
 
 /// The previous key-value. As in etcd there is none once compaction has dropped its row.
 fn prev_kv(
     cache: &ValueCache,
     reader: &dyn RowReader,
-    change: &Change,
+    change: &KeyChange,
 ) -> Result<Option<KeyValue>, ReadError> {
     let Some(old) = change.old else { return Ok(None) };
     match cache.load(&[old], |missing| reader.load(missing)) {

@@ -2,7 +2,7 @@
 
 use super::budget::WatchBudget;
 use crate::apply::Identity;
-use crate::rows::Change;
+use crate::rows::KeyChange;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::{Message, length_delimiter_len};
 use proto::etcdserverpb::WatchResponse;
@@ -170,7 +170,7 @@ impl Frame {
 }
 
 /// Encodes one change as a field of a response.
-pub fn encode(change: &Change, prev_kv: Option<KeyValue>, memory: &WatchBudget) -> Bytes {
+pub fn encode(change: &KeyChange, prev_kv: Option<KeyValue>, memory: &WatchBudget) -> Bytes {
     let version = &change.version;
     let (kind, kv) = if version.is_tombstone() {
         let kv =

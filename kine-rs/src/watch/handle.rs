@@ -2,7 +2,7 @@
 
 use super::budget::WatchBudget;
 use super::event::WatchRefusal;
-use super::message::{Create, HubCounts, Message};
+use super::message::{Create, HubCounts, HubMessage};
 use super::queue::Queue;
 use crate::rows::Changeset;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 /// Opens streams, and ends the hub.
 #[derive(Clone)]
 pub struct HubHandle {
-    mailbox: mpsc::Sender<Message>,
+    mailbox: mpsc::Sender<HubMessage>,
     next_stream: Arc<AtomicU64>,
     closed: Closed,
     memory: WatchBudget,
@@ -38,7 +38,7 @@ impl Closed {
 }
 
 impl HubHandle {
-    pub(super) fn new(mailbox: mpsc::Sender<Message>, closed: Closed, memory: WatchBudget) -> Self {
+    pub(super) fn new(mailbox: mpsc::Sender<HubMessage>, closed: Closed, memory: WatchBudget) -> Self {
         HubHandle { mailbox, next_stream: Arc::default(), closed, memory }
     }
 
@@ -49,7 +49,7 @@ impl HubHandle {
     /// All zero when the hub has stopped.
     pub async fn counts(&self) -> HubCounts {
         let (reply, answer) = oneshot::channel();
-        drop(self.mailbox.send(Message::Count { reply }).await);
+        drop(self.mailbox.send(HubMessage::Count { reply }).await);
         answer.await.unwrap_or_default()
     }
 
@@ -57,26 +57,26 @@ impl HubHandle {
     pub async fn open(&self) -> Option<Stream> {
         let id = self.next_stream.fetch_add(1, Ordering::Relaxed);
         let queue = Arc::new(Queue::new(self.memory.clone()));
-        self.mailbox.send(Message::Open { stream: id, queue: queue.clone() }).await.ok()?;
+        self.mailbox.send(HubMessage::Open { stream: id, queue: queue.clone() }).await.ok()?;
         Some(Stream { id, queue, mailbox: self.mailbox.clone(), closed: self.closed.clone() })
     }
 
     /// Ends all streams and the hub: nothing is watched any more.
     pub async fn close(&self) {
         // Gone already: nothing to end.
-        drop(self.mailbox.send(Message::Stop).await);
+        drop(self.mailbox.send(HubMessage::Stop).await);
     }
 
     /// Ends the hub; blocks while its mailbox is full.
     pub fn stop(&self) {
         // Gone already: nothing to stop.
-        drop(self.mailbox.blocking_send(Message::Stop));
+        drop(self.mailbox.blocking_send(HubMessage::Stop));
     }
 }
 
 /// The driver's end.
 pub struct Publisher {
-    mailbox: mpsc::Sender<Message>,
+    mailbox: mpsc::Sender<HubMessage>,
 }
 
 impl Publisher {
@@ -84,13 +84,15 @@ impl Publisher {
     pub fn publish(&self, revision: i64, changesets: &[Arc<Changeset>]) {
         if !changesets.is_empty() {
             // The hub has stopped only when the process is about to.
-            drop(self.mailbox.blocking_send(Message::Publish { revision, changesets: changesets.to_vec() }));
+            drop(
+                self.mailbox.blocking_send(HubMessage::Publish { revision, changesets: changesets.to_vec() }),
+            );
         }
     }
 
     /// The store was replaced by one at `revision`: watchers get what they missed from its history.
     pub fn skip_to(&self, revision: i64) {
-        drop(self.mailbox.blocking_send(Message::SkipTo { revision }));
+        drop(self.mailbox.blocking_send(HubMessage::SkipTo { revision }));
     }
 }
 
@@ -98,29 +100,29 @@ impl Publisher {
 pub struct Stream {
     id: u64,
     pub queue: Arc<Queue>,
-    mailbox: mpsc::Sender<Message>,
+    mailbox: mpsc::Sender<HubMessage>,
     closed: Closed,
 }
 
 impl Stream {
     pub async fn create(&self, create: Create) {
-        self.send(Message::Create { stream: self.id, create }).await;
+        self.send(HubMessage::Create { stream: self.id, create }).await;
     }
 
     /// Answers a creation that was refused before it reached the hub, in the order of the requests.
     pub async fn refuse(&self, reason: String) {
-        self.send(Message::Refuse { stream: self.id, refusal: WatchRefusal::Denied(reason) }).await;
+        self.send(HubMessage::Refuse { stream: self.id, refusal: WatchRefusal::Denied(reason) }).await;
     }
 
     pub async fn cancel(&self, watch_id: i64) {
-        self.send(Message::Cancel { stream: self.id, watch_id }).await;
+        self.send(HubMessage::Cancel { stream: self.id, watch_id }).await;
     }
 
     pub async fn progress(&self) {
-        self.send(Message::Progress { stream: self.id }).await;
+        self.send(HubMessage::Progress { stream: self.id }).await;
     }
 
-    async fn send(&self, message: Message) {
+    async fn send(&self, message: HubMessage) {
         if self.mailbox.send(message).await.is_err() {
             self.queue.close();
         }
@@ -133,6 +135,6 @@ impl Drop for Stream {
         self.queue.close();
         self.closed.add(self.id);
         // A full mailbox has messages that wake the hub.
-        self.mailbox.try_send(Message::Wake).ok();
+        self.mailbox.try_send(HubMessage::Wake).ok();
     }
 }

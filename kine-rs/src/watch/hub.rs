@@ -12,14 +12,14 @@ use super::event::{Events, Item, WatchRefusal};
 use super::handle::{Closed, HubHandle};
 use super::history::History;
 use super::index::{Index, Watched};
-use super::message::{CaughtUp, Create, HubCounts, Message, Outcome};
+use super::message::{CaughtUp, Create, HubCounts, HubMessage, Outcome};
 use super::queue::Queue;
 use super::recent::{Entry, RecentChanges};
 use crate::apply::Identity;
 use crate::budget::has_place;
 use crate::cache::ValueCache;
 use crate::mvcc::State;
-use crate::rows::{Change, Changeset, RowReader};
+use crate::rows::{Changeset, KeyChange, RowReader};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use proto::etcdserverpb::{ResponseHeader, WatchResponse};
@@ -42,7 +42,7 @@ const IRREGULAR_RANGES_MAX: usize = 8 << 10;
 const RESPONSE_BYTES: usize = 512 << 10;
 
 pub struct Hub {
-    mailbox: mpsc::Receiver<Message>,
+    mailbox: mpsc::Receiver<HubMessage>,
     closed: Closed,
     core: Core,
 }
@@ -54,7 +54,7 @@ struct Core {
     published: Arc<ArcSwap<State>>,
     cache: Arc<ValueCache>,
     reader: Arc<dyn RowReader>,
-    to_self: mpsc::Sender<Message>,
+    to_self: mpsc::Sender<HubMessage>,
     progress_interval: Duration,
     revision: i64,
     streams: Map<u64, Registered>,
@@ -183,7 +183,7 @@ impl Hub {
             }
             self.closed.take().into_iter().for_each(|stream| core.close(stream));
             match message {
-                Some(Message::Stop) | None => break,
+                Some(HubMessage::Stop) | None => break,
                 Some(message) => {
                     let idle_before = core.progress_watchers == 0;
                     core.handle(message);
@@ -210,25 +210,25 @@ impl Core {
         }
     }
 
-    fn handle(&mut self, message: Message) {
+    fn handle(&mut self, message: HubMessage) {
         match message {
-            Message::Publish { revision, changesets } => self.publish(revision, changesets),
-            Message::SkipTo { revision } => self.skip_to(revision),
+            HubMessage::Publish { revision, changesets } => self.publish(revision, changesets),
+            HubMessage::SkipTo { revision } => self.skip_to(revision),
             // It may have ended before it was registered.
-            Message::Open { queue, .. } if queue.is_closed() => {}
-            Message::Open { stream, queue } => drop(self.streams.insert(stream, Registered::new(queue))),
-            Message::Wake => {}
-            Message::Create { stream, create } => self.create(stream, create),
-            Message::Refuse { stream, refusal } => self.refuse(stream, refusal),
-            Message::Cancel { stream, watch_id } => self.cancel(stream, watch_id),
-            Message::Progress { stream } => {
+            HubMessage::Open { queue, .. } if queue.is_closed() => {}
+            HubMessage::Open { stream, queue } => drop(self.streams.insert(stream, Registered::new(queue))),
+            HubMessage::Wake => {}
+            HubMessage::Create { stream, create } => self.create(stream, create),
+            HubMessage::Refuse { stream, refusal } => self.refuse(stream, refusal),
+            HubMessage::Cancel { stream, watch_id } => self.cancel(stream, watch_id),
+            HubMessage::Progress { stream } => {
                 self.asked.push_back((self.readable(), stream));
                 self.take_asked();
             }
-            Message::CaughtUp { stream, caught_up } => self.caught_up(stream, caught_up),
+            HubMessage::CaughtUp { stream, caught_up } => self.caught_up(stream, caught_up),
             // The receiver may have been dropped.
-            Message::Count { reply } => drop(reply.send(self.count())),
-            Message::Stop => {}
+            HubMessage::Count { reply } => drop(reply.send(self.count())),
+            HubMessage::Stop => {}
         }
     }
 
@@ -322,7 +322,7 @@ impl Core {
         })
     }
 
-    fn prev_kv(&self, change: &Change) -> Result<Option<KeyValue>, NotInMemory> {
+    fn prev_kv(&self, change: &KeyChange) -> Result<Option<KeyValue>, NotInMemory> {
         let Some(old) = change.old else { return Ok(None) };
         let values = self.cache.load(&[old], |_| Err(NotInMemory))?;
         Ok(values.into_iter().next().map(|value| old.key_value(change.key.clone(), value)))
@@ -514,7 +514,7 @@ impl Core {
         self.jobs.spawn(async move {
             if let Some(caught_up) = job.run().await {
                 // An error means that the hub has stopped.
-                drop(to_hub.send(Message::CaughtUp { stream, caught_up }).await);
+                drop(to_hub.send(HubMessage::CaughtUp { stream, caught_up }).await);
             }
         });
     }
@@ -688,18 +688,18 @@ mod tests {
         let (hub, _handle) =
             Hub::new(opened.identity, published.clone(), cache, opened.reader, Duration::MAX, memory);
         let mut core = hub.core;
-        core.handle(Message::Open { stream: 0, queue: queue.clone() });
+        core.handle(HubMessage::Open { stream: 0, queue: queue.clone() });
         let mut state = State::default();
         state.revision = 2;
         published.store(Arc::new(state));
-        core.handle(Message::Create { stream: 0, create: Create::of(b"k", b"") });
+        core.handle(HubMessage::Create { stream: 0, create: Create::of(b"k", b"") });
         assert_eq!(answered(&queue), Some(2));
-        core.handle(Message::Progress { stream: 0 });
+        core.handle(HubMessage::Progress { stream: 0 });
         assert_eq!(answered(&queue), None);
         let version = Version { mod_revision: 2, ..Version::default() };
-        let change = Change { key: Bytes::from_static(b"k"), version, value: Bytes::new(), old: None };
+        let change = KeyChange { key: Bytes::from_static(b"k"), version, value: Bytes::new(), old: None };
         let changesets = vec![Arc::new(Changeset { revision: 2, changes: vec![change] })];
-        core.handle(Message::Publish { revision: 2, changesets });
+        core.handle(HubMessage::Publish { revision: 2, changesets });
         assert_eq!(answered(&queue), Some(2));
     }
 }

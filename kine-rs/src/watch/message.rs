@@ -50,7 +50,7 @@ impl Create {
     }
 }
 
-pub(super) enum Message {
+pub(super) enum HubMessage {
     Publish {
         revision: i64,
         changesets: Vec<Arc<Changeset>>,

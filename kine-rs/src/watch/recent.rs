@@ -4,7 +4,7 @@ use super::budget::WatchBudget;
 use super::by_key::ByKey;
 use super::event::encode;
 use super::index::Watched;
-use crate::rows::{Change, Changeset};
+use crate::rows::{Changeset, KeyChange};
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
 use std::collections::VecDeque;
@@ -35,7 +35,7 @@ impl Entry {
         at: usize,
         prev_kv: bool,
         memory: &WatchBudget,
-        load: impl FnOnce(&Change) -> Result<Option<KeyValue>, E>,
+        load: impl FnOnce(&KeyChange) -> Result<Option<KeyValue>, E>,
     ) -> Result<Bytes, E> {
         let change = &self.changeset.changes[at];
         // A change that creates a key has no previous value, so both encodings are the same.

@@ -53,7 +53,7 @@ fn changes(server: &Server, from: i64, last: &str) -> String {
 }
 
 #[test]
-fn what_the_real_kine_wrote_is_served_and_watches_resume() {
+fn a_database_of_the_real_kine_is_served_and_watches_resume() {
     let dir = Dir::new();
     let database = dir.join("state.db");
     let theirs = Server::go_kine(&database);

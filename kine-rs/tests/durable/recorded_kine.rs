@@ -3,7 +3,7 @@
 
 use crate::servers::{Dir, Server, binary, stderr, text};
 use crate::sqlite_file::{beside, fault_library};
-use conformance::told::told;
+use conformance::contents::contents;
 use kine_rs::backend::Endpoint;
 use kine_rs::conversion;
 use rusqlite::Connection;
@@ -58,7 +58,7 @@ fn expected(version: &str) -> String {
 
 fn tells(server: &Server) -> String {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(told(&server.url())).expect("it answers")
+    runtime.block_on(contents(&server.url())).expect("it answers")
 }
 
 fn number_after(text: &str, word: &str) -> i64 {

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_during_a_transfer_does_not_cause_the_next_one() {
+    fn entries_written_during_a_transfer_do_not_cause_the_next_one() {
         let (mut cluster, sent) = one_behind();
         cluster.write(1, 30);
         cluster.arrive(1, sent);

@@ -207,7 +207,7 @@ fn a_broken_transfer_goes_on_where_it_broke() {
 }
 
 #[test]
-fn what_an_interrupted_call_has_left_is_completed_or_replaced() {
+fn the_file_of_an_interrupted_download_is_completed_or_replaced() {
     type Spoil = fn(&mut Vec<u8>);
     let untouched: Spoil = |_| {};
     let of_another_file: Spoil = |part| part.fill(b'x');

@@ -8,7 +8,7 @@ use super::address::Address;
 use super::connection::{Columns, Connection, Value, quick};
 use super::failure::Failure;
 use super::fill::Filler;
-use crate::backend::go_kine::{Change, KEPT, Lives, RESERVE, TABLE, Unsound};
+use crate::backend::go_kine::{KEPT, KineRow, Lives, RESERVE, TABLE, Unsound};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -137,14 +137,14 @@ pub async fn convert(connection: &mut Connection, address: &Address) -> Result<(
     Ok(())
 }
 
-async fn changes(connection: &mut Connection, after: i64) -> Result<Vec<Change>, sqlx::Error> {
+async fn changes(connection: &mut Connection, after: i64) -> Result<Vec<KineRow>, sqlx::Error> {
     const CHANGES: &str =
         "SELECT id, name, COALESCE(created, 0), COALESCE(deleted, 0), COALESCE(create_revision, 0),
                 COALESCE(prev_revision, 0), COALESCE(lease, 0), COALESCE(value, '')
          FROM kine WHERE id > ? ORDER BY id LIMIT ?";
     let mut changes = Vec::new();
     let take = |row: &dyn Columns| {
-        changes.push(Change {
+        changes.push(KineRow {
             revision: row.number(0)?,
             name: row.bytes(1)?.to_vec(),
             created: row.number(2)? != 0,

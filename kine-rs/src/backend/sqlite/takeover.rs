@@ -8,7 +8,7 @@
 use super::file::{OpenError, check_integrity, connect, from_sqlite};
 use super::fill::Filler;
 use super::tables::{PAGE_SIZE, create_tables};
-use crate::backend::go_kine::{Change, KEPT, Lives, RESERVE, TABLE, Unsound};
+use crate::backend::go_kine::{KEPT, KineRow, Lives, RESERVE, TABLE, Unsound};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
 use std::collections::BTreeSet;
@@ -132,9 +132,9 @@ fn drop_indexes(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-fn read(row: &rusqlite::Row) -> rusqlite::Result<Change> {
+fn read(row: &rusqlite::Row) -> rusqlite::Result<KineRow> {
     let number = |column| row.get::<_, Option<i64>>(column).map(Option::unwrap_or_default);
-    Ok(Change {
+    Ok(KineRow {
         revision: row.get(0)?,
         name: bytes(row, 1)?,
         created: number(2)? != 0,

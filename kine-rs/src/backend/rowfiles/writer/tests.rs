@@ -173,7 +173,7 @@ impl Store {
 }
 
 #[test]
-fn what_was_stored_is_found_after_any_crash_and_nothing_deleted_comes_back() {
+fn stored_rows_are_found_after_any_crash_and_nothing_deleted_comes_back() {
     for seed in 0..SEEDS {
         let dir = tempfile::tempdir().unwrap();
         let mut store = Store::new(seed, dir.path());

@@ -1,6 +1,6 @@
 //! Plain HTTP on the three kinds of listeners: the same statuses, headers and bodies.
 
-use crate::process::{Answer, Face, Ports, ask, etcds, get, post, same};
+use crate::process::{Answer, Ports, Program, ask, etcds, get, post, same};
 use conformance::ports::free_port;
 use conformance::server::STORAGE_VERSION_UNSETTLED;
 use std::net::SocketAddr;
@@ -19,8 +19,8 @@ fn request(address: SocketAddr, line: &str, headers: &str) -> Answer {
 /// Asks both the same of a listener.
 fn compare(flags: &[&str], listener: impl Fn(Ports) -> SocketAddr, requests: &[(&str, &str)]) -> Vec<Answer> {
     let ports = Ports::new();
-    same(&etcds(), |face| {
-        let running = face.start(ports, flags);
+    same(&etcds(), |program| {
+        let running = program.start(ports, flags);
         // etcd gives its storage the cluster's version a moment after it serves.
         let unsettled = format!(r#""storage":"{STORAGE_VERSION_UNSETTLED}""#);
         while get(listener(ports), "/version").body.contains(&unsettled) {
@@ -76,8 +76,8 @@ fn the_client_port_answers_the_same() {
 fn the_gateway_refuses_the_same() {
     // Ours has the text a second time, for old clients.
     let ports = Ports::new();
-    same(&etcds(), |face| {
-        let running = face.start(ports, &[]);
+    same(&etcds(), |program| {
+        let running = program.start(ports, &[]);
         let answers: Vec<_> = ["GET /v3/kv/range", "POST /v3/nope", "GET /v3/", "POST /v3beta/nope"]
             .iter()
             .map(|line| {
@@ -94,8 +94,8 @@ fn the_gateway_refuses_the_same() {
 #[test]
 fn debugging_says_nothing_of_this_process() {
     // etcd shows its command line here, to every client.
-    let (ports, faces) = (Ports::new(), etcds());
-    let _running = faces[1].start(ports, &["--enable-pprof", "--log-level=debug"]);
+    let (ports, programs) = (Ports::new(), etcds());
+    let _running = programs[1].start(ports, &["--enable-pprof", "--log-level=debug"]);
     let variables: serde_json::Value =
         serde_json::from_str(&get(ports.client(), "/debug/vars").body).expect("JSON");
     let told: Vec<&String> = variables.as_object().expect("an object").keys().collect();
@@ -121,8 +121,8 @@ fn origins_and_hosts_are_allowed_as_the_flags_say() {
     );
     assert!(answers[0].headers.iter().any(|header| header == "Access-Control-Allow-Origin: http://a:1"));
     let ports = Ports::new();
-    let statuses = same(&etcds(), |face: &Face| {
-        let running = face.start(ports, &flags);
+    let statuses = same(&etcds(), |program: &Program| {
+        let running = program.start(ports, &flags);
         let of = |host: &str| ask(ports.client(), &format!("GET /version HTTP/1.1\r\nHost: {host}\r\n"), "");
         let statuses = ["localhost", "localhost:1", "127.0.0.1", "evil.example:1"].map(|host| {
             let answer = of(host);
@@ -181,8 +181,8 @@ fn a_port_for_http_serves_no_grpc() {
         [("GET /version", ""), ("GET /health", ""), ("POST /x", "Content-Type: application/grpc\r\n")];
     compare(&[&flag], |_| address, &requests);
     let ports = Ports::new();
-    same(&etcds(), |face| {
-        let running = face.start(ports, &[&flag]);
+    same(&etcds(), |program| {
+        let running = program.start(ports, &[&flag]);
         let put = post(address, "/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#);
         running.end();
         put

@@ -1,13 +1,13 @@
 //! The command line and the metrics of `kine`, beside a real kine.
 
-use crate::process::{Ended, Face, ask, etcdctl, get, kines, same};
+use crate::process::{Ended, Program, ask, etcdctl, get, kines, same};
 use conformance::ports::free_port;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// Flags of a help text with their variables.
-fn flags(face: &Face) -> BTreeMap<String, Option<String>> {
-    let Ended { status, stdout, .. } = face.run(&["--help"]);
+fn flags(program: &Program) -> BTreeMap<String, Option<String>> {
+    let Ended { status, stdout, .. } = program.run(&["--help"]);
     assert_eq!(status, Some(0));
     let mut flags = BTreeMap::<String, Option<String>>::new();
     let mut last = None;
@@ -35,15 +35,15 @@ fn flags(face: &Face) -> BTreeMap<String, Option<String>> {
 
 #[test]
 fn every_flag_of_kine_is_there_with_its_variable() {
-    let faces = kines();
-    let [theirs, ours] = [flags(&faces[0]), flags(&faces[1])];
+    let programs = kines();
+    let [theirs, ours] = [flags(&programs[0]), flags(&programs[1])];
     assert!(theirs.len() > 35, "{theirs:?}");
     // Secrets, and what is refused, are not shown, but taken.
     let hidden = ["metrics-enable-profiling", "s3-secret-key", "s3-session-token"];
     for (name, variable) in &theirs {
         if hidden.contains(&name.as_str()) {
             let Ended { status, stderr, .. } =
-                faces[1].run(&[format!("--{name}=false"), "--version".to_owned()]);
+                programs[1].run(&[format!("--{name}=false"), "--version".to_owned()]);
             assert_eq!(status, Some(0), "--{name}: {stderr}");
         } else {
             assert_eq!(ours.get(name), Some(variable), "--{name}");
@@ -56,7 +56,7 @@ fn every_flag_of_kine_is_there_with_its_variable() {
 
 #[test]
 fn a_mistake_ends_with_the_same_status() {
-    let faces = kines();
+    let programs = kines();
     let listen = ["--listen-address=127.0.0.1:0", "--metrics-bind-address=0"];
     for flags in [
         vec!["--nope"],
@@ -71,32 +71,32 @@ fn a_mistake_ends_with_the_same_status() {
         vec!["--help"],
     ] {
         let flags = [flags.as_slice(), &listen].concat();
-        let status = same(&faces, |face| face.run(&flags).status);
+        let status = same(&programs, |program| program.run(&flags).status);
         assert!(status.is_some(), "{flags:?}");
     }
-    let version = faces.each_ref().map(|face| face.run(&["-v"]).stdout);
+    let version = programs.each_ref().map(|program| program.run(&["-v"]).stdout);
     assert!(version.iter().all(|line| line.starts_with("kine version v")), "{version:?}");
 }
 
 /// Starts one with metrics; both addresses.
-fn start(face: &Face, flags: &[&str]) -> (crate::process::Running, u16, SocketAddr) {
+fn start(program: &Program, flags: &[&str]) -> (crate::process::Running, u16, SocketAddr) {
     let (port, metrics) = (free_port().expect("a port"), free_port().expect("a port"));
     let mut all = vec![
         format!("--listen-address=127.0.0.1:{port}"),
         format!("--metrics-bind-address=127.0.0.1:{metrics}"),
     ];
     all.extend(flags.iter().map(|flag| (*flag).to_owned()));
-    (face.start_kine(&all), port, ([127, 0, 0, 1], metrics).into())
+    (program.start_kine(&all), port, ([127, 0, 0, 1], metrics).into())
 }
 
 #[test]
 fn kines_own_metrics_are_there_after_the_same_load() {
-    let families = kines().map(|face| {
-        let (running, port, metrics) = start(&face, &["--slow-sql-threshold=-1s"]);
+    let families = kines().map(|program| {
+        let (running, port, metrics) = start(&program, &["--slow-sql-threshold=-1s"]);
         let endpoint = format!("--endpoints=127.0.0.1:{port}");
-        let dir = face.file("");
+        let dir = program.file("");
         let got = etcdctl(&dir, &[&endpoint, "get", "x"]);
-        assert_eq!(got.status, Some(0), "{}: {}", face.name, got.stderr);
+        assert_eq!(got.status, Some(0), "{}: {}", program.name, got.stderr);
         let text = get(metrics, "/metrics").body;
         running.end();
         let names = text.lines().filter_map(|line| Some(line.strip_prefix("# TYPE ")?.to_owned()));
@@ -112,8 +112,8 @@ fn kines_own_metrics_are_there_after_the_same_load() {
 
 #[test]
 fn metrics_are_where_kine_has_them_and_pages_of_others_are_kept_out() {
-    let faces = kines();
-    let (running, port, metrics) = start(&faces[1], &[]);
+    let programs = kines();
+    let (running, port, metrics) = start(&programs[1], &[]);
     assert_eq!(get(metrics, "/metrics").status, 200);
     assert_eq!(get(metrics, "/v3/kv/range").status, 404);
     let client: SocketAddr = ([127, 0, 0, 1], port).into();

@@ -1,6 +1,6 @@
 //! Series of `/metrics`: all series of a real etcd exist after the same requests, and their values are plausible.
 
-use crate::process::{Face, Ports, etcdctl, etcds, get, post, same};
+use crate::process::{Ports, Program, etcdctl, etcds, get, post, same};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
@@ -106,11 +106,11 @@ impl Scrape {
 }
 
 /// A bit of everything, by gRPC and by HTTP.
-fn load(face: &Face, ports: Ports) {
+fn load(program: &Program, ports: Ports) {
     let endpoints = format!("--endpoints=127.0.0.1:{}", ports.client);
     let run = |command: &[&str]| {
-        let ended = etcdctl(&face.file(""), &[&[endpoints.as_str()], command].concat());
-        assert_eq!(ended.status, Some(0), "{} {command:?}: {}", face.name, ended.stderr);
+        let ended = etcdctl(&program.file(""), &[&[endpoints.as_str()], command].concat());
+        assert_eq!(ended.status, Some(0), "{} {command:?}: {}", program.name, ended.stderr);
         ended.stdout
     };
     for key in ["k1", "k1", "k2", "k3", "k4"] {
@@ -145,10 +145,10 @@ fn load(face: &Face, ports: Ports) {
 }
 
 fn scrapes() -> [Scrape; 2] {
-    etcds().map(|face| {
+    etcds().map(|program| {
         let ports = Ports::new();
-        let running = face.start(ports, &["--metrics=extensive"]);
-        load(&face, ports);
+        let running = program.start(ports, &["--metrics=extensive"]);
+        load(&program, ports);
         let text = get(ports.client(), "/metrics").body;
         running.end();
         Scrape::parse(&text)
@@ -277,9 +277,9 @@ fn series_for_dashboards_and_alerts_exist_and_are_plausible() {
 
 #[test]
 fn watchers_and_their_events_are_counted() {
-    let counted = same(&etcds(), |face| {
+    let counted = same(&etcds(), |program| {
         let ports = Ports::new();
-        let running = face.start(ports, &["--metrics=extensive"]);
+        let running = program.start(ports, &["--metrics=extensive"]);
         let (runtime, address) = (tokio::runtime::Runtime::new().expect("a runtime"), ports.client());
         let counted = runtime.block_on(async {
             use proto::etcdserverpb::watch_client::WatchClient;
@@ -329,10 +329,10 @@ fn watchers_and_their_events_are_counted() {
 /// etcd counts none of these, because gRPC has cancelled the stream before it looks.
 #[test]
 fn streams_with_malformed_requests_are_counted() {
-    let ([_, face], ports) = (etcds(), Ports::new());
-    let running = face.start(ports, &[]);
+    let ([_, program], ports) = (etcds(), Ports::new());
+    let running = program.start(ports, &[]);
     // A gRPC message of one byte, which is no protobuf.
-    std::fs::write(face.file("malformed"), [0, 0, 0, 0, 1, 0xff]).expect("a file");
+    std::fs::write(program.file("malformed"), [0, 0, 0, 0, 1, 0xff]).expect("a file");
     for method in ["Watch/Watch", "Lease/LeaseKeepAlive"] {
         let mut curl = Command::new("curl");
         curl.args([
@@ -345,7 +345,7 @@ fn streams_with_malformed_requests_are_counted() {
             "@malformed",
         ]);
         curl.arg(format!("http://127.0.0.1:{}/etcdserverpb.{method}", ports.client));
-        curl.current_dir(face.file("")).output().expect("curl runs");
+        curl.current_dir(program.file("")).output().expect("curl runs");
     }
     let scrape = Scrape::parse(&get(ports.client(), "/metrics").body);
     assert_eq!(scrape.sum("etcd_network_server_stream_failures_total"), 2.0);

@@ -1,6 +1,6 @@
 //! The command line of `etcd`: which flags exist, which values are refused with which error, and the effects of the others.
 
-use crate::process::{Ended, Face, Ports, READY, Running, ask, etcdctl, etcds, get, post, same};
+use crate::process::{Ended, Ports, Program, READY, Running, ask, etcdctl, etcds, get, post, same};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -16,8 +16,8 @@ struct Listed {
 /// Shown by etcd's help, but not accepted any more.
 const ONLY_SHOWN: [&str; 2] = ["discovery", "discovery-proxy"];
 
-fn help(face: &Face) -> Vec<Listed> {
-    let Ended { status, stdout, stderr } = face.run(&["--help"]);
+fn help(program: &Program) -> Vec<Listed> {
+    let Ended { status, stdout, stderr } = program.run(&["--help"]);
     assert_eq!(status, Some(0), "{stderr}");
     let mut listed = Vec::new();
     let mut heading = "";
@@ -35,22 +35,22 @@ fn help(face: &Face) -> Vec<Listed> {
 }
 
 /// The reason that a program gives for not starting: its exit status, and the line about flags or the last error in its log.
-fn refusal(face: &Face, flags: &[&str]) -> (Option<i32>, String) {
-    let Ended { status, stderr, .. } = face.run(flags);
+fn refusal(program: &Program, flags: &[&str]) -> (Option<i32>, String) {
+    let Ended { status, stderr, .. } = program.run(flags);
     let logged = stderr.lines().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let error = logged.filter_map(|line| Some(line["error"].as_str()?.to_owned())).next();
     let text = match status {
         Some(2) => stderr.lines().next().unwrap_or_default().to_owned(),
-        Some(_) => error.unwrap_or_else(|| panic!("{} says nothing: {stderr}", face.name)),
-        None => format!("{} starts", face.name),
+        Some(_) => error.unwrap_or_else(|| panic!("{} says nothing: {stderr}", program.name)),
+        None => format!("{} starts", program.name),
     };
     (status, text)
 }
 
 #[test]
 fn the_help_has_the_same_headings_flags_and_defaults() {
-    let faces = etcds();
-    let [theirs, ours] = [help(&faces[0]), help(&faces[1])];
+    let programs = etcds();
+    let [theirs, ours] = [help(&programs[0]), help(&programs[1])];
     let known: Vec<_> = theirs.iter().filter(|flag| !ONLY_SHOWN.contains(&flag.name.as_str())).collect();
     let place = |flag: &Listed| (flag.heading.clone(), flag.name.clone());
     let [their_places, our_places]: [Vec<_>; 2] =
@@ -67,17 +67,17 @@ fn the_help_has_the_same_headings_flags_and_defaults() {
 
 #[test]
 fn every_flag_is_accepted_by_both_and_removed_ones_by_neither() {
-    let faces = etcds();
+    let programs = etcds();
     let value = |flag: &Listed| match (flag.name.as_str(), &flag.default) {
         ("data-dir", _) => "x".to_owned(),
         (_, default) => default.clone().unwrap_or_default(),
     };
     let mut flags: Vec<String> =
-        help(&faces[1]).iter().map(|flag| format!("--{}={}", flag.name, value(flag))).collect();
+        help(&programs[1]).iter().map(|flag| format!("--{}={}", flag.name, value(flag))).collect();
     flags.extend(
         ["--v", "--snapshot", "--test.outputdir=x", "--cluster-active-size=9", "--version"].map(String::from),
     );
-    same(&faces, |face| face.run(&flags).status);
+    same(&programs, |program| program.run(&flags).status);
     let gone = [
         "--discovery=x",
         "--discovery-proxy=x",
@@ -86,15 +86,15 @@ fn every_flag_is_accepted_by_both_and_removed_ones_by_neither() {
         "--proxy=off",
     ];
     for flag in gone {
-        let said = same(&faces, |face| refusal(face, &[flag]));
+        let said = same(&programs, |program| refusal(program, &[flag]));
         assert_eq!(said.0, Some(2), "{said:?}");
     }
 }
 
 #[test]
 fn the_version_has_the_same_lines() {
-    let names = |face: &Face| {
-        let Ended { status, stdout, .. } = face.run(&["--version"]);
+    let names = |program: &Program| {
+        let Ended { status, stdout, .. } = program.run(&["--version"]);
         let names: Vec<_> =
             stdout.lines().filter_map(|line| Some(line.split_once(": ")?.0.to_owned())).collect();
         let of = |name: &str| stdout.lines().find(|line| line.starts_with(name)).map(str::to_owned);
@@ -105,7 +105,7 @@ fn the_version_has_the_same_lines() {
 
 #[test]
 fn invalid_flags_are_refused_with_the_same_text_and_status() {
-    let faces = etcds();
+    let programs = etcds();
     // Never the ports of another etcd on this machine.
     let peer = "--listen-peer-urls=http://127.0.0.1:0";
     let client = "--listen-client-urls=http://127.0.0.1:0";
@@ -173,7 +173,7 @@ fn invalid_flags_are_refused_with_the_same_text_and_status() {
     ];
     for case in cases {
         let case = [&[peer], *case].concat();
-        let said = same(&faces, |face| refusal(face, &case));
+        let said = same(&programs, |program| refusal(program, &case));
         assert!(said.0.is_some(), "{case:?}: {said:?}");
     }
     // These errors begin in the same way. The rest is from another parser, or in our own words.
@@ -194,34 +194,34 @@ fn invalid_flags_are_refused_with_the_same_text_and_status() {
         ),
     ];
     for (flags, beginning) in begin {
-        for face in &faces {
-            let said = refusal(face, &flags);
-            assert!(said.0 == Some(1) && said.1.starts_with(beginning), "{}: {said:?}", face.name);
+        for program in &programs {
+            let said = refusal(program, &flags);
+            assert!(said.0 == Some(1) && said.1.starts_with(beginning), "{}: {said:?}", program.name);
         }
     }
-    let level = same(&faces, |face| face.run(&["--log-level=x"]).status);
+    let level = same(&programs, |program| program.run(&["--log-level=x"]).status);
     assert_eq!(level, Some(2));
 }
 
 #[test]
 fn a_variable_beside_its_flag_is_refused_and_a_wrong_one_too() {
-    let faces = etcds();
-    let said = |face: &Face, variable: &str, value: &str, flags: &[&str]| {
-        let mut command = face.command(flags);
+    let programs = etcds();
+    let said = |program: &Program, variable: &str, value: &str, flags: &[&str]| {
+        let mut command = program.command(flags);
         command.env(variable, value);
-        let Ended { status, stderr, .. } = face.run_command(command);
+        let Ended { status, stderr, .. } = program.run_command(command);
         let lines: Vec<Value> = stderr.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
         let shadowed =
             lines.iter().find(|line| !line["environment-variable"].is_null() && line["level"] != "warn");
         let error = lines.iter().rev().find_map(|line| line["error"].as_str().map(str::to_owned));
         (status, shadowed.map(|line| line["msg"].clone()), error)
     };
-    let shadowed = same(&faces, |face| said(face, "ETCD_NAME", "x", &["--name=y"]));
+    let shadowed = same(&programs, |program| said(program, "ETCD_NAME", "x", &["--name=y"]));
     assert!(shadowed.0 == Some(1) && shadowed.1.is_some(), "{shadowed:?}");
-    let wrong = same(&faces, |face| said(face, "ETCD_MAX_TXN_OPS", "x", &[]));
+    let wrong = same(&programs, |program| said(program, "ETCD_MAX_TXN_OPS", "x", &[]));
     assert_eq!(wrong.2.as_deref(), Some("invalid value \"x\" for ETCD_MAX_TXN_OPS: parse error"));
     // Images of etcd set it; it is no flag.
-    let version = same(&faces, |face| said(face, "ETCD_VERSION", "v3", &["--logger=x"]));
+    let version = same(&programs, |program| said(program, "ETCD_VERSION", "v3", &["--logger=x"]));
     assert_eq!(version.2.as_deref(), Some("unknown logger option \"x\""));
 }
 
@@ -235,7 +235,7 @@ fn members(running: &Running, ports: Ports) -> Value {
 fn the_same_flags_make_the_same_ids_which_stay() {
     let ports = Ports::new();
     let first = ["--name=default", "--initial-cluster-token=mine"];
-    let answers = same(&etcds(), |face| {
+    let answers = same(&etcds(), |program| {
         let mut all = Vec::new();
         // Flags for the first start have no effect on the second.
         for flags in [
@@ -243,7 +243,7 @@ fn the_same_flags_make_the_same_ids_which_stay() {
             &["--initial-cluster-token=other", "--initial-cluster=x=http://127.0.0.1:1"],
             &["--force-new-cluster"],
         ] {
-            let running = face.start(ports, flags);
+            let running = program.start(ports, flags);
             all.push(members(&running, ports));
             all.push(post(ports.client(), "/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#));
             running.end();
@@ -265,9 +265,9 @@ fn peer_urls_are_those_of_the_first_start_until_they_are_updated() {
         json!(["b", ""]),
         json!([]),
     ];
-    let answers = same(&etcds(), |face| {
+    let answers = same(&etcds(), |program| {
         let mut all = Vec::new();
-        let mut running = face.start(ports, &[]);
+        let mut running = program.start(ports, &[]);
         let id = members(&running, ports)["members"][0]["ID"].clone();
         // This alarm forbids no update of URLs.
         let alarm = json!({ "action": "ACTIVATE", "alarm": "NOSPACE", "memberID": id });
@@ -275,7 +275,7 @@ fn peer_urls_are_those_of_the_first_start_until_they_are_updated() {
         for urls in &updates {
             // Flags of a later start change nothing, neither before the first update nor after one.
             running.end();
-            running = face.start(ports, &[moved]);
+            running = program.start(ports, &[moved]);
             all.push(members(&running, ports));
             let update = |id: &Value| {
                 let update = json!({ "ID": id, "peerURLs": urls }).to_string();
@@ -288,11 +288,11 @@ fn peer_urls_are_those_of_the_first_start_until_they_are_updated() {
             all.push(post(ports.client(), "/v3/kv/range", r#"{"key":"YQ=="}"#)["header"]["revision"].clone());
             // No URLs are null there, and an empty list here.
             let in_snapshot =
-                *urls == json!([]) || snapshot_has(face, ports, &format!("\"peerURLs\":{urls},"));
+                *urls == json!([]) || snapshot_has(program, ports, &format!("\"peerURLs\":{urls},"));
             all.push(in_snapshot.into());
         }
         running.end();
-        running = face.start(ports, &[moved]);
+        running = program.start(ports, &[moved]);
         all.push(members(&running, ports));
         all.push(get(ports.peer(), "/members").body.into());
         all
@@ -305,8 +305,8 @@ fn peer_urls_are_those_of_the_first_start_until_they_are_updated() {
 }
 
 /// True if a snapshot of the server contains this text.
-fn snapshot_has(face: &Face, ports: Ports, text: &str) -> bool {
-    let (endpoint, file) = (format!("--endpoints={}", ports.client()), face.file("snapshot.db"));
+fn snapshot_has(program: &Program, ports: Ports, text: &str) -> bool {
+    let (endpoint, file) = (format!("--endpoints={}", ports.client()), program.file("snapshot.db"));
     let saved = etcdctl(file.parent().expect("a directory"), &[&endpoint, "snapshot", "save", "snapshot.db"]);
     assert_eq!(saved.status, Some(0), "{}", saved.stderr);
     let content = std::fs::read(file).expect("saved");
@@ -316,8 +316,8 @@ fn snapshot_has(face: &Face, ports: Ports, text: &str) -> bool {
 #[test]
 fn other_flags_make_other_ids() {
     let id = |flags: &[&str]| {
-        let (ports, faces) = (Ports::new(), etcds());
-        let running = faces[1].start(ports, flags);
+        let (ports, programs) = (Ports::new(), etcds());
+        let running = programs[1].start(ports, flags);
         members(&running, ports)["header"]["cluster_id"].clone()
     };
     assert_ne!(id(&["--initial-cluster-token=a"]), id(&["--initial-cluster-token=b"]));
@@ -336,9 +336,9 @@ fn a_configuration_file_says_the_same_to_both() {
          discovery-fallback: proxy\nversion: true\nconfig-file: none\n"
     );
     let two_puts = r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"Yg=="}}]}"#;
-    same(&etcds(), |face| {
-        std::fs::write(face.file("etcd.yaml"), &content).expect("written");
-        let running = face.start_as(&["--name=ignored", "--config-file=etcd.yaml"], READY);
+    same(&etcds(), |program| {
+        std::fs::write(program.file("etcd.yaml"), &content).expect("written");
+        let running = program.start_as(&["--name=ignored", "--config-file=etcd.yaml"], READY);
         (members(&running, ports), post(ports.client(), "/v3/kv/txn", two_puts)["code"].clone())
     });
 }
@@ -346,7 +346,7 @@ fn a_configuration_file_says_the_same_to_both() {
 #[test]
 fn a_port_is_shared_if_both_servers_allow_it() {
     let ports = Ports::new();
-    let other = |face: &Face, flag: &[&str]| {
+    let other = |program: &Program, flag: &[&str]| {
         let url = format!("http://{}", ports.client());
         let mut flags = vec![
             "--data-dir=other".to_owned(),
@@ -355,14 +355,14 @@ fn a_port_is_shared_if_both_servers_allow_it() {
             format!("--listen-peer-urls=http://127.0.0.1:{}", Ports::new().peer),
         ];
         flags.extend(flag.iter().map(|flag| (*flag).to_owned()));
-        let Ended { status, stderr, .. } = face.run(&flags);
+        let Ended { status, stderr, .. } = program.run(&flags);
         (status, stderr.to_lowercase().contains("address already in use"))
     };
-    let said = same(&etcds(), |face| {
+    let said = same(&etcds(), |program| {
         let shared = ["--socket-reuse-port"];
-        let running = face.start(ports, &shared);
-        let alone = other(face, &[]);
-        let together = other(face, &shared);
+        let running = program.start(ports, &shared);
+        let alone = other(program, &[]);
+        let together = other(program, &shared);
         drop(running);
         (alone, together.1)
     });
@@ -373,8 +373,8 @@ fn a_port_is_shared_if_both_servers_allow_it() {
 fn a_peer_port_that_is_given_is_taken() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let peer = format!("--listen-peer-urls=http://{}", taken.local_addr().expect("an address"));
-    same(&etcds(), |face| {
-        let Ended { status, stderr, .. } = face.run(&[
+    same(&etcds(), |program| {
+        let Ended { status, stderr, .. } = program.run(&[
             peer.as_str(),
             "--listen-client-urls=http://127.0.0.1:0",
             "--advertise-client-urls=http://x:1",
@@ -385,7 +385,7 @@ fn a_peer_port_that_is_given_is_taken() {
 
 #[test]
 fn flags_without_effect_are_named_in_one_warning() {
-    let (ports, faces) = (Ports::new(), etcds());
+    let (ports, programs) = (Ports::new(), etcds());
     let flags = [
         "--snapshot-count=5",
         "--max-wals=4",
@@ -393,7 +393,7 @@ fn flags_without_effect_are_named_in_one_warning() {
         "--feature-gates=StopGRPCServiceOnDefrag=true",
         "--pre-vote=true",
     ];
-    let running = faces[1].start(ports, &flags);
+    let running = programs[1].start(ports, &flags);
     let warned: Vec<_> = running.lines().into_iter().filter(|line| !line["flags"].is_null()).collect();
     assert_eq!(warned.len(), 1, "{warned:?}");
     assert_eq!(warned[0]["flags"], "snapshot-count,max-wals");
@@ -404,7 +404,7 @@ fn flags_without_effect_are_named_in_one_warning() {
 
 #[test]
 fn deprecated_flags_are_reported_wherever_they_are_given() {
-    let (ports, faces) = (Ports::new(), etcds());
+    let (ports, programs) = (Ports::new(), etcds());
     let told = |running: Running| {
         let lines = running.lines().into_iter().map(|line| (line["level"].clone(), line["msg"].clone()));
         let is_told = |text: &Value| text.as_str().is_some_and(|text| text.contains("is deprecated"));
@@ -414,27 +414,28 @@ fn deprecated_flags_are_reported_wherever_they_are_given() {
         told
     };
     // A default is as good as any value.
-    let flags =
-        same(&faces, |face| told(face.start(ports, &["--max-snapshots=5", "--v2-deprecation=write-only"])));
+    let flags = same(&programs, |program| {
+        told(program.start(ports, &["--max-snapshots=5", "--v2-deprecation=write-only"]))
+    });
     assert_eq!(flags.len(), 2);
     let (client, peer) = (format!("http://{}", ports.client()), format!("http://{}", ports.peer()));
     let content = format!(
         "data-dir: data\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\n\
          listen-peer-urls: {peer}\nmax-snapshots: 7\n"
     );
-    let in_file = same(&faces, |face| {
-        std::fs::write(face.file("etcd.yaml"), &content).expect("written");
-        told(face.start_as(&["--config-file=etcd.yaml"], READY))
+    let in_file = same(&programs, |program| {
+        std::fs::write(program.file("etcd.yaml"), &content).expect("written");
+        told(program.start_as(&["--config-file=etcd.yaml"], READY))
     });
     assert_eq!(in_file.len(), 1);
-    assert_eq!(same(&faces, |face| told(face.start(ports, &["--max-wals=7"]))), []);
+    assert_eq!(same(&programs, |program| told(program.start(ports, &["--max-wals=7"]))), []);
 }
 
 #[test]
 fn an_interval_of_progress_that_is_too_short_is_reported() {
     let ports = Ports::new();
-    let told = |face: &Face| {
-        let running = face.start(ports, &["--watch-progress-notify-interval=1ms"]);
+    let told = |program: &Program| {
+        let running = program.start(ports, &["--watch-progress-notify-interval=1ms"]);
         running.wait_for(|line| line.contains("adjusting watch progress notify interval to minimum period"))
     };
     assert!(same(&etcds(), told));
@@ -449,8 +450,8 @@ fn locked(pid: u32) -> u64 {
 
 #[test]
 fn memory_is_locked_or_the_start_refused() {
-    let (ports, faces) = (Ports::new(), etcds());
-    let Ended { status, stderr, .. } = faces[1].run(&[
+    let (ports, programs) = (Ports::new(), etcds());
+    let Ended { status, stderr, .. } = programs[1].run(&[
         "--memory-mlock",
         "--listen-client-urls=http://127.0.0.1:0",
         "--advertise-client-urls=http://x:1",
@@ -458,17 +459,17 @@ fn memory_is_locked_or_the_start_refused() {
     if status.is_some() && stderr.contains("RLIMIT_MEMLOCK") {
         return;
     }
-    let running = faces[1].start(ports, &["--memory-mlock", "--data-dir=locked"]);
+    let running = programs[1].start(ports, &["--memory-mlock", "--data-dir=locked"]);
     assert!(locked(running.pid()) > 0);
     drop(running);
-    let running = faces[1].start(ports, &["--data-dir=not-locked"]);
+    let running = programs[1].start(ports, &["--data-dir=not-locked"]);
     assert_eq!(locked(running.pid()), 0);
 }
 
 #[test]
 fn unused_space_is_given_back_before_serving() {
-    let (ports, faces) = (Ports::new(), etcds());
-    let ours = &faces[1];
+    let (ports, programs) = (Ports::new(), etcds());
+    let ours = &programs[1];
     let said = |flag: &str| {
         let running = ours.start(ports, &[flag]);
         let logged = running.log();

@@ -1,6 +1,6 @@
 //! Log lines about slow requests, and the destinations of logs.
 
-use crate::process::{DEADLINE, Face, Ports, READY, ask, etcds, post, same};
+use crate::process::{DEADLINE, Ports, Program, READY, ask, etcds, post, same};
 use serde_json::{Value, json};
 use std::time::Instant;
 
@@ -28,8 +28,8 @@ fn requests(ports: Ports) {
 
 /// The log lines with one message, without the fields that always differ. Gaps are evened out, because texts of Go's protobuf have gaps of
 /// any length.
-fn lines(face: &Face, ports: Ports, flag: &str, message: &str, drop: &[&str]) -> Vec<Value> {
-    let running = face.start(ports, &[flag]);
+fn lines(program: &Program, ports: Ports, flag: &str, message: &str, drop: &[&str]) -> Vec<Value> {
+    let running = program.start(ports, &[flag]);
     requests(ports);
     let of_clients = |line: &Value| {
         let kind = line["response type"].as_str().or(line["request"].as_str()).unwrap_or_default();
@@ -43,7 +43,7 @@ fn lines(face: &Face, ports: Ports, flag: &str, message: &str, drop: &[&str]) ->
     for line in &mut lines {
         let line = line.as_object_mut().expect("an object");
         for field in drop {
-            assert!(line.contains_key(*field), "{}: no {field} in {line:?}", face.name);
+            assert!(line.contains_key(*field), "{}: no {field} in {line:?}", program.name);
             line.remove(*field);
         }
         for field in ["request content", "request"] {
@@ -60,8 +60,8 @@ fn lines(face: &Face, ports: Ports, flag: &str, message: &str, drop: &[&str]) ->
 fn a_slow_request_is_logged_with_etcds_fields() {
     let ports = Ports::new();
     let differ = ["ts", "caller", "start time", "time spent", "remote"];
-    let logged = same(&etcds(), |face| {
-        lines(face, ports, "--warning-unary-request-duration=1ns", "request stats", &differ)
+    let logged = same(&etcds(), |program| {
+        lines(program, ports, "--warning-unary-request-duration=1ns", "request stats", &differ)
     });
     assert_eq!(logged.len(), 7, "{logged:#?}");
     assert!(!format!("{logged:?}").contains("secret"), "{logged:#?}");
@@ -70,9 +70,9 @@ fn a_slow_request_is_logged_with_etcds_fields() {
 #[test]
 fn a_command_that_is_slow_to_apply_is_logged_with_etcds_fields() {
     let ports = Ports::new();
-    let names = |face: &Face| {
+    let names = |program: &Program| {
         let flag = "--warning-apply-duration=1ns";
-        let lines = lines(face, ports, flag, "apply request took too long", &["ts", "caller", "took"]);
+        let lines = lines(program, ports, flag, "apply request took too long", &["ts", "caller", "took"]);
         // etcd has the id of its raft request and the size of the reply besides.
         let known =
             |line: &Value| (line["level"].clone(), line["prefix"].clone(), line["expected-duration"].clone());
@@ -84,9 +84,9 @@ fn a_command_that_is_slow_to_apply_is_logged_with_etcds_fields() {
 
 #[test]
 fn nothing_is_logged_of_requests_that_are_not_slow() {
-    let (ports, faces) = (Ports::new(), etcds());
+    let (ports, programs) = (Ports::new(), etcds());
     let running =
-        faces[1].start(ports, &["--warning-unary-request-duration=1h", "--warning-apply-duration=1h"]);
+        programs[1].start(ports, &["--warning-unary-request-duration=1h", "--warning-apply-duration=1h"]);
     requests(ports);
     let (_, log) = running.end();
     assert!(!log.contains("request stats") && !log.contains("took too long"), "{log}");
@@ -95,7 +95,7 @@ fn nothing_is_logged_of_requests_that_are_not_slow() {
 #[test]
 fn a_full_log_is_put_aside_and_compressed() {
     let ports = Ports::new();
-    same(&etcds(), |face| {
+    same(&etcds(), |program| {
         let config = r#"--log-rotation-config-json={"maxsize":1,"maxbackups":1,"compress":true}"#;
         let flags = [
             "--log-outputs=server.log,stderr",
@@ -110,9 +110,9 @@ fn a_full_log_is_put_aside_and_compressed() {
             format!("--listen-peer-urls=http://{}", ports.peer()),
         ];
         let all: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).chain(urls).collect();
-        let running = face.start_as(&all, READY);
+        let running = program.start_as(&all, READY);
         let old = || {
-            let names = std::fs::read_dir(face.file("")).expect("listed");
+            let names = std::fs::read_dir(program.file("")).expect("listed");
             let names = names.map(|entry| entry.expect("an entry").file_name().into_string().expect("text"));
             names.filter(|name| name.starts_with("server-")).collect::<Vec<_>>()
         };
@@ -120,12 +120,12 @@ fn a_full_log_is_put_aside_and_compressed() {
         let body = format!(r#"{{"key":"{}"}}"#, "A".repeat(400));
         let deadline = Instant::now() + DEADLINE;
         while !old().iter().any(|name| name.ends_with(".log.gz")) {
-            assert!(Instant::now() < deadline, "{}: {:?}", face.name, old());
+            assert!(Instant::now() < deadline, "{}: {:?}", program.name, old());
             for _ in 0..50 {
                 ask(ports.client(), "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\n", &body);
             }
         }
-        let size = face.file("server.log").metadata().expect("there").len();
+        let size = program.file("server.log").metadata().expect("there").len();
         running.end();
         let compressed: Vec<_> = old().into_iter().filter(|name| name.ends_with(".gz")).collect();
         // `server-2006-01-02T15-04-05.000.log.gz`
@@ -139,8 +139,8 @@ fn a_full_log_is_put_aside_and_compressed() {
 #[test]
 fn an_alarm_is_logged_once_when_it_is_raised() {
     // etcd does not log this alarm.
-    let (ports, faces) = (Ports::new(), etcds());
-    let running = faces[1].start(ports, &["--quota-backend-bytes=1"]);
+    let (ports, programs) = (Ports::new(), etcds());
+    let running = programs[1].start(ports, &["--quota-backend-bytes=1"]);
     for _ in 0..2 {
         let answer = post(ports.client(), "/v3/kv/put", r#"{"key":"Zm9v","value":"eA=="}"#);
         assert_eq!(answer["message"], "etcdserver: mvcc: database space exceeded");

@@ -28,7 +28,7 @@ const BESIDE: &str = "no/slash/in/front";
 ///
 /// # Errors
 /// When it does not answer, or its watch ends before the last change.
-pub async fn told(endpoint: &str) -> Result<String> {
+pub async fn contents(endpoint: &str) -> Result<String> {
     let channel = connect(endpoint).await?;
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let (revision, now) = list(&mut kv, 0).await?.context("the present is compacted")?;

@@ -20,29 +20,32 @@ const KINE_READY: &str = "Kine available at";
 const KINE_READY_OURS: &str = "listening on";
 
 /// A program with the directory it runs in.
-pub struct Face {
+pub struct Program {
     pub name: &'static str,
     program: PathBuf,
     dir: TempDir,
 }
 
 /// A real etcd, and ours under its name.
-pub fn etcds() -> [Face; 2] {
-    let ours = Face::new("ours", kine_path().expect("built"));
+pub fn etcds() -> [Program; 2] {
+    let ours = Program::new("ours", kine_path().expect("built"));
     let link = ours.file("etcd");
     std::os::unix::fs::symlink(&ours.program, &link).expect("a link");
-    [Face::new("etcd", upstream_path("etcd").expect("built")), Face { program: link, ..ours }]
+    [Program::new("etcd", upstream_path("etcd").expect("built")), Program { program: link, ..ours }]
 }
 
 /// A real kine, and ours.
-pub fn kines() -> [Face; 2] {
-    [Face::new("kine", upstream_path("kine").expect("built")), Face::new("ours", kine_path().expect("built"))]
+pub fn kines() -> [Program; 2] {
+    [
+        Program::new("kine", upstream_path("kine").expect("built")),
+        Program::new("ours", kine_path().expect("built")),
+    ]
 }
 
 /// The answer of both, which must be the same.
-pub fn same<T: PartialEq + std::fmt::Debug>(faces: &[Face; 2], ask: impl Fn(&Face) -> T) -> T {
-    let [theirs, ours] = [ask(&faces[0]), ask(&faces[1])];
-    assert_eq!(theirs, ours, "left: {}, right: ours", faces[0].name);
+pub fn same<T: PartialEq + std::fmt::Debug>(programs: &[Program; 2], ask: impl Fn(&Program) -> T) -> T {
+    let [theirs, ours] = [ask(&programs[0]), ask(&programs[1])];
+    assert_eq!(theirs, ours, "left: {}, right: ours", programs[0].name);
     ours
 }
 
@@ -54,10 +57,10 @@ pub struct Ended {
     pub stderr: String,
 }
 
-impl Face {
-    fn new(name: &'static str, program: PathBuf) -> Face {
-        let dir = tempfile::Builder::new().prefix("k0s-faces-").tempdir().expect("a directory");
-        Face { name, program, dir }
+impl Program {
+    fn new(name: &'static str, program: PathBuf) -> Program {
+        let dir = tempfile::Builder::new().prefix("k0s-command-line-").tempdir().expect("a directory");
+        Program { name, program, dir }
     }
 
     pub fn is_ours(&self) -> bool {

@@ -1,6 +1,6 @@
 //! WebSockets on the gateway's paths, as a page of a browser would use them.
 
-use crate::process::{DEADLINE, Face, Ports, etcds, post, same};
+use crate::process::{DEADLINE, Ports, Program, etcds, post, same};
 use futures::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -65,8 +65,8 @@ where
     F: Future<Output = T>,
 {
     let ports = Ports::new();
-    same(&etcds(), |face: &Face| {
-        let running = face.start(ports, &[]);
+    same(&etcds(), |program: &Program| {
+        let running = program.start(ports, &[]);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let answer = runtime.block_on(ask(ports));
         drop(runtime);
@@ -132,8 +132,8 @@ fn a_lease_is_kept_alive_message_by_message() {
 #[test]
 fn a_call_with_one_answer_ends_the_socket_with_it() {
     // etcd 3.7 waits for the end of the request's body, which for a socket is its end, and so never answers.
-    let (ports, faces) = (Ports::new(), etcds());
-    let running = faces[1].start(ports, &[]);
+    let (ports, programs) = (Ports::new(), etcds());
+    let running = programs[1].start(ports, &[]);
     put(ports, "YQ==");
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let mut socket = open(ports.client(), "/v3/kv/range?method=DELETE", "").await.expect("open");
@@ -154,8 +154,8 @@ fn errors_are_messages_too() {
         (error(unknown.next().await), unknown.next().await)
     });
     // etcd only writes into its log that it could not read a message of a stream, and leaves the client waiting.
-    let (ports, faces) = (Ports::new(), etcds());
-    let running = faces[1].start(ports, &[]);
+    let (ports, programs) = (Ports::new(), etcds());
+    let running = programs[1].start(ports, &[]);
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let mut wrong = open(ports.client(), "/v3/watch", "").await.expect("open");
         wrong.0.send(Message::text("{]")).await.expect("sent");
@@ -202,8 +202,8 @@ fn a_token_comes_as_a_subprotocol_or_as_a_cookie() {
 #[test]
 fn a_page_of_another_origin_connects_only_if_it_is_allowed() {
     // etcd opens sockets to every page, whatever --cors says.
-    let (ports, faces) = (Ports::new(), etcds());
-    let running = faces[1].start(ports, &["--cors=http://good:1"]);
+    let (ports, programs) = (Ports::new(), etcds());
+    let running = programs[1].start(ports, &["--cors=http://good:1"]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let status = |origin: &str| {
         let origin = format!("Origin: {origin}\r\n");
@@ -217,8 +217,8 @@ fn a_page_of_another_origin_connects_only_if_it_is_allowed() {
 
 #[test]
 fn an_open_socket_does_not_hold_up_a_stop() {
-    let (ports, faces) = (Ports::new(), etcds());
-    let running = faces[1].start(ports, &[]);
+    let (ports, programs) = (Ports::new(), etcds());
+    let running = programs[1].start(ports, &[]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let mut keepalive = open(ports.client(), "/v3/lease/keepalive", "").await.expect("open");
