@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tls::Tls;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// Messages that wait for one member on one channel. Further ones are dropped, which raft repairs.
@@ -98,8 +98,10 @@ pub struct Local {
     pub state_machine: Arc<dyn StateMachine>,
     pub arrivals: mpsc::Sender<Arrival>,
     membership: Mutex<Membership>,
-    /// A snapshot that was interrupted.
-    partial: Mutex<Option<transfer::Partial>>,
+    /// A snapshot that was interrupted. The connection that receives chunks holds the lock.
+    partial: tokio::sync::Mutex<Option<transfer::Partial>>,
+    /// Changes with each connection that brings a snapshot.
+    snapshot_connected: watch::Sender<()>,
     /// Term of the newest leader that has sent a snapshot. Those of earlier leaders are refused.
     snapshot_term: AtomicU64,
     /// When the last warning of a refused connection was logged.
@@ -240,7 +242,8 @@ impl Network {
             state_machine,
             arrivals: sender,
             membership: Mutex::default(),
-            partial: Mutex::default(),
+            partial: Default::default(),
+            snapshot_connected: watch::Sender::new(()),
             snapshot_term: AtomicU64::new(0),
             warned_at: Mutex::default(),
         };

@@ -221,8 +221,12 @@ pub async fn receive(local: &Arc<Local>, from: u64, connection: Connection) -> i
     if local.snapshot_term.fetch_max(header.leader_term, Ordering::Relaxed) > header.leader_term {
         return Err(io::Error::other("a newer leader has sent a snapshot"));
     }
-    let known = local.partial.lock().expect("no holder of the snapshot panics").take();
-    let known = known.filter(|partial| (partial.from, partial.transfer) == (from, header.transfer));
+    // The sender may have given up an earlier connection that still looks open here. That one ends now, and leaves its part.
+    local.snapshot_connected.send_replace(());
+    let mut replaced = local.snapshot_connected.subscribe();
+    let mut interrupted = local.partial.lock().await;
+    let known =
+        interrupted.take().filter(|partial| (partial.from, partial.transfer) == (from, header.transfer));
     let mut partial = match known {
         Some(partial) => partial,
         None => {
@@ -234,14 +238,18 @@ pub async fn receive(local: &Arc<Local>, from: u64, connection: Connection) -> i
     };
     loop {
         let chunks = partial.chunks;
-        if let Err(error) = write(&mut writer, |buffer| buffer.put_u64(chunks)).await {
-            *local.partial.lock().expect("no holder of the snapshot panics") = Some(partial);
-            return Err(error);
-        }
-        let mut frame = match frames.next().await {
+        let next = async {
+            write(&mut writer, |buffer| buffer.put_u64(chunks)).await?;
+            frames.next().await
+        };
+        let next = tokio::select! {
+            next = next => next,
+            _ = replaced.changed() => Err(io::Error::other("a newer connection brings a snapshot")),
+        };
+        let mut frame = match next {
             Ok(frame) if !frame.is_empty() => frame,
             result => {
-                *local.partial.lock().expect("no holder of the snapshot panics") = Some(partial);
+                *interrupted = Some(partial);
                 return result.and(Err(ErrorKind::InvalidData.into()));
             }
         };
@@ -254,6 +262,7 @@ pub async fn receive(local: &Arc<Local>, from: u64, connection: Connection) -> i
         }
         break;
     }
+    drop(interrupted);
     let received = Instant::now();
     let mut snapshot = partial.sink;
     let finished = tokio::task::spawn_blocking(move || snapshot.finish().map(|()| snapshot)).await;

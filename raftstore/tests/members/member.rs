@@ -27,6 +27,8 @@ pub struct State {
     pub committed: Vec<Ticket>,
     pub lost: Vec<Ticket>,
     pub readable: ReadTicket,
+    /// Snapshots that began to arrive, and those that were installed.
+    pub transfers: usize,
     pub snapshots: usize,
     pub removed: bool,
     pub ended: bool,
@@ -76,6 +78,7 @@ impl StateMachine for Mailbox {
     }
 
     fn receive_snapshot(&self) -> io::Result<Box<dyn SnapshotSink>> {
+        self.shared.state().transfers += 1;
         Ok(Box::new(Sink(Vec::new())))
     }
 }

@@ -4,6 +4,7 @@ use crate::member::{Member, State};
 use raftstore::identity::member_id;
 use raftstore::{Config, Start, membership};
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 fn start(dir: &Path, state: State) -> Member {
@@ -36,6 +37,10 @@ fn entries_are_committed_in_order_and_come_back_after_a_restart() {
     member.wait("a read", |state| state.readable >= read);
     let before = member.stop();
     assert_eq!(before.entries.len(), 10);
+    let inspected =
+        Command::new(env!("CARGO_BIN_EXE_raftstore")).arg("inspect").arg(dir.path()).output().unwrap();
+    let printed = String::from_utf8(inspected.stdout).unwrap();
+    assert_eq!(printed.matches("entry, 1000 bytes").count(), 10, "{printed}");
 
     // The state machine has synced nothing.
     let member = start(dir.path(), State::default());

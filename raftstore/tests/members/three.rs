@@ -9,7 +9,7 @@ use raftstore::{
 };
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
@@ -108,6 +108,15 @@ fn change(members: &[Member], change: &Change) {
     }
 }
 
+/// Adds a learner that is not started yet.
+fn add_learner(members: &[Member], joiner: membership::Member, listener: TcpListener) -> Seat {
+    let id = joiner.id;
+    change(members, &Change::Add(membership::Member { learner: true, ..joiner }));
+    let known = &members[leader(members).0].handle;
+    let start = Start::Join { id, cluster: known.cluster_id(), members: known.membership().members.clone() };
+    Seat { dir: tempfile::tempdir().unwrap(), id, listener, start, tls: None }
+}
+
 fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
@@ -145,12 +154,7 @@ fn new_members_take_the_places_of_others_while_one_is_away_that_follows_them_lat
     let away = members.pop().unwrap().stop();
     for gone in &seats[..2] {
         let (listener, joiner) = address("http");
-        let joiner = membership::Member { learner: true, ..joiner };
-        change(&members, &Change::Add(joiner.clone()));
-        let known = &members[leader(&members).0].handle;
-        let (cluster, known) = (known.cluster_id(), known.membership().members.clone());
-        let start = Start::Join { id: joiner.id, cluster, members: known };
-        let seat = Seat { dir: tempfile::tempdir().unwrap(), id: joiner.id, listener, start, tls: None };
+        let seat = add_learner(&members, joiner, listener);
         let joined = seat.start(State::default());
         joined.wait("the snapshot", |state| state.entries.len() == 30 && state.snapshots == 1);
         members.push(joined);
@@ -310,8 +314,10 @@ impl Roster {
 
 /// Numbers of the channels on which members greet, and of two answers.
 const URGENT: u8 = 1;
+const SNAPSHOTS: u8 = 4;
 const ROSTER: u8 = 5;
 const WELCOME: u8 = 0;
+const OTHER_CLUSTER: u8 = 1;
 const REMOVED: u8 = 3;
 
 /// Reads a greeting: its channel, and the member that sends it.
@@ -443,4 +449,83 @@ fn a_member_with_a_full_disk_leaves_the_leadership_to_one_with_space() {
     last.handle.set_full(true);
     members[of(&members, full)].handle.set_full(false);
     members[of(&members, full)].wait("leadership", |state| state.leadership.is_some());
+}
+
+#[derive(Clone, Copy)]
+enum Fault {
+    /// The sender's connection ends in the middle, and the receiver's stays open.
+    HalfOpen,
+    FlippedBit,
+}
+
+/// Passes connections on. The first one that brings a snapshot has the fault.
+fn proxy(listener: TcpListener, to: SocketAddr, fault: Fault) {
+    let (mut fault, mut kept_open) = (Some(fault), Vec::new());
+    let pass = |from: &TcpStream, to: &TcpStream| {
+        let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+        std::thread::spawn(move || {
+            std::io::copy(&mut from, &mut to).ok();
+            to.shutdown(Shutdown::Both).ok();
+        });
+    };
+    for mut caller in listener.incoming().flatten() {
+        let mut begin = [0; 10];
+        let (Ok(()), Ok(mut callee)) = (caller.read_exact(&mut begin), TcpStream::connect(to)) else {
+            continue;
+        };
+        callee.write_all(&begin).unwrap();
+        pass(&callee, &caller);
+        let Some(fault) = fault.take_if(|_| begin[9] == SNAPSHOTS) else {
+            pass(&caller, &callee);
+            continue;
+        };
+        // Passes the first entries on, byte by byte.
+        let mut passed = Vec::new();
+        while !passed.ends_with(b"entry 2") {
+            let mut byte = [0];
+            caller.read_exact(&mut byte).unwrap();
+            passed.extend(byte);
+            byte[0] ^= u8::from(matches!(fault, Fault::FlippedBit) && passed.ends_with(b"entry 1"));
+            callee.write_all(&byte).unwrap();
+        }
+        match fault {
+            Fault::HalfOpen => {
+                caller.shutdown(Shutdown::Both).unwrap();
+                kept_open.push(callee);
+            }
+            Fault::FlippedBit => pass(&caller, &callee),
+        }
+    }
+}
+
+#[test]
+fn a_snapshot_is_resumed_after_a_broken_connection_or_a_damaged_chunk() {
+    for fault in [Fault::HalfOpen, Fault::FlippedBit] {
+        let seats = founders("http", 1, None);
+        let members = start(&seats);
+        write(&members, 30);
+        let ((outside, joiner), (inside, _)) = (address("http"), address("http"));
+        let to = inside.local_addr().unwrap();
+        std::thread::spawn(move || proxy(outside, to, fault));
+        let seat = add_learner(&members, joiner, inside);
+        let joined = seat.start(State::default()).wait("the snapshot", |state| state.snapshots == 1);
+        assert_eq!(joined.entries, members[0].state().entries);
+        assert_eq!(joined.transfers, 1);
+    }
+}
+
+#[test]
+fn a_member_of_another_cluster_is_refused() {
+    let seats = founders("http", 1, None);
+    let member = seats[0].start(State::default());
+    let answer = |cluster: u64| {
+        let mut stream = TcpStream::connect(seats[0].listener.local_addr().unwrap()).unwrap();
+        let ids = [cluster, 7, member.id()].map(u64::to_be_bytes).concat();
+        stream.write_all(&[&b"raftpeer"[..], &[1, URGENT, 0, 0], &ids, &[0, 0]].concat()).unwrap();
+        let mut answer = [0];
+        stream.read_exact(&mut answer).unwrap();
+        answer[0]
+    };
+    assert_eq!(answer(member.handle.cluster_id()), WELCOME);
+    assert_eq!(answer(member.handle.cluster_id() + 1), OTHER_CLUSTER);
 }
