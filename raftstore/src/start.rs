@@ -65,6 +65,10 @@ pub enum PrepareError {
     Joining { dir: String },
     #[error("the data of this member is lost, and no other member has it: restore a backup")]
     Alone,
+    #[error(
+        "this member has not received the cluster's data yet, so force-new-cluster would make an empty cluster: start it without that setting"
+    )]
+    NothingReceived,
     #[error("member {0:x} is not among the members given")]
     NotListed(u64),
     #[error(
@@ -325,6 +329,9 @@ pub fn begin_anew<V: Vfs>(vfs: V, prepared: Prepared<V>) -> Result<Prepared<V>, 
 
 /// Makes this member the only one, for `--force-new-cluster`: everything in its log counts as committed, and the other members are removed.
 /// It is meant for a cluster that has lost its quorum for good.
+///
+/// # Errors
+/// When the member is still joining: alone, it would serve an empty store in the cluster's name.
 pub fn force_new_cluster<V: Vfs>(
     vfs: V,
     prepared: Prepared<V>,
@@ -332,6 +339,9 @@ pub fn force_new_cluster<V: Vfs>(
 ) -> Result<Prepared<V>, PrepareError> {
     let Prepared { owner, contents, .. } = &prepared;
     let last = contents.start.index + contents.entries.len() as u64;
+    if last == 0 {
+        return Err(PrepareError::NothingReceived);
+    }
     let applied = state.clamp(contents.start.index, last);
     let membership = History::read(contents, last)?.latest();
     let alone =
@@ -468,5 +478,12 @@ mod tests {
         let damaged = prepare(disk.clone(), &start, SEGMENT_BYTES).unwrap();
         assert!(damaged.contents.hole.is_some());
         assert_eq!(repair(disk, damaged, Applied::default()).unwrap().contents.quarantine, 50);
+    }
+
+    #[test]
+    fn a_joiner_without_data_cannot_be_forced_to_go_on_alone() {
+        let disk = SimDisk::default();
+        let prepared = prepare(disk.clone(), &join(2), SEGMENT_BYTES).unwrap();
+        assert!(matches!(force_new_cluster(disk, prepared, 0), Err(PrepareError::NothingReceived)));
     }
 }
