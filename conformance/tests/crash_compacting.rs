@@ -68,6 +68,11 @@ async fn kills_of_a_member_while_compacting_leave_what_was_watched() {
     kills_leave_what_was_watched(Flavor::KineAsEtcd, 50).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kills_of_one_of_three_members_while_compacting_leave_what_was_watched() {
+    kills_leave_what_was_watched(Flavor::KineGroup, 10).await;
+}
+
 async fn kills_leave_what_was_watched(flavor: Flavor, rounds: usize) {
     let mut server = start(flavor).await;
     let mut writers: Vec<Writer> = (0..WRITERS).map(|id| Writer { id, ..Writer::default() }).collect();

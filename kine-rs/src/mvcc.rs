@@ -367,3 +367,29 @@ impl Selection {
 fn lease_of(key: &[u8]) -> i64 {
     i64::from_be_bytes(key[..8].try_into().expect("a lease key starts with eight bytes"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A walk over all versions for each of them would take most of an hour.
+    #[test]
+    fn each_of_many_versions_of_a_key_is_found_without_a_walk_over_the_others() {
+        const LAST: i64 = 100_000;
+        let mut state = State::default();
+        for revision in 1..=LAST {
+            let location = revision as Location;
+            let version = Version {
+                mod_revision: revision,
+                create_revision: 1,
+                version: revision,
+                location,
+                ..Version::default()
+            };
+            state.put(b"k", &version);
+        }
+        for revision in 2..=LAST {
+            assert_eq!(state.before(b"k", revision).map(|old| old.mod_revision), Some(revision - 1));
+        }
+    }
+}

@@ -50,6 +50,9 @@ struct Group {
     dir: Option<TempDir>,
     ports: Vec<(u16, u16)>,
     members: Vec<Child>,
+    /// Scheme of the members' URLs for each other.
+    peer_scheme: &'static str,
+    flags: Vec<String>,
 }
 
 impl Group {
@@ -64,7 +67,9 @@ impl Group {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_kine"), dir.path().join("etcd")).unwrap();
         let ports = (0..members).map(|_| (free_port().unwrap(), free_port().unwrap())).collect();
-        Group { disk: None, dir: Some(dir), ports, members: Vec::new() }
+        // Members can be replaced at once, not only after five seconds.
+        let flags = vec!["--strict-reconfig-check=false".to_owned()];
+        Group { disk: None, dir: Some(dir), ports, members: Vec::new(), peer_scheme: "http", flags }
     }
 
     async fn found(&mut self) {
@@ -105,8 +110,13 @@ impl Group {
 
     fn command(&self, member: usize, state: &str) -> Command {
         let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let cluster: Vec<String> =
-            self.ports.iter().enumerate().map(|(at, (_, peer))| format!("m{at}={}", url(*peer))).collect();
+        let peer_url = |port: u16| format!("{}://127.0.0.1:{port}", self.peer_scheme);
+        let cluster: Vec<String> = self
+            .ports
+            .iter()
+            .enumerate()
+            .map(|(at, (_, peer))| format!("m{at}={}", peer_url(*peer)))
+            .collect();
         let (client, peer) = self.ports[member];
         let log = File::options().create(true).append(true).open(self.dir().join(format!("m{member}.log")));
         let mut command = Command::new(self.dir().join("etcd"));
@@ -115,10 +125,9 @@ impl Group {
             .args(["--initial-cluster-state", state, "--data-dir"])
             .arg(self.dir().join(format!("m{member}")))
             .args(["--listen-client-urls", &url(client), "--advertise-client-urls", &url(client)])
-            .args(["--listen-peer-urls", &url(peer), "--initial-advertise-peer-urls", &url(peer)])
+            .args(["--listen-peer-urls", &peer_url(peer), "--initial-advertise-peer-urls", &peer_url(peer)])
             .args(["--corrupt-check-time", COMPARED_EVERY])
-            // Members can be replaced at once, not only after five seconds.
-            .arg("--strict-reconfig-check=false")
+            .args(&self.flags)
             .stdout(Stdio::null())
             .stderr(log.unwrap());
         command
@@ -445,6 +454,7 @@ async fn a_lost_member_is_replaced_on_an_empty_directory() {
     assert_ne!(added, lost);
     group.members[2] = group.spawn(2, "existing");
     group.ready(2).await;
+    assert!(group.metric(2, "etcd_snap_db_fsync_duration_seconds_count") >= Some(1.0));
 
     // The new member tells the others its name and its address for clients.
     let deadline = Instant::now() + WITHIN;
@@ -462,6 +472,36 @@ async fn a_lost_member_is_replaced_on_an_empty_directory() {
         assert!(Instant::now() < deadline, "{members:?}");
     }
     group.assert_equal().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_with_peer_certificates_replicate_and_add_no_member_while_one_is_down() {
+    let mut group = Group::new(MEMBERS);
+    let mut authority = rcgen::CertificateParams::default();
+    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    authority.distinguished_name.push(rcgen::DnType::CommonName, "authority");
+    let authority =
+        rcgen::CertifiedIssuer::self_signed(authority, rcgen::KeyPair::generate().unwrap()).unwrap();
+    let key = rcgen::KeyPair::generate().unwrap();
+    let peer = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    let peer = peer.signed_by(&key, &authority).unwrap();
+    (group.peer_scheme, group.flags) = ("https", vec!["--peer-client-cert-auth".to_owned()]);
+    for (name, pem) in [("trusted-ca", authority.pem()), ("cert", peer.pem()), ("key", key.serialize_pem())] {
+        let file = group.dir().join(name);
+        std::fs::write(&file, pem).unwrap();
+        group.flags.push(format!("--peer-{name}-file={}", file.display()));
+    }
+    group.found().await;
+    assert!(increment(&mut KvClient::new(group.channel(0).await), "k", 0).await.unwrap());
+    group.assert_equal().await;
+
+    group.kill(2).await;
+    group.ready(0).await;
+    let peer_ur_ls = vec![format!("https://127.0.0.1:{}", free_port().unwrap())];
+    let added = ClusterClient::new(group.channel(0).await)
+        .member_add(MemberAddRequest { peer_ur_ls, is_learner: false })
+        .await;
+    assert_eq!(added.unwrap_err().message(), "etcdserver: unhealthy cluster");
 }
 
 /// kube-apiserver asks for it: a watch on a member that was cut off would never tell it anything.

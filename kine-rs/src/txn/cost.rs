@@ -62,6 +62,9 @@ mod tests {
         let read =
             RangeRequest { key: "key/".into(), range_end: "key0".into(), limit: 1, ..Default::default() };
         assert_eq!(keys_looked_at(&state, &read, u64::MAX), 1);
+        // A filter may reject every key, whatever the limit.
+        let filtered = RangeRequest { min_mod_revision: 3, ..read.clone() };
+        assert_eq!(keys_looked_at(&state, &filtered, u64::MAX), KEYS);
         for location in 1..=KEYS {
             state.delete(&key(location), 3, KEYS + location);
         }

@@ -197,3 +197,37 @@ fn prev_kv(
         Err(error) => Err(error),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rows::{RowRef, ScanFrom};
+
+    struct Failing(fn() -> ReadError);
+
+    impl RowReader for Failing {
+        fn visit(&self, _: &[Version], _: &mut dyn FnMut(usize, &[u8])) -> Result<(), ReadError> {
+            Err(self.0())
+        }
+
+        fn visit_rows(
+            &self,
+            _: ScanFrom,
+            _: usize,
+            _: usize,
+            _: &mut dyn FnMut(RowRef<'_>),
+        ) -> Result<(), ReadError> {
+            Err(self.0())
+        }
+    }
+
+    #[test]
+    fn a_previous_value_that_cannot_be_read_is_an_error_unless_it_was_compacted() {
+        let old = Version { mod_revision: 2, version: 1, location: 1, value_len: 1, ..Version::default() };
+        let change =
+            KeyChange { key: "k".into(), version: Version::default(), value: Bytes::new(), old: Some(old) };
+        let read = |error| prev_kv(&ValueCache::new(1 << 20), &Failing(error), &change);
+        assert!(matches!(read(|| ReadError::Io("bad sector".into())), Err(ReadError::Io(_))));
+        assert!(matches!(read(|| ReadError::Gone(1)), Ok(None)));
+    }
+}

@@ -212,4 +212,13 @@ mod tests {
             assert_eq!(found(&index, b"k"), left);
         }
     }
+
+    /// A search for each watcher would take hours.
+    #[test]
+    fn a_million_watchers_of_one_key_leave_in_linear_time() {
+        let (mut index, key) = (Index::default(), Watched::Key(Bytes::from_static(b"k")));
+        (0..1_000_000).for_each(|watcher| index.insert(&key, watcher));
+        (0..1_000_000).rev().for_each(|watcher| index.remove(&key, watcher));
+        assert!(index.keys.is_empty());
+    }
 }
