@@ -45,7 +45,7 @@ const LEFT: &str = "left";
 /// Content of that file if this member was removed before it had finished joining.
 const NEVER_JOINED: &str = "it had not finished joining\n";
 
-/// Exists while `force-new-cluster` is set and was carried out.
+/// Exists while `force-new-cluster` is set and was carried out, or was ignored by a controller that joined.
 const FORCED: &str = "forced";
 
 /// File with the random number that distinguishes a group from others that this machine founds.
@@ -134,7 +134,7 @@ impl Datastore {
             let owner = accounts.owner(Account::Root);
             files::ensure_directory(&paths.database_dir(), Access::owned_by(DIRECTORY_MODE, owner))?;
         }
-        let is_forced = must_force(datastore, paths)?;
+        let is_forced = must_force(datastore, paths, place.as_ref())?;
         let socket = paths.datastore_socket();
         let removal = Removal::default();
         let endpoint = match datastore {
@@ -256,13 +256,24 @@ fn found(paths: &Paths, peer_url: &str) -> Result<RaftStart, FileError> {
 }
 
 /// True if this start makes the member the only one. The setting works once, because later starts would remove controllers that have
-/// joined meanwhile.
-fn must_force(datastore: &config::Datastore, paths: &Paths) -> Result<bool, FileError> {
+/// joined meanwhile. It never works on a controller that joins (one with a `place`), which would serve an empty store.
+fn must_force(
+    datastore: &config::Datastore,
+    paths: &Paths,
+    place: Option<&Place>,
+) -> Result<bool, FileError> {
     let mark = paths.database_dir().join(FORCED);
     match datastore {
+        config::Datastore::Raft { force_new_cluster: true, .. } if place.is_some() => {
+            tracing::warn!(
+                "force-new-cluster is ignored on a controller that joins: remove it from spec.storage.etcd.extraArgs"
+            );
+            // Before the member exists: a start after a crash has no place, and must not force either.
+            files::replace(&mark, b"", Access::new(FILE_MODE)).map(|()| false)
+        }
         config::Datastore::Raft { force_new_cluster: true, .. } if mark.exists() => {
             tracing::warn!(
-                "force-new-cluster was carried out at an earlier start: remove it from spec.storage.etcd.extraArgs"
+                "force-new-cluster was handled at an earlier start: remove it from spec.storage.etcd.extraArgs"
             );
             Ok(false)
         }

@@ -340,3 +340,17 @@ fn a_controller_that_never_finished_joining_can_try_again() {
     assert_eq!(mark_left(&machine.paths).unwrap(), Standing::Left);
     assert_eq!(standing(), Standing::Left);
 }
+
+#[test]
+fn force_new_cluster_is_ignored_by_a_controller_that_joins_and_at_its_next_start() {
+    let machine = Machine::without_keys();
+    fs::create_dir(machine.paths.database_dir()).unwrap();
+    let forcing = config::Datastore::Raft { peer_address: ADDRESS.clone(), force_new_cluster: true };
+    let place = Place { cluster_id: 1, member_id: 2, members: Vec::new() };
+    let forces = |datastore: &_, place| must_force(datastore, &machine.paths, place).unwrap();
+    assert!(!forces(&forcing, Some(&place)));
+    assert!(!forces(&forcing, None));
+    // The setting works again after a start without it.
+    assert!(!forces(&raft(), None));
+    assert!(forces(&forcing, None));
+}

@@ -109,16 +109,19 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     let error = error_of(machines[&leaves].controller(&[]));
     assert!(error.contains("this controller has left its cluster"), "{error}");
 
-    // Of two the second is lost, and with it the majority.
+    // Of two the second is lost, and with it the majority. It joins with the configuration that the first one needs afterwards.
+    let forcing = "{type: etcd, etcd: {extraArgs: {force-new-cluster: 'true'}}}";
+    machines.get_mut(&dies).unwrap().set_storage(forcing);
     fs::remove_dir_all(machines[&dies].data_dir()).unwrap();
     let token = machines[&stays].k0s(&["token", "create", "--role=controller"]);
     join(&mut machines, dies, &token);
     machines.get_mut(&dies).unwrap().wait_until_up();
+    assert_eq!(members(&machines[&dies]).len(), 2);
     for machine in [dies, stays] {
         machines.get_mut(&machine).unwrap().kill();
     }
     let alone = machines.get_mut(&stays).unwrap();
-    alone.set_storage("{type: etcd, etcd: {extraArgs: {force-new-cluster: 'true'}}}");
+    alone.set_storage(forcing);
     alone.start();
     alone.wait_until_up();
     assert_eq!(members(&machines[&stays]).len(), 1);
