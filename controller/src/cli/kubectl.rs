@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail};
@@ -46,17 +46,25 @@ fn become_kubectl(choices: PathChoices, arguments: &[OsString]) -> anyhow::Resul
     let located = instance::locate(choices)?;
     let has_own = arguments.iter().take_while(|a| *a != "--").any(|a| is_flag(a, "--kubeconfig"));
     let uses_ours = !has_own && std::env::var_os(KUBECONFIG).is_none_or(|value| value.is_empty());
-    if uses_ours && needs_cluster(arguments) {
-        check_cluster(&located.paths)?;
-    }
+    let kubeconfig = uses_ours.then(|| kubeconfig_for(arguments, &located.paths)).transpose()?;
     let kubectl = SearchPath::of(&located.paths).find("kubectl")?;
     let mut command = Command::new(&kubectl);
-    if uses_ours {
+    if let Some(kubeconfig) = kubeconfig {
         // As a variable, so that kubectl's plugins get it, too.
-        command.env(KUBECONFIG, located.paths.admin_kubeconfig());
+        command.env(KUBECONFIG, kubeconfig);
     }
     let error = command.env_remove(LAUNCHED_FROM).args(arguments).exec();
     Err(error).with_context(|| format!("cannot run {}", kubectl.display()))
+}
+
+/// The administrator's kubeconfig if it passes the check. Otherwise a command that needs no cluster gets an empty one: kubectl reads the
+/// file for these commands, too, and [`needs_cluster`] only guesses.
+fn kubeconfig_for(arguments: &[OsString], paths: &Paths) -> anyhow::Result<PathBuf> {
+    match check_cluster(paths) {
+        Ok(()) => Ok(paths.admin_kubeconfig()),
+        Err(error) if needs_cluster(arguments) => Err(error),
+        Err(_) => Ok("/dev/null".into()),
+    }
 }
 
 /// Returns false if command or flags of kubectl show that it does not connect to the cluster.

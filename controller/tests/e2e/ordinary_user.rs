@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Command;
 
-use crate::cluster::{Cluster, k0s};
+use crate::cluster::{Cluster, bin_dir, k0s};
 use crate::requirement;
 
 const NOBODY: u32 = 65534;
@@ -34,6 +34,7 @@ fn an_ordinary_user_runs_a_cluster() {
             .arg("--data-dir")
             .arg(cluster.data_dir())
             .env_remove("KUBECONFIG")
+            .env("PATH", bin_dir())
             .output()
             .unwrap()
     };
@@ -41,6 +42,8 @@ fn an_ordinary_user_runs_a_cluster() {
     assert!(String::from_utf8_lossy(&output.stdout).contains("Role: controller"), "{output:?}");
     let output = as_root(&["kubectl", "get", "namespaces"]);
     assert!(String::from_utf8_lossy(&output.stderr).contains("belongs to uid 65534"), "{output:?}");
+    let output = as_root(&["kubectl", "config", "view"]);
+    assert!(String::from_utf8_lossy(&output.stdout).contains("clusters: null"), "{output:?}");
 
     cluster.k0s(&["stop"]);
     let (status, _) = cluster.wait_until_ended();
