@@ -9,7 +9,7 @@ use std::env;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
@@ -35,10 +35,24 @@ pub enum MissingExecutable {
     NotFound { name: String, searched: String },
     #[error(transparent)]
     Payload(#[from] PayloadError),
+    #[error(transparent)]
+    Untrusted(#[from] UntrustedDirectory),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{path} belongs to uid {uid}, who could replace the programs that k0s runs from there: run k0s as that user, or choose another \
+     directory with --data-dir"
+)]
+pub struct UntrustedDirectory {
+    path: PathBuf,
+    uid: u32,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum StageError {
+    #[error(transparent)]
+    Untrusted(#[from] UntrustedDirectory),
     #[error(transparent)]
     Payload(#[from] PayloadError),
     #[error("cannot run {program}, which was just unpacked; is its file system mounted with noexec?")]
@@ -75,6 +89,7 @@ fn bundle() -> PathBuf {
 pub fn stage(paths: &Paths, is_repeatable: bool) -> Result<(), StageError> {
     let Some(payload) = Payload::open(&bundle())? else { return Ok(()) };
     let staged = paths.staged_bin_dir();
+    check_owners(&paths.data_dir, &staged)?;
     unpack(&payload, &staged)?;
     if payload.has(IMAGES) {
         let (images, link) = (staged.join(IMAGES), paths.images_dir().join(IMAGES_LINK));
@@ -88,6 +103,18 @@ pub fn stage(paths: &Paths, is_repeatable: bool) -> Result<(), StageError> {
     }
     let source = payload::in_place_of_this(&program).exec();
     Err(StageError::Restart { program, source })
+}
+
+/// Refuses directories of another user, and links that another user has put in their place. Unpacked files are recognised by their
+/// sizes only, so their content is as trustworthy as the directories.
+fn check_owners(data_dir: &Path, staged: &Path) -> Result<(), UntrustedDirectory> {
+    for path in [data_dir, staged] {
+        let mut found = [fs::symlink_metadata(path), fs::metadata(path)].into_iter().flatten();
+        if let Some(untrusted) = found.find(|found| !files::is_trusted(found)) {
+            return Err(UntrustedDirectory { path: path.to_owned(), uid: untrusted.uid() });
+        }
+    }
+    Ok(())
 }
 
 fn unpack(payload: &Payload, dir: &Path) -> Result<(), PayloadError> {
@@ -149,12 +176,15 @@ impl SearchPath {
     }
 
     /// The directory with the payload's files: `<data>/bin` where a node of this release runs, else one in the user's cache directory.
-    fn unpacked(&self, payload: &Payload) -> Result<PathBuf, PayloadError> {
-        let is_trusted = fs::metadata(&self.data_dir).is_ok_and(|found| files::is_trusted(&found));
-        if is_trusted && payload.is_unpacked(&self.staged) {
+    fn unpacked(&self, payload: &Payload) -> Result<PathBuf, MissingExecutable> {
+        let trusted = check_owners(&self.data_dir, &self.staged);
+        if trusted.is_ok() && payload.is_unpacked(&self.staged) {
             return Ok(self.staged.clone());
         }
-        let directory = cache_directory().unwrap_or_else(|| self.staged.clone());
+        let directory = match cache_directory() {
+            Some(directory) => directory,
+            None => trusted.map(|()| self.staged.clone())?,
+        };
         unpack(payload, &directory)?;
         Ok(directory)
     }

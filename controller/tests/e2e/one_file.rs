@@ -4,6 +4,7 @@
 //! variable that the launcher sets.
 
 use std::fs;
+use std::os::unix::fs::chown;
 use std::path::Path;
 use std::process::Command;
 
@@ -50,6 +51,19 @@ fn first_start_unpacks_the_programs_and_goes_on_as_the_k0s_among_them() {
         (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
     assert!(stdout.ends_with(&expected), "{stdout}{stderr}");
     assert_eq!(fs::read(unpacked.join("kubectl")).unwrap(), fs::read(&script).unwrap());
+
+    if requirement::is_root("programs in a directory of another user are not run") {
+        for directory in [&data, &unpacked] {
+            chown(directory, Some(65534), None).unwrap();
+            // Without a cache directory, kubectl has no other place to come from.
+            let mut kubectl = Command::new(k0s());
+            kubectl.args(["kubectl", "help", "--data-dir"]).arg(&data).env_clear().env(LAUNCHED_FROM, &file);
+            for error in [error_of(start()), error_of(kubectl)] {
+                assert!(error.contains(&format!("{} belongs to uid 65534", directory.display())), "{error}");
+            }
+            chown(directory, Some(0), None).unwrap();
+        }
+    }
 
     let mut damaged = fs::read(&file).unwrap();
     let index = damaged.len() - 100;
