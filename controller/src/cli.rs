@@ -41,6 +41,20 @@ use ::worker::causes::with_causes;
 use ::worker::logs::{self, Console};
 use ::worker::paths::{self, PathChoices};
 
+/// Flags whose empty value means the default, as scripts with an unset variable write them. `--data-dir` is not among them: `k0s reset`
+/// would delete the default directory.
+const MAY_BE_EMPTY: [&str; 9] = [
+    "--config",
+    "--cri-socket",
+    "--disable-components",
+    "--kubelet-root-dir",
+    "--labels",
+    "--logging",
+    "--status-socket",
+    "--taints",
+    "--token-file",
+];
+
 /// k0s: Kubernetes in one executable, with its own datastore
 #[derive(Debug, Parser)]
 #[command(name = "k0s", subcommand_required = true, arg_required_else_help = true, infer_subcommands = false)]
@@ -213,6 +227,7 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
     if let Some(ctr_arguments) = ctr::own_arguments(&arguments) {
         return ctr::run(ctr_arguments);
     }
+    let arguments = usage::without_empty(&MAY_BE_EMPTY, arguments);
     let mut command = usage::as_upstream(Cli::command());
     let cli = match parse(&mut command, &arguments) {
         Ok(cli) => cli,
@@ -319,6 +334,7 @@ mod tests {
     fn parsed(line: &str) -> Result<Cli, String> {
         let mut command = usage::as_upstream(Cli::command());
         let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+        let arguments = usage::without_empty(&MAY_BE_EMPTY, arguments);
         parse(&mut command, &arguments).map_err(|error| match help_or_error(&error, &command, &arguments) {
             Ok(()) => "help".to_owned(),
             Err(error) => error.to_string(),
@@ -406,6 +422,24 @@ mod tests {
         for part in ["init_only: false", "verbose: true", "debug: true"] {
             assert!(shown.contains(part), "{part} in {shown}");
         }
+    }
+
+    #[test]
+    fn values_may_begin_with_a_dash_and_empty_ones_mean_the_default() {
+        let shown = |line: &str| format!("{:?}", parsed(line).unwrap());
+        for command in ["k0s controller", "k0s worker", "k0s install controller", "k0s install worker"] {
+            assert_eq!(
+                shown(&format!("{command} --kubelet-extra-args --node-ip=10.0.0.2 -d")),
+                shown(&format!("{command} -d --kubelet-extra-args=--node-ip=10.0.0.2"))
+            );
+            // Two spaces are an empty argument.
+            let empty = "--cri-socket= --token-file  --labels= --taints= --kubelet-root-dir= --logging=";
+            assert_eq!(shown(&format!("{command} {empty}")), shown(command));
+            parsed(&format!("{command} --cidr-range 10.96.0.0/12 --taints=key")).unwrap();
+        }
+        parsed("k0s controller --kube-controller-manager-extra-args --v=2 --config= --disable-components=")
+            .unwrap();
+        assert!(parsed("k0s reset --data-dir=").is_err());
     }
 
     #[test]

@@ -50,7 +50,7 @@ pub enum KubeletError {
     Missing(#[from] MissingExecutable),
 }
 
-/// `key[=value]:effect`, as `kubectl taint` takes it.
+/// `key[=value]:effect`, as `kubectl taint` takes it, or a key alone, which upstream accepts and which has no effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Taint {
     key: String,
@@ -67,6 +67,9 @@ impl FromStr for Taint {
 
     fn from_str(text: &str) -> Result<Taint, TaintError> {
         let wrong = || TaintError(text.to_owned());
+        if !text.is_empty() && !text.contains([':', '=']) {
+            return Ok(Taint { key: text.to_owned(), value: String::new(), effect: String::new() });
+        }
         let (taint, effect) = text.rsplit_once(':').ok_or_else(wrong)?;
         let (key, value) = taint.split_once('=').unwrap_or((taint, ""));
         if key.is_empty() || !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect) {
@@ -80,6 +83,7 @@ impl fmt::Display for Taint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Taint { key, value, effect } = self;
         match value.is_empty() {
+            true if effect.is_empty() => write!(f, "{key}"),
             true => write!(f, "{key}:{effect}"),
             false => write!(f, "{key}={value}:{effect}"),
         }
@@ -131,6 +135,11 @@ impl KubeletOptions {
         let run_dir = paths.kubelet_run_dir();
         for directory in [&run_dir, &self.root_dir] {
             files::ensure_directory(directory, Access::new(DIRECTORY_MODE))?;
+        }
+        for taint in self.taints.iter().filter(|taint| taint.effect.is_empty()) {
+            tracing::warn!(
+                "--taints={taint} is ignored because it names no effect, such as {taint}:NoSchedule"
+            );
         }
         let (ca, config) = (run_dir.join("ca.crt"), run_dir.join("config.yaml"));
         files::ensure(&ca, facts.ca_certificate, Access::new(CA_MODE))?;
@@ -189,10 +198,11 @@ impl KubeletOptions {
         configuration.insert("containerRuntimeEndpoint".to_owned(), json!(facts.runtime_endpoint));
         let certificates = object(object(&mut configuration, "authentication"), "x509");
         certificates.insert("clientCAFile".to_owned(), json!(ca));
-        if !self.taints.is_empty() {
+        // The API server refuses a node with a taint that has no effect.
+        let taints: Vec<_> = self.taints.iter().filter(|taint| !taint.effect.is_empty()).collect();
+        if !taints.is_empty() {
             // Not added to the profile's, as upstream: the API server refuses a node that has one twice.
-            let ours =
-                self.taints.iter().map(|t| json!({"key": t.key, "value": t.value, "effect": t.effect}));
+            let ours = taints.iter().map(|t| json!({"key": t.key, "value": t.value, "effect": t.effect}));
             configuration.insert("registerWithTaints".to_owned(), ours.collect());
         }
         configuration
@@ -332,10 +342,10 @@ mod tests {
 
     #[test]
     fn taints_are_written_as_for_kubectl() {
-        for text in ["node-role.kubernetes.io/control-plane:NoSchedule", "a=b:NoExecute"] {
+        for text in ["node-role.kubernetes.io/control-plane:NoSchedule", "a=b:NoExecute", "a"] {
             assert_eq!(text.parse::<Taint>().unwrap().to_string(), text);
         }
-        for wrong in ["", "a", "a=b", "a:Never", ":NoSchedule"] {
+        for wrong in ["", "a=b", "a:Never", ":NoSchedule"] {
             assert!(wrong.parse::<Taint>().is_err(), "{wrong}");
         }
     }
@@ -382,7 +392,7 @@ mod tests {
         let options = KubeletOptions {
             root_dir: "/d/kubelet".into(),
             labels: vec!["a=b".into(), "c=d".into()],
-            taints: vec!["x:NoSchedule".parse().unwrap()],
+            taints: vec!["x:NoSchedule".parse().unwrap(), "bare".parse().unwrap()],
             extra_args: [("hostname-override", "Node-1"), ("v", "5")]
                 .map(|(n, v)| (n.into(), v.into()))
                 .into(),

@@ -57,7 +57,7 @@ impl Reset {
             Some(dir) => std::path::absolute(dir).context("--kubelet-root-dir")?,
             None => paths.kubelet_dir(),
         };
-        let runtime = installed("cri-socket").or(self.cri_socket);
+        let runtime = installed("cri-socket").filter(|socket| !socket.is_empty()).or(self.cri_socket);
         let runtime = runtime.map(|socket| super::worker::runtime_url(&socket)).transpose()?;
         let own_runtime = runtime.map(|url| url.trim_start_matches("unix://").into());
         let users = system_users(self.config.or_else(|| directory("config")).as_deref(), &paths.data_dir);

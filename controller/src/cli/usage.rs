@@ -1,5 +1,5 @@
 //! Rules and error messages of the command line, which are those of upstream's parser (cobra): switches take a
-//! value (`--debug=true`, as `k0s install` writes it), of a flag given twice the last counts, and errors come in its words.
+//! value (`--debug=true`, as `k0s install` writes it), a value may begin with a dash, of a flag given twice the last counts, and errors come in its words.
 //!
 //! Pure. Called by `cli`; knows no command by name.
 
@@ -11,7 +11,31 @@ use clap::{Arg, ArgAction, Command};
 
 /// The command with upstream's manners, down to its last subcommand.
 pub fn as_upstream(command: Command) -> Command {
-    command.args_override_self(true).mut_args(switch).mut_subcommands(as_upstream)
+    command.args_override_self(true).mut_args(any_value).mut_args(switch).mut_subcommands(as_upstream)
+}
+
+/// The word after a flag is its value, whatever it looks like: `--kubelet-extra-args --node-ip=10.0.0.2`.
+fn any_value(arg: Arg) -> Arg {
+    let takes_next_word =
+        !arg.is_positional() && arg.get_action().takes_values() && !arg.is_require_equals_set();
+    arg.allow_hyphen_values(takes_next_word)
+}
+
+/// Removes each of `flags` that has an empty value: `--flag=` or `--flag ""`.
+pub fn without_empty(flags: &[&str], arguments: Vec<OsString>) -> Vec<OsString> {
+    let mut kept = Vec::new();
+    let mut arguments = arguments.into_iter().peekable();
+    while let Some(argument) = arguments.next() {
+        let word = argument.to_str().unwrap_or_default();
+        let is_empty = match word.strip_suffix('=') {
+            Some(flag) => flags.contains(&flag),
+            None => flags.contains(&word) && arguments.next_if(|value| value.is_empty()).is_some(),
+        };
+        if !is_empty {
+            kept.push(argument);
+        }
+    }
+    kept
 }
 
 fn switch(arg: Arg) -> Arg {

@@ -79,6 +79,9 @@ pub struct NodeFlags {
     /// Where iptables keeps its rules: nft, legacy or auto
     #[arg(long, value_name = "MODE", default_value = "auto")]
     iptables_mode: ModeChoice,
+    /// Has no effect, as in upstream
+    #[arg(long = "cidr-range", hide = true)]
+    _cidr_range: Option<String>,
 }
 
 impl Worker {
