@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -23,12 +22,14 @@ use crate::files::{self, Access, FileError};
 use crate::http;
 use crate::paths::Paths;
 use crate::ports::PortClaim;
+use crate::resolv_conf;
 use crate::supervise::{ComponentSpec, Readiness, SETTLE, component_environment};
 
 pub const NAME: &str = "kubelet";
 
 const HOSTNAME_OVERRIDE: &str = "hostname-override";
 const NODE_IP: &str = "node-ip";
+const RESOLV_CONF: &str = "resolvConf";
 /// The cgroup that the profile has the kubelet move to, as upstream.
 const RUNTIME_CGROUP: &str = "/system.slice/containerd.service";
 /// The kubelet deletes images when more than the first percentage of the disk is in use, until it is the second.
@@ -143,7 +144,11 @@ impl KubeletOptions {
         }
         let (ca, config) = (run_dir.join("ca.crt"), run_dir.join("config.yaml"));
         files::ensure(&ca, facts.ca_certificate, Access::new(CA_MODE))?;
-        let configuration = self.configuration(facts, &ca, &Machine::detect(&self.root_dir));
+        let resolv_conf = match facts.profile.get(RESOLV_CONF).and_then(Value::as_str) {
+            Some(chosen) => chosen.into(),
+            None => resolv_conf::for_pods(&resolv_conf::OF_HOST, &run_dir)?,
+        };
+        let configuration = self.configuration(facts, &ca, &Machine::detect(&self.root_dir, resolv_conf));
         let text = serde_saphyr::to_string(&configuration).expect("the document has string keys only");
         files::ensure(&config, text.as_bytes(), Access::new(CONFIG_MODE))?;
 
@@ -181,7 +186,7 @@ impl KubeletOptions {
         };
         set_default("apiVersion", json!("kubelet.config.k8s.io/v1beta1"));
         set_default("kind", json!("KubeletConfiguration"));
-        set_default("resolvConf", json!(machine.resolv_conf));
+        set_default(RESOLV_CONF, json!(machine.resolv_conf));
         if machine.has_cgroup_v1 {
             // Without it the kubelet refuses to start since Kubernetes 1.35.
             set_default("failCgroupV1", json!(false));
@@ -262,17 +267,16 @@ fn object<'a>(fields: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<Str
 struct Machine {
     has_cgroup_v1: bool,
     /// The file that pods with the host's DNS get their name servers from.
-    resolv_conf: &'static str,
+    resolv_conf: PathBuf,
     /// Size of the file system with the kubelet's directory.
     disk_bytes: u64,
 }
 
 impl Machine {
-    fn detect(root_dir: &Path) -> Machine {
-        let resolv_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    fn detect(root_dir: &Path, resolv_conf: PathBuf) -> Machine {
         let has_cgroup_v1 = !Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
         let disk = rustix::fs::statvfs(root_dir).map_or(0, |disk| disk.f_blocks * disk.f_frsize);
-        Machine { has_cgroup_v1, resolv_conf: resolv_conf_for_pods(&resolv_conf), disk_bytes: disk }
+        Machine { has_cgroup_v1, resolv_conf, disk_bytes: disk }
     }
 }
 
@@ -308,14 +312,6 @@ impl DiskReserve {
     }
 }
 
-/// Pods cannot reach systemd-resolved on the host's loopback; it writes a second file with the servers that it asks itself.
-fn resolv_conf_for_pods(resolv_conf: &str) -> &'static str {
-    let mut servers =
-        resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver")).map(str::trim);
-    let has_only_resolved = servers.next() == Some("127.0.0.53") && servers.next().is_none();
-    if has_only_resolved { "/run/systemd/resolve/resolv.conf" } else { "/etc/resolv.conf" }
-}
-
 /// The kubelet answers `/healthz` on loopback, without TLS. Port 0 turns it off.
 fn readiness(port: u16) -> Readiness {
     if port == 0 {
@@ -347,17 +343,6 @@ mod tests {
         }
         for wrong in ["", "a=b", "a:Never", ":NoSchedule"] {
             assert!(wrong.parse::<Taint>().is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn resolved_on_loopback_is_replaced_by_the_servers_it_asks() {
-        assert_eq!(
-            resolv_conf_for_pods("nameserver 127.0.0.53\noptions edns0\n"),
-            "/run/systemd/resolve/resolv.conf"
-        );
-        for others in ["", "nameserver 192.0.2.1\n", "nameserver 127.0.0.53\nnameserver 192.0.2.1\n"] {
-            assert_eq!(resolv_conf_for_pods(others), "/etc/resolv.conf");
         }
     }
 
@@ -399,7 +384,8 @@ mod tests {
             log_level: "1".into(),
             ..Default::default()
         };
-        let machine = Machine { has_cgroup_v1: true, resolv_conf: "/etc/resolv.conf", disk_bytes: 1 << 30 };
+        let machine =
+            Machine { has_cgroup_v1: true, resolv_conf: "/etc/resolv.conf".into(), disk_bytes: 1 << 30 };
         assert_eq!(
             Value::from(options.configuration(&facts, Path::new("/ca"), &machine)),
             json!({

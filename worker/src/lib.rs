@@ -31,6 +31,7 @@ pub mod paths;
 pub mod ports;
 pub mod preflight;
 pub mod profile;
+mod resolv_conf;
 pub mod role;
 pub mod status;
 pub mod supervise;

@@ -91,6 +91,8 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
         give_pods_ipv6_addresses(&cluster);
     }
     cluster.host().run(OF_THE_USER);
+    // Like a machine without a network, it has no name server that CoreDNS could ask.
+    cluster.host().run("echo 'nameserver 127.0.0.1' >/etc/resolv.conf");
     let before = traces(&cluster);
     let started = Instant::now();
     cluster.start();
