@@ -11,10 +11,11 @@ use super::problems::Problems;
 /// Name of the pods' network in the configuration of the CNI plugins (`cluster::addons::kube_router`).
 pub const NETWORK: &str = "mynet";
 
+const KUBE_ROUTER_CONFIG: &str = "/etc/cni/net.d/10-kuberouter.conflist";
 /// Files and directories of network plugins and the kubelet.
 const OF_PODS: [&str; 6] = [
     "/etc/cni/net.d/10-calico.conflist",
-    "/etc/cni/net.d/10-kuberouter.conflist",
+    KUBE_ROUTER_CONFIG,
     "/etc/cni/net.d/calico-kubeconfig",
     "/usr/libexec/k0s",
     "/var/log/containers",
@@ -22,8 +23,7 @@ const OF_PODS: [&str; 6] = [
 ];
 /// Directory and names of the plugins that the image `cni-node` installs.
 const PLUGIN_DIR: &str = "/opt/cni/bin";
-const PLUGINS: [&str; 19] = [
-    "all-plugins",
+const PLUGINS: [&str; 18] = [
     "bandwidth",
     "bridge",
     "dhcp",
@@ -43,6 +43,8 @@ const PLUGINS: [&str; 19] = [
     "vlan",
     "vrf",
 ];
+/// The program that all plugins of our own build of that image name.
+const ALL_PLUGINS: &str = "all-plugins";
 /// Directories of the CNI plugins, where other programs keep addresses of their containers, too.
 const ADDRESSES: &str = "/var/lib/cni/networks";
 const INTERFACES: &str = "/var/lib/cni/results";
@@ -96,11 +98,11 @@ pub fn clean(containerd_run_dir: &Path, problems: &mut Problems) {
     for socket in PLUGIN_SOCKETS.into_iter().filter(|socket| UnixStream::connect(socket).is_err()) {
         remove(Path::new(socket));
     }
+    for plugin in installed_plugins(Path::new(PLUGIN_DIR), Path::new(KUBE_ROUTER_CONFIG)) {
+        remove(&plugin);
+    }
     for path in OF_PODS {
         remove(Path::new(path));
-    }
-    for name in PLUGINS {
-        remove(&Path::new(PLUGIN_DIR).join(name));
     }
     remove(&Path::new(ADDRESSES).join(NETWORK));
     for file in fs::read_dir(INTERFACES).into_iter().flatten().flatten() {
@@ -116,6 +118,15 @@ pub fn clean(containerd_run_dir: &Path, problems: &mut Problems) {
         // Most of them are in use, or the user's links or mounts.
         fs::remove_dir(directory).ok();
     }
+}
+
+/// The plugins, if kube-router's pod has installed them. With another network provider, files of these names are the user's.
+/// The files that tell the two apart are removed last, so that an interrupted reset can be repeated.
+fn installed_plugins(dir: &Path, kube_router_config: &Path) -> Vec<PathBuf> {
+    if !dir.join(ALL_PLUGINS).exists() && !kube_router_config.exists() {
+        return Vec::new();
+    }
+    PLUGINS.into_iter().chain([ALL_PLUGINS]).map(|name| dir.join(name)).collect()
 }
 
 /// Removes a file, but not from a read-only file system: there it belongs to the system's image.
@@ -137,4 +148,22 @@ fn container_states(containerd_run_dir: &Path) -> Vec<PathBuf> {
         [Some(Path::new(RUNC_STATES).join(container.file_name())), socket]
     });
     states.flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plugins_are_removed_only_where_kube_router_has_installed_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let [bridge, all, config] = ["bridge", ALL_PLUGINS, "conflist"].map(|name| dir.path().join(name));
+        fs::write(&bridge, "").unwrap();
+        assert!(installed_plugins(dir.path(), &config).is_empty());
+        for trace in [&all, &config] {
+            fs::write(trace, "").unwrap();
+            assert!(installed_plugins(dir.path(), &config).contains(&bridge));
+            fs::remove_file(trace).unwrap();
+        }
+    }
 }
