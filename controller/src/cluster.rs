@@ -207,14 +207,18 @@ impl Reconciler {
         let [leader, worker_config] = self.leases(client);
         let lead = leader.work(|| self.lead(client));
         let configure_workers = worker_config.work(|| self.configure_workers(client));
-        let count = controllers::run(client, &self.settings.host_name, &self.desired);
+        let identity = self.identity();
+        let count = controllers::run(client, &identity, &self.desired);
         join(join(configuration, count), join(lead, configure_workers)).await.0.0
     }
 
+    /// Names this controller in leases. The address tells controllers apart that have the same host name.
+    fn identity(&self) -> String {
+        format!("{}-{}", self.settings.host_name, self.own.spec.api.address)
+    }
+
     fn leases(&self, client: &Client) -> [Leadership; 2] {
-        // The address tells controllers apart that have the same host name.
-        let address = self.own.spec.api.address;
-        let identity = format!("{}-{address}", self.settings.host_name);
+        let identity = self.identity();
         [LEADER_LEASE.to_owned(), worker_config::lease()]
             .map(|lease| Leadership::new(client, lease, &identity))
     }
@@ -222,7 +226,8 @@ impl Reconciler {
     async fn release(&self, client: &Client) {
         if self.settings.has_peers {
             let [leader, worker_config] = self.leases(client);
-            let controller = controllers::release(client, &self.settings.host_name);
+            let identity = self.identity();
+            let controller = controllers::release(client, &identity);
             join(controller, join(leader.release(), worker_config.release())).await;
         }
     }

@@ -18,15 +18,15 @@ use super::{Desired, api, objects};
 
 const COMPONENT: &str = "controller";
 
-/// Upstream's name.
-fn lease(host_name: &str) -> String {
-    format!("k0s-ctrl-{}", host_name.to_lowercase())
+/// Upstream's prefix. The name of an object has no colons and does not end with a dash.
+fn lease(identity: &str) -> String {
+    format!("k0s-ctrl-{}", identity.trim_end_matches(':').replace(':', "-"))
 }
 
-pub async fn run(client: &Client, host_name: &str, desired: &watch::Sender<Desired>) -> Infallible {
+pub async fn run(client: &Client, identity: &str, desired: &watch::Sender<Desired>) -> Infallible {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
     loop {
-        match timeout(RENEW_EVERY, renew_and_count(&leases, host_name)).await {
+        match timeout(RENEW_EVERY, renew_and_count(&leases, identity)).await {
             Ok(Ok(number)) => {
                 let changed = desired.send_if_modified(|desired| {
                     std::mem::replace(&mut desired.controllers, number) != number
@@ -42,9 +42,9 @@ pub async fn run(client: &Client, host_name: &str, desired: &watch::Sender<Desir
     }
 }
 
-async fn renew_and_count(leases: &Api<Lease>, host_name: &str) -> kube::Result<u32> {
+async fn renew_and_count(leases: &Api<Lease>, identity: &str) -> kube::Result<u32> {
     let now = Timestamp::now();
-    write(leases, host_name, Some((host_name, now))).await?;
+    write(leases, identity, Some((identity, now))).await?;
     let labels = format!("app.kubernetes.io/component={COMPONENT},app.kubernetes.io/name=k0s");
     let all = leases.list(&ListParams::default().labels(&labels)).await?;
     let held = all.iter().filter(|lease| is_held(lease, now)).count();
@@ -52,15 +52,15 @@ async fn renew_and_count(leases: &Api<Lease>, host_name: &str) -> kube::Result<u
 }
 
 /// Gives the lease up, so that the others notice at once that this controller has stopped.
-pub async fn release(client: &Client, host_name: &str) {
+pub async fn release(client: &Client, identity: &str) {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
-    if let Err(error) = write(&leases, host_name, None).await {
+    if let Err(error) = write(&leases, identity, None).await {
         tracing::debug!("cannot release this controller's lease: {error}");
     }
 }
 
-async fn write(leases: &Api<Lease>, host_name: &str, held: Option<(&str, Timestamp)>) -> kube::Result<()> {
-    let name = lease(host_name);
+async fn write(leases: &Api<Lease>, identity: &str, held: Option<(&str, Timestamp)>) -> kube::Result<()> {
+    let name = lease(identity);
     let labels = objects::common_labels(COMPONENT);
     let mut lease = json!({
         "apiVersion": "coordination.k8s.io/v1",
@@ -74,4 +74,14 @@ async fn write(leases: &Api<Lease>, host_name: &str, held: Option<(&str, Timesta
     }
     let parameters = PatchParams::apply(FIELD_MANAGER).force();
     leases.patch(&name, &parameters, &Patch::Apply(lease)).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leases_of_controllers_with_ipv6_addresses_have_valid_names() {
+        assert_eq!(["a-fd00::1", "a-fd00::"].map(lease), ["k0s-ctrl-a-fd00--1", "k0s-ctrl-a-fd00"]);
+    }
 }

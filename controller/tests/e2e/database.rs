@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use conformance::database::{Database, Durable, Engine};
 use serde_json::Value;
 
-use crate::cluster::Cluster;
-use crate::controllers::{join, no_acknowledged_write_is_lost, on, start};
+use crate::cluster::{Cluster, until};
+use crate::controllers::{join, no_acknowledged_write_is_lost, start};
 use crate::network::Network;
 use crate::refusals::error_of;
 use crate::requirement;
@@ -23,13 +23,16 @@ fn controllers_on_one_database_survive_each_other_and_its_crash() {
     let data_source = format!("postgres://postgres:hunter2@/k0s?host={directory}&port={port}");
     let network = Network::new(3);
     let mut machines: BTreeMap<usize, Cluster> =
-        (1..=3).map(|machine| (machine, on(&network, machine))).collect();
+        (1..=3).map(|machine| (machine, with_common_name(&network, machine))).collect();
     machines.values_mut().for_each(|machine| machine.use_data_source(&data_source));
     start(&mut machines, 1);
     machines.get_mut(&1).unwrap().wait_until_up();
     let token = machines[&1].k0s(&["token", "create", "--role=controller"]);
     join(&mut machines, 2, &token);
     machines.get_mut(&2).unwrap().wait_until_up();
+    until("both controllers to be counted", || {
+        machines[&2].log().contains("2 controllers run").then_some(())
+    });
     operators_see_the_database(&machines[&2], &format!("PostgreSQL database k0s at {directory}"));
 
     let mut gaps = vec![no_acknowledged_write_is_lost(&network, &mut machines, 2, 1, |machines| {
@@ -48,6 +51,13 @@ fn controllers_on_one_database_survive_each_other_and_its_crash() {
         database.command("start").unwrap();
     }));
     eprintln!("time without a write when a controller, another one, and the database were killed: {gaps:?}");
+}
+
+/// A machine with the host name that all others have, as clones of one image do.
+fn with_common_name(network: &Network, machine: usize) -> Cluster {
+    let on_machine = network.on(machine);
+    let renamed = ["sh", "-c", "hostname clone; exec \"$@\"", "sh"];
+    Cluster::through(&on_machine.iter().map(String::as_str).chain(renamed).collect::<Vec<_>>())
 }
 
 fn operators_see_the_database(machine: &Cluster, name: &str) {
