@@ -12,7 +12,7 @@ use super::instance::{self, Located};
 use super::status::Format as Document;
 use super::{LogFlags, PathFlags};
 use crate::config::{self, Datastore, Source};
-use crate::datastore::members::{Group, Member, Members, MembersError, Progress};
+use crate::datastore::members::{Alarm, Group, Member, Members, MembersError, Progress};
 use crate::datastore::{self, Standing};
 
 /// Time for another member to take over the leadership.
@@ -58,7 +58,7 @@ enum EtcdCommand {
         #[arg(short, long, value_name = "FORMAT", default_value = "yaml")]
         output: Document,
     },
-    /// Check every member; fails if one does not work
+    /// Check every member; fails if one does not work or has raised an alarm
     Health,
 }
 
@@ -171,14 +171,14 @@ async fn member_list(members: &Members, output: Format) -> anyhow::Result<()> {
             serde_json::to_string(&MemberList { members: members.collect() })?
         ));
     }
-    let described = described(&group, &members.progress().await?);
+    let described = described(&group, &members.progress().await?, &members.alarms().await?);
     super::print(&match output {
         Format::Yaml => serde_saphyr::to_string(&described)?,
         _ => table(&described),
     })
 }
 
-fn described(group: &Group, progress: &Progress) -> Vec<Described> {
+fn described(group: &Group, progress: &Progress, alarms: &[Alarm]) -> Vec<Described> {
     let describe = |member: &Member| {
         let known = progress.members.iter().find(|known| known.id == member.id);
         Described {
@@ -190,7 +190,8 @@ fn described(group: &Group, progress: &Progress) -> Vec<Described> {
                 false if member.id == progress.leader => Role::Leader,
                 false => Role::Follower,
             },
-            healthy: known.is_some_and(|known| known.active),
+            healthy: known.is_some_and(|known| known.active)
+                && alarms.iter().all(|alarm| alarm.member_id != member.id),
             lag: known.map_or(progress.last, |known| progress.last.saturating_sub(known.matched)),
         }
     };
@@ -296,15 +297,49 @@ async fn status(members: &Members, output: Document) -> anyhow::Result<()> {
 async fn health(members: &Members) -> anyhow::Result<()> {
     let group =
         members.list().await.context("the datastore cannot be written: most of its members do not work")?;
-    let described = described(&group, &members.progress().await?);
+    let alarms = members.alarms().await?;
+    let described = described(&group, &members.progress().await?, &alarms);
     let mut text = String::new();
     for Described { name, peer_address, healthy, .. } in &described {
         text += &format!("{name} ({peer_address}) is {}\n", if *healthy { "healthy" } else { "unhealthy" });
     }
     super::print(&text)?;
+    // The member that has raised an alarm may be gone.
+    if let Some(Alarm { member_id, kind }) = alarms.first() {
+        bail!("member {member_id:x} has raised the alarm {kind}");
+    }
     let unhealthy = described.iter().filter(|member| !member.healthy).count();
     if unhealthy > 0 {
         bail!("{unhealthy} of {} members do not work", described.len());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::datastore::tests::{ADDRESS, GROUP, Machine, raft};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_with_an_alarm_is_unhealthy() {
+        let _alone = GROUP.lock().await;
+        let machine = Machine::with_keys();
+        let running = machine.start(&raft()).await.unwrap();
+        let members = Members::of(&running.socket);
+        members.wait_until_voter(&config::peer_url(&ADDRESS)).await;
+        let id = members.status().await.unwrap().member_id();
+        for kind in ["NOSPACE", "CORRUPT"] {
+            let request = |action| json!({"action": action, "memberID": id.to_string(), "alarm": kind});
+            running.call("maintenance/alarm", request("ACTIVATE")).await;
+            let error = health(&members).await.unwrap_err().to_string();
+            assert_eq!(error, format!("member {id:x} has raised the alarm {kind}"));
+            let (group, progress) = (members.list().await.unwrap(), members.progress().await.unwrap());
+            assert!(!described(&group, &progress, &members.alarms().await.unwrap())[0].healthy);
+            running.call("maintenance/alarm", request("DEACTIVATE")).await;
+            health(&members).await.unwrap();
+        }
+        running.stop().await;
+    }
 }

@@ -92,6 +92,22 @@ pub struct MemberProgress {
     pub active: bool,
 }
 
+/// A reason for which the datastore refuses writes.
+#[derive(Debug, Deserialize)]
+pub struct Alarm {
+    #[serde(default, rename = "memberID", deserialize_with = "number")]
+    pub member_id: u64,
+    /// `NOSPACE` or `CORRUPT`.
+    #[serde(rename = "alarm")]
+    pub kind: String,
+}
+
+#[derive(Deserialize)]
+struct Alarms {
+    #[serde(default)]
+    alarms: Vec<Alarm>,
+}
+
 /// The answer to an addition.
 #[derive(Deserialize)]
 struct Added {
@@ -169,6 +185,11 @@ impl Members {
 
     pub async fn list(&self) -> Result<Group, MembersError> {
         self.call("cluster/member/list", json!({"linearizable": true})).await
+    }
+
+    /// The alarms of all members.
+    pub async fn alarms(&self) -> Result<Vec<Alarm>, MembersError> {
+        Ok(self.call::<Alarms>("maintenance/alarm", json!({"action": "GET"})).await?.alarms)
     }
 
     /// The members that this one knows, whether there is a leader or not.

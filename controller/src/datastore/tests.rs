@@ -157,7 +157,7 @@ pub struct Running {
 }
 
 impl Running {
-    async fn call(&self, path: &str, document: Value) -> Value {
+    pub async fn call(&self, path: &str, document: Value) -> Value {
         let reply = client::post(&self.socket, &format!("/v3/{path}"), document.to_string()).await;
         serde_json::from_slice(&reply.unwrap()).unwrap()
     }
