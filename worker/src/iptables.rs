@@ -2,7 +2,8 @@
 //!
 //! Its rules live in one of two places of the kernel, and programs that use different ones do not see each other's rules. So the
 //! mode is chosen once, by what the host uses already, and links in `<data>/bin`, which comes first in PATH, lead to the
-//! program of that mode. A host whose own iptables is in PATH keeps it, unless the user asks for a mode.
+//! program of that mode. A host whose own iptables is in PATH keeps it, unless the user asks for a mode or the host's rules
+//! are in the other mode.
 
 use std::fs;
 use std::io;
@@ -66,14 +67,17 @@ pub fn provide(choice: ModeChoice, search: &SearchPath, bin_dir: &Path) -> Resul
     let program = |mode: Mode| search.find(mode.program()).ok();
     let target = match choice {
         ModeChoice::Fixed(mode) => program(mode),
-        ModeChoice::Auto if search.find(NAMES[0]).is_ok() => return Ok(()),
-        ModeChoice::Auto => match (program(Mode::Nft), program(Mode::Legacy)) {
-            (Some(nft), Some(legacy)) => Some(match detect(&rules(&nft), &rules(&legacy)) {
-                Mode::Nft => nft,
-                Mode::Legacy => legacy,
-            }),
-            (nft, legacy) => nft.or(legacy),
-        },
+        ModeChoice::Auto => {
+            let (nft, legacy) = (program(Mode::Nft), program(Mode::Legacy));
+            let in_use = nft
+                .as_ref()
+                .zip(legacy.as_ref())
+                .and_then(|(nft, legacy)| detect(&rules(nft), &rules(legacy)));
+            if search.find(NAMES[0]).is_ok_and(|own| in_use.is_none_or(|mode| mode == mode_of(&own))) {
+                return Ok(());
+            }
+            if in_use == Some(Mode::Legacy) { legacy } else { nft.or(legacy) }
+        }
     };
     let Some(target) = target else {
         tracing::warn!(
@@ -110,14 +114,21 @@ fn rules(program: &PathBuf) -> String {
     saved.concat()
 }
 
-/// The mode that a Kubernetes node has used on this host, else the one with more rules, else nft.
-fn detect(nft: &str, legacy: &str) -> Mode {
+/// The mode of the host's own iptables. Releases before 1.8 name none, and are legacy.
+fn mode_of(iptables: &Path) -> Mode {
+    let output = Command::new(iptables).arg("--version").stdin(Stdio::null()).output();
+    let is_nft = output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("nf_tables"));
+    if is_nft { Mode::Nft } else { Mode::Legacy }
+}
+
+/// The mode that a Kubernetes node has used on this host, else legacy if it has more rules. `None` if the rules do not decide it.
+fn detect(nft: &str, legacy: &str) -> Option<Mode> {
     let has_hint = |rules: &str| HINTS.iter().any(|hint| rules.contains(hint));
     let count = |rules: &str| rules.lines().filter(|line| line.starts_with("-A")).count();
-    if !has_hint(nft) && (has_hint(legacy) || count(legacy) > count(nft)) {
-        return Mode::Legacy;
+    if has_hint(nft) {
+        return Some(Mode::Nft);
     }
-    Mode::Nft
+    (has_hint(legacy) || count(legacy) > count(nft)).then_some(Mode::Legacy)
 }
 
 #[cfg(test)]
@@ -146,10 +157,43 @@ mod tests {
     fn mode_is_that_of_the_rules_on_the_host() {
         let hint = "*mangle\n:KUBE-IPTABLES-HINT - [0:0]\nCOMMIT\n";
         let rules = "*filter\n-A INPUT -j DROP\nCOMMIT\n";
-        assert_eq!(detect(hint, rules), Mode::Nft);
-        assert_eq!(detect(rules, hint), Mode::Legacy);
-        assert_eq!(detect("", rules), Mode::Legacy);
-        assert_eq!(detect(rules, rules), Mode::Nft);
-        assert_eq!(detect("", ""), Mode::Nft);
+        assert_eq!(detect(hint, rules), Some(Mode::Nft));
+        assert_eq!(detect(rules, hint), Some(Mode::Legacy));
+        assert_eq!(detect("", rules), Some(Mode::Legacy));
+        assert_eq!(detect(rules, rules), None);
+        assert_eq!(detect("", ""), None);
+    }
+
+    #[test]
+    fn iptables_of_the_host_is_passed_over_if_the_rules_are_in_the_other_mode() {
+        let dir = tempfile::tempdir().unwrap();
+        let search = executables::tests::search(dir.path());
+        let at = |path: &str| dir.path().join(path);
+        executables::tests::executable(&at("k0s"), 0o755);
+        // Written by another process: a child of another test could inherit a file that is open here, and then it cannot be executed.
+        let prints = |program: &str, text: &str| {
+            fs::write(at("script"), format!("#!/bin/sh\necho '{text}'\n")).unwrap();
+            assert!(
+                Command::new("install")
+                    .arg("-D")
+                    .args([at("script"), at(program)])
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+        };
+        for (host, nft, legacy, linked) in [
+            ("v1.8.9 (nf_tables)", "", HINTS[0], Some(Mode::Legacy)),
+            ("v1.8.9 (legacy)", HINTS[0], "", Some(Mode::Nft)),
+            ("v1.8.9 (nf_tables)", HINTS[0], "", None),
+            ("v1.8.9 (legacy)", "", "", None),
+        ] {
+            prints("path/iptables", host);
+            prints("bins/xtables-nft-multi", nft);
+            prints("bins/xtables-legacy-multi", legacy);
+            provide(ModeChoice::Auto, &search, &at("bins")).unwrap();
+            let expected = linked.map(|mode| at("bins").join(mode.program()));
+            assert_eq!(fs::read_link(at("bins/iptables")).ok(), expected, "{host}, {nft:?}, {legacy:?}");
+        }
     }
 }
