@@ -5,9 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
+use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Client};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -161,9 +164,8 @@ impl Source {
     }
 
     /// Asks once, and remembers the answer for the next start.
-    pub async fn fetch(&self, client: &Client) -> Result<Profile, ProfileError> {
-        let name = self.name();
-        let map = match Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get(&name).await {
+    async fn fetch(&self, client: &Client) -> Result<Profile, ProfileError> {
+        let map = match Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get(&self.name()).await {
             Ok(map) => map,
             Err(kube::Error::Api(status)) if status.code == 401 => {
                 let kubeconfig = self.paths.kubelet_kubeconfig().display().to_string();
@@ -172,6 +174,25 @@ impl Source {
             Err(kube::Error::Api(status)) => return Err(ProfileError::NotYet(status.message.clone())),
             Err(error) => return Err(ProfileError::NotYet(with_causes(&error))),
         };
+        self.remember(map)
+    }
+
+    /// Waits until the cluster has another profile than `known`, and remembers it for the next start.
+    pub async fn changed(&self, client: Client, known: &Profile) -> Option<Profile> {
+        let maps = Api::<ConfigMap>::namespaced(client, NAMESPACE);
+        let mut maps = pin!(watcher::watch_object(maps, &self.name()).default_backoff());
+        loop {
+            if let Ok(Some(map)) = maps.next().await?
+                && let Ok(profile) = self.remember(map)
+                && profile != *known
+            {
+                return Some(profile);
+            }
+        }
+    }
+
+    fn remember(&self, map: ConfigMap) -> Result<Profile, ProfileError> {
+        let name = self.name();
         let profile = parse(&name, &map.data.unwrap_or_default())?;
         let cached = Cached { name, profile };
         let text = serde_saphyr::to_string(&cached).expect("a profile has string keys and plain values only");

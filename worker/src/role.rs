@@ -32,7 +32,7 @@ use crate::supervise::{ComponentSpec, Group, Launcher, OrphanError, StartError, 
 
 /// Interval of looking for changes of containerd's configuration. A change must be the same at two looks to count.
 const CONFIG_LOOK_EVERY: Duration = Duration::from_secs(3);
-/// Interval of asking the cluster for its controllers and for the ports that lead to them.
+/// Time after which the watch of the worker profile begins anew, with the node's newest certificate.
 const PROFILE_EVERY: Duration = Duration::from_secs(30);
 /// Half of the first pause before a port that was in use is tried again. The pause doubles up to [`PROFILE_EVERY`].
 const PORTS_AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -298,11 +298,13 @@ async fn follow_profile(
                 PROFILE_EVERY.min(pause * 2)
             }
         };
-        tokio::time::sleep(pause).await;
-        if let Ok(client) = connection.access.client(&connection.server).await
-            && let Ok(new) = source.fetch(&client).await
-        {
-            profile = new;
+        let changed = async {
+            let client = connection.access.client(&connection.server).await.ok()?;
+            source.changed(client, &profile).await
+        };
+        tokio::select! {
+            Some(new) = changed => profile = new,
+            () = tokio::time::sleep(pause) => {}
         }
     }
 }
