@@ -84,8 +84,15 @@ enum ObjectState {
 impl Desired {
     /// Configuration of the objects that k0s keeps in the API. `None` leaves them as they are: this controller's file may differ from the
     /// configuration that they were made with.
-    fn of_objects(&self) -> Option<&ClusterConfig> {
-        (self.object == ObjectState::Used).then_some(&*self.config)
+    ///
+    /// With several controllers and no external address, node-local load balancing is on: kube-proxy and konnectivity's agents take one
+    /// address only, and must reach every controller.
+    fn of_objects(&self) -> Option<ClusterConfig> {
+        let mut config = (self.object == ObjectState::Used).then(|| ClusterConfig::clone(&self.config))?;
+        let spec = &mut config.spec;
+        spec.network.node_local_load_balancing.enabled |=
+            self.controllers > 1 && spec.api.external_address.is_none();
+        Some(config)
     }
 }
 
@@ -263,5 +270,25 @@ impl Reconciler {
             }
         };
         join(join(stacks, nodes), join(configuration, join(approvals, endpoints))).await.0.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_balance_between_several_controllers_that_have_no_external_address() {
+        let balances = |config: &ClusterConfig, controllers| {
+            let desired =
+                Desired { config: Arc::new(config.clone()), controllers, object: ObjectState::Used };
+            desired.of_objects().unwrap().spec.network.node_local_load_balancing.enabled
+        };
+        let [usual, mut external, mut enabled] = std::array::from_fn(|_| ClusterConfig::default());
+        external.spec.api.external_address = Some("lb.example.com".parse().unwrap());
+        enabled.spec.network.node_local_load_balancing.enabled = true;
+        assert!(!balances(&usual, 1) && balances(&usual, 2));
+        assert!(!balances(&external, 3));
+        assert!(balances(&enabled, 1));
     }
 }

@@ -63,7 +63,7 @@ pub async fn run(
     let directory = settings.paths.manifests_dir();
     loop {
         let current = desired.borrow_and_update().clone();
-        if let Some(config) = current.of_objects() {
+        if let Some(config) = &current.of_objects() {
             let inputs = Inputs {
                 config,
                 disabled: &settings.disabled,

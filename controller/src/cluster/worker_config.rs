@@ -68,7 +68,7 @@ pub async fn run(
         }
         let current = desired.borrow_and_update().clone();
         let Some(config) = current.of_objects().filter(|_| !api_servers.is_empty()) else { continue };
-        let errors = applier.apply(&lease(), objects(config, &api_servers, has_konnectivity)).await;
+        let errors = applier.apply(&lease(), objects(&config, &api_servers, has_konnectivity)).await;
         has_failed = !errors.is_empty();
         for error in errors {
             tracing::error!("cannot write the worker configuration: {error}");

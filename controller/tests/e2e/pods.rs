@@ -1,4 +1,5 @@
-//! Nodes run pods, without a registry: one machine with everything, and two workers that their controller cannot reach.
+//! Nodes run pods, without a registry: one machine with everything, and two workers that their controller cannot reach and
+//! that survive its loss.
 //!
 //! Each k0s has a host of its own. There is no way from there to the internet, so all images come from the bundles.
 
@@ -266,9 +267,10 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     let network = Network::new(0);
     let mut controller = Cluster::on_own_host("controller", Some(&network));
     controller.has_konnectivity = true;
+    controller.use_default_storage();
     connect_to_no_other_host(controller.host());
     let config = fs::read_to_string(controller.config()).unwrap();
-    fs::write(controller.config(), config + "  network: {nodeLocalLoadBalancing: {enabled: true}}\n")
+    fs::write(controller.config(), config + "  workerProfiles: [{name: small, values: {podsPerCore: 99}}]\n")
         .unwrap();
     controller.start();
     controller.wait_until_up();
@@ -282,11 +284,11 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
         worker.arguments.extend(NODE_FLAGS.map(str::to_owned));
         worker
     });
-    // After a takeover, a pod of upstream's k0s has the port that services need, until the kubelet ends it.
-    let other = workers[0].host().run(HOLDS_PORT);
+    let kubelet_dir = workers[0].dir().join("kubelet");
+    let own_flags = ["--profile=small".to_owned(), format!("--kubelet-root-dir={}", kubelet_dir.display())];
+    workers[0].arguments.extend(own_flags.clone());
     workers.iter_mut().for_each(Cluster::start);
     workers.iter_mut().for_each(Cluster::wait_until_up);
-    workers[0].host().run(&format!("kill {other}"));
     apply(&controller, ACROSS);
     controller.kubectl(&["wait", "--for=condition=Ready", "pods", "--all", "--timeout=90s"]);
     let node = controller.kubectl_json(&["get", "node", "worker-1"]);
@@ -299,6 +301,7 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     );
 
     let server = controller.kubectl_json(&["get", "pod", "server"]);
+    assert!(kubelet_dir.join("pods").join(server["metadata"]["uid"].as_str().unwrap()).exists());
     let url = format!("http://{}:8080", server["status"]["podIP"].as_str().unwrap());
     let reaches = |controller: &Cluster, client: &str| {
         let fetched =
@@ -309,6 +312,8 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     let node_port = format!("{}:30080", workers[1].host().address);
     until("a node to forward to a pod on another one", || workers[0].host().page(&node_port));
     assert_eq!(controller.kubectl(&["logs", "server"]), "started\n");
+    let configuration = controller.kubectl(&["get", "--raw", "/api/v1/nodes/worker-1/proxy/configz"]);
+    assert!(configuration.contains(r#""podsPerCore":99"#), "{configuration}");
 
     apply(&controller, POLICY);
     until("the policy to keep strangers away", || (!reaches(&controller, "stranger")).then_some(()));
@@ -329,14 +334,77 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     assert_eq!(workers[1].host().page(&node_port).as_deref(), Some("hello\n"));
     controller.start();
     // It has joined, so it needs no token any more.
-    workers[0].arguments.clear();
+    workers[0].arguments = own_flags.into();
     workers[0].start();
     controller.wait_until_up();
     workers[0].wait_until_up();
     until("a pod to reach one on another node again", || reaches(&controller, "stranger").then_some(()));
     // Agents of konnectivity are not ready while they look for their server.
     until("the same containers to be ready", || (containers(&controller, "") == running).then_some(()));
+    let _survivors =
+        workers_survive_the_controller_that_they_joined_through(&network, controller, &mut workers);
     a_reset_removes_the_ways_to_other_nodes(&mut workers[1]);
+}
+
+/// Two more controllers join, one of them with pods, and the first one is killed. The configuration says nothing about load balancing.
+fn workers_survive_the_controller_that_they_joined_through(
+    network: &Network,
+    mut first: Cluster,
+    workers: &mut [Cluster; 2],
+) -> [Cluster; 2] {
+    let token = first.k0s(&["token", "create", "--role=controller"]);
+    let mut others = ["controller-2", "controller-3"].map(|name| {
+        let mut other = Cluster::on_own_host(name, Some(network));
+        other.has_konnectivity = true;
+        other.use_default_storage();
+        other.arguments.push(token.trim().to_owned());
+        // The API servers of a cluster have the same port.
+        fs::copy(first.config(), other.config()).unwrap();
+        other
+    });
+    others[0].arguments.push("--enable-worker".to_owned());
+    others.iter_mut().for_each(Cluster::start);
+    others.iter_mut().for_each(Cluster::wait_until_up);
+    let logs_are_shown = |controller: &Cluster| {
+        until("the log of a pod", || {
+            let shown = controller.try_kubectl(&["logs", "server", "--request-timeout=10s"]);
+            (shown.stdout == b"started\n").then_some(())
+        })
+    };
+    others.iter().for_each(logs_are_shown);
+    until("the controller with pods to be a node that is ready", || {
+        let node = first.try_kubectl(&["get", "node", "controller-2", "--no-headers"]).stdout;
+        String::from_utf8(node)
+            .unwrap()
+            .split_whitespace()
+            .skip(1)
+            .take(2)
+            .eq(["Ready", "control-plane"])
+            .then_some(())
+    });
+    first.kubectl(&["rollout", "status", "-n", "kube-system", "daemonset/kube-proxy", "--timeout=90s"]);
+
+    first.kill();
+    others.iter().for_each(logs_are_shown);
+    let new_port = r#"{"spec": {"ports": [{"port": 80, "nodePort": 30081}]}}"#;
+    until("a service to be changed", || {
+        others[1].try_kubectl(&["patch", "service", "server", "-p", new_port]).status.success().then_some(())
+    });
+    let node_port = format!("{}:30081", workers[1].host().address);
+    until("kube-proxy to follow the change", || workers[0].host().page(&node_port));
+
+    // After a takeover, a pod of upstream's k0s has the port that services need, until the kubelet ends it.
+    let worker = &mut workers[0];
+    worker.kill();
+    let holder = worker.host().run(HOLDS_PORT);
+    worker.start();
+    worker.wait_until_up();
+    worker.host().run(&format!("kill {holder}"));
+    until("the load balancer to get its port", || {
+        let answer = worker.host().run("curl -sk --max-time 3 --noproxy '*' https://localhost:7443 || :");
+        answer.contains("Status").then_some(())
+    });
+    others
 }
 
 fn a_reset_removes_the_ways_to_other_nodes(worker: &mut Cluster) {
@@ -350,10 +418,13 @@ fn a_reset_removes_the_ways_to_other_nodes(worker: &mut Cluster) {
     assert!(!left.contains(pods_of_other_nodes) && !left.contains("kube-"), "{left}");
 }
 
-/// New connections end at the controller's own interface. Answers to others leave it.
+/// New connections end at the controller's own interface, except those of its datastore. Answers to others leave it.
 fn connect_to_no_other_host(controller: &Host) {
     let iptables = bin_dir().join("xtables-nft-multi");
-    controller.run(&format!("{} iptables -A OUTPUT -o eth0 -p tcp --syn -j REJECT", iptables.display()));
+    controller.run(&format!(
+        "{} iptables -A OUTPUT -o eth0 -p tcp --syn ! --dport 2380 -j REJECT",
+        iptables.display()
+    ));
 }
 
 fn apply(cluster: &Cluster, objects: &str) {
