@@ -32,11 +32,8 @@ const DIFFERENCES: [(&str, &str, Option<&str>, &str); 9] = [
 fn plan_with(config: &str, change: impl FnOnce(&mut Facts)) -> Plan {
     let address: IpAddr = "10.199.0.2".parse().unwrap();
     let host = HostAddresses { address, addresses: vec![address] };
-    let overrides = Overrides {
-        storage: Some("sqlite".parse().unwrap()),
-        default_storage: StorageType::Etcd,
-        data_dir: Path::new(DATA_DIR),
-    };
+    let overrides =
+        Overrides { storage: None, default_storage: StorageType::Kine, data_dir: Path::new(DATA_DIR) };
     let loaded = config::parse(config.as_bytes(), &overrides, &host).unwrap();
     let choices = PathChoices { data_dir: Some(DATA_DIR.into()), ..Default::default() };
     let mut facts = Facts {
@@ -194,6 +191,34 @@ fn the_datastores_socket_is_named_by_a_url_whatever_its_path_is() {
     let plan = plan_with("", |facts| facts.paths = paths);
     let url = "unix:///a%20b/c%2Cd%3Fe%23f%2520%22g/kine/kine.sock";
     assert_eq!(value(&plan, KUBE_APISERVER, "etcd-servers"), Some(url));
+}
+
+#[test]
+fn an_external_etcd_is_reached_with_its_tls_files() {
+    let plan = plan(
+        "spec: {storage: {type: etcd, etcd: {externalCluster: {endpoints: ['https://a:2379', 'https://b:2379'], etcdPrefix: /p, \
+         caFile: /ca.crt, clientCertFile: /client.crt, clientKeyFile: /client.key}}}}",
+    );
+    let found = ["servers", "prefix", "cafile", "certfile", "keyfile"]
+        .map(|name| value(&plan, KUBE_APISERVER, &format!("etcd-{name}")));
+    assert_eq!(
+        found,
+        ["https://a:2379,https://b:2379", "/p", "/ca.crt", "/client.crt", "/client.key"].map(Some)
+    );
+}
+
+#[tokio::test]
+async fn clients_of_the_api_server_are_probed_on_their_port_unless_it_is_turned_off() {
+    let readiness = |name, port: u16| {
+        let settings = format!("{{extraArgs: {{secure-port: '{port}'}}}}");
+        let plan = plan(&format!("spec: {{controllerManager: {settings}, scheduler: {settings}}}"));
+        component(&plan, name).unwrap().readiness.clone()
+    };
+    for name in [KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER] {
+        let Readiness::Probe(probe) = readiness(name, 1) else { panic!("{name} is not probed") };
+        assert_eq!(probe.probe().await.unwrap_err(), "it does not listen on 127.0.0.1:1 yet");
+        assert!(matches!(readiness(name, 0), Readiness::RunningFor(_)), "{name}");
+    }
 }
 
 #[test]

@@ -40,6 +40,7 @@ const NO_POWER: usize = 2000;
 const GROWN: usize = 3000;
 const RESTARTED: usize = 4000;
 const SHRUNK: usize = 5000;
+const ONE_WITHOUT_POWER: usize = 6000;
 
 #[test]
 fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
@@ -71,6 +72,7 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     let names: Vec<String> = (1..=3).map(host_name).collect();
     assert_eq!(members(&machines[&2]).into_keys().collect::<Vec<_>>(), names);
     machines[&3].k0s(&["etcd", "health"]);
+    status_and_table_show_the_member(&machines[&3], 3);
 
     a_leader_without_the_others_acknowledges_nothing(&network, &mut machines);
     controllers_restart_one_after_the_other(&network, &mut machines);
@@ -79,26 +81,34 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     they_leave(&network, &mut machines, 1, &[4, 5]);
     assert_eq!(members(&machines[&1]).len(), 3);
     the_power_fails_everywhere(&network, &mut machines);
+    the_leader_loses_power(&network, &mut machines);
     let lost = leaders_are_killed(&network, &mut machines);
 
-    // Another controller removes the lost machine. Its replacement is killed while it joins, and tries again with an empty disk.
     let survivor = if lost == 1 { 2 } else { 1 };
+    let report = format!("{} (https://{}:2380) is unhealthy\n", host_name(lost), address(lost));
+    until("the check of health to fail", || {
+        let health = machines[&survivor].command(&["etcd", "health"]).output().unwrap();
+        (health.status.code() == Some(1) && String::from_utf8_lossy(&health.stdout).contains(&report))
+            .then_some(())
+    });
+
+    // Another controller removes the lost machine. Its replacement is killed before its first request, then with another empty disk
+    // after it was added as a learner, and tries again with that disk.
     machines[&survivor].k0s(&["etcd", "leave", "--peer-address", &address(lost)]);
     assert_eq!(members(&machines[&survivor]).len(), 2);
     let token = machines[&survivor].k0s(&["token", "create", "--role=controller"]);
-    for is_killed in [true, false] {
+    for (logged_by, line) in
+        [(lost, "joining the cluster of"), (survivor, "added a controller to the datastore")]
+    {
         fs::remove_dir_all(machines[&lost].data_dir()).unwrap();
+        // Each start of the joining machine has a new log.
+        let earlier = if logged_by == lost { 0 } else { machines[&logged_by].log().len() };
         join(&mut machines, lost, &token);
-        let joining = machines.get_mut(&lost).unwrap();
-        if is_killed {
-            until("the controller to join", || {
-                joining.log().contains("joining the cluster of").then_some(())
-            });
-            joining.kill();
-        } else {
-            joining.wait_until_up();
-        }
+        until(line, || machines[&logged_by].log()[earlier..].contains(line).then_some(()));
+        machines.get_mut(&lost).unwrap().kill();
     }
+    start(&mut machines, lost);
+    machines.get_mut(&lost).unwrap().wait_until_up();
     assert_eq!(members(&machines[&survivor]).into_keys().collect::<Vec<_>>(), names);
 
     let [stays, leaves, dies] = [survivor, lost, 6 - survivor - lost];
@@ -173,6 +183,17 @@ fn wrong_tokens_are_refused(first: &Cluster, joining: &Cluster) {
 fn members(cluster: &Cluster) -> BTreeMap<String, String> {
     let list: Value = serde_json::from_str(&cluster.k0s(&["etcd", "member-list"])).unwrap();
     serde_json::from_value(list["members"].clone()).unwrap()
+}
+
+fn status_and_table_show_the_member(cluster: &Cluster, machine: usize) {
+    let status: Value = serde_json::from_str(&cluster.k0s(&["etcd", "status", "-o", "json"])).unwrap();
+    assert!(status["appliedIndex"].as_u64() > Some(0) && status["errors"].is_null(), "{status}");
+    let table = cluster.k0s(&["etcd", "member-list", "-o", "table"]);
+    let rows: Vec<Vec<&str>> = table.lines().map(|row| row.split_whitespace().collect()).collect();
+    assert_eq!(rows[0].join(" "), "ID NAME PEER ADDRESS ROLE HEALTHY LAG");
+    let own = rows.iter().find(|row| status["id"] == row[0]).unwrap_or_else(|| panic!("{status} {table}"));
+    assert_eq!(own[1..3], [host_name(machine), format!("https://{}:2380", address(machine))]);
+    assert_eq!(rows.iter().filter(|row| row[3] == "leader").count(), 1, "{table}");
 }
 
 /// The machine whose member leads.
@@ -268,6 +289,19 @@ fn the_power_fails_everywhere(network: &Network, machines: &mut BTreeMap<usize, 
             machines.get_mut(&machine).unwrap().wait_until_up();
         }
     });
+}
+
+/// The others go on, and it has their writes when it is back.
+fn the_leader_loses_power(network: &Network, machines: &mut BTreeMap<usize, Cluster>) {
+    let leader = leader(&machines[&1]);
+    no_acknowledged_write_is_lost(network, machines, leader % 3 + 1, ONE_WITHOUT_POWER, |machines| {
+        machines.get_mut(&leader).unwrap().lose_power();
+    });
+    let returned = machines.get_mut(&leader).unwrap();
+    returned.get_power();
+    returned.wait_until_up();
+    let list = |machine| machines[&machine].kubectl(&["get", "configmaps", "-o", "name"]);
+    assert_eq!(list(leader), list(leader % 3 + 1));
 }
 
 /// Kills the leader once, or as often as `cargo xtask failovers` says. Returns the machine that was killed last.

@@ -21,6 +21,7 @@ fn a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_comes_
     cluster.use_storage_of_config("etcd");
     cluster.start();
     cluster.wait_until_up();
+    assert_eq!(cluster.log().matches("spec.storage.type is etcd").count(), 1, "{}", cluster.log());
     cluster.kubectl(&["create", "configmap", "after", "--from-literal=a=b"]);
     let list = cluster.command(&["etcd", "member-list"]).output().unwrap();
     let list: serde_json::Value = serde_json::from_slice(&list.stdout).expect("a JSON document");
@@ -77,6 +78,7 @@ fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
     cluster.start();
     cluster.wait_until_up();
     cluster.kubectl(&["create", "configmap", "before", "--from-literal=a=b"]);
+    assert!(!cluster.log().contains("spec.storage.type is etcd"), "{}", cluster.log());
     assert!(
         error_of(cluster.command(&["etcd", "member-list"]))
             .contains("does not support external etcd cluster")
