@@ -180,7 +180,7 @@ pub enum RunError {
 }
 
 /// Runs a controller until a signal asks it to stop. That is the only way to return without an error.
-pub async fn controller(options: &Options) -> Result<(), RunError> {
+pub async fn until_signal(options: &Options) -> Result<(), RunError> {
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
     let lock = claim_directories(&options.paths, options.is_repeatable)?;
     let ended = until_stopped(options, &lock, &mut signals).await;

@@ -88,7 +88,7 @@ impl Controller {
         super::long_running(async {
             match init_only {
                 true => run::initialise(&options).await,
-                false => run::controller(&options).await,
+                false => run::until_signal(&options).await,
             }
         })
     }

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_looks_like_gos_output() {
+    fn written_yaml_looks_like_gos_output() {
         let value = json!({
             "address": "192.0.2.10", "cidr": "10.0.0.0/8", "bind": "0.0.0.0:10249", "ip": "::1", "ipv6": "2001:db8::1", "path": "/a/b~c",
             "empty": "", "yes": "yes", "y": "n", "octal": "0777", "float": "1e3", "base60": "1:30", "null": "null",

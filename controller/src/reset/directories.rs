@@ -115,8 +115,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mounted_in_a_directory_stays_and_everything_else_goes() {
-        apart::run("what_is_mounted_in_a_directory_stays_and_everything_else_goes", || {
+    fn mounts_in_a_directory_stay_and_everything_else_is_removed() {
+        apart::run("mounts_in_a_directory_stay_and_everything_else_is_removed", || {
             let dir = tempfile::tempdir().unwrap();
             let at = |path: &str| dir.path().join(path);
             for directory in ["volume", "data/a", "data/pods/volume", "data/z"] {
