@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::RangeInclusive;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -362,12 +363,13 @@ fn written_through(
             runtime.block_on(write_until(&stop, &kubeconfig, round, begun))
         });
         writes.recv().unwrap();
-        accident(machines);
+        // The scope waits for the writer, so a panic must stop it, too.
+        let is_over = catch_unwind(AssertUnwindSafe(|| accident(machines))).is_ok();
         // Further writes after the accident: the first of them ends the gap.
         writes.try_iter().for_each(drop);
-        let go_on = (0..WRITES_AFTER).all(|_| writes.recv_timeout(WRITE_MAX).is_ok());
+        let go_on = is_over && (0..WRITES_AFTER).all(|_| writes.recv_timeout(WRITE_MAX).is_ok());
         stop.store(true, Ordering::Relaxed);
-        assert!(go_on, "writes have stopped after accident {round}");
+        assert!(go_on, "accident {round} has failed, or writes have stopped after it");
         writer.join().unwrap()
     });
     let found = machines[&survivor].kubectl(&["get", "configmaps", "-o", "name"]);
