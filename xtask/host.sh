@@ -116,8 +116,6 @@ clean() {
 between() {
     local dir=$1 name prefix=30 router=10.199.$K0S_HOST_NUMBER.1
     local cable="k0s$K0S_HOST_NUMBER-in"
-    # Disks of other tests (conformance/src/disk.rs). While a copy of its mount exists, a disk does not come back from a power cut.
-    awk '$1 ~ /^\/dev\/loop/ && $2 ~ /\/k0s-e2e-[^\/]*\/disk$/ { print $2 }' /proc/mounts | xargs -r umount --lazy 2>/dev/null || true
     # No machine has this address. Without any route, not even the addresses of services could be used.
     [ -z "${K0S_HOST_BRIDGE:-}" ] || prefix=16 router=10.199.255.254
     nsenter --net="/proc/$K0S_HOST_OUTSIDE/ns/net" ip link set "$cable" netns $$

@@ -68,6 +68,10 @@ impl Disk {
     /// When a process still uses the disk, or it can't be mounted.
     pub fn restore_power(&self) -> Result<()> {
         self.unplug()?;
+        // A mount namespace that another test has made meanwhile keeps the dead file system, and a mount of the same image would get it back.
+        let copy = self.image.with_extension("copy");
+        run("cp", [OsStr::new("--sparse=always"), self.image.as_os_str(), copy.as_os_str()])?;
+        std::fs::rename(&copy, &self.image).context("replace the disk's file")?;
         plug_in(&self.image, &self.at)
     }
 

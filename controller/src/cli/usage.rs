@@ -1,5 +1,6 @@
 //! Rules and error messages of the command line, which are those of upstream's parser (cobra): switches take a
-//! value (`--debug=true`, as `k0s install` writes it), a value may begin with a dash, of a flag given twice the last counts, and errors come in its words.
+//! value (`--debug=true`, as `k0s install` writes it), a value may begin with a dash, of a flag given twice the last counts,
+//! and errors come in its words.
 //!
 //! Pure. Called by `cli`; knows no command by name.
 
