@@ -221,6 +221,9 @@ pub fn main() -> ExitCode {
 }
 
 fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
+    // Arguments of kubectl and ctr keep their order.
+    let is_passed_on = kubectl::own_arguments(&arguments).or(ctr::own_arguments(&arguments)).is_some();
+    let arguments = if is_passed_on { arguments } else { usage::command_first(arguments) };
     if let Some(kubectl_arguments) = kubectl::own_arguments(&arguments) {
         return kubectl::run(kubectl_arguments);
     }
@@ -334,7 +337,7 @@ mod tests {
     fn parsed(line: &str) -> Result<Cli, String> {
         let mut command = usage::as_upstream(Cli::command());
         let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let arguments = usage::without_empty(&MAY_BE_EMPTY, arguments);
+        let arguments = usage::without_empty(&MAY_BE_EMPTY, usage::command_first(arguments));
         parse(&mut command, &arguments).map_err(|error| match help_or_error(&error, &command, &arguments) {
             Ok(()) => "help".to_owned(),
             Err(error) => error.to_string(),
@@ -449,6 +452,8 @@ mod tests {
             "k0s status components --data-dir a -o json",
             "k0s kubeconfig --data-dir a -v admin",
             "k0s kubeconfig admin --data-dir a -v",
+            "k0s --data-dir a -v kubeconfig admin",
+            "k0s --data-dir=a status -o json",
         ] {
             let shown = format!("{:?}", parsed(line).unwrap().command);
             assert!(shown.contains("data_dir: Some(\"a\")"), "{line}: {shown}");

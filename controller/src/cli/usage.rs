@@ -22,6 +22,21 @@ fn any_value(arg: Arg) -> Arg {
     arg.allow_hyphen_values(takes_next_word)
 }
 
+/// Moves the command before the flags that precede it: `k0s --data-dir d status` is `k0s status --data-dir d`. Every flag there but
+/// those for logging is taken to have a value.
+pub fn command_first(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    const SWITCHES: [&str; 4] = ["-d", "--debug", "-v", "--verbose"];
+    let mut at = 1;
+    while let Some(word) = arguments.get(at).map(|word| word.to_string_lossy()) {
+        if !word.starts_with('-') {
+            arguments[1..=at].rotate_right(1);
+            break;
+        }
+        at += if word.contains('=') || SWITCHES.contains(&&*word) { 1 } else { 2 };
+    }
+    arguments
+}
+
 /// Removes each of `flags` that has an empty value: `--flag=` or `--flag ""`.
 pub fn without_empty(flags: &[&str], arguments: Vec<OsString>) -> Vec<OsString> {
     let mut kept = Vec::new();
