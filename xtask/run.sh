@@ -25,27 +25,36 @@ needed_for_pods() {
     fi
 }
 
-build_k0s=(cargo build --locked --profile "$profile" --package controller --bin k0s)
+build=(cargo build --locked --profile "$profile" --package controller)
+xtask=(cargo xtask)
+if [ "$profile" = first ]; then
+    # Named together, the two packages share the libraries that both need.
+    build+=(--package xtask)
+    [ -n "$bin_dir" ] || "${build[@]}" --bin xtask
+    xtask=(env CARGO_MANIFEST_DIR="$here" "$CARGO_TARGET_DIR/first/xtask")
+fi
+build_k0s=("${build[@]}" --bin k0s)
 # Memory for compiling k0s and the other programs at the same time, in KiB.
 BOTH_KB=$((8 << 20))
 
 mkdir -p "$data_dir"
 needed=$(needed_for_pods)
 if [ -z "$bin_dir" ] && [ "$(awk '/^MemAvailable:/ { print $2 }' /proc/meminfo)" -gt "$BOTH_KB" ]; then
-    # Go's compiler leaves a processor idle now and then. The build in the foreground, below, waits for this one and prints its errors.
-    "${build_k0s[@]}" --quiet 2>/dev/null &
+    # Go leaves a processor idle while it downloads and links. With a lower priority this build lasts long enough to fill these times.
+    # The build in the foreground, below, waits for this one and prints its errors.
+    nice -n 3 "${build_k0s[@]}" --quiet 2>/dev/null &
     trap 'kill $(jobs -p) 2>/dev/null' EXIT
 fi
 if [ -n "$needed" ]; then
-    [ -n "$bin_dir" ] || bin_dir=$(cargo xtask kubernetes)
+    [ -n "$bin_dir" ] || bin_dir=$("${xtask[@]}" kubernetes)
     "${build_k0s[@]}"
     echo "This cluster runs no pods, only the control plane. Pods need $needed." >&2
     exec "$k0s" controller --data-dir "$data_dir" --bin-dir "$bin_dir" "$@"
 fi
 
 if [ -z "$bin_dir" ]; then
-    bin_dir=$(cargo xtask node)
-    images=$(dirname "$(cargo xtask images)")
+    bin_dir=$("${xtask[@]}" node)
+    images=$(dirname "$("${xtask[@]}" images)")
     mkdir -p "$data_dir/images"
     ln -sf "$images"/*.tar "$data_dir/images/"
 fi

@@ -24,8 +24,9 @@ use crate::{debian, xtables};
 const INSTALL_GO: &str = "install it from https://go.dev/dl/ and put its bin directory on PATH, or give official binaries \
                           instead (`cargo xtask kubernetes --download`, `make run BIN_DIR=...`)";
 
-/// Flags of every build. Data for debuggers (DWARF) are not compiled, because the linker would drop them.
-const FLAGS: [&str; 3] = ["-mod=readonly", "-trimpath", "-gcflags=all=-dwarf=false"];
+/// Flags of every build. Those of the compiler save time and leave the code as it is: no data for debuggers (DWARF), which the linker
+/// would drop; one thread a package, since every processor has a package; no garbage collection below 512 MB.
+const FLAGS: [&str; 3] = ["-mod=readonly", "-trimpath", "-gcflags=all=-dwarf=false -c=1 -d=gcstart=512"];
 
 /// A Go toolchain that is new enough.
 #[derive(Debug)]
