@@ -15,6 +15,7 @@ mod image_files;
 mod indexer;
 mod memory;
 mod park;
+mod paths;
 mod raft;
 mod rowfiles;
 mod space;
@@ -29,18 +30,18 @@ pub use driver::{
 pub use hashes::{Compacted, HashError, Hashes, Hashing, hash};
 pub use indexer::{ImageStore, Images, Indexer};
 pub use park::block_on;
+pub use paths::rows_directory;
+pub(crate) use paths::{beside, directory_of, sync_directory};
 pub use raft::{Options as RaftOptions, Removal, found_alone, identity as raft_identity, mark_joining};
 /// Types with which an embedding program describes a member.
 pub use raftstore::identity::Identity as RaftIdentity;
 pub use raftstore::membership::Member as RaftMember;
 pub use raftstore::{Start as RaftStart, TlsFiles};
-pub use rowfiles::directory as rows_directory;
 pub use sql::{
     Address as SqlAddress, AddressError as SqlAddressError, Failure as SqlFailure, Health as SqlHealth,
     HealthReport as SqlHealthReport, Options as SqlOptions, OutageReport as SqlOutageReport, Tls as SqlTls,
 };
 pub use sqlite::{Durable, OpenError as SqliteError, Options as SqliteOptions};
-pub(crate) use sqlite::{beside, directory_of, sync_directory};
 
 use crate::apply::{Identity, Term};
 use crate::batch::{Record, RowRef};

@@ -5,7 +5,7 @@
 
 use super::ImageStore;
 use super::background::write_out;
-use super::sqlite::{directory_of, sync_directory};
+use super::paths::{directory_of, sync_directory};
 use crate::mvcc::State;
 use crate::mvcc::image::{self, ImageError, ImageId};
 use std::fs::File;

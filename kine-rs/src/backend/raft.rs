@@ -12,9 +12,10 @@
 mod mailbox;
 mod transfer;
 
+use super::paths::directory_of;
 use super::rowfiles::{self, Applied, Receiver, RowFiles, RowWriter, WriteSpeed};
 use super::space::Space;
-use super::sqlite::{LockFile, directory_of};
+use super::sqlite::LockFile;
 use super::{Group, Opened};
 use crate::apply::{Identity, Term};
 use crate::batch::{Batch, LEVEL, Location, Version};

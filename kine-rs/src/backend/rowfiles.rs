@@ -26,6 +26,7 @@ pub use open::{Opened, lock, open};
 pub use receive::{Receiver, is_set_aside, remove_received, set_aside};
 pub use writer::RowWriter;
 
+use super::paths::rows_directory;
 use std::path::{Path, PathBuf};
 
 const FILE_BYTES: u64 = 64 << 20;
@@ -42,11 +43,6 @@ pub struct Options {
 impl Options {
     /// For the rows that belong to the name of a database.
     pub fn beside(database: &Path, fsync: bool) -> Self {
-        Options { dir: directory(database), fsync, file_bytes: FILE_BYTES }
+        Options { dir: rows_directory(database), fsync, file_bytes: FILE_BYTES }
     }
-}
-
-/// The directory of the rows that belongs to the name of a database.
-pub fn directory(database: &Path) -> PathBuf {
-    database.with_extension("rows")
 }

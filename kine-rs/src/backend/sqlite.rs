@@ -24,14 +24,14 @@ mod writer;
 
 pub use file::OpenError;
 pub(super) use file::create_directory;
-pub(crate) use file::{directory_of, sync_directory};
 pub use fill::{Filler, create};
 pub(super) use lock::{LockError, LockFile};
 pub use open::open;
 pub(super) use open::{Database, open_database};
 pub use options::{Durable, Options};
 
-use std::path::{Path, PathBuf};
+use super::paths::{beside, directory_of, sync_directory};
+use std::path::Path;
 
 /// `application_id` of our files: "kine" in ASCII.
 const APPLICATION_ID: i64 = 0x6b69_6e65;
@@ -40,13 +40,6 @@ const FORMAT: i64 = 2;
 
 /// An etcd request carries at most 1.5 MiB; anything near SQLite's own limit of a billion bytes is a damaged file.
 const VALUE_BYTES_MAX: i32 = 64 << 20;
-
-/// The path that has the name of another one and a suffix.
-pub(crate) fn beside(path: &Path, suffix: &str) -> PathBuf {
-    let mut path = path.as_os_str().to_owned();
-    path.push(suffix);
-    path.into()
-}
 
 /// Removes a database that no process has open, with the files that go with it.
 pub(super) fn remove(database: &Path) -> std::io::Result<()> {

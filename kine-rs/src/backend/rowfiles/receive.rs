@@ -9,7 +9,7 @@ use super::fill::{Filler, WriteSpeed};
 use super::segment;
 use crate::backend::background;
 use crate::backend::format::{Applied, Commit, Header};
-use crate::backend::sqlite::{beside, directory_of, sync_directory};
+use crate::backend::paths::{beside, directory_of, sync_directory};
 use crate::batch::{Batch, Location, Record, RowRef};
 use crate::mvcc::State;
 use std::fs::File;

@@ -11,7 +11,7 @@ use super::segment::{self, Entry, Segment, Usage};
 use super::sync::Progress;
 use crate::backend::background;
 use crate::backend::format::Commit;
-use crate::backend::sqlite::{directory_of, sync_directory};
+use crate::backend::paths::{directory_of, sync_directory};
 use crate::mvcc::State;
 use std::io;
 use std::ops::Range;

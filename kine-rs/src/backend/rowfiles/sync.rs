@@ -7,7 +7,7 @@
 use super::segment::Segment;
 use crate::backend::background::write_out;
 use crate::backend::format::Commit;
-use crate::backend::sqlite::directory_of;
+use crate::backend::paths::directory_of;
 use crate::fatal::stop_process;
 use raftstore::log::is_temporary;
 use std::collections::VecDeque;

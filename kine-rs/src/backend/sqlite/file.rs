@@ -3,8 +3,9 @@
 //! Nothing is changed before the file is known to be ours and of a format that this release writes.
 
 use super::lock::LockError;
-use super::{APPLICATION_ID, FORMAT, VALUE_BYTES_MAX, beside};
-use crate::backend::{go_kine, rowfiles};
+use super::{APPLICATION_ID, FORMAT, VALUE_BYTES_MAX};
+use crate::backend::go_kine;
+use crate::backend::paths::{beside, directory_of, rows_directory, sync_directory};
 use rusqlite::{Connection, ErrorCode, OpenFlags, config::DbConfig, ffi, limits::Limit};
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -101,18 +102,9 @@ pub(super) fn open_file(path: &Path) -> Result<File, OpenError> {
     File::open(path).map_err(|error| OpenError::File { path: path.into(), error })
 }
 
-/// The directory a path lies in; the working directory for a bare name.
-pub(crate) fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-pub(crate) fn sync_directory(directory: &Path) -> std::io::Result<()> {
-    std::fs::File::open(directory)?.sync_all()
-}
-
 /// Refuses the name of a store that goes on in row files: it would begin empty beside them.
 pub(super) fn check_not_moved(path: &Path) -> Result<(), OpenError> {
-    let dir = rowfiles::directory(path);
+    let dir = rows_directory(path);
     if dir.exists() { Err(OpenError::Moved { path: path.into(), dir }) } else { Ok(()) }
 }
 

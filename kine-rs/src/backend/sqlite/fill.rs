@@ -2,17 +2,17 @@
 //!
 //! `create` makes a new file, for instance from a snapshot; the takeover of Go-kine's files uses the same filler.
 
-use super::beside;
 use super::blocks::write_in_blocks;
 use super::chunks::Packer;
 use super::file::{
     OpenError, Owner, check_not_moved, check_owner, connect_to_unknown, create_directory, create_file,
-    directory_of, from_sqlite, open_file, sync_directory,
+    from_sqlite, open_file,
 };
 use super::lock::LockFile;
 use super::options::Options;
 use super::records;
 use super::tables::{PAGE_SIZE, create_tables};
+use crate::backend::paths::{beside, directory_of, sync_directory};
 use crate::batch::{Record, RowRef, Version};
 use rusqlite::Connection;
 use rustix::fs::{Advice, fadvise};

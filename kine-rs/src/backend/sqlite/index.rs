@@ -8,10 +8,11 @@
 //!
 //! An image that can't be used is no error: all rows are read then.
 
+use super::chunks;
 use super::file::OpenError;
 use super::records::{compact_revision, meta};
-use super::{beside, chunks};
 use crate::backend::image_files::ImageFiles;
+use crate::backend::paths::beside;
 use crate::batch::{Bucket, StoredRecord};
 use crate::mvcc::image::{ImageError, ImageId};
 use crate::mvcc::{Known, Location, State, Version};

@@ -2,7 +2,7 @@
 
 use super::checkpoint::Checkpointer;
 use super::chunks::{self, Packer};
-use super::file::{directory_of, is_full};
+use super::file::is_full;
 use super::index::{GUARDS, image_record};
 use super::integrity::IntegrityCheck;
 use super::lock::{LockFile, begin_write, is_busy};
@@ -10,6 +10,7 @@ use super::options::{Durable, Options, synchronous};
 use super::reader::visit;
 use super::records;
 use crate::backend::go_kine::RESERVE;
+use crate::backend::paths::directory_of;
 use crate::backend::space::Space;
 use crate::batch::{Batch, Bucket, Location, StoredRecord, Version};
 use crate::mvcc::image::ImageId;
