@@ -129,10 +129,14 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     cluster.host().run(&format!("echo 'version = 3' >{DROP_IN}"));
     cluster.kubectl(&["set", "env", "deployment/web", "RELEASE=2"]);
     cluster.kubectl(&["rollout", "status", "deployment/web", "--timeout=90s"]);
-    assert_eq!(cluster.kubectl(&["exec", "deploy/web", "--", "sh", "-c", "echo $RELEASE"]), "2\n");
     until("containerd to run with its new configuration", || {
         let (pid, _, state) = cluster.component("containerd")?;
         (pid != containerd && state == "ready").then_some(())
+    });
+    // The kubelet needs a moment to connect to it again.
+    until("a command to run in an updated pod", || {
+        let ran = cluster.try_kubectl(&["exec", "deploy/web", "--", "sh", "-c", "echo $RELEASE"]);
+        (ran.stdout == b"2\n").then_some(())
     });
     assert!(exec(&["touch", "/broken"]).status.success());
     until("the container that fails its probe to be started again", || {
