@@ -228,7 +228,7 @@ impl Method {
     fn handled(&self, code: Code) -> &IntCounter {
         self.handled[code as usize].get_or_init(|| {
             let [kind, service, method] = &self.labels;
-            self.families.handled.with_label_values(&[kind, service, method, CODES[code as usize]])
+            self.families.handled.with_label_values::<&str>(&[kind, service, method, CODES[code as usize]])
         })
     }
 
