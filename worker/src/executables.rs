@@ -98,7 +98,9 @@ pub fn stage(paths: &Paths, is_repeatable: bool) -> Result<(), StageError> {
         linked.map_err(|source| PayloadError::Link { path: link, source })?;
     }
     let program = staged.join(PROGRAM);
-    if !is_repeatable || !payload.has(PROGRAM) || paths::same_file(Path::new(OWN_EXECUTABLE), &program) {
+    // By the link's text: under qemu-user the link itself leads to the emulator, and k0s would start anew for ever.
+    let runs_staged = env::current_exe().is_ok_and(|own| paths::same_file(&own, &program));
+    if !is_repeatable || !payload.has(PROGRAM) || runs_staged {
         return Ok(());
     }
     let source = payload::in_place_of_this(&program).exec();
