@@ -541,9 +541,11 @@ fn traces(cluster: &Cluster) -> String {
             program.display()
         )
     });
+    // The host has inherited the disks and networks of tests that ran at its start. They vanish when those tests end.
+    let mounts = "cut -d' ' -f5 /proc/self/mountinfo | grep -vE '^/run/netns/k0s[0-9]|/k0s-e2e-[^/]*/disk$'";
     let seen = cluster.host().run(&format!(
-        "ls /sys/class/net; ip rule; ip route; cut -d' ' -f5 /proc/self/mountinfo | sort; find /sys/fs/cgroup -type d | sort
-         find /run ! -name xtables.lock | sort; ps -eo args= | sort\n{}",
+        "ls /sys/class/net; ip rule; ip route; {mounts} | sort; find /sys/fs/cgroup -type d | sort
+         find /run ! -name xtables.lock | sort; ps -eo args= --sort=args\n{}",
         iptables.concat()
     ));
     let mut files = Vec::new();
