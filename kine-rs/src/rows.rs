@@ -26,6 +26,8 @@ pub struct Listener {
     pub wake: Arc<dyn Fn() + Send + Sync>,
     /// Answers reads up to this number, whose state is published already.
     pub readable: Arc<dyn Fn(u64) + Send + Sync>,
+    /// Place in the log of the newest published state.
+    pub published: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// The newest published state, with its rows held back from compaction.
     pub pin: Arc<dyn Fn() -> (ReadView, Pin) + Send + Sync>,
     /// Takes a request of another member. It must not block.

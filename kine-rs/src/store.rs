@@ -206,6 +206,10 @@ impl Store {
             let signals = signals.clone();
             move |number| signals.answer(number)
         };
+        let index = {
+            let published = published.clone();
+            move || published.load().index
+        };
         let is_stopping = {
             let signals = signals.clone();
             move || signals.is_stopping()
@@ -213,6 +217,7 @@ impl Store {
         storage.listen(Listener {
             wake: Arc::new(wake.clone()),
             readable: Arc::new(readable),
+            published: Arc::new(index),
             pin: Arc::new(pin),
             serve: Arc::new(serve),
             is_stopping: Arc::new(is_stopping),

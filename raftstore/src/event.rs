@@ -36,8 +36,12 @@ pub enum Event {
     },
     /// This member has been removed from the cluster. It can't take part any more, not even after a restart.
     Removed,
-    /// Every read request up to this ticket may be answered from the state as it is now.
-    Readable(ReadTicket),
+    /// Every read request up to this ticket may be answered from the state as it is now. A state that has the entry at the index may
+    /// answer them at once, ahead of the events that wait.
+    Readable {
+        ticket: ReadTicket,
+        index: u64,
+    },
     /// The state is to be replaced by a received snapshot. The state machine installs it in one step, reports
     /// [`crate::Handle::installed`], and goes on with the next event.
     Install(Install),

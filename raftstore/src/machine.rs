@@ -630,8 +630,8 @@ impl<F: VfsFile> Machine<F> {
         if self.installing {
             return;
         }
-        if let Some(ticket) = self.reads.readable(self.delivered) {
-            self.events.push(Event::Readable(ticket));
+        if let Some((index, ticket)) = self.reads.readable(self.delivered) {
+            self.events.push(Event::Readable { ticket, index });
         }
     }
 

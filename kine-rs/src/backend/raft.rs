@@ -607,7 +607,7 @@ impl Replicated {
                     Some(removal) => removal.0.notify_one(),
                     None => stop_removed_member(),
                 },
-                raftstore::Event::Readable(ticket) => report(Event::Readable(ticket.0)),
+                raftstore::Event::Readable { ticket, .. } => report(Event::Readable(ticket.0)),
                 raftstore::Event::Install(install) => {
                     let state = self.install(install);
                     report(Event::Replaced(Box::new(state)));
@@ -631,7 +631,7 @@ impl Replicated {
         // If this member has no others, no client has seen the effects of its own batches that still wait, so reads needn't wait for them.
         if self.is_alone && self.unstored.iter().all(|one| one.ticket.is_some()) {
             self.events.retain(|event| match event {
-                raftstore::Event::Readable(ticket) => {
+                raftstore::Event::Readable { ticket, .. } => {
                     report(Event::Readable(ticket.0));
                     false
                 }

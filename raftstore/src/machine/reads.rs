@@ -96,14 +96,14 @@ impl Reads {
         }
     }
 
-    /// The last ticket that may be answered once everything up to `delivered` is applied.
-    pub fn readable(&mut self, delivered: u64) -> Option<ReadTicket> {
-        let before = self.answered;
+    /// The last ticket that may be answered once everything up to `delivered` is applied, with the index that its readers must see.
+    pub fn readable(&mut self, delivered: u64) -> Option<(u64, ReadTicket)> {
         let delivered = if broken(Rule::ApplyBeforeReading) { u64::MAX } else { delivered };
-        while let Some((_, ticket)) = self.confirmed.pop_front_if(|(index, _)| *index <= delivered) {
-            self.answered = ticket;
+        let mut last = None;
+        while let Some((index, ticket)) = self.confirmed.pop_front_if(|(index, _)| *index <= delivered) {
+            (last, self.answered) = (Some((index, ticket)), ticket);
         }
-        (self.answered > before).then_some(self.answered)
+        last
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
         while let Some(write) = machine.take_write() {
             machine.written(log.perform(write).unwrap());
         }
-        let answers = |event: &Event| matches!(event, Event::Readable(ReadTicket(1)));
+        let answers = |event: &Event| matches!(event, Event::Readable { ticket: ReadTicket(1), .. });
         assert!(machine.take_events().iter().any(answers));
         assert!(!machine.needs_ticks());
     }

@@ -276,7 +276,7 @@ mod tests {
 
         cluster.machine(3).installed();
         cluster.settle();
-        let is_readable = |event: &Event| matches!(event, Event::Readable(_));
+        let is_readable = |event: &Event| matches!(event, Event::Readable { .. });
         let events = cluster.machine(3).take_events();
         assert!(!events.iter().any(is_readable));
         assert!(

@@ -326,7 +326,14 @@ impl Node {
             if run.machine.has_events() {
                 run.note_contacts();
             }
-            run.mailbox.extend(run.machine.take_events());
+            for event in run.machine.take_events() {
+                match event {
+                    Event::Readable { index, .. } if index <= run.state.applied.index => {
+                        run.take(self.id, event, checker)?;
+                    }
+                    event => run.mailbox.push_back(event),
+                }
+            }
             while let Some(event) = run.mailbox.pop_front_if(|_| !run.lags) {
                 if let Event::Install(install) = event {
                     run.installs = !run.installs;
@@ -432,7 +439,7 @@ impl Run {
                 checker.members(id, index, hash(&membership))?;
                 self.membership = (*membership).clone();
             }
-            Event::Readable(up_to) => {
+            Event::Readable { ticket: up_to, .. } => {
                 while let Some((_, request)) = self.reads.pop_front_if(|(ticket, _)| *ticket <= up_to) {
                     self.replies.push((request, Reply::Done { index: self.state.revision }));
                 }
@@ -476,7 +483,7 @@ fn describe(event: &Event) -> String {
             format!("members from {index} on, with learners: {members:?}")
         }
         Event::Removed => "removed".to_owned(),
-        Event::Readable(ticket) => format!("readable {ticket:?}"),
+        Event::Readable { ticket, index } => format!("readable {ticket:?} at {index}"),
         Event::Install(install) => format!("snapshot of {}", install.index),
     }
 }

@@ -214,7 +214,7 @@ fn take(handle: &Handle, state: &mut State, event: Event) {
         }
         Event::Membership { .. } => {}
         Event::Removed => state.removed = true,
-        Event::Readable(ticket) => state.readable = ticket,
+        Event::Readable { ticket, .. } => state.readable = ticket,
         Event::Install(install) => {
             let sink = install.snapshot.into_any().downcast::<Sink>().unwrap();
             state.applied = Applied { index: sink.index(), term: install.term };

@@ -52,7 +52,18 @@ impl Mailbox {
 }
 
 impl StateMachine for Mailbox {
-    fn deliver(&self, events: Vec<Event>) {
+    fn deliver(&self, mut events: Vec<Event>) {
+        // The driver may be busy with later batches, or waiting for the disk.
+        if let Some(listener) = self.listener.get()
+            && let Some(&Event::Readable { ticket, index }) = events.last()
+            && index <= (listener.published)()
+        {
+            (listener.readable)(ticket.0);
+            events.pop();
+            if events.is_empty() {
+                return;
+            }
+        }
         self.events.lock().expect("no holder of the events panics").extend(events);
         if let Some(listener) = self.listener.get() {
             (listener.wake)();
@@ -85,5 +96,35 @@ impl StateMachine for Mailbox {
         Receiver::begin(&self.rows, rowfiles::WriteSpeed::Gentle)
             .map(|receiver| Box::new(Incoming::new(receiver)) as _)
             .map_err(io::Error::other)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raftstore::ReadTicket;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    #[test]
+    fn a_read_passes_the_driver_only_if_its_entry_is_published() {
+        let rows = rowfiles::Options::beside("unused".as_ref(), false);
+        let mailbox = Mailbox::new(rows, Arc::default(), Arc::default(), mpsc::channel(1).0);
+        let answered = Arc::<AtomicU64>::default();
+        let answer = answered.clone();
+        mailbox.listen(Listener {
+            wake: Arc::new(|| ()),
+            readable: Arc::new(move |number| answer.store(number, Ordering::Relaxed)),
+            published: Arc::new(|| 7),
+            pin: Arc::new(|| unreachable!()),
+            serve: Arc::new(|_| unreachable!()),
+            is_stopping: Arc::new(|| false),
+        });
+        let read = |ticket, index| {
+            let later = Event::Membership { index: 8, membership: Arc::default() };
+            mailbox.deliver(vec![later, Event::Readable { ticket: ReadTicket(ticket), index }]);
+            (answered.load(Ordering::Relaxed), mailbox.take().len())
+        };
+        assert_eq!(read(1, 7), (1, 1));
+        assert_eq!(read(2, 8), (1, 2));
     }
 }
