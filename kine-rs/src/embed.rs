@@ -80,6 +80,8 @@ pub fn runtime() -> tokio::runtime::Runtime {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("kine-serve")
+        // Threads for blocking work don't call it.
+        .on_thread_park(crate::priority::serve_first)
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .thread_keep_alive(Duration::MAX)
         .build()

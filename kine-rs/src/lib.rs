@@ -35,5 +35,6 @@ mod describe;
 mod fatal;
 mod permit;
 mod pin;
+mod priority;
 mod tcp_socket;
 mod unix_socket;

@@ -7,10 +7,10 @@
 //! Clients compare the hashes of all members, so whether there is one depends only on what every member has: on the keys and values
 //! before the compaction, and on how many compactions came after it.
 
-use super::background::yield_to_others;
 use crate::mvcc::State;
 use crate::mvcc::hash::Hasher;
 use crate::pin::{Pin, PinLost, Pins};
+use crate::priority::yield_to_others;
 use crate::rows::{ReadError, RowReader, ScanFrom};
 use futures::FutureExt;
 use futures::future::Shared;

@@ -10,9 +10,9 @@
 //! Owned by the driver, which shows it every durable state. The backend's `ImageStore` decides where images are kept. Images are
 //! written after a number of rows, not by a clock, so an idle store writes nothing.
 
-use super::background;
 use crate::mvcc::image::ImageId;
 use crate::mvcc::{Location, State};
+use crate::priority;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -153,7 +153,7 @@ impl Worker {
         let thread = std::thread::Builder::new()
             .name("kine-index".into())
             .spawn(move || {
-                background::yield_to_others();
+                priority::yield_to_others();
                 let mut store = store;
                 while let Ok(task) = given.recv() {
                     let result = match task {

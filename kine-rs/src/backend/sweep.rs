@@ -7,9 +7,9 @@
 //!
 //! Owned by the driver, which calls `step` after each batch.
 
-use super::background;
 use crate::batch::Location;
 use crate::mvcc::{Garbage, State};
+use crate::priority;
 use crate::rows::{CommitError, Rows};
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 
@@ -101,7 +101,7 @@ impl Sweep {
     pub fn begin(&mut self, garbage: Garbage, state: State, wake: impl Fn() + Send + 'static) {
         let (send, found) = sync_channel(1);
         let find = move || {
-            background::yield_to_others();
+            priority::yield_to_others();
             // Without a receiver, the driver has ended.
             send.send(state.garbage(garbage, LOCATIONS_MAX)).ok();
             drop(state);

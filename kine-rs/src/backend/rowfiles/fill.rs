@@ -1,7 +1,7 @@
 //! Writes a complete file, row after row: for rewritten files, and for stores that come from elsewhere.
 
 use super::segment::{Entry, Segment};
-use crate::backend::background::{begin_write_out, write_out};
+use crate::backend::background::{begin_write_out, uncache, write_out};
 use crate::backend::format::{self, Commit, Header};
 use crate::batch::RowRef;
 use std::io;
@@ -10,6 +10,8 @@ use std::path::PathBuf;
 
 /// Bytes written at a time.
 const WRITE_BYTES: usize = 1 << 20;
+/// Bytes that stay in the kernel's cache at full speed. Taking the same pages again costs a fraction of new ones, and pushes nothing out.
+const CACHED_BYTES_MAX: u64 = 4 << 20;
 
 /// Speed at which a file is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,8 +63,14 @@ impl Filler {
 
     fn write(&mut self) -> io::Result<()> {
         self.segment.file.write_all_at(&self.buffer, self.offset)?;
-        let write = if self.speed == WriteSpeed::Gentle { write_out } else { begin_write_out };
-        write(&self.segment.file, self.offset, self.buffer.len() as u64)?;
+        let (file, bytes) = (&self.segment.file, self.buffer.len() as u64);
+        match self.speed {
+            WriteSpeed::Gentle => write_out(file, self.offset, bytes)?,
+            WriteSpeed::Full => {
+                begin_write_out(file, self.offset, bytes)?;
+                uncache(file, self.offset.saturating_sub(CACHED_BYTES_MAX))?;
+            }
+        }
         self.offset = self.bytes();
         self.buffer.clear();
         Ok(())

@@ -12,6 +12,7 @@ use crate::backend::format::{Applied, Commit, Header};
 use crate::backend::paths::{beside, directory_of, sync_directory};
 use crate::batch::{Batch, Location, Record, RowRef};
 use crate::mvcc::State;
+use crate::priority;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -144,7 +145,7 @@ impl Drop for Receiver {
 
 /// Removes a directory of files, slowly: commits would have to wait for it.
 fn discard(dir: &Path) {
-    background::yield_to_others();
+    priority::yield_to_others();
     let free = |entry: io::Result<std::fs::DirEntry>| {
         background::free(&File::options().write(true).open(entry?.path())?)
     };

@@ -13,6 +13,7 @@ use crate::backend::background;
 use crate::backend::format::Commit;
 use crate::backend::paths::{directory_of, sync_directory};
 use crate::mvcc::State;
+use crate::priority;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -61,7 +62,7 @@ impl Rewriter {
         let followed = progress.clone();
         let Options { fsync, file_bytes, .. } = *options;
         let run = move || {
-            background::yield_to_others();
+            priority::yield_to_others();
             files.keep_only(&state);
             drop(state);
             let mut task = Task { files, fsync, file_bytes, progress: followed, failed_at: None };

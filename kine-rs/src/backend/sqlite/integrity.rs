@@ -6,10 +6,10 @@
 use super::blocks::read_in_blocks;
 use super::file::{check_integrity, connect};
 use super::index::{Unusable, compare};
-use crate::backend::background;
 use crate::backend::image_files::ImageFiles;
 use crate::fatal::stop_process;
 use crate::mvcc::State;
+use crate::priority;
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl IntegrityCheck {
         let interrupt = connection.get_interrupt_handle();
         let told = closing.clone();
         let run = move || {
-            background::yield_to_others();
+            priority::yield_to_others();
             let stop = |reason: &str| {
                 if !told.load(Ordering::Acquire) {
                     stop_process(reason);

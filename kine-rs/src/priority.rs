@@ -1,0 +1,88 @@
+//! Priorities of threads: those that serve requests come first, and background work comes last.
+
+use std::cell::Cell;
+use std::io;
+use std::time::Duration;
+
+/// Nice value of threads that serve requests: three times the share of others.
+const SERVING_NICE: i32 = -5;
+/// Nice value of background threads: they still get about a tenth of a core that others want.
+const BACKGROUND_NICE: i32 = 10;
+/// Time that a background thread runs at a stretch while others wait. A write passes through several threads, and each would wait for the
+/// kernel's three milliseconds. Before Linux 6.12 this has no effect.
+const BACKGROUND_SLICE: Duration = Duration::from_micros(100);
+/// Best effort, the last of its levels. The idle class would never get to a disk that is always busy.
+const BACKGROUND_IO: libc::c_int = 2 << 13 | 7;
+const IOPRIO_WHO_PROCESS: libc::c_int = 1;
+
+/// Raises the priority of the calling thread at the first call, but not that of the threads that it starts.
+///
+/// Where processors are short, writes then queue up at the driver. Otherwise they do so in these threads, and reads wait behind them.
+/// It needs `CAP_SYS_NICE`. A priority that the operator has chosen for the process stays.
+pub fn serve_first() {
+    thread_local!(static IS_SET: Cell<bool> = const { Cell::new(false) });
+    if IS_SET.replace(true) {
+        return;
+    }
+    // SAFETY: the argument is a number; 0 is the calling thread.
+    let is_default = nice() == Some(0) && unsafe { libc::sched_getscheduler(0) } == libc::SCHED_OTHER;
+    if is_default && !schedule(SERVING_NICE, Duration::ZERO) {
+        tracing::debug!(error = %io::Error::last_os_error(), "the priority of a thread could not be raised");
+    }
+}
+
+/// Lowers the priority of the calling thread for the processor and the disk, for good.
+pub fn yield_to_others() {
+    let is_lowered = schedule(BACKGROUND_NICE, BACKGROUND_SLICE)
+        // SAFETY: the arguments are numbers; 0 is the calling thread.
+        && unsafe { libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, BACKGROUND_IO) } == 0;
+    if !is_lowered {
+        tracing::debug!(error = %io::Error::last_os_error(), "the priority of a thread could not be lowered");
+    }
+}
+
+/// On Linux each thread has its own value.
+fn nice() -> Option<i32> {
+    rustix::process::getpriority_process(None).ok()
+}
+
+/// A slice of zero is the kernel's default. False if the kernel refuses.
+fn schedule(nice: i32, slice: Duration) -> bool {
+    let attributes = libc::sched_attr {
+        size: size_of::<libc::sched_attr>() as u32,
+        sched_policy: libc::SCHED_OTHER as u32,
+        sched_flags: if nice < 0 { libc::SCHED_FLAG_RESET_ON_FORK as u64 } else { 0 },
+        sched_nice: nice,
+        sched_priority: 0,
+        sched_runtime: slice.as_nanos() as u64,
+        sched_deadline: 0,
+        sched_period: 0,
+    };
+    // SAFETY: the kernel reads as many bytes of the attributes as they say; 0 is the calling thread.
+    unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) == 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::thread::spawn;
+
+    /// The nice values of a thread that begins with this one and serves, and of a thread that it starts.
+    fn after_serving(before: i32) -> [Option<i32>; 2] {
+        let serve = move || {
+            assert!(schedule(before, Duration::ZERO));
+            serve_first();
+            [nice(), spawn(nice).join().unwrap()]
+        };
+        spawn(serve).join().unwrap()
+    }
+
+    #[test]
+    fn only_the_serving_thread_is_raised_and_only_from_the_default() {
+        let may_raise = spawn(|| schedule(SERVING_NICE, Duration::ZERO)).join().unwrap();
+        if may_raise {
+            assert_eq!(after_serving(0), [Some(SERVING_NICE), Some(0)]);
+            assert_eq!(after_serving(3), [Some(3); 2]);
+        }
+    }
+}
