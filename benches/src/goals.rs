@@ -41,6 +41,8 @@ pub enum Metric {
     /// p99 of a progress request, while other clients write.
     ProgressP99,
     SnapshotSave,
+    /// The same without the client's file, which can take longer than the server.
+    SnapshotSend,
     SnapshotRestore,
     /// With three members: their memory on average, and the CPU time of all.
     MemberIdleRss,
@@ -99,7 +101,7 @@ impl Metric {
             Self::List1kP50 | Self::List100kP50 | Self::List1mP50 | Self::CountP50 => "ms",
             Self::Restart | Self::ColdStart | Self::ReadyzAfter | Self::FirstReadyzAfter => "ms",
             Self::ChurnP99 | Self::ChurnWorst | Self::ProgressP99 => "ms",
-            Self::SnapshotSave | Self::SnapshotRestore | Self::ObjectsCpu => "ms",
+            Self::SnapshotSave | Self::SnapshotSend | Self::SnapshotRestore | Self::ObjectsCpu => "ms",
             Self::GroupCreateP99 | Self::FirstCommit | Self::HeldWrite => "ms",
             Self::GroupCreateCpu => "us",
             Self::PostgresCreateP99 | Self::MariadbCreateP99 => "ms",
@@ -279,6 +281,7 @@ const ROWS: &[Row] = &[
     ),
     row(32, "cold start, empty store", Metric::ColdStart, Peer(Etcd), [5.0, 10.0, 20.0]),
     row(35, "snapshot of 1 M keys x 512 B: save", Metric::SnapshotSave, Peer(Etcd), [2.0, 5.0, 20.0]),
+    row(35, "the same: save to no file", Metric::SnapshotSend, Peer(Etcd), [2.0, 5.0, 20.0]),
     row(35, "the same: restore", Metric::SnapshotRestore, Peer(Etcd), [2.0, 4.0, 8.0]),
     row(36, "k0s process, RSS beside its children", Metric::ControllerRss, Figure(282.0), [4.0, 10.0, 14.0]),
     row(37, "k0s binary (peers: etcd and kine together)", Metric::BinarySize, Peer(Etcd), [2.0, 4.0, 8.0]),

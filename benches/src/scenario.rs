@@ -127,7 +127,7 @@ impl Scenario {
             Metric::List1kP50 | Metric::List100kP50 | Metric::List1mP50 | Metric::ListGrowth => Self::Million,
             Metric::CountP50 | Metric::PagesOf10k | Metric::Restart => Self::Million,
             Metric::LoadedAnonymous | Metric::LoadedDisk => Self::Million,
-            Metric::SnapshotSave | Metric::SnapshotRestore => Self::Million,
+            Metric::SnapshotSave | Metric::SnapshotSend | Metric::SnapshotRestore => Self::Million,
             Metric::MemberIdleRss | Metric::MemberLoadedRss | Metric::GroupCreateThroughput => Self::Group,
             Metric::GroupCreateP99 | Metric::GroupCreateCpu => Self::Group,
             Metric::FirstCommit | Metric::HeldWrite => Self::Group,
@@ -436,11 +436,15 @@ impl Bench<'_> {
 
         let file = dir.join("snapshot");
         let begun = Instant::now();
-        self.save_snapshot(&file).await?;
+        // As `etcdctl snapshot save` does.
+        self.snapshot(File::create(&file)?).await?.sync_all()?;
         let saved = begun.elapsed();
         let begun = Instant::now();
         restore_snapshot(program, &file, dir)?;
         let restored = begun.elapsed();
+        let begun = Instant::now();
+        self.snapshot(std::io::sink()).await?;
+        let sent = begun.elapsed();
 
         program.restart(&mut self.server).await.context("after kill -9")?;
         let restart = self.server.ready_after;
@@ -456,18 +460,17 @@ impl Bench<'_> {
             (Metric::LoadedDisk, mb(on_disk)),
             (Metric::Restart, ms(restart)),
             (Metric::SnapshotSave, ms(saved)),
+            (Metric::SnapshotSend, ms(sent)),
             (Metric::SnapshotRestore, ms(restored)),
         ])
     }
 
-    /// Writes what the server sends to a file, as `etcdctl snapshot save` does.
-    async fn save_snapshot(&self, path: &Path) -> Result<()> {
+    async fn snapshot<W: Write>(&self, mut out: W) -> Result<W> {
         let mut parts = self.connection(0).maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
-        let mut file = File::create(path)?;
         while let Some(part) = parts.message().await? {
-            file.write_all(&part.blob)?;
+            out.write_all(&part.blob)?;
         }
-        Ok(file.sync_all()?)
+        Ok(out)
     }
 }
 
