@@ -41,7 +41,7 @@ pub enum Metric {
     /// p99 of a progress request, while other clients write.
     ProgressP99,
     SnapshotSave,
-    /// The same without the client's file, which can take longer than the server.
+    /// Time to send a snapshot to a client that discards it, so that the client's disk doesn't count.
     SnapshotSend,
     SnapshotRestore,
     /// With three members: their memory on average, and the CPU time of all.

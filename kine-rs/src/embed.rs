@@ -80,7 +80,7 @@ pub fn runtime() -> tokio::runtime::Runtime {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("kine-serve")
-        // Threads for blocking work don't call it.
+        // Only the workers park, so the threads for blocking work keep their priority.
         .on_thread_park(crate::priority::serve_first)
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .thread_keep_alive(Duration::MAX)

@@ -17,7 +17,7 @@ const IOPRIO_WHO_PROCESS: libc::c_int = 1;
 
 /// Raises the priority of the calling thread at the first call, but not that of the threads that it starts.
 ///
-/// Where processors are short, writes then queue up at the driver. Otherwise they do so in these threads, and reads wait behind them.
+/// A serving thread with this priority passes writes on to the driver quickly, even on a busy machine. So reads don't wait behind them.
 /// It needs `CAP_SYS_NICE`. A priority that the operator has chosen for the process stays.
 pub fn serve_first() {
     thread_local!(static IS_SET: Cell<bool> = const { Cell::new(false) });
