@@ -28,7 +28,7 @@ const OUTPUT_LINES_SHOWN: usize = 60;
 pub const MEMBERS_DEFAULT: usize = 5;
 const EXCLUDED: &str = include_str!("../suites/excluded.txt");
 
-/// All binaries that there are. `docs/suites.md` says what each is about.
+/// All binaries that there are. `docs/internals/testing.md` says what each is about.
 pub const SUITES: &[Suite] = &[
     Suite { binary: "etcd3.test", dir: "", tools: false, passing: 70 },
     Suite { binary: "factory.test", dir: "", tools: false, passing: 6 },

@@ -1,5 +1,5 @@
 //! Kubernetes' own tests of its storage on our server. The other suites, and all of them on a real etcd: `cargo xtask suites`.
-//! `docs/suites.md` lists their tests, and those that are left out with the reasons.
+//! `docs/internals/testing.md` lists their tests, and those that are left out with the reasons.
 
 use conformance::server::kine_path;
 use conformance::suite::{Bench, Suite};

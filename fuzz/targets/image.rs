@@ -1,7 +1,7 @@
 //! Bytes as an image of an index, with lengths and checksums put right: it is read or refused with a reason; what was read
 //! is written as the same image again. Nothing panics, and no file makes reading take much more memory than it has bytes.
 //!
-//! The checksums are made here from `docs/index-format.md`. Without them every change would be refused for them alone.
+//! The checksums are made here from `docs/internals/formats/index-image.md`. Without them every change would be refused for them alone.
 
 #![no_main]
 

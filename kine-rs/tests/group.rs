@@ -639,7 +639,7 @@ async fn a_wrong_address_of_a_member_does_no_harm_while_it_runs() {
 }
 
 /// Replaces a value in a stopped member's row files by another one of the same length, with checksums that are right: what a fault
-/// in the program, not in the disk, would leave. The format is that of docs/row-files.md.
+/// in the program, not in the disk, would leave. The format is that of docs/internals/formats/row-files.md.
 fn falsify(rows: &Path, value: &[u8], other: &[u8]) {
     for file in std::fs::read_dir(rows).unwrap().map(|entry| entry.unwrap().path()) {
         let mut bytes = std::fs::read(&file).unwrap();

@@ -1,6 +1,6 @@
 //! k0s as one file: the programs of a node, k0s itself among them, compressed behind a small program that starts k0s.
 //!
-//! `docs/payload.md` describes the format. [`append`] writes it, for `cargo xtask bundle`; [`Payload`] reads it. The small program is
+//! `docs/internals/formats/payload.md` describes the format. [`append`] writes it, for `cargo xtask bundle`; [`Payload`] reads it. The small program is
 //! `main.rs`, the launcher. An executable without a payload is no error: k0s from a checkout has none.
 
 mod pack;

@@ -3,7 +3,7 @@
 //! Invariant: when [`Log::write`] returns, the batch and everything before it survive a power failure.
 //! [`crate::machine`] decides what is written, and the thread that owns the [`Log`] carries it out; nothing else touches the
 //! files. The log doesn't know what entries mean, and it never changes a record that was written: a newer record with the
-//! same index replaces the older one. docs/raft-log-format.md describes the files byte by byte.
+//! same index replaces the older one. docs/internals/formats/raft-log.md describes the files byte by byte.
 //!
 //! An error is final unless [`is_temporary`] says otherwise: the caller ends the process, because it is unknown which bytes have reached
 //! the disk. After a temporary one, such as a full disk, the same batch can be written again.

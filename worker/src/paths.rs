@@ -1,7 +1,7 @@
 //! Paths of every file and directory of one node: the data directory, the run directory, and everything below them.
 //!
 //! Invariant: the only place that puts paths together; nothing is created or read here. The paths are upstream's
-//! (`docs/files.md` lists them), so that tools written for upstream k0s find what they look for.
+//! (`docs/reference/files-and-ports.md` lists them), so that tools written for upstream k0s find what they look for.
 
 use std::path::{Path, PathBuf};
 

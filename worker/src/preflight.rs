@@ -1,7 +1,7 @@
 //! Checks whether this host can run a node, as `k0s sysinfo` shows them and as every start runs them first.
 //!
 //! Invariant: only reads. One [`Finding`] per check; a node starts unless a finding is rejected or an error. The names and limits are
-//! upstream's, except that cgroup version 1 is a warning (`docs/differences.md`). `host` asks the system, `cgroups` and
+//! upstream's, except that cgroup version 1 is a warning (`docs/reference/differences.md`). `host` asks the system, `cgroups` and
 //! `kernel_config` read what the kernel offers to containers.
 
 mod cgroups;

@@ -185,7 +185,7 @@ fn new_pod(name: &str) -> String {
     )
 }
 
-/// Waits for the pod, and prints the time since the start of k0s: docs/building.md has it.
+/// Waits for the pod, and prints the time since the start of k0s: docs/internals/testing.md has it.
 fn a_new_pod_runs(cluster: &Cluster, name: &str, started: Instant) {
     cluster.kubectl(&["wait", "--for=condition=Ready", &format!("pod/{name}"), "--timeout=90s"]);
     eprintln!("the {name} start of k0s runs a new pod after {:.1?}", started.elapsed());

@@ -15,7 +15,7 @@ const SCHEDULER: u32 = 64_002;
 const KONNECTIVITY: u32 = 64_003;
 
 /// The data directory as upstream k0s was observed to leave it, reduced to the parts of this release, with the differences of
-/// docs/differences.md.
+/// docs/reference/differences.md.
 const EXPECTED: &str = "\
 755 root .
 755 root bin

@@ -2,7 +2,7 @@
 //! The SQLite backend stores its rows as the same records.
 //!
 //! Every record has a checksum that begins with the id of the directory, so nothing else is ever taken for a record.
-//! `docs/row-files.md` has the layout byte by byte.
+//! `docs/internals/formats/row-files.md` has the layout byte by byte.
 
 use crate::batch::{Location, RowRef, StoredRecord, Version};
 use crate::mvcc::image::ImageId;

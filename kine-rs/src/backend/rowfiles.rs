@@ -1,7 +1,7 @@
 //! Rows in append-only files, for a store whose batches are ordered and made durable by a log elsewhere.
 //!
 //! A row is written once. Compaction only marks it as dead in memory; a thread copies the live rows of files that are mostly dead
-//! into new ones. `docs/row-files.md` describes the files and says why no crash can lose a row or bring a deleted key back.
+//! into new ones. `docs/internals/formats/row-files.md` describes the files and says why no crash can lose a row or bring a deleted key back.
 //!
 //! `writer` belongs to the driver's thread, `files` is shared with all readers, `sync` and `rewrite` have a thread each. Only
 //! `mvcc` knows the meaning of keys and leases.

@@ -1,4 +1,4 @@
-//! A store in a PostgreSQL or MySQL database that several processes write to at once. `docs/sql.md` describes its tables.
+//! A store in a PostgreSQL or MySQL database that several processes write to at once. `docs/internals/formats/sql-tables.md` describes its tables.
 //!
 //! The order is the table `kine_batches`: a batch names the one before it, and is stored with its rows by one statement, which
 //! does nothing if another process has appended in the meantime. So this process evaluates commands on the state it knows, and

@@ -1,4 +1,4 @@
-//! Rows in a SQLite file: one narrow table in commit order (`chunks`), small records beside it. `docs/sqlite-format.md` describes it.
+//! Rows in a SQLite file: one narrow table in commit order (`chunks`), small records beside it. `docs/internals/formats/sqlite.md` describes it.
 //!
 //! Durable when the commit returns: WAL with `synchronous=FULL`. The writer connection belongs to the writer thread; readers
 //! have connections of their own and never hold a transaction open between calls, so the WAL can always be checkpointed.

@@ -3,7 +3,7 @@
 //!
 //! Invariant: `read` returns the index that `write` was given under that id, or an error; no input makes it panic, or take more memory than
 //! the input is long. An image does not contain leases, alarms, users and the current compact revision: a backend keeps them as records.
-//! `docs/index-format.md` describes the bytes.
+//! `docs/internals/formats/index-image.md` describes the bytes.
 //!
 //! Called by the backends, which say where an image is, which one belongs to their rows, and when there is a new one. Knows
 //! no files and no backend.

@@ -129,7 +129,7 @@ fn a_copy_of_kines_database_has_its_keys_and_a_later_revision() {
     copy.stop();
 }
 
-/// A Go kine does not serve an empty store from our file. The way back is the SQL from `docs/sqlite-format.md`.
+/// A Go kine does not serve an empty store from our file. The way back is the SQL from `docs/internals/formats/sqlite.md`.
 #[test]
 fn the_kept_table_leads_back_to_kine() {
     const BACK: &str = "DROP TABLE kine; ALTER TABLE kine_before_takeover RENAME TO kine; DROP TABLE rows;
@@ -146,7 +146,7 @@ fn the_kept_table_leads_back_to_kine() {
         stderr(&theirs.arg(format!("--endpoint=sqlite://{}", text(&database))).output().expect("it runs"));
     assert!(said.contains("no such column: name"), "{said}");
     Connection::open(&database).and_then(|back| back.execute_batch(BACK)).expect("SQL of the documentation");
-    let document = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/sqlite-format.md");
+    let document = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals/formats/sqlite.md");
     let document = std::fs::read_to_string(document).expect("a document");
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(words(&document).contains(&words(BACK)));

@@ -20,7 +20,7 @@ mod writes;
 /// The page that lists the bounds names where each of them is.
 #[test]
 fn bounds_on_the_page_are_in_the_source() {
-    let page = include_str!("../../../docs/limits.md");
+    let page = include_str!("../../../docs/reference/limits.md");
     let package = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = 0;
     for row in page.lines().filter(|line| line.starts_with('|')) {
@@ -30,10 +30,7 @@ fn bounds_on_the_page_are_in_the_source() {
                 // Files of other packages are named from the root of the repository.
                 let from = if name.contains("/src/") { ".." } else { "src" };
                 file = std::fs::read_to_string(package.join(from).join(name)).expect(name);
-            } else if !file.is_empty()
-                && name.chars().all(|c| c.is_ascii_uppercase() || c == '_')
-                && name.contains('_')
-            {
+            } else if !file.is_empty() && name.chars().all(|c| c.is_ascii_uppercase() || c == '_') {
                 assert!(file.contains(&format!("const {name}:")), "{row}");
                 found += 1;
             }

@@ -1,4 +1,4 @@
-//! One record of the log: its header, its checksums and its encoding, as docs/raft-log-format.md lists them byte by byte.
+//! One record of the log: its header, its checksums and its encoding, as docs/internals/formats/raft-log.md lists them byte by byte.
 //!
 //! A record verifies by itself (its checksum starts from a seed that belongs to one segment file of one member) and names
 //! the record before it. So a record left over from an earlier use of the file is never taken for a new one, and a missing

@@ -3,7 +3,7 @@
 //! Invariant: an image is used only if the database names it by its random id. The name is committed after the image is
 //! durable, so a database that has it has every row that the image knows, but for those that compaction dropped; and it
 //! goes away with any row that another program changes (`GUARDS`) and with any start that does not use it. So no copy or
-//! backup of either file, older or newer than the other, can be taken for the right one. `docs/sqlite-format.md` has the
+//! backup of either file, older or newer than the other, can be taken for the right one. `docs/internals/formats/sqlite.md` has the
 //! argument at length.
 //!
 //! An image that can't be used is no error: all rows are read then.

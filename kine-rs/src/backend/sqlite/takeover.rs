@@ -2,7 +2,7 @@
 //!
 //! Invariant: a file is wholly kine's or wholly ours, whenever the process or the machine stops. Revisions, keys, values,
 //! create revisions and the history since the last compaction stay as they are, so clients resume their watches. Called by
-//! `open` when it finds kine's table in a file without an `application_id`. `docs/sqlite-format.md` has the rules in words. `go_kine` knows
+//! `open` when it finds kine's table in a file without an `application_id`. `docs/internals/formats/sqlite.md` has the rules in words. `go_kine` knows
 //! what its rows mean.
 
 use super::file::{OpenError, check_integrity, connect, from_sqlite};

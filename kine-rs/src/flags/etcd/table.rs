@@ -671,7 +671,7 @@ mod tests {
 
     #[test]
     fn the_documentation_names_every_flag_where_it_belongs() {
-        let page = include_str!("../../../../docs/clients.md");
+        let page = include_str!("../../../../docs/reference/kine-flags.md");
         let (_, page) = page.split_once("## Flags of etcd").expect("a section");
         let (page, _) = page.split_once("\n## ").expect("another section");
         let (table, list) = page.split_once("Without effect").expect("a list after the table");

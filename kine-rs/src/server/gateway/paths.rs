@@ -119,12 +119,13 @@ mod tests {
 
     #[test]
     fn the_documentation_has_every_method_with_its_paths() {
-        let page = include_str!("../../../../docs/api.md");
+        let page = include_str!("../../../../docs/reference/etcd-api.md");
+        let (_, page) = page.split_once("## Calls").expect("a section");
+        let page = page.split("\n## ").next().expect("split yields at least one part");
         let mut documented = Vec::new();
         for row in page.lines().filter_map(|line| line.strip_prefix("| `")) {
             let cells: Vec<_> = row.trim_end_matches('|').split('|').map(str::trim).collect();
-            let [rpc, state, paths, _] = cells.as_slice() else { panic!("four cells: {row}") };
-            assert!(["works", "refused"].contains(state), "{row}");
+            let [rpc, paths, _] = cells.as_slice() else { panic!("three cells: {row}") };
             let paths: Vec<_> = paths.split('`').skip(1).step_by(2).map(str::to_owned).collect();
             documented.push((rpc.trim_end_matches('`').to_owned(), paths));
         }
