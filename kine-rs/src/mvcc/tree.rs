@@ -406,9 +406,7 @@ impl<R: LeafValue> Child<R> {
                 break;
             }
         }
-        for at in (0..branch.children.len()).rev() {
-            branch.rebalance(at);
-        }
+        branch.rebalance_all();
         next
     }
 }
@@ -518,14 +516,29 @@ impl<R: LeafValue> Branch<R> {
         Some((separator, right))
     }
 
-    /// Drops child `at` when empty, merges it with a neighbour when small.
+    /// Rebalances after removals from any number of children. The empty ones go first: a branch without children can't be merged.
+    fn rebalance_all(&mut self) {
+        for at in (0..self.children.len()).rev() {
+            if self.children[at].count == 0 {
+                self.remove_child(at);
+            }
+        }
+        for at in (0..self.children.len()).rev() {
+            self.rebalance(at);
+        }
+    }
+
+    fn remove_child(&mut self, at: usize) {
+        self.children.remove(at);
+        if !self.ends.is_empty() {
+            self.remove_separator(at.saturating_sub(1));
+        }
+    }
+
+    /// Drops child `at` when empty, merges it with a neighbour when small. No other child is empty.
     fn rebalance(&mut self, at: usize) {
         if self.children[at].count == 0 {
-            self.children.remove(at);
-            if !self.ends.is_empty() {
-                self.remove_separator(at.min(self.ends.len() - 1).min(at.saturating_sub(1)));
-            }
-            return;
+            return self.remove_child(at);
         }
         if !self.children[at].node.is_small() || self.children.len() < 2 {
             return;
@@ -553,8 +566,7 @@ impl<R: LeafValue> Branch<R> {
             _ => return,
         };
         self.children[left] = Child::of(merged);
-        self.children.remove(left + 1);
-        self.remove_separator(left);
+        self.remove_child(left + 1);
     }
 }
 
@@ -634,6 +646,21 @@ mod tests {
         let tree = Tree::from_sorted(sorted.iter().map(|(key, n)| (key.as_bytes(), *n)));
         let model = sorted.iter().map(|(key, n)| (key.as_bytes().to_vec(), n.0)).collect();
         check(&tree, &model);
+    }
+
+    #[test]
+    fn the_last_entries_are_found_after_whole_branches_before_them_were_extracted() {
+        let key = |n: u64| format!("/registry/pods/{n:05}").into_bytes();
+        for gone in (1500..=4500).step_by(300) {
+            let mut tree = Tree::default();
+            for n in 0..gone + 100 {
+                tree.insert(&key(n), &Number(n));
+            }
+            assert_eq!(tree.extract(&[], usize::MAX, &|_| true, &|n| n.0 < gone), None);
+            for n in gone..gone + 100 {
+                assert_eq!(tree.get(&key(n)), Some(Number(n)), "after {gone} were extracted");
+            }
+        }
     }
 
     fn key() -> impl Strategy<Value = Vec<u8>> {

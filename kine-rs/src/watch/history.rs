@@ -51,20 +51,18 @@ impl History {
 impl Block {
     fn read(reader: &dyn RowReader, from: i64, upto: i64) -> Result<Block, ReadError> {
         let mut rows = reader.scan_heads(ScanFrom::Revision(from), BLOCK_ROWS)?;
-        let next = loop {
-            let Some(last) = rows.last() else { break upto + 1 };
-            let (revision, location) = (last.version.mod_revision, last.version.location);
-            match reader.scan_heads(ScanFrom::Location(location + 1), 1)?.first() {
-                None => break upto + 1,
-                Some(row) if row.version.mod_revision != revision => break revision + 1,
-                // The revision goes on behind the block: it must be delivered whole.
-                Some(row) => {
-                    let rest = ScanFrom::Location(row.version.location);
-                    rows.extend(reader.scan_heads(rest, BLOCK_ROWS)?);
-                }
+        let last = rows.last().map_or(upto, |last| last.version.mod_revision.min(upto));
+        // The last revision is delivered whole. Its end is known once a row of a later revision, or no further row, was read.
+        let mut rows_max = 1;
+        while let Some(row) = rows.last().filter(|row| row.version.mod_revision == last) {
+            let rest = reader.scan_heads(ScanFrom::Location(row.version.location + 1), rows_max)?;
+            if rest.is_empty() {
+                break;
             }
-        };
-        let next = next.min(upto + 1);
+            rows.extend(rest);
+            rows_max = BLOCK_ROWS;
+        }
+        let next = last + 1;
         rows.retain(|row| row.version.mod_revision < next);
         let by_key = ByKey::new(rows.iter().enumerate().map(|(place, row)| (row.key.clone(), place)));
         Ok(Block { first: from, next, rows, by_key })
@@ -74,5 +72,38 @@ impl Block {
     pub fn places(&self, watched: &Watched, revisions: Range<i64>) -> impl Iterator<Item = usize> {
         let is_wanted = move |place: &usize| revisions.contains(&self.rows[*place].version.mod_revision);
         self.by_key.places(watched).into_iter().filter(is_wanted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::Endpoint;
+    use crate::batch::{Batch, Version};
+
+    #[test]
+    fn a_block_ends_with_the_revision_that_fills_it() {
+        // No multiple of the block's size falls on the end of a revision.
+        let revisions = [(2, 1), (3, BLOCK_ROWS), (4, BLOCK_ROWS), (5, 3 * BLOCK_ROWS), (6, 1)];
+        let rows = revisions.iter().flat_map(|&(revision, rows)| std::iter::repeat_n(revision, rows));
+        let row = |(location, mod_revision)| Row {
+            sub: 0,
+            key: "key".into(),
+            version: Version { mod_revision, location, ..Version::default() },
+            value: "".into(),
+        };
+        let batch = Batch { rows: (1..).zip(rows).map(row).collect(), ..Batch::default() };
+        let mut opened = Endpoint::Memory.open().unwrap();
+        opened.storage.append(&Arc::new(batch)).unwrap();
+        let read = |from, upto| {
+            let block = Block::read(opened.reader.as_ref(), from, upto).unwrap();
+            (block.next, block.rows.len())
+        };
+        assert_eq!(read(2, 6), (4, 1 + BLOCK_ROWS));
+        assert_eq!(read(4, 6), (5, BLOCK_ROWS));
+        assert_eq!(read(5, 6), (6, 3 * BLOCK_ROWS));
+        assert_eq!(read(2, 2), (3, 1));
+        assert_eq!(read(6, 8), (7, 1));
+        assert_eq!(read(7, 8), (9, 0));
     }
 }

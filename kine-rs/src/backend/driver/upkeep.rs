@@ -7,8 +7,8 @@ use crate::backend::indexer::Indexer;
 use crate::backend::sweep::{Pace, Progress};
 use crate::batch::Location;
 use crate::fatal::stop_process;
+use crate::mvcc::Garbage;
 use crate::mvcc::image::ImageId;
-use crate::mvcc::{Garbage, State};
 use crate::rows::{CommitError, Storage};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -111,8 +111,7 @@ impl Driver {
             return true;
         }
         let covered = self.indexer.as_ref().map_or(Location::MAX, Indexer::covered);
-        let published = self.published.load();
-        let upto = published.compact_revision;
+        let upto = self.published.load().compact_revision;
         let before = self.removed_before();
         if !self.work.sweep.is_behind(Garbage { upto, covered, before }) {
             return true;
@@ -123,7 +122,9 @@ impl Driver {
         let garbage = Garbage { upto: self.pins.removable(hashed, now), covered, before };
         if self.work.sweep.is_behind(garbage) {
             let signals = self.signals.clone();
-            self.work.sweep.begin(garbage, State::clone(&published), move || signals.wake());
+            // Not the published state: without a new batch, that still lists what the last round of the sweep has removed. Batches in
+            // flight add no garbage, because what they supersede ends above `upto`.
+            self.work.sweep.begin(garbage, self.machine.state.clone(), move || signals.wake());
         }
         hashed == upto
     }
@@ -135,7 +136,7 @@ impl Driver {
     /// dead. They are removed at once if a client waits for the removal or for a defragmentation, or if the space is needed.
     fn removed_before(&self) -> Location {
         let [earlier, last] = self.work.compactions;
-        let many = last - earlier >= LATE_ROWS_MIN;
+        let many = last.saturating_sub(earlier) >= LATE_ROWS_MIN;
         if many && !self.needs_space() && self.storage.has_shared_pages() { earlier } else { Location::MAX }
     }
 

@@ -135,18 +135,25 @@ struct Task {
 /// Neighbouring files to rewrite.
 struct Run {
     segments: Vec<Arc<Segment>>,
-    /// An older file has dead values.
-    keeps_tombstones: bool,
+    /// All files before them.
+    older: Vec<Arc<Segment>>,
 }
 
 impl Run {
-    /// Places of the rows that stay.
-    fn kept(&self, segment: &Segment) -> Vec<Range<u64>> {
-        segment.read(|table| {
-            let entries = table.entries.iter().enumerate();
-            let stays = |entry: &Entry| !entry.is_dead() || self.keeps_tombstones && entry.is_tombstone();
-            entries.filter(|(_, entry)| stays(entry)).map(|(at, _)| table.span(at)).collect()
-        })
+    /// Places of the rows that stay, for each file.
+    ///
+    /// The sweep goes on marking rows meanwhile, a value always before its tombstone. So the marks are read in the opposite order, newest
+    /// file first and the older files last: if a tombstone is seen as dead, the values before it are, too.
+    fn kept(&self) -> Vec<Vec<Range<u64>>> {
+        let marks = |segment: &Arc<Segment>| segment.read(|table| table.entries.clone());
+        let marks: Vec<Vec<Entry>> = self.segments.iter().rev().map(marks).collect();
+        let keeps_tombstones = self.older.iter().any(|older| older.read(|table| table.usage.dead_values > 0));
+        let stays = |entry: &Entry| !entry.is_dead() || keeps_tombstones && entry.is_tombstone();
+        let kept = |(segment, marks): (&Arc<Segment>, &Vec<Entry>)| {
+            let places = (0..marks.len()).filter(|at| stays(&marks[*at]));
+            segment.read(|table| places.map(|at| table.span(at)).collect())
+        };
+        self.segments.iter().zip(marks.iter().rev()).map(kept).collect()
     }
 }
 
@@ -210,12 +217,11 @@ impl Task {
             }
             end -= 1;
         }
-        let segments = complete[begin..end].iter().map(|(segment, _)| Arc::clone(segment)).collect();
-        Some(Run { segments, keeps_tombstones: !is_clean_before(begin) })
+        Some(Run { segments: segments[begin..end].to_vec(), older: segments[..begin].to_vec() })
     }
 
     fn replace(&mut self, run: &Run) -> io::Result<()> {
-        let kept: Vec<Vec<Range<u64>>> = run.segments.iter().map(|segment| run.kept(segment)).collect();
+        let kept = run.kept();
         if self.fsync {
             // Makes the records durable that made the other rows dead.
             let newest = self.files.read().last().cloned();
@@ -291,4 +297,33 @@ impl Task {
 
 fn temporary(segment: &Segment) -> std::path::PathBuf {
     segment.path.with_file_name(format!("{}.new", segment::name(segment.header.sequence)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::format::Header;
+    use crate::batch::{RowRef, Version};
+
+    #[test]
+    fn a_tombstone_stays_if_its_value_dies_in_an_older_file_after_the_run_was_chosen() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |location: u64, version| {
+            let header = Header { id: 1, sequence: location, first: location };
+            let path = dir.path().join(segment::name(location));
+            let mut filler = Filler::begin(path, header, WriteSpeed::Full).unwrap();
+            let version =
+                Version { mod_revision: 1 + location as i64, version, location, ..Version::default() };
+            filler.row(&RowRef { sub: 0, version, key: b"key", value: b"" });
+            Arc::new(filler.finish(Commit::default(), location, false).unwrap())
+        };
+        let (value, tombstone) = (file(1, 1), file(2, 0));
+        let files = RowFiles::default();
+        files.replace(vec![value.clone(), tombstone.clone()]);
+        let run = Run { segments: vec![tombstone.clone()], older: vec![value.clone()] };
+        files.remove(&[1, 2]);
+        assert_eq!(run.kept()[0].len(), 1);
+        let together = Run { segments: vec![value, tombstone], older: Vec::new() };
+        assert!(together.kept().iter().all(Vec::is_empty));
+    }
 }
