@@ -1,7 +1,9 @@
-//! Commands: `load`, `watch` and `fill` work on any endpoint that runs already, `suite` starts and compares servers itself.
+//! Commands: `load`, `watch` and `fill` work on any endpoint that runs already, `suite` starts and compares servers itself,
+//! `scale` starts a control plane.
 //!
 //! Parses, calls the library and prints. All of it runs on one thread: the load generator is to use one core.
 
+mod scale;
 mod suite;
 
 use std::time::Duration;
@@ -33,6 +35,8 @@ enum Command {
     Fill(Fill),
     /// Start ours and its peers in turn, measure them and print them beside the goals
     Suite(suite::Options),
+    /// Start a control plane with simulated nodes, and replace all its pods several times
+    Scale(scale::Options),
 }
 
 #[derive(Args)]
@@ -145,6 +149,7 @@ impl Cli {
                 Command::Watch(watch) => watch.run().await,
                 Command::Fill(fill) => fill.run().await,
                 Command::Suite(options) => options.run().await,
+                Command::Scale(options) => options.run().await,
             }
         })
     }

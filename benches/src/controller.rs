@@ -7,11 +7,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
 use crate::effort::{Figures, mb, ms};
@@ -19,10 +18,10 @@ use crate::endpoint::Endpoint;
 use crate::goals::Metric;
 use crate::objects::Api;
 use crate::process::Process;
-use crate::server::{Kind, Program, free_ports, log_file};
+use crate::running::Running;
+use crate::server::{Kind, Program, free_ports};
 
 const READY_MAX: Duration = Duration::from_secs(120);
-const STOP_MAX: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 const API_SERVER: &str = "kube-apiserver";
 const CONFIG: &str = "k0s.yaml";
@@ -156,41 +155,6 @@ impl<'a> Cluster<'a> {
         let mut k0s = Running::start(&mut command, &data.with_extension("log"))?;
         readyz.wait(&mut k0s).await?;
         Ok(Ready { k0s, readyz, ready_after: exec.elapsed() })
-    }
-}
-
-/// A child that is killed when dropped.
-struct Running {
-    child: Child,
-    log: PathBuf,
-}
-
-impl Running {
-    fn start(command: &mut Command, log: &Path) -> Result<Self> {
-        let output = log_file(log)?;
-        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let child = command.spawn().with_context(|| format!("cannot run {:?}", command.get_program()))?;
-        Ok(Self { child, log: log.to_owned() })
-    }
-
-    async fn stop(mut self) -> Result<()> {
-        kill_process(Pid::from_child(&self.child), Signal::TERM)?;
-        let deadline = Instant::now() + STOP_MAX;
-        while self.child.try_wait()?.is_none() {
-            if Instant::now() > deadline {
-                bail!("no end within {STOP_MAX:?} of SIGTERM, see {}", self.log.display());
-            }
-            sleep(POLL).await;
-        }
-        Ok(())
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // Both fail only when the process has been waited for already.
-        self.child.kill().ok();
-        self.child.wait().ok();
     }
 }
 

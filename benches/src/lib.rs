@@ -4,7 +4,8 @@
 //! ours and its peers are measured the same way. From the bottom up: [`endpoint`] connects, [`request`] has the requests of kube-apiserver,
 //! [`load`] repeats it and times it, [`process`] reads what the server spent, [`server`] starts one in a fresh directory, [`scenario`] is
 //! one experiment on one server, [`group`] those on three members, [`controller`] the one on all of k0s, with the load of [`objects`],
-//! [`suite`] interleaves them and [`report`] judges the result by [`goals`].
+//! [`suite`] interleaves them and [`report`] judges the result by [`goals`]. [`scale`] stands apart: it checks that a control plane
+//! with thousands of pods works, for `cargo xtask scale`.
 
 pub mod controller;
 pub mod effort;
@@ -17,6 +18,8 @@ pub mod objects;
 pub mod process;
 pub mod report;
 pub mod request;
+mod running;
+pub mod scale;
 pub mod scenario;
 pub mod server;
 pub mod suite;

@@ -55,7 +55,7 @@ impl Process {
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         if major == 0 {
             // Several file systems, such as btrfs and tmpfs, don't say which device is below them.
-            return self.field("io", "write_bytes:");
+            return self.charged_written_bytes();
         }
         let path = format!("/sys/dev/block/{major}:{minor}/stat");
         let text =
@@ -65,6 +65,11 @@ impl Process {
         sectors
             .map(|sectors| sectors * SECTOR_BYTES)
             .ok_or(ProcessError::Missing { path, field: "sectors written" })
+    }
+
+    /// Bytes that the kernel has charged to this process alone, for a device that others write to as well. It is an upper bound.
+    pub fn charged_written_bytes(self) -> Result<u64, ProcessError> {
+        self.field("io", "write_bytes:")
     }
 
     /// User and system time of all threads, the finished ones too.

@@ -21,6 +21,7 @@ mod images;
 mod patched;
 mod python;
 mod sbom;
+mod scale;
 mod simulate;
 mod suites;
 mod tree;
@@ -71,6 +72,8 @@ enum Task {
     Differential(differential::Options),
     /// Kill the leader of three controllers again and again, and measure how long writes wait
     Failovers(failovers::Options),
+    /// Run a control plane with 500 simulated nodes and 5,000 pods, and replace all pods three times
+    Scale(scale::Options),
     /// Run simulated raft clusters under every kind of trouble, on all cores
     Simulate(simulate::Options),
     /// Run the test suites of Kubernetes' storage and of etcd on our datastore
@@ -113,6 +116,7 @@ fn main() -> Result<()> {
         Task::Bench(options) => bench::run(&root, &cache, &versions, &options),
         Task::Differential(options) => differential::run(&root, &cache, &versions, &options),
         Task::Failovers(options) => failovers::run(&root, &cache, &versions, &options),
+        Task::Scale(options) => scale::run(&root, &cache, &versions, &options),
         Task::Simulate(options) => simulate::run(&root, &options),
         Task::Suites(options) => suites::run(&root, &cache, &versions, &options),
         Task::Conformance(options) => conformance::run(&root, &cache, &versions, &options),

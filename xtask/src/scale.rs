@@ -1,0 +1,54 @@
+//! `cargo xtask scale`: builds Kubernetes, kwok and k0s, then starts the driver (crate `benches`) with their paths.
+
+use std::num::NonZeroU32;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use clap::Args;
+
+use crate::cache::Cache;
+use crate::versions::Versions;
+use crate::{cargo, upstream};
+
+#[derive(Args)]
+pub struct Options {
+    /// Simulated nodes
+    #[arg(long, default_value = "500")]
+    nodes: NonZeroU32,
+    /// Pods, at most 80 for each node
+    #[arg(long, default_value = "5000")]
+    pods: NonZeroU32,
+    /// Number of times that all pods are replaced
+    #[arg(long, default_value_t = 3)]
+    replacements: u32,
+    /// Datastore of the cluster
+    #[arg(long, default_value = "raft", value_parser = ["raft", "sqlite"])]
+    storage: String,
+    /// Existing k0s executable [default: a release build of this checkout]
+    #[arg(long, value_name = "FILE")]
+    k0s: Option<PathBuf>,
+}
+
+pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -> Result<()> {
+    let k0s = match &options.k0s {
+        Some(k0s) => k0s.canonicalize().with_context(|| format!("cannot find {}", k0s.display()))?,
+        None => cargo::build_release(root, &["controller"])?.join("k0s"),
+    };
+    let upstream = upstream::build(cache, versions, &["kubernetes", "kwok"])?;
+    // The driver mostly waits, so it needs no release build.
+    let mut driver = Command::new("cargo");
+    driver.current_dir(root).args(["run", "--quiet", "--locked", "--package", "benches", "--", "scale"]);
+    driver
+        .arg("--k0s")
+        .arg(k0s)
+        .arg("--upstream")
+        .arg(upstream)
+        .arg("--work-dir")
+        .arg(cache.scratch("scale"));
+    driver.args(["--nodes", &options.nodes.to_string(), "--pods", &options.pods.to_string()]);
+    driver.args(["--replacements", &options.replacements.to_string(), "--storage", &options.storage]);
+    // The driver replaces this process: it receives the signals, and the shell waits until it has stopped the cluster.
+    Err(driver.exec()).context("cannot run cargo")
+}
