@@ -9,6 +9,7 @@ mod answers;
 mod background;
 mod driver;
 mod format;
+mod gaps;
 mod go_kine;
 mod hashes;
 mod image_files;
@@ -17,6 +18,7 @@ mod memory;
 mod park;
 mod paths;
 mod raft;
+mod replay;
 mod rowfiles;
 mod space;
 mod sql;
@@ -135,6 +137,10 @@ impl Endpoint {
     }
 
     pub fn open(&self) -> Result<Opened, OpenError> {
+        // A unit test that fails must not end the others.
+        if !cfg!(test) {
+            crate::fatal::stop_at_broken_invariants();
+        }
         match self {
             Endpoint::Sqlite(options) => Ok(sqlite::open(options)?),
             Endpoint::Raft(options) => Ok(raft::open(options)?),

@@ -15,17 +15,13 @@ use crate::config::{PROGRESS_INTERVAL, REPLY_BYTES, WATCH_BYTES};
 use crate::metrics::Metrics;
 use crate::metrics::rows::SlowAccess;
 use crate::pin::PinLost;
-use crate::rows::{ReadError, ScanFrom};
+use crate::rows::{PASS_BYTES_MAX, ReadError, ScanFrom, next_rows};
 use crate::snapshot::{RevisionTooHigh, raised};
 use crate::store::{self, Freshness, Store, Unavailable};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// Rows and bytes of values read at a time.
-const ROWS_MAX: usize = 1000;
-const BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConversionError {
@@ -160,7 +156,7 @@ fn copy_open(store: &Store, filler: &mut Filler, bump_revision: u64) -> Result<(
     let mut next = ScanFrom::Location(0);
     loop {
         pin.touch()?;
-        let rows = store.reader().scan(next, ROWS_MAX, BYTES_MAX)?;
+        let rows = next_rows(&**store.reader(), next, PASS_BYTES_MAX)?;
         let Some(last) = rows.last() else { break };
         next = ScanFrom::Location(last.version.location + 1);
         for row in rows.iter().filter(|row| known.binary_search(&row.version.location).is_ok()) {

@@ -5,7 +5,9 @@
 //! means. After a restart, and with a new leader, every lease starts with its full time to live, or with what it had left at its
 //! last checkpoint, if checkpoints are switched on. No I/O; the clock comes in as an argument.
 
+use crate::invariant::{Broken, enforce_in_tests, ensure};
 use crate::mvcc::Granted;
+use crate::threshold::Threshold;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
@@ -14,7 +16,7 @@ use std::time::{Duration, Instant};
 pub const TTL_MIN_SECONDS: i64 = 2;
 
 /// Most leases named by one `due`, so that a pile of expiries does not hold up other commands.
-const DUE_MAX: usize = 512;
+const DUE_MAX: Threshold = Threshold::new(512, 2);
 /// When a due lease is named again if its revoke has not been applied by then.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 
@@ -89,11 +91,8 @@ impl Lessor {
 
     pub fn grant(&self, id: i64, granted: Granted, now: Instant) {
         let mut table = self.lock();
-        table.remove(id);
-        let at = now + Duration::from_secs(granted.left as u64);
-        table.leases.insert(id, Deadline { granted, at, expired: false });
-        table.by_deadline.insert((at, id));
-        if table.by_deadline.first() == Some(&(at, id)) {
+        table.grant(id, granted, now);
+        if table.by_deadline.first().is_some_and(|(_, first)| *first == id) {
             self.changed.notify_one();
         }
     }
@@ -113,22 +112,17 @@ impl Lessor {
 
     /// Takes over all leases of a store, each with the time that the store knows of.
     pub fn replace(&self, leases: Vec<(i64, Granted)>, now: Instant) {
-        let mut table = self.lock();
-        table.leases.clear();
-        table.by_deadline.clear();
-        drop(table);
-        leases.into_iter().for_each(|(id, granted)| self.grant(id, granted, now));
+        self.lock().replace(leases, now);
+        self.changed.notify_one();
     }
 
     /// Decides from now on when leases end, by the time that the store knows of; or leaves that to another process.
     pub fn keep(&self, keeps: bool, now: Instant) {
         let mut table = self.lock();
         table.rests = !keeps;
-        let leases = table.leases.iter().map(|(id, deadline)| (*id, deadline.granted));
-        let leases = leases.collect();
-        drop(table);
         if keeps {
-            self.replace(leases, now);
+            let leases = table.leases.iter().map(|(id, deadline)| (*id, deadline.granted)).collect();
+            table.replace(leases, now);
         }
         self.changed.notify_one();
     }
@@ -211,11 +205,33 @@ impl Lessor {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Table> {
-        self.table.lock().expect("no holder of the lease table panics")
+        let table = self.table.lock().expect("no holder of the lease table panics");
+        enforce_in_tests(|| table.check());
+        table
     }
 }
 
 impl Table {
+    fn check(&self) -> Result<(), Broken> {
+        let is_listed = |(id, lease): (&i64, &Deadline)| self.by_deadline.contains(&(lease.at, *id));
+        let agree = self.leases.len() == self.by_deadline.len() && self.leases.iter().all(is_listed);
+        ensure(agree, "the order of deadlines lists each lease once, at its deadline")
+    }
+
+    fn grant(&mut self, id: i64, granted: Granted, now: Instant) {
+        self.remove(id);
+        let at = now + Duration::from_secs(granted.left as u64);
+        self.leases.insert(id, Deadline { granted, at, expired: false });
+        self.by_deadline.insert((at, id));
+    }
+
+    /// One change under one lock: a renewal in the middle of it would find no lease, and its client would give the lease up.
+    fn replace(&mut self, leases: Vec<(i64, Granted)>, now: Instant) {
+        self.leases.clear();
+        self.by_deadline.clear();
+        leases.into_iter().for_each(|(id, granted)| self.grant(id, granted, now));
+    }
+
     fn remove(&mut self, id: i64) {
         if let Some(lease) = self.leases.remove(&id) {
             self.by_deadline.remove(&(lease.at, id));
@@ -225,7 +241,7 @@ impl Table {
     fn take_due(&mut self, now: Instant) -> Vec<Due> {
         let mut due = Vec::new();
         while !self.rests
-            && due.len() < DUE_MAX
+            && !DUE_MAX.is_reached(due.len())
             && let Some(&(at, id)) = self.by_deadline.first()
             && at <= now
         {
@@ -309,5 +325,18 @@ mod tests {
         assert_eq!(lessor.remaining(7, after(50)), Some(Remaining { granted: 100, seconds: 90 }));
         assert_eq!(lessor.remaining(8, after(50)), Some(Remaining { granted: 15, seconds: 15 }));
         assert!(!lessor.has_expired(8));
+    }
+
+    #[test]
+    fn leases_can_be_renewed_while_a_new_leader_takes_them_over() {
+        let (lessor, now) = (Lessor::default(), Instant::now());
+        lessor.replace((0..20_000).map(|id| (id, granted(60))).collect(), now);
+        std::thread::scope(|scope| {
+            let leader = scope.spawn(|| (0..5).for_each(|_| lessor.keep(true, now)));
+            while !leader.is_finished() {
+                assert_eq!(lessor.renew(7, now), Some(60));
+            }
+        });
+        assert_eq!(lessor.lock().check(), Ok(()));
     }
 }

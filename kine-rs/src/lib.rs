@@ -19,6 +19,7 @@ pub mod config;
 pub mod conversion;
 pub mod embed;
 pub mod flags;
+pub mod invariant;
 pub mod lease;
 pub mod logs;
 pub mod metrics;
@@ -27,6 +28,7 @@ pub mod rows;
 pub mod server;
 pub mod snapshot;
 pub mod store;
+pub mod threshold;
 pub mod txn;
 pub mod watch;
 

@@ -24,6 +24,10 @@ const ETCD_DRAIN: Duration = Duration::from_secs(1);
 const USAGE_STATUS: u8 = 2;
 
 fn main() -> ExitCode {
+    #[cfg(debug_assertions)]
+    if let Some(path) = std::env::var_os("KINE_TEST_SMALL_THRESHOLDS") {
+        shrink_thresholds(path);
+    }
     let arguments = match std::env::args_os().map(OsString::into_string).collect::<Result<Vec<_>, _>>() {
         Ok(arguments) => arguments,
         Err(argument) => return done(Err(anyhow::anyhow!("argument {argument:?} is not UTF-8"))),
@@ -36,6 +40,21 @@ fn main() -> ExitCode {
     } else {
         kine(arguments)
     }
+}
+
+/// Makes all thresholds small. Each one that is reached is appended to a file once, as its place in the source.
+#[cfg(debug_assertions)]
+fn shrink_thresholds(path: OsString) {
+    use std::io::Write;
+    let file =
+        std::fs::File::options().create(true).append(true).open(path).expect("the test has named a file");
+    let reached = std::sync::Mutex::new(std::collections::BTreeSet::new());
+    kine_rs::threshold::shrink(move |place| {
+        if reached.lock().expect("no holder of the set panics").insert((place.line(), place.file())) {
+            let line = format!("{}:{}\n", place.file(), place.line());
+            (&file).write_all(line.as_bytes()).expect("the file has space");
+        }
+    });
 }
 
 fn kine(arguments: Vec<String>) -> ExitCode {

@@ -11,6 +11,7 @@
 //! else only reads. No clock, no I/O.
 
 mod absorb;
+mod check;
 mod garbage;
 pub mod hash;
 mod history;
@@ -292,6 +293,11 @@ impl State {
                 each(&key, &found.version);
             }
         }
+    }
+
+    /// Number of versions that `kept` shows, and of rows that `keeps` accepts.
+    pub fn kept_rows(&self) -> u64 {
+        self.keys() + self.past_from(self.compact_revision)
     }
 
     /// Shows the locations of all versions known, in no order.

@@ -10,6 +10,7 @@ use crate::mvcc::image::ImageId;
 use crate::mvcc::range::Values;
 use crate::mvcc::{ReadView, State};
 use crate::pin::Pin;
+use crate::threshold::Threshold;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -241,6 +242,29 @@ pub trait RowReader: Send + Sync {
 pub enum ScanFrom {
     Revision(i64),
     Location(Location),
+}
+
+/// Rows and bytes of values that are read at a time on a pass over the whole store.
+pub(crate) const PASS_ROWS_MAX: Threshold = Threshold::new(1000, 16);
+pub(crate) const PASS_BYTES_MAX: usize = 4 << 20;
+
+/// The next rows of a pass over the whole store; none at its end.
+pub(crate) fn next_rows(
+    reader: &dyn RowReader,
+    from: ScanFrom,
+    bytes_max: usize,
+) -> Result<Vec<Row>, ReadError> {
+    let rows = reader.scan(from, PASS_ROWS_MAX.get(), bytes_max)?;
+    PASS_ROWS_MAX.note(rows.len());
+    Ok(rows)
+}
+
+/// Compares the number of rows that a pass over the whole store has found to be kept with the number that the index knows.
+pub(crate) fn check_copied(view: &State, rows: u64) -> Result<(), ReadError> {
+    match view.kept_rows() {
+        kept if kept == rows => Ok(()),
+        kept => Err(ReadError::Damaged(format!("it has {rows} rows where the index has {kept}"))),
+    }
 }
 
 /// Values of rows that are not stored yet, then of stored ones. `rows` have consecutive locations, above all stored.

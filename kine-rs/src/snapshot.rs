@@ -25,14 +25,15 @@ use crate::bbolt::etcd::{
 use crate::mvcc::hash::{encode, record, record_key};
 use crate::mvcc::{Granted, ReadView, State};
 use crate::pin::{Pin, PinLost};
-use crate::rows::{ReadError, RowReader, RowRef, ScanFrom};
+use crate::rows::{ReadError, RowReader, RowRef, ScanFrom, check_copied};
+use crate::threshold::Threshold;
 use proto::etcdserverpb::AlarmMember;
 use std::sync::Arc;
 
 /// Rows measured in a walk over the index: 16 MiB.
-const LENGTHS_MAX: usize = 1 << 20;
+const LENGTHS_MAX: Threshold = Threshold::new(1 << 20, 256);
 /// Rows and value bytes read at a time: a piece is about as long.
-const PIECE_ROWS_MAX: usize = 2000;
+const PIECE_ROWS_MAX: Threshold = Threshold::new(2000, 16);
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +62,8 @@ pub struct Snapshot {
     writer: Option<SnapshotWriter<Vec<u8>>>,
     /// A row as it is written.
     record: Vec<u8>,
+    /// Number of rows that were written.
+    rows: u64,
 }
 
 impl Snapshot {
@@ -75,6 +78,7 @@ impl Snapshot {
             next: ScanFrom::Location(0),
             writer: Some(writer),
             record: Vec::new(),
+            rows: 0,
         })
     }
 
@@ -90,6 +94,7 @@ impl Snapshot {
             visit(&self.source, self.next, &mut |row| {
                 last = Some(row.version.location);
                 if written.is_ok() && self.source.view.keeps(row.key, &row.version) {
+                    self.rows += 1;
                     self.record.clear();
                     encode(&row, &mut self.record);
                     written = writer.record(record_key(&row.version, row.sub), &self.record);
@@ -105,6 +110,7 @@ impl Snapshot {
                     return Ok(Some(piece));
                 }
             } else {
+                check_copied(&self.source.view, self.rows)?;
                 if let Some(key) = raise(&self.source)? {
                     writer.record(key, &[])?;
                 }
@@ -118,13 +124,16 @@ impl Snapshot {
 /// Shows the rows of the view from `from` on, up to a piece.
 fn visit(source: &PinnedRows, from: ScanFrom, each: &mut dyn FnMut(RowRef<'_>)) -> Result<(), SnapshotError> {
     source.pin.touch()?;
-    let end = source.view.next_location;
+    let (end, mut rows) = (source.view.next_location, 0);
     let mut inside = |row: RowRef<'_>| {
+        rows += 1usize;
         if row.version.location < end {
             each(row);
         }
     };
-    Ok(source.reader.visit_rows(from, PIECE_ROWS_MAX, PIECE_BYTES_MAX, &mut inside)?)
+    source.reader.visit_rows(from, PIECE_ROWS_MAX.get(), PIECE_BYTES_MAX, &mut inside)?;
+    PIECE_ROWS_MAX.note(rows);
+    Ok(())
 }
 
 /// Takes the lengths from the index, which has them all: the rows themselves are read once, when they are sent.
@@ -133,7 +142,7 @@ fn measure(source: &PinnedRows, image: &Image) -> Result<SnapshotPlan, SnapshotE
     let mut from = 0;
     while from < source.view.next_location {
         source.pin.touch()?;
-        let (lengths, end) = lengths(&source.view, from, LENGTHS_MAX);
+        let (lengths, end) = lengths(&source.view, from, LENGTHS_MAX.get());
         for Length { tombstone, len, .. } in &lengths {
             // Of the key, too, only the length counts.
             planner.record(RecordKey { main: 0, sub: 0, tombstone: *tombstone }, *len as usize)?;
@@ -162,6 +171,7 @@ fn lengths(view: &State, from: Location, rows_max: usize) -> (Vec<Length>, Locat
             found.push(Length { location: version.location, tombstone: version.is_tombstone(), len });
         }
         if found.len() == rows_max {
+            LENGTHS_MAX.note(rows_max);
             let kept = rows_max / 4 * 3;
             end = found.select_nth_unstable_by_key(kept, |length| length.location).1.location;
             found.truncate(kept);

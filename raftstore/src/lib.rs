@@ -56,4 +56,4 @@ pub use request::{Reply, Request, RequestError};
 pub use socket::{Address, Listener, Socket};
 pub use start::Start;
 pub use state_machine::{Measured, StateMachine};
-pub use store::{AppendError, Config, Handle, OpenStoreError, Stopped, open};
+pub use store::{AppendError, Config, Handle, OpenStoreError, Stopped, open, open_with_segments};

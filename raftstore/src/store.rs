@@ -33,9 +33,9 @@ use tokio::sync::{Notify, oneshot};
 /// Appends whose outcome is unknown. Further ones are refused, and the state machine keeps its commands in its own queue.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
-/// The log forgets entries in steps of this size. Steps are small, so that the file of old entries is free before the next one is
+/// The log forgets entries in this many steps per segment. Steps are small, so that the file of old entries is free before the next one is
 /// prepared, at half of a segment, and takes its place. Each sync of a new file also writes the file system's journal.
-const PURGE_BYTES: usize = SEGMENT_BYTES / 8;
+const PURGES_PER_SEGMENT: usize = 8;
 
 pub struct Config {
     /// Directory of the log. Nothing else may be in it.
@@ -287,6 +287,14 @@ pub struct Stopped {
 /// # Panics
 /// When it is called from an asynchronous task: it blocks.
 pub fn open(config: Config) -> Result<Stopped, OpenStoreError> {
+    open_with_segments(config, SEGMENT_BYTES)
+}
+
+/// Like [`open`], with another size for the files of the log. The amount of the log that is kept for followers scales with it.
+///
+/// # Errors
+/// As [`open`].
+pub fn open_with_segments(config: Config, segment_bytes: usize) -> Result<Stopped, OpenStoreError> {
     let ticks = config.election.as_millis().checked_div(config.heartbeat.as_millis()).unwrap_or(0);
     if ticks < 5 {
         return Err(OpenStoreError::Timing);
@@ -298,7 +306,7 @@ pub fn open(config: Config) -> Result<Stopped, OpenStoreError> {
     let runtime = runtime.map_err(OpenStoreError::Thread)?;
     let network = Surroundings { tls: tls.as_ref(), listeners: &config.listeners, election: config.election };
     let start = runtime.block_on(config.start.clone().resolve(&disk, &network))?;
-    let prepared = prepare(disk.clone(), &start, SEGMENT_BYTES)?;
+    let prepared = prepare(disk.clone(), &start, segment_bytes)?;
     Ok(Stopped { config, ticks: ticks as usize, tls, runtime, disk, prepared })
 }
 
@@ -346,8 +354,8 @@ impl Stopped {
             id: owner.member,
             election_ticks: ticks,
             run: std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_nanos() as u64),
-            log_bytes_kept: 2 * SEGMENT_BYTES,
-            purge_bytes: PURGE_BYTES,
+            log_bytes_kept: 2 * log.segment_bytes(),
+            purge_bytes: log.segment_bytes() / PURGES_PER_SEGMENT,
             message_bytes: MESSAGE_BYTES_MAX,
             learners_max: config.learners_max,
             connected_ticks: config

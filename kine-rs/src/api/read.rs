@@ -18,6 +18,7 @@ use crate::mvcc::{ReadView, State, Version};
 use crate::permit;
 use crate::rows::ReadError;
 use crate::store::{Freshness, Store};
+use crate::threshold::Threshold;
 use crate::txn::{EvaluateError, Transaction, is_serializable, keys_looked_at, keys_looked_at_by_txn};
 use bytes::Bytes;
 use prost::Message as _;
@@ -32,9 +33,9 @@ use std::time::Duration;
 use tonic::{Response, Status};
 
 /// Keys that a request may look at to be answered at once; with more it would hold up other requests.
-const INLINE_KEYS_MAX: u64 = 1000;
+const INLINE_KEYS_MAX: Threshold = Threshold::new(1000, 20);
 /// A reply up to this size is made as a whole; a larger one is written in pieces. Pages of lists are usually smaller.
-const WHOLE_BYTES_MAX: usize = 1 << 20;
+const WHOLE_BYTES_MAX: Threshold = Threshold::new(1 << 20, 32 << 10);
 /// Requests under way whose replies are not counted if they are small: with more, memory is reserved for every reply.
 const SMALL_REPLIES_MAX: usize = 4096;
 /// Time for which a reply may hold back compaction.
@@ -82,7 +83,7 @@ impl Read for RangeRead {
     }
 
     fn keys_looked_at(&self, view: &State) -> u64 {
-        keys_looked_at(view, &self.request, INLINE_KEYS_MAX + 1)
+        keys_looked_at(view, &self.request, INLINE_KEYS_MAX.get() as u64 + 1)
     }
 
     fn sorting_bytes(&self, view: &State) -> usize {
@@ -130,7 +131,7 @@ impl Read for TxnRead {
     }
 
     fn keys_looked_at(&self, view: &State) -> u64 {
-        keys_looked_at_by_txn(view, &self.request, INLINE_KEYS_MAX + 1)
+        keys_looked_at_by_txn(view, &self.request, INLINE_KEYS_MAX.get() as u64 + 1)
     }
 
     fn sorting_bytes(&self, view: &State) -> usize {
@@ -184,14 +185,14 @@ impl Api {
 
     /// The answer from memory, unless it needs the disk, takes long, is large or fails.
     fn read_at_once(&self, read: &impl Read, view: &ReadView) -> Result<Encoded, Missed> {
-        if read.keys_looked_at(view) > INLINE_KEYS_MAX {
-            return Err(Missed { bytes: WHOLE_BYTES_MAX });
+        if INLINE_KEYS_MAX.is_exceeded(read.keys_looked_at(view)) {
+            return Err(Missed { bytes: WHOLE_BYTES_MAX.get() });
         }
         let planned = read.plan(view, self.store.identity(), &mut InMemory(&self.store));
-        let message = planned.map_err(|_| Missed { bytes: WHOLE_BYTES_MAX })?;
+        let message = planned.map_err(|_| Missed { bytes: WHOLE_BYTES_MAX.get() })?;
         let bytes = message.bytes();
-        if bytes > WHOLE_BYTES_MAX {
-            return Err(Missed { bytes: WHOLE_BYTES_MAX });
+        if WHOLE_BYTES_MAX.is_exceeded(bytes) {
+            return Err(Missed { bytes: WHOLE_BYTES_MAX.get() });
         }
         // The next attempt reserves memory, too.
         let missed =
@@ -231,7 +232,7 @@ impl Api {
             let message = read.plan(&view, api.store.identity(), &mut StoreValues(&api.store))?;
             message.check_len()?;
             read.count(&api.store, &message.outline());
-            if message.bytes() > WHOLE_BYTES_MAX {
+            if WHOLE_BYTES_MAX.is_exceeded(message.bytes()) {
                 let rows = Rows::Pinned(pin);
                 return Ok(Planned::Long { view, rows, message, planning });
             }
@@ -272,7 +273,7 @@ impl Api {
     /// Reserves memory to sort a reply. It has a budget of its own, so that other reads needn't wait for it.
     async fn reserve_sorting(&self, read: &impl Read) -> Result<Option<Reserved>, Status> {
         let view = self.store.view();
-        let bytes = if read.keys_looked_at(&view) > INLINE_KEYS_MAX {
+        let bytes = if INLINE_KEYS_MAX.is_exceeded(read.keys_looked_at(&view)) {
             let read = read.clone();
             blocking(move || Ok(read.sorting_bytes(&view))).await?
         } else {
@@ -305,7 +306,7 @@ impl Api {
         let (store, caller) = (self.store.clone(), caller.clone());
         let view = store.read(Freshness::of(request.serializable)).await?;
         permit::range(&view, &caller, &request)?;
-        if keys_looked_at(&view, &request, INLINE_KEYS_MAX + 1) <= INLINE_KEYS_MAX
+        if !INLINE_KEYS_MAX.is_exceeded(keys_looked_at(&view, &request, INLINE_KEYS_MAX.get() as u64 + 1))
             && let Ok(response) = range(&view, &request, &mut InMemory(&store))
         {
             return Ok(response);

@@ -8,6 +8,7 @@
 //! flight. A command is answered only when its batch, and every batch before it, is durable. A batch that is lost takes effect
 //! nowhere: its commands, and those of all batches after it, are evaluated again.
 
+mod check;
 mod proposal;
 mod signals;
 mod upkeep;
@@ -26,12 +27,14 @@ use crate::batch::{Location, Record, RequestId, Version};
 use crate::budget::{Budget, UNCOUNTED_BYTES_MAX};
 use crate::cache::ValueCache;
 use crate::fatal::stop_process;
+use crate::invariant::enforce_in_tests;
 use crate::lease::Lessor;
 use crate::metrics::requests::Applied;
 use crate::mvcc::State;
 use crate::mvcc::range::Values;
 use crate::pin::Pins;
 use crate::rows::{Appended, CommitError, Event, NotNow, ReadError, Size, Storage, Ticket, load_before};
+use crate::threshold::Threshold;
 use crate::txn::REPLY_BYTES_MAX;
 use crate::watch::Publisher;
 use arc_swap::ArcSwap;
@@ -45,10 +48,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 /// Most commands of one batch; more wait for the next.
-const BATCH_COMMANDS_MAX: usize = 4096;
+const BATCH_COMMANDS_MAX: Threshold = Threshold::new(4096, 3);
 /// Bytes of the commands of a batch, or of the rows that they write, and of their replies, after which it is closed. Bounds the time of a
 /// commit and its memory.
-const BATCH_BYTES_MAX: usize = 8 << 20;
+const BATCH_BYTES_MAX: Threshold = Threshold::new(8 << 20, 16 << 10);
 /// Time without a new batch after which the driver assumes that no command is on its way.
 const QUIET_AFTER: Duration = Duration::from_millis(1);
 /// Time limit for batches in flight when the store stops.
@@ -139,7 +142,7 @@ impl Default for Work {
             sweep: Sweep::new(),
             answers: Answers::default(),
             underway: HashSet::new(),
-            commands_max: BATCH_COMMANDS_MAX,
+            commands_max: BATCH_COMMANDS_MAX.get(),
             has_space: false,
             waiting: Vec::new(),
             defragmentations: Vec::new(),
@@ -324,7 +327,8 @@ impl Driver {
                 fail(&mut round, || ApplyError::Read(ReadError::Io(detail.clone())));
                 break;
             }
-            if round.answers.len() >= self.work.commands_max || round.bytes >= BATCH_BYTES_MAX {
+            BATCH_COMMANDS_MAX.note(round.answers.len());
+            if round.answers.len() >= self.work.commands_max || BATCH_BYTES_MAX.is_reached(round.bytes) {
                 break;
             }
             next = self.next_command();
@@ -400,7 +404,7 @@ impl Driver {
     /// The state that a compaction is about to make invisible, for its hash.
     fn before_compaction(&self, revision: i64) -> Option<Before> {
         // Every member must come to the same decision, so the size of this one's files doesn't count.
-        (self.machine.state.keys() <= HASHED_KEYS_MAX).then(|| {
+        (!HASHED_KEYS_MAX.is_exceeded(self.machine.state.keys())).then(|| {
             let state = self.machine.state.clone();
             let pin = self.hashing.pins.take(state.compact_revision, Instant::now(), None);
             Before { state, pin, revision }
@@ -432,7 +436,7 @@ impl Driver {
                 };
                 let state = self.machine.state.clone();
                 self.work.in_flight.push_back(Flight { ticket, state, effects, round });
-                self.work.commands_max = BATCH_COMMANDS_MAX.min(2 * self.work.commands_max);
+                self.work.commands_max = BATCH_COMMANDS_MAX.get().min(2 * self.work.commands_max);
                 self.complete_durable();
             }
             Err(CommitError::Full | CommitError::TooLarge) if round.answers.len() > 1 => {
@@ -597,6 +601,7 @@ impl Driver {
         }
         self.log_alarms(&state);
         self.published.store(Arc::new(state));
+        enforce_in_tests(|| self.check_leases());
         self.sessions.enforce(enforced);
         self.publisher.publish(revision, &effects.changesets);
     }

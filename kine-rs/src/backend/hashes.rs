@@ -11,7 +11,8 @@ use crate::mvcc::State;
 use crate::mvcc::hash::Hasher;
 use crate::pin::{Pin, PinLost, Pins};
 use crate::priority::yield_to_others;
-use crate::rows::{ReadError, RowReader, ScanFrom};
+use crate::rows::{PASS_BYTES_MAX, PASS_ROWS_MAX, ReadError, RowReader, ScanFrom};
+use crate::threshold::Threshold;
 use futures::FutureExt;
 use futures::future::Shared;
 use std::collections::VecDeque;
@@ -22,11 +23,8 @@ use tokio::sync::oneshot;
 /// Number of compactions whose hashes are kept, as in etcd. The one with the lowest revision is dropped first.
 const HASHES_MAX: usize = 10;
 /// A larger store is not read for its hash: Kubernetes compacts every five minutes, and this takes a tenth of a second.
-pub const HASHED_KEYS_MAX: u64 = 256 << 10;
+pub(super) const HASHED_KEYS_MAX: Threshold = Threshold::new(256 << 10, 1000);
 const HASHED_BYTES_MAX: u64 = 64 << 20;
-/// Rows and bytes read at a time.
-const ROWS_MAX: usize = 1000;
-const BYTES_MAX: usize = 4 << 20;
 
 /// Reason why there is no hash.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +40,7 @@ pub fn hash(mut hasher: Hasher, pin: &Pin, reader: &dyn RowReader) -> Result<u32
     let mut from = Some(ScanFrom::Revision(0));
     while let Some(start) = from.take() {
         pin.touch()?;
-        reader.visit_rows(start, ROWS_MAX, BYTES_MAX, &mut |row| {
+        reader.visit_rows(start, PASS_ROWS_MAX.get(), PASS_BYTES_MAX, &mut |row| {
             from = hasher.row(&row).then_some(ScanFrom::Location(row.version.location + 1));
         })?;
     }
@@ -103,7 +101,7 @@ pub struct Hashing {
     hashes: Hashes,
     /// Pins of the states before compactions. They end soon, whatever clients do.
     pub pins: Pins,
-    reader: Arc<dyn RowReader>,
+    pub(super) reader: Arc<dyn RowReader>,
     thread: Option<JoinHandle<()>>,
 }
 

@@ -6,6 +6,7 @@
 use super::ImageStore;
 use super::background::write_out;
 use super::paths::{directory_of, sync_directory};
+use crate::fatal::note_image;
 use crate::mvcc::State;
 use crate::mvcc::image::{self, ImageError, ImageId};
 use std::fs::File;
@@ -27,6 +28,8 @@ pub struct ImageFiles {
 
 impl ImageFiles {
     pub fn new(current: PathBuf, new: PathBuf, fsync: bool) -> Self {
+        note_image(&current);
+        note_image(&new);
         ImageFiles { current, new, fsync }
     }
 

@@ -10,9 +10,11 @@
 //! Owned by the driver, which shows it every durable state. The backend's `ImageStore` decides where images are kept. Images are
 //! written after a number of rows, not by a clock, so an idle store writes nothing.
 
+use crate::invariant::enforce;
 use crate::mvcc::image::ImageId;
 use crate::mvcc::{Location, State};
 use crate::priority;
+use crate::threshold::Threshold;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,7 +23,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// For fewer rows no image is written: a start reads them within some milliseconds.
-const ROWS_MIN: u64 = 4096;
+const ROWS_MIN: Threshold = Threshold::new(4096, 64);
 /// An image is written once the rows after the last are one in this many versions: a restart reads a fifth of the rows at
 /// most, and each row pays for writing four versions' share of an image, about a hundred bytes.
 const VERSIONS_PER_ROW: u64 = 4;
@@ -103,7 +105,10 @@ impl Indexer {
     /// Takes an image of `state`, which is durable, if it is time.
     pub fn consider(&mut self, state: &State) {
         let rows = state.next_location.saturating_sub(self.begun);
-        if self.under_way.is_none() && rows >= ROWS_MIN && rows >= state.versions() / VERSIONS_PER_ROW {
+        if self.under_way.is_none()
+            && ROWS_MIN.is_reached(rows)
+            && rows >= state.versions() / VERSIONS_PER_ROW
+        {
             self.begin(state);
         }
     }
@@ -120,7 +125,7 @@ impl Indexer {
         if self.under_way.take().is_some() {
             self.worker.cancel();
         }
-        if state.next_location.saturating_sub(self.named.unwrap_or_default()) < ROWS_MIN {
+        if !ROWS_MIN.is_reached(state.next_location.saturating_sub(self.named.unwrap_or_default())) {
             return None;
         }
         self.begin(state);
@@ -158,6 +163,7 @@ impl Worker {
                 while let Ok(task) = given.recv() {
                     let result = match task {
                         Task::Write(state) => {
+                            enforce(state.check());
                             let written = store.write(&state, &told);
                             // Frees the memory of the frozen state before the driver goes on.
                             drop(state);

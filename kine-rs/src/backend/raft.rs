@@ -27,7 +27,7 @@ use crate::rows::{
     Appended, BATCHES_IN_FLIGHT_MAX, CommitError, Event, Listener, Log, NotNow, ReadError, ReadOrder, Rows,
     Size, Ticket,
 };
-use crate::{tcp_socket, unix_socket};
+use crate::{tcp_socket, threshold, unix_socket};
 use bytes::Bytes;
 use mailbox::Mailbox;
 use raftstore::identity::{self, member_id};
@@ -197,14 +197,14 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
     };
     let (opened, applied, log) = if let Some(identity::Identity::Member(_)) = identity(&options.log_dir)? {
         // The log says what the rows must have.
-        let log = raftstore::open(config)?;
+        let log = open_log(config)?;
         let (opened, applied) = open_rows(options, &rows, &files, lock, &log)?;
         (opened, applied, log)
     } else {
         // A database that can't be taken over must leave no log.
         let opened = rowfiles::open(&rows, &options.database, files.clone(), lock, 0)?;
         let applied = applied(&opened.state);
-        (opened, Some(applied), raftstore::open(config)?)
+        (opened, Some(applied), open_log(config)?)
     };
     let rowfiles::Opened { writer, state, images } = opened;
     let metrics = Arc::<Members>::default();
@@ -266,6 +266,14 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
             strangers: Mutex::new(Some(strangers)),
         }),
     })
+}
+
+/// With small thresholds the log is small, too: it forgets entries soon, and a member that was down needs a snapshot.
+fn open_log(config: raftstore::Config) -> Result<raftstore::Stopped, raftstore::OpenStoreError> {
+    const SMALL_SEGMENT_BYTES: usize = 64 << 10;
+    let segment_bytes =
+        if threshold::are_small() { SMALL_SEGMENT_BYTES } else { raftstore::log::SEGMENT_BYTES };
+    raftstore::open_with_segments(config, segment_bytes)
 }
 
 /// Makes the rows of a member that has never started, of what `fill` puts into them. Its first start founds a group with them.

@@ -16,6 +16,7 @@ mod recover;
 mod rewrite;
 mod segment;
 mod sync;
+mod table;
 mod writer;
 
 pub use super::format::Applied;
@@ -27,22 +28,23 @@ pub use receive::{Receiver, is_set_aside, remove_received, set_aside};
 pub use writer::RowWriter;
 
 use super::paths::rows_directory;
+use crate::threshold::Threshold;
 use std::path::{Path, PathBuf};
 
-const FILE_BYTES: u64 = 64 << 20;
+const FILE_BYTES: Threshold = Threshold::new(64 << 20, 16 << 10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     pub dir: PathBuf,
     /// Without it a power cut can lose more than the log can give back: for tests only.
     pub fsync: bool,
-    /// Size after which a file is complete and the next one begins.
+    /// Bytes after which a file is complete and the next one begins. The records that it begins with don't count.
     pub file_bytes: u64,
 }
 
 impl Options {
     /// For the rows that belong to the name of a database.
     pub fn beside(database: &Path, fsync: bool) -> Self {
-        Options { dir: rows_directory(database), fsync, file_bytes: FILE_BYTES }
+        Options { dir: rows_directory(database), fsync, file_bytes: FILE_BYTES.get() as u64 }
     }
 }

@@ -11,18 +11,22 @@ use crate::batch::Location;
 use crate::mvcc::{Garbage, State};
 use crate::priority;
 use crate::rows::{CommitError, Rows};
+use crate::threshold::Threshold;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 
 /// Locations of one sweep: 8 MiB. The rest is found by the next one.
-const LOCATIONS_MAX: usize = 1 << 20;
+const LOCATIONS_MAX: Threshold = Threshold::new(1 << 20, 100);
 /// Rows removed in a step while commands come, and while none do: a command waits for one step at most.
-const ROWS_BUSY: usize = 256;
-const ROWS_IDLE: usize = 1024;
+const ROWS_BUSY: Threshold = Threshold::new(256, 10);
+const ROWS_IDLE: Threshold = Threshold::new(1024, 32);
+/// Entries of the index looked at in a step.
+const ENTRIES: Threshold = Threshold::new(2048, 32);
+
 /// Rows written between two steps while commands come. A little fewer than a step removes: a sweep then lasts nearly until the next
 /// compaction, and takes the least from the commands at any time.
-const ROWS_BETWEEN: u64 = ROWS_BUSY as u64 * 4 / 5;
-/// Entries of the index looked at in a step.
-const ENTRIES: usize = 2048;
+fn rows_between() -> u64 {
+    ROWS_BUSY.get() as u64 * 4 / 5
+}
 
 pub struct Sweep {
     stage: Stage,
@@ -103,7 +107,7 @@ impl Sweep {
         let find = move || {
             priority::yield_to_others();
             // Without a receiver, the driver has ended.
-            send.send(state.garbage(garbage, LOCATIONS_MAX)).ok();
+            send.send(state.garbage(garbage, LOCATIONS_MAX.get())).ok();
             drop(state);
             wake();
         };
@@ -122,7 +126,7 @@ impl Sweep {
     ) -> Result<Progress, CommitError> {
         if matches!(self.stage, Stage::Removing { .. } | Stage::Forgetting { .. }) {
             let written = state.next_location.saturating_sub(self.stepped_at);
-            if pace == Pace::Pause || pace == Pace::Busy && written < ROWS_BETWEEN {
+            if pace == Pace::Pause || pace == Pace::Busy && written < rows_between() {
                 return Ok(Progress::Later);
             }
             self.stepped_at = state.next_location;
@@ -139,20 +143,22 @@ impl Sweep {
             },
             Stage::Removing { garbage, rows: locations, removed } => {
                 let rows_max = if pace == Pace::Idle { ROWS_IDLE } else { ROWS_BUSY };
-                let end = locations.len().min(*removed + rows_max);
+                let end = locations.len().min(*removed + rows_max.get());
+                rows_max.note(end - *removed);
                 if *removed < end {
                     rows.remove(&locations[*removed..end])?;
                     *removed = end;
                 }
                 if end == locations.len() {
-                    let all = locations.len() < LOCATIONS_MAX;
+                    let all = !LOCATIONS_MAX.is_reached(locations.len());
                     let below = locations.last().filter(|_| !all).map_or(Location::MAX, |last| last + 1);
                     self.stage = Stage::Forgetting { garbage: *garbage, below, from: Vec::new() };
                 }
                 Ok(Progress::More)
             }
             Stage::Forgetting { garbage, below, from } => {
-                if let Some(next) = state.forget(*garbage, *below, from, ENTRIES) {
+                if let Some(next) = state.forget(*garbage, *below, from, ENTRIES.get()) {
+                    ENTRIES.note(ENTRIES.get());
                     *from = next;
                     return Ok(Progress::More);
                 }
@@ -197,7 +203,7 @@ mod tests {
         let mut opened = memory::open();
         let (state, storage) = (&mut opened.state, opened.storage.as_mut());
         let rows = || opened.reader.scan_heads(ScanFrom::Location(0), usize::MAX).expect("in memory").len();
-        write(state, storage, 10 * ROWS_BUSY as u64);
+        write(state, storage, 10 * ROWS_BUSY.get() as u64);
         let garbage = Garbage { upto: state.revision, covered: Location::MAX, before: Location::MAX };
         let mut sweep = Sweep::new();
         let (send, found) = sync_channel(1);
@@ -212,12 +218,12 @@ mod tests {
             before - rows()
         };
         assert_eq!(removed_by(Pace::Pause, 0), 0);
-        assert_eq!(removed_by(Pace::Busy, 0), ROWS_BUSY);
-        assert_eq!(removed_by(Pace::Busy, ROWS_BETWEEN - 1), 0);
+        assert_eq!(removed_by(Pace::Busy, 0), ROWS_BUSY.get());
+        assert_eq!(removed_by(Pace::Busy, rows_between() - 1), 0);
         assert_eq!(removed_by(Pace::Pause, 1), 0);
-        assert_eq!(removed_by(Pace::Busy, 0), ROWS_BUSY);
-        assert_eq!(removed_by(Pace::Hurry, 0), ROWS_BUSY);
-        assert_eq!(removed_by(Pace::Idle, 0), ROWS_IDLE);
+        assert_eq!(removed_by(Pace::Busy, 0), ROWS_BUSY.get());
+        assert_eq!(removed_by(Pace::Hurry, 0), ROWS_BUSY.get());
+        assert_eq!(removed_by(Pace::Idle, 0), ROWS_IDLE.get());
         assert_eq!(sweep.step(state, storage, Pace::Pause).expect("in memory"), Progress::Later);
     }
 }

@@ -9,11 +9,12 @@
 use super::{
     Answered, Batch, Bucket, MalformedRecord, Record, RequestId, Row, SessionChange, StoredRecord, Version,
 };
+use crate::threshold::Threshold;
 use bytes::Bytes;
 use prost::Message;
 
 /// Rows from which on a batch has short keys. Only a command that changes many keys at once makes so many.
-const SHORT_KEYS_ROWS: usize = 10_000;
+const SHORT_KEYS_ROWS: Threshold = Threshold::new(10_000, 50);
 /// `LEVEL` of the first release that can read short keys.
 const SHORT_KEYS_LEVEL: u32 = 3;
 /// Name of a record that a batch with short keys ends with: releases that can't read them don't know it either, and refuse the batch.
@@ -164,7 +165,7 @@ impl Batch {
             sessions: self.sessions.iter().map(session).collect(),
             answered: self.answered.iter().map(answered).collect(),
         };
-        if level >= SHORT_KEYS_LEVEL && self.rows.len() >= SHORT_KEYS_ROWS {
+        if level >= SHORT_KEYS_LEVEL && SHORT_KEYS_ROWS.is_reached(self.rows.len()) {
             shorten(&mut batch.rows);
             batch.records.push(short_keys());
         }

@@ -10,6 +10,7 @@
 
 use super::tree::{Builder, LeafValue, Malformed, Tree};
 use super::{Location, Past, REVISION_MAX, State, Version};
+use crate::threshold::Threshold;
 use std::io::{self, Read, Write};
 
 const MAGIC: &[u8; 8] = b"kineindx";
@@ -19,7 +20,7 @@ const HEADER_BYTES: usize = 64;
 const BLOCK_HEADER_BYTES: usize = 12;
 /// A block ends with the leaf that fills it. Large enough that a file is read in few steps, small enough that the write of one block does
 /// not delay a client's write for long.
-const BLOCK_BYTES: usize = 256 << 10;
+const BLOCK_BYTES: Threshold = Threshold::new(256 << 10, 1024);
 /// History keys end with two bytes and a location, those of `attached` begin with a lease.
 const HISTORY_KEY_BYTES_MIN: usize = 10;
 const ATTACHED_KEY_BYTES_MIN: usize = 8;
@@ -182,7 +183,7 @@ impl<W: Write> Blocks<'_, W> {
                 self.begin(section);
             }
             leaf.put(&mut self.block);
-            if self.block.len() >= BLOCK_BYTES {
+            if BLOCK_BYTES.is_reached(self.block.len()) {
                 self.close()?;
             }
         }

@@ -2,14 +2,17 @@
 //!
 //! Invariants: keys are unique and in byte order; every child carries the exact number of entries below it and a
 //! summary that covers them (possibly a little too wide after removals elsewhere, never too narrow). `Clone` is O(1) and
-//! the clone is frozen: the writer copies the path it changes (`Arc::make_mut`), readers keep what they hold.
+//! the clone is frozen: the writer copies the path it changes (`Arc::make_mut`), readers keep what they hold. A node is checked
+//! whenever its shape has changed, before any reader can see it (see `check`).
 //!
 //! A leaf is one run of bytes: the prefix all its keys share is stored once, then each entry as `varint(suffix length),
 //! suffix, record`. A million Kubernetes keys fit in about 40 MB that way, and copying a leaf is two `memcpy`s.
 //!
 //! Called by `mvcc`; knows nothing of revisions or leases, and does no I/O.
 
+mod branch;
 mod build;
+mod check;
 mod cursor;
 mod leaf;
 mod packed;
@@ -18,17 +21,20 @@ pub use build::Builder;
 pub use cursor::Cursor;
 pub use packed::{Malformed, PackedLeaf};
 
+use crate::invariant::{enforce, enforce_in_tests};
+use crate::threshold::Threshold;
+use branch::Branch;
 use bytes::Bytes;
 use leaf::Leaf;
 use std::fmt;
 use std::sync::Arc;
 
 /// Most entries of a leaf before it splits.
-const LEAF_ENTRIES_MAX: usize = 64;
+const LEAF_ENTRIES_MAX: Threshold = Threshold::new(64, 8);
 /// A leaf of more bytes than this splits as soon as it has two entries (keys may be as long as a request).
-const LEAF_BYTES_MAX: usize = 16 << 10;
+const LEAF_BYTES_MAX: Threshold = Threshold::new(16 << 10, 512);
 /// Most children of a branch before it splits. Copying a branch touches them all, so there are fewer than entries in a leaf.
-const BRANCH_CHILDREN_MAX: usize = 24;
+const BRANCH_CHILDREN_MAX: Threshold = Threshold::new(24, 8);
 
 /// An entry of a leaf, in packed form.
 pub trait LeafValue: Clone {
@@ -305,23 +311,28 @@ impl<R: LeafValue> Child<R> {
     }
 
     fn of(node: Node<R>) -> Self {
-        let mut child = Child { node: Arc::new(node), count: 0, summary: R::Summary::default() };
-        child.measure();
+        let (count, summary) = node.measure();
+        let child = Child { node: Arc::new(node), count, summary };
+        enforce(child.check());
         child
     }
 
     /// Recomputes count and summary from what is directly below.
     fn measure(&mut self) {
-        (self.count, self.summary) = match &*self.node {
-            Node::Leaf(leaf) => (leaf.len() as u64, leaf.summary::<R>()),
-            Node::Branch(branch) => branch
-                .children
-                .iter()
-                .fold((0, R::Summary::default()), |(n, s), c| (n + c.count, s.merge(c.summary))),
-        };
+        (self.count, self.summary) = self.node.measure();
+    }
+
+    /// Checks a node after a change below it, which began with `width` children. Production checks only when that number has changed.
+    fn check_changed(&self, width: usize) {
+        if self.node.width() == width {
+            enforce_in_tests(|| self.check());
+        } else {
+            enforce(self.check());
+        }
     }
 
     fn insert(&mut self, key: &[u8], record: &R) -> (Option<R>, Split<R>) {
+        let width = self.node.width();
         let (old, split) = match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => {
                 let old = leaf.insert(key, record);
@@ -349,10 +360,12 @@ impl<R: LeafValue> Child<R> {
             self.summary =
                 if self.count == 1 { record.summary() } else { self.summary.merge(record.summary()) };
         }
+        self.check_changed(width);
         (old, split)
     }
 
     fn remove(&mut self, key: &[u8]) -> Option<R> {
+        let width = self.node.width();
         let old = match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => leaf.remove(key),
             Node::Branch(branch) => {
@@ -363,15 +376,18 @@ impl<R: LeafValue> Child<R> {
             }
         };
         self.measure();
+        self.check_changed(width);
         old
     }
 
     fn extract(&mut self, from: &[u8], extraction: &mut Extraction<R>) -> Option<Vec<u8>> {
+        let width = self.node.width();
         let next = match &*self.node {
             Node::Leaf(_) => self.extract_from_leaf(from, extraction),
             Node::Branch(_) => self.extract_from_branch(from, extraction),
         };
         self.measure();
+        self.check_changed(width);
         next
     }
 
@@ -432,150 +448,31 @@ impl<R: LeafValue> Clone for Node<R> {
     }
 }
 
-/// Children in order; the separator before child `i` is above every key of child `i - 1` and not above any of child `i`.
-struct Branch<R: LeafValue> {
-    children: Vec<Child<R>>,
-    separators: Vec<u8>,
-    /// End of each separator in `separators`; one fewer than children.
-    ends: Vec<u32>,
-}
-
-impl<R: LeafValue> Clone for Branch<R> {
-    fn clone(&self) -> Self {
-        Branch {
-            children: self.children.clone(),
-            separators: self.separators.clone(),
-            ends: self.ends.clone(),
-        }
-    }
-}
-
-impl<R: LeafValue> Branch<R> {
-    fn pair(left: Child<R>, separator: &[u8], right: Child<R>) -> Self {
-        Branch {
-            children: vec![left, right],
-            separators: separator.to_vec(),
-            ends: vec![separator.len() as u32],
-        }
-    }
-
-    fn separator(&self, at: usize) -> &[u8] {
-        let start = if at == 0 { 0 } else { self.ends[at - 1] as usize };
-        &self.separators[start..self.ends[at] as usize]
-    }
-
-    fn child_of(&self, key: &[u8]) -> usize {
-        let (mut low, mut high) = (0, self.ends.len());
-        while low < high {
-            let middle = (low + high) / 2;
-            if self.separator(middle) <= key {
-                low = middle + 1;
-            } else {
-                high = middle;
-            }
-        }
-        low
-    }
-
-    /// Inserts `child` at `at > 0` with the separator that stands before it.
-    fn insert_child(&mut self, at: usize, separator: &[u8], child: Child<R>) {
-        let start = if at == 1 { 0 } else { self.ends[at - 2] as usize };
-        self.separators.splice(start..start, separator.iter().copied());
-        self.ends.insert(at - 1, start as u32);
-        for end in &mut self.ends[at - 1..] {
-            *end += separator.len() as u32;
-        }
-        self.children.insert(at, child);
-    }
-
-    /// Removes the separator between children `at` and `at + 1`.
-    fn remove_separator(&mut self, at: usize) {
-        let length = self.separator(at).len();
-        let start = self.ends[at] as usize - length;
-        self.separators.drain(start..start + length);
-        self.ends.remove(at);
-        for end in &mut self.ends[at..] {
-            *end -= length as u32;
-        }
-    }
-
-    fn split_if_full(&mut self) -> Option<(Vec<u8>, Branch<R>)> {
-        if self.children.len() <= BRANCH_CHILDREN_MAX {
-            return None;
-        }
-        let middle = self.children.len() / 2;
-        let separator = self.separator(middle - 1).to_vec();
-        let base = self.ends[middle - 1];
-        let right = Branch {
-            children: self.children.split_off(middle),
-            separators: self.separators[base as usize..].to_vec(),
-            ends: self.ends[middle..].iter().map(|end| end - base).collect(),
-        };
-        self.ends.truncate(middle - 1);
-        self.separators.truncate(base as usize - separator.len());
-        Some((separator, right))
-    }
-
-    /// Rebalances after removals from any number of children. The empty ones go first: a branch without children can't be merged.
-    fn rebalance_all(&mut self) {
-        for at in (0..self.children.len()).rev() {
-            if self.children[at].count == 0 {
-                self.remove_child(at);
-            }
-        }
-        for at in (0..self.children.len()).rev() {
-            self.rebalance(at);
-        }
-    }
-
-    fn remove_child(&mut self, at: usize) {
-        self.children.remove(at);
-        if !self.ends.is_empty() {
-            self.remove_separator(at.saturating_sub(1));
-        }
-    }
-
-    /// Drops child `at` when empty, merges it with a neighbour when small. No other child is empty.
-    fn rebalance(&mut self, at: usize) {
-        if self.children[at].count == 0 {
-            return self.remove_child(at);
-        }
-        if !self.children[at].node.is_small() || self.children.len() < 2 {
-            return;
-        }
-        let left = if at + 1 < self.children.len() { at } else { at - 1 };
-        let merged = match (&*self.children[left].node, &*self.children[left + 1].node) {
-            (Node::Leaf(a), Node::Leaf(b))
-                if a.len() + b.len() <= LEAF_ENTRIES_MAX
-                    && a.bytes.len() + b.bytes.len() <= LEAF_BYTES_MAX =>
-            {
-                Node::Leaf(a.concat(b))
-            }
-            (Node::Branch(a), Node::Branch(b))
-                if a.children.len() + b.children.len() <= BRANCH_CHILDREN_MAX =>
-            {
-                let mut merged = a.clone();
-                merged.separators.extend_from_slice(self.separator(left));
-                merged.ends.push(merged.separators.len() as u32);
-                let base = merged.separators.len() as u32;
-                merged.separators.extend_from_slice(&b.separators);
-                merged.ends.extend(b.ends.iter().map(|end| end + base));
-                merged.children.extend(b.children.iter().cloned());
-                Node::Branch(merged)
-            }
-            _ => return,
-        };
-        self.children[left] = Child::of(merged);
-        self.remove_child(left + 1);
-    }
-}
-
 impl<R: LeafValue> Node<R> {
+    /// Number of entries below the node, and their summary.
+    fn measure(&self) -> (u64, R::Summary) {
+        match self {
+            Node::Leaf(leaf) => (leaf.len() as u64, leaf.summary::<R>()),
+            Node::Branch(branch) => branch
+                .children
+                .iter()
+                .fold((0, R::Summary::default()), |(n, s), c| (n + c.count, s.merge(c.summary))),
+        }
+    }
+
+    /// Number of children; 0 for a leaf.
+    fn width(&self) -> usize {
+        match self {
+            Node::Leaf(_) => 0,
+            Node::Branch(branch) => branch.children.len(),
+        }
+    }
+
     /// A small node is merged with a neighbour when both fit in one.
     fn is_small(&self) -> bool {
         match self {
-            Node::Leaf(leaf) => leaf.len() < LEAF_ENTRIES_MAX / 4,
-            Node::Branch(branch) => branch.children.len() < BRANCH_CHILDREN_MAX / 4,
+            Node::Leaf(leaf) => leaf.len() < LEAF_ENTRIES_MAX.get() / 4,
+            Node::Branch(branch) => branch.children.len() < BRANCH_CHILDREN_MAX.get() / 4,
         }
     }
 }

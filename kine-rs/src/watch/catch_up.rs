@@ -13,6 +13,7 @@ use super::recent::Entry;
 use crate::cache::ValueCache;
 use crate::mvcc::{ReadView, State, Version};
 use crate::rows::{Changeset, KeyChange, ReadError, Row, RowReader};
+use crate::threshold::Threshold;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 /// Bytes of values read per step, which is also about what one response has.
-const STEP_BYTES_MAX: usize = 512 << 10;
+const STEP_BYTES_MAX: Threshold = Threshold::new(512 << 10, 512);
 
 pub struct Behind {
     pub watcher: usize,
@@ -127,7 +128,8 @@ impl Job {
         let mut bytes = 0;
         let too_many = |place: &&usize| {
             bytes += version(place).value_len as usize;
-            bytes > STEP_BYTES_MAX && version(place).mod_revision > version(&places[0]).mod_revision
+            STEP_BYTES_MAX.is_exceeded(bytes)
+                && version(place).mod_revision > version(&places[0]).mod_revision
         };
         if let Some(place) = places.iter().find(too_many) {
             next = version(place).mod_revision;

@@ -3,15 +3,16 @@
 use super::by_key::ByKey;
 use super::index::Watched;
 use crate::rows::{ReadError, Row, RowReader, ScanFrom};
+use crate::threshold::Threshold;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 /// Rows read at once.
-const BLOCK_ROWS: usize = 1000;
+const BLOCK_ROWS: Threshold = Threshold::new(1000, 8);
 /// Blocks kept for other streams, and the most that the keys of each may have.
-const BLOCKS_MAX: usize = 32;
-const BLOCK_KEY_BYTES_MAX: usize = 256 << 10;
+const BLOCKS_MAX: Threshold = Threshold::new(32, 4);
+const BLOCK_KEY_BYTES_MAX: Threshold = Threshold::new(256 << 10, 1 << 10);
 
 pub(super) struct History {
     pub reader: Arc<dyn RowReader>,
@@ -40,8 +41,9 @@ impl History {
             return Ok(block.clone());
         }
         let block = Arc::new(Block::read(self.reader.as_ref(), from, upto)?);
-        if block.rows.iter().map(|row| row.key.len()).sum::<usize>() <= BLOCK_KEY_BYTES_MAX {
-            blocks.truncate(BLOCKS_MAX - 1);
+        if !BLOCK_KEY_BYTES_MAX.is_exceeded(block.rows.iter().map(|row| row.key.len()).sum::<usize>()) {
+            BLOCKS_MAX.note(blocks.len());
+            blocks.truncate(BLOCKS_MAX.get() - 1);
             blocks.push_front(block.clone());
         }
         Ok(block)
@@ -50,7 +52,8 @@ impl History {
 
 impl Block {
     fn read(reader: &dyn RowReader, from: i64, upto: i64) -> Result<Block, ReadError> {
-        let mut rows = reader.scan_heads(ScanFrom::Revision(from), BLOCK_ROWS)?;
+        let mut rows = reader.scan_heads(ScanFrom::Revision(from), BLOCK_ROWS.get())?;
+        BLOCK_ROWS.note(rows.len());
         let last = rows.last().map_or(upto, |last| last.version.mod_revision.min(upto));
         // The last revision is delivered whole. Its end is known once a row of a later revision, or no further row, was read.
         let mut rows_max = 1;
@@ -60,7 +63,7 @@ impl Block {
                 break;
             }
             rows.extend(rest);
-            rows_max = BLOCK_ROWS;
+            rows_max = BLOCK_ROWS.get();
         }
         let next = last + 1;
         rows.retain(|row| row.version.mod_revision < next);
@@ -84,7 +87,8 @@ mod tests {
     #[test]
     fn a_block_ends_with_the_revision_that_fills_it() {
         // No multiple of the block's size falls on the end of a revision.
-        let revisions = [(2, 1), (3, BLOCK_ROWS), (4, BLOCK_ROWS), (5, 3 * BLOCK_ROWS), (6, 1)];
+        let revisions =
+            [(2, 1), (3, BLOCK_ROWS.get()), (4, BLOCK_ROWS.get()), (5, 3 * BLOCK_ROWS.get()), (6, 1)];
         let rows = revisions.iter().flat_map(|&(revision, rows)| std::iter::repeat_n(revision, rows));
         let row = |(location, mod_revision)| Row {
             sub: 0,
@@ -99,9 +103,9 @@ mod tests {
             let block = Block::read(opened.reader.as_ref(), from, upto).unwrap();
             (block.next, block.rows.len())
         };
-        assert_eq!(read(2, 6), (4, 1 + BLOCK_ROWS));
-        assert_eq!(read(4, 6), (5, BLOCK_ROWS));
-        assert_eq!(read(5, 6), (6, 3 * BLOCK_ROWS));
+        assert_eq!(read(2, 6), (4, 1 + BLOCK_ROWS.get()));
+        assert_eq!(read(4, 6), (5, BLOCK_ROWS.get()));
+        assert_eq!(read(5, 6), (6, 3 * BLOCK_ROWS.get()));
         assert_eq!(read(2, 2), (3, 1));
         assert_eq!(read(6, 8), (7, 1));
         assert_eq!(read(7, 8), (9, 0));

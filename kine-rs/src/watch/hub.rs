@@ -6,6 +6,8 @@
 //! The hub never waits, neither for a client nor for the disk, because the writer waits for the hub. A watcher whose queue is
 //! full, or whose previous value is not in memory, falls behind: `catch_up` feeds it on other threads until it is live again.
 
+mod check;
+
 use super::budget::WatchBudget;
 use super::catch_up::{Behind, Job};
 use super::event::{Events, Item, WatchRefusal};
@@ -18,8 +20,10 @@ use super::recent::{Entry, RecentChanges};
 use crate::apply::Identity;
 use crate::budget::has_place;
 use crate::cache::ValueCache;
+use crate::invariant::enforce_in_tests;
 use crate::mvcc::State;
 use crate::rows::{Changeset, KeyChange, RowReader};
+use crate::threshold::Threshold;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use proto::etcdserverpb::{ResponseHeader, WatchResponse};
@@ -39,7 +43,7 @@ const WATCHERS_MAX: usize = 1 << 20;
 /// Distinct irregular ranges; one more is refused. The last quarter is for streams with few of them.
 const IRREGULAR_RANGES_MAX: usize = 8 << 10;
 /// Size of responses with events that a watcher missed.
-const RESPONSE_BYTES: usize = 512 << 10;
+const RESPONSE_BYTES: Threshold = Threshold::new(512 << 10, 512);
 
 pub struct Hub {
     mailbox: mpsc::Receiver<HubMessage>,
@@ -187,6 +191,7 @@ impl Hub {
                 Some(message) => {
                     let idle_before = core.progress_watchers == 0;
                     core.handle(message);
+                    enforce_in_tests(|| core.check());
                     if idle_before && core.progress_watchers > 0 {
                         tick = tokio::time::Instant::now() + core.progress_interval;
                     }
@@ -430,7 +435,7 @@ impl Core {
                         return;
                     }
                 }
-                if missed.bytes >= RESPONSE_BYTES {
+                if RESPONSE_BYTES.is_reached(missed.bytes) {
                     if !self.queue_missed(key, missed) {
                         return;
                     }

@@ -3,6 +3,7 @@
 //! A range that is a prefix (nearly all are) costs one hash look-up per distinct prefix length, however many watchers there
 //! are; only the rest are looked through one by one.
 
+use crate::invariant::{Broken, ensure};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 
@@ -104,6 +105,27 @@ impl Index {
         } else {
             take(&mut self.others, watched, watcher, places);
         }
+    }
+
+    /// Checks that the index has these watchers, and no others.
+    pub fn check<'a>(&self, watchers: impl Iterator<Item = (&'a Watched, usize)>) -> Result<(), Broken> {
+        let mut count = 0;
+        for (watched, watcher) in watchers {
+            let list = match (watched, watched.prefix()) {
+                (Watched::Key(key), _) => self.keys.get(key),
+                (_, Some(prefix)) => self.prefixes.get(prefix),
+                (_, None) => self.others.get(watched),
+            };
+            let found = list.and_then(|list| list.get(*self.places.get(watcher)? as usize));
+            ensure(found == Some(&watcher), "a watcher is listed under its range, at its place")?;
+            count += 1;
+        }
+        let lists = || self.keys.values().chain(self.prefixes.values()).chain(self.others.values());
+        let is_exact = lists().map(Vec::len).sum::<usize>() == count && !lists().any(Vec::is_empty);
+        ensure(is_exact, "only ranges that have watchers are listed")?;
+        let mut lengths = BTreeMap::new();
+        self.prefixes.keys().for_each(|prefix| *lengths.entry(prefix.len()).or_default() += 1);
+        ensure(lengths == self.lengths, "watched prefixes are counted by their lengths")
     }
 
     /// Number of distinct irregular ranges.
@@ -220,5 +242,40 @@ mod tests {
         (0..1_000_000).for_each(|watcher| index.insert(&key, watcher));
         (0..1_000_000).rev().for_each(|watcher| index.remove(&key, watcher));
         assert!(index.keys.is_empty());
+    }
+
+    #[test]
+    fn ranges_that_come_and_go_in_runs_find_the_same_watchers_as_a_search() {
+        use rand::{Rng, SeedableRng, rngs::StdRng};
+        fn key(random: &mut StdRng) -> Bytes {
+            (0..random.random_range(1..4)).map(|_| [0, 1, 2, 0xfe, 0xff][random.random_range(0..5)]).collect()
+        }
+        let random = &mut StdRng::seed_from_u64(1);
+        let (mut index, mut watchers) = (Index::default(), slab::Slab::new());
+        let mut most = [0; 3];
+        for _ in 0..60 {
+            for _ in 0..random.random_range(0..300) {
+                let watched = match random.random_range(0..8) {
+                    0 => Watched::Key(key(random)),
+                    1 => Watched::Range { start: key(random), end: None },
+                    _ => Watched::Range { start: key(random), end: Some(key(random)) },
+                };
+                index.insert(&watched, watchers.insert(watched.clone()));
+            }
+            let sizes = [index.keys.len(), index.lengths.len(), index.others.len()];
+            most = std::array::from_fn(|at| most[at].max(sizes[at]));
+            let first_gone = random.random_range(0..=watchers.capacity());
+            for watcher in first_gone..first_gone + random.random_range(0..600) {
+                if let Some(watched) = watchers.try_remove(watcher) {
+                    index.remove(&watched, watcher);
+                }
+            }
+            assert_eq!(index.check(watchers.iter().map(|(watcher, watched)| (watched, watcher))), Ok(()));
+            for key in (0..10).map(|_| key(random)) {
+                let expected = watchers.iter().filter(|(_, watched)| watched.contains(&key));
+                assert_eq!(found(&index, &key), expected.map(|(watcher, _)| watcher).collect::<Vec<_>>());
+            }
+        }
+        assert!(most[0] > 20 && most[1] == 3 && most[2] > 200, "keys, lengths of prefixes, others: {most:?}");
     }
 }

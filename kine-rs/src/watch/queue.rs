@@ -6,13 +6,14 @@
 
 use super::budget::WatchBudget;
 use super::event::Item;
+use crate::threshold::Threshold;
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
 /// Bytes waiting in one stream: the most that a client which does not read can pin.
-const BYTES_MAX: usize = 8 << 20;
+const BYTES_MAX: Threshold = Threshold::new(8 << 20, 64 << 10);
 /// Bytes that a stream may have waiting even when no memory is left.
 const SHARE_BYTES: usize = 64 << 10;
 /// A queue may take this fraction (one half) of the free memory.
@@ -54,6 +55,7 @@ impl Queue {
     /// Adds an event unless the queue is full; false: it was not added.
     pub(super) fn try_push(&self, item: Item) -> bool {
         let mut state = self.lock();
+        BYTES_MAX.note(state.bytes);
         let fits = state.bytes < self.bytes_max();
         if fits {
             self.add(&mut state, item);
@@ -164,7 +166,7 @@ impl Queue {
 
     /// Bytes that may wait now.
     fn bytes_max(&self) -> usize {
-        (self.memory.free() / FREE_PART).clamp(SHARE_BYTES, BYTES_MAX)
+        (self.memory.free() / FREE_PART).clamp(SHARE_BYTES, BYTES_MAX.get())
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, QueueState> {
@@ -192,15 +194,15 @@ mod tests {
 
     #[test]
     fn queues_that_are_not_read_leave_room_for_others() {
-        let memory = WatchBudget::new(4 * BYTES_MAX);
+        let memory = WatchBudget::new(4 * BYTES_MAX.get());
         let queues: Vec<Queue> = (0..100).map(|_| Queue::new(memory.clone())).collect();
         let taken: Vec<usize> = queues.iter().map(|queue| fill(queue, &memory, 8 << 10)).collect();
-        assert!(taken[0] * (8 << 10) >= BYTES_MAX * 9 / 10, "{taken:?}");
+        assert!(taken[0] * (8 << 10) >= BYTES_MAX.get() * 9 / 10, "{taken:?}");
         assert!(taken.iter().all(|&taken| taken * (8 << 10) >= SHARE_BYTES * 9 / 10), "{taken:?}");
         let held: usize = taken.iter().sum::<usize>() * (8 << 10);
-        assert!(held <= 4 * BYTES_MAX + 100 * 2 * SHARE_BYTES, "{held}");
+        assert!(held <= 4 * BYTES_MAX.get() + 100 * 2 * SHARE_BYTES, "{held}");
         queues.iter().for_each(Queue::close);
-        assert_eq!(memory.free(), 4 * BYTES_MAX, "all was given back");
+        assert_eq!(memory.free(), 4 * BYTES_MAX.get(), "all was given back");
     }
 
     #[test]

@@ -4,15 +4,17 @@ use super::budget::WatchBudget;
 use super::by_key::ByKey;
 use super::event::encode;
 use super::index::Watched;
+use crate::invariant::{Broken, ensure};
 use crate::rows::{Changeset, KeyChange};
+use crate::threshold::Threshold;
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// Changesets kept in memory so that a watcher only a little behind needs no disk.
-const RECENT_CHANGES_MAX: usize = 16 << 10;
-const RECENT_BYTES_MAX: usize = 8 << 20;
+const RECENT_CHANGES_MAX: Threshold = Threshold::new(16 << 10, 256);
+const RECENT_BYTES_MAX: Threshold = Threshold::new(8 << 20, 256 << 10);
 /// Number of runs that they make up, about.
 const RUNS: usize = 64;
 
@@ -75,8 +77,9 @@ pub(super) type Place = (u32, u32);
 
 impl RecentChanges {
     pub(super) fn push(&mut self, entry: Entry) {
-        let is_full =
-            |run: &Run| run.changes >= RECENT_CHANGES_MAX / RUNS || run.bytes >= RECENT_BYTES_MAX / RUNS;
+        let is_full = |run: &Run| {
+            run.changes >= RECENT_CHANGES_MAX.get() / RUNS || run.bytes >= RECENT_BYTES_MAX.get() / RUNS
+        };
         if self.runs.back().is_none_or(is_full) {
             self.runs.push_back(Run::default());
         }
@@ -88,11 +91,20 @@ impl RecentChanges {
         run.by_key = None;
         self.changes += changes;
         self.bytes += bytes;
-        while self.changes > RECENT_CHANGES_MAX || self.bytes > RECENT_BYTES_MAX {
+        while RECENT_CHANGES_MAX.is_exceeded(self.changes) || RECENT_BYTES_MAX.is_exceeded(self.bytes) {
             let Some(oldest) = self.runs.pop_front() else { return };
             self.changes -= oldest.changes;
             self.bytes -= oldest.bytes;
         }
+    }
+
+    pub(super) fn check(&self) -> Result<(), Broken> {
+        let entries = || self.runs.iter().flat_map(|run| &run.entries);
+        let ascend = entries().map(|entry| entry.changeset.revision).is_sorted_by(|one, next| one < next);
+        ensure(ascend, "recent changes are in the order of their revisions")?;
+        let are_counted = self.changes == entries().map(|entry| entry.changeset.changes.len()).sum::<usize>()
+            && self.bytes == self.runs.iter().map(|run| run.bytes).sum::<usize>();
+        ensure(are_counted, "recent changes are counted against their budget")
     }
 
     pub(super) fn reaches(&self, revision: i64) -> bool {

@@ -7,9 +7,11 @@ use crate::backend::indexer::Indexer;
 use crate::backend::sweep::{Pace, Progress};
 use crate::batch::Location;
 use crate::fatal::stop_process;
+use crate::invariant::enforce_in_tests;
 use crate::mvcc::Garbage;
 use crate::mvcc::image::ImageId;
 use crate::rows::{CommitError, Storage};
+use crate::threshold::Threshold;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -17,7 +19,7 @@ use std::time::{Duration, Instant};
 /// Interval at which a full disk is tried again, besides the writes of clients.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of rows between two compactions from which on most of them are removed only after the next compaction.
-const LATE_ROWS_MIN: u64 = 100_000;
+const LATE_ROWS_MIN: Threshold = Threshold::new(100_000, 500);
 
 impl Driver {
     /// Notes whether the last write fitted on the disk. `Store::alarms` shows a full disk as the alarm NOSPACE of this member, which
@@ -136,7 +138,7 @@ impl Driver {
     /// dead. They are removed at once if a client waits for the removal or for a defragmentation, or if the space is needed.
     fn removed_before(&self) -> Location {
         let [earlier, last] = self.work.compactions;
-        let many = last.saturating_sub(earlier) >= LATE_ROWS_MIN;
+        let many = LATE_ROWS_MIN.is_reached(last.saturating_sub(earlier));
         if many && !self.needs_space() && self.storage.has_shared_pages() { earlier } else { Location::MAX }
     }
 
@@ -148,6 +150,7 @@ impl Driver {
     }
 
     fn end_sweep(&mut self) {
+        enforce_in_tests(|| self.check_rows());
         self.work.has_space = true;
         if self.work.in_flight.is_empty() {
             // Publishes the same state without the garbage in its index. Its place in the log is that of the last batch, which the

@@ -8,16 +8,16 @@ use super::super::rowfiles::{Applied, OpenError, Receiver};
 use crate::batch::{Batch, LEVEL};
 use crate::mvcc::ReadView;
 use crate::pin::Pin;
-use crate::rows::{RowReader, ScanFrom};
+use crate::rows::{RowReader, ScanFrom, check_copied, next_rows};
+use crate::threshold::Threshold;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raftstore::snapshot::{CHUNK_BYTES_MAX, SnapshotSink, SnapshotSource};
 use std::any::Any;
 use std::io;
 use std::sync::Arc;
 
-/// Rows and bytes of values read at a time.
-const ROWS_MAX: usize = 1000;
-const BYTES_MAX: usize = 512 << 10;
+/// Bytes of values read at a time.
+const BYTES_MAX: Threshold = Threshold::new(512 << 10, 4 << 10);
 const LENGTH_BYTES: usize = 4;
 const PLACE_BYTES: usize = 16;
 
@@ -28,13 +28,21 @@ pub struct Outgoing {
     reader: Arc<dyn RowReader>,
     /// The next row; `None` after the last.
     next: Option<ScanFrom>,
+    /// Number of rows that were sent.
+    sent: u64,
     pending: BytesMut,
 }
 
 impl Outgoing {
     pub fn new(view: ReadView, pin: Pin, reader: Arc<dyn RowReader>) -> Self {
-        let mut outgoing =
-            Outgoing { view, pin, reader, next: Some(ScanFrom::Location(0)), pending: BytesMut::new() };
+        let mut outgoing = Outgoing {
+            view,
+            pin,
+            reader,
+            next: Some(ScanFrom::Location(0)),
+            sent: 0,
+            pending: BytesMut::new(),
+        };
         outgoing.pending.put_u64(outgoing.view.index);
         outgoing.pending.put_u64(outgoing.view.term);
         outgoing.put(&Batch { records: outgoing.view.records(), ..Batch::default() });
@@ -49,11 +57,16 @@ impl Outgoing {
 
     fn read_rows(&mut self, from: ScanFrom) -> io::Result<()> {
         self.pin.touch().map_err(io::Error::other)?;
-        let mut rows = self.reader.scan(from, ROWS_MAX, BYTES_MAX).map_err(io::Error::other)?;
+        let mut rows = next_rows(&*self.reader, from, BYTES_MAX.get()).map_err(io::Error::other)?;
+        BYTES_MAX.note(rows.iter().map(|row| row.value.len()).sum::<usize>());
         rows.retain(|row| row.version.location < self.view.next_location);
         self.next = rows.last().map(|last| ScanFrom::Location(last.version.location + 1));
         // Compacted rows disappear meanwhile: a value could go out, and the deletion that came after it could not.
         rows.retain(|row| self.view.keeps(&row.key, &row.version));
+        self.sent += rows.len() as u64;
+        if self.next.is_none() {
+            check_copied(&self.view, self.sent).map_err(io::Error::other)?;
+        }
         // A batch has rows with consecutive locations only.
         for run in rows.chunk_by(|a, b| a.version.location + 1 == b.version.location) {
             self.put(&Batch { rows: run.to_vec(), ..Batch::default() });

@@ -1,15 +1,16 @@
 //! Writes a complete file, row after row: for rewritten files, and for stores that come from elsewhere.
 
-use super::segment::{Entry, Segment};
+use super::segment::Segment;
 use crate::backend::background::{begin_write_out, uncache, write_out};
 use crate::backend::format::{self, Commit, Header};
 use crate::batch::RowRef;
+use crate::threshold::Threshold;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 /// Bytes written at a time.
-const WRITE_BYTES: usize = 1 << 20;
+const WRITE_BYTES: Threshold = Threshold::new(1 << 20, 2 << 10);
 /// Bytes that stay in the kernel's cache at full speed. Taking the same pages again costs a fraction of new ones, and pushes nothing out.
 const CACHED_BYTES_MAX: u64 = 4 << 20;
 
@@ -32,7 +33,7 @@ pub struct Filler {
 
 impl Filler {
     pub fn begin(path: PathBuf, header: Header, speed: WriteSpeed) -> io::Result<Filler> {
-        let mut buffer = Vec::with_capacity(2 * WRITE_BYTES);
+        let mut buffer = Vec::with_capacity(2 * WRITE_BYTES.get());
         header.encode(&mut buffer);
         Ok(Filler { speed, segment: Segment::create(path, header)?, buffer, offset: 0 })
     }
@@ -46,19 +47,12 @@ impl Filler {
     pub fn row(&mut self, row: &RowRef<'_>) {
         let begin = self.bytes();
         format::put_row(&mut self.buffer, self.segment.seed, row);
-        let end = self.bytes();
-        let delta = row.version.location - self.segment.header.first;
-        self.segment.write(|table| {
-            if table.entries.is_empty() {
-                table.first_revision = row.version.mod_revision;
-            }
-            table.push(Entry::new(delta as u32, begin, row.version.is_tombstone()), end - begin);
-        });
+        self.segment.write(|table| table.push(self.segment.header.first, &row.version, begin));
     }
 
     /// Writes the buffer if it is large enough.
     pub fn flush(&mut self) -> io::Result<()> {
-        if self.buffer.len() < WRITE_BYTES { Ok(()) } else { self.write() }
+        if WRITE_BYTES.is_reached(self.buffer.len()) { self.write() } else { Ok(()) }
     }
 
     fn write(&mut self) -> io::Result<()> {
@@ -81,7 +75,7 @@ impl Filler {
         format::put_commit(&mut self.buffer, self.segment.seed, commit);
         self.write()?;
         let Filler { segment, offset, .. } = self;
-        segment.write(|table| table.end = offset);
+        segment.write(|table| table.extend_to(offset));
         if fsync {
             segment.file.sync_data()?;
         }

@@ -7,12 +7,8 @@ use super::receive::Receiver;
 use crate::backend::format::Applied;
 use crate::backend::sqlite;
 use crate::batch::Batch;
-use crate::rows::{RowReader, ScanFrom};
+use crate::rows::{PASS_BYTES_MAX, ScanFrom, next_rows};
 use std::path::Path;
-
-/// Rows and bytes of values read at a time.
-const ROWS_MAX: usize = 1000;
-const BYTES_MAX: usize = 4 << 20;
 
 /// Copies the database into the directory, durably. A crash before the end leaves everything as it was.
 pub fn import(options: &Options, database: &Path) -> Result<(), OpenError> {
@@ -23,7 +19,7 @@ pub fn import(options: &Options, database: &Path) -> Result<(), OpenError> {
     receiver.add(&Batch { records: state.records(), ..Batch::default() })?;
     let mut next = ScanFrom::Location(0);
     loop {
-        let read = reader.scan(next, ROWS_MAX, BYTES_MAX);
+        let read = next_rows(&*reader, next, PASS_BYTES_MAX);
         let rows = read.map_err(|error| OpenError::io(database, std::io::Error::other(error)))?;
         let Some(last) = rows.last() else { break };
         next = ScanFrom::Location(last.version.location + 1);

@@ -9,20 +9,19 @@ use super::writer::{RowWriter, Tail};
 use super::{Options, import};
 use crate::backend::Images;
 use crate::backend::format::{Header, Record as Stored};
+use crate::backend::gaps::compact_past_gaps;
 use crate::backend::image_files::ImageFiles;
+use crate::backend::replay::{Gap, Replay};
 use crate::backend::sqlite::{self, LockFile};
-use crate::batch::{Batch, Location, Record, Row, RowRef};
+use crate::batch::{Location, Record, RowRef};
 use crate::mvcc::image::{ImageError, ImageId};
 use crate::mvcc::{Rebuild, State};
 use crate::rows::{ReadError, RowReader, ScanFrom};
-use bytes::Bytes;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Rows absorbed at a time.
-const ROWS_MAX: usize = 4096;
 /// Live keys of an image that are compared with their rows.
 const SAMPLES: u64 = 32;
 
@@ -121,6 +120,8 @@ enum Unusable {
     Image(#[from] ImageError),
     #[error("it does not agree with row {0}")]
     Row(Location),
+    #[error(transparent)]
+    Gap(#[from] Gap),
     #[error("it knows more rows than there are")]
     Ahead,
     #[error(transparent)]
@@ -136,28 +137,16 @@ fn from_image(
     records: &[Record],
     end: Location,
 ) -> Result<Option<(State, Location)>, Unusable> {
-    let Some(mut state) = images.read(image)? else { return Ok(None) };
+    let Some(state) = images.read(image)? else { return Ok(None) };
     let covered = state.next_location;
     if covered > end {
         return Err(Unusable::Ahead);
     }
-    // Leases first: keys are attached to them.
-    state.absorb(&Batch { records: records.to_vec(), ..Batch::default() });
-    let mut rows = Vec::new();
-    let mut absorb = |rows: &mut Vec<Row>| {
-        let batch = Batch { rows: std::mem::take(rows), ..Batch::default() };
-        state.absorb(&batch);
-    };
+    let mut replay = Replay::new(state, records);
     for segment in files.read().clone() {
-        read_rows(&segment, covered, &mut |row| {
-            let key = Bytes::copy_from_slice(row.key);
-            rows.push(Row { sub: row.sub, key, version: row.version, value: Bytes::new() });
-            if rows.len() == ROWS_MAX {
-                absorb(&mut rows);
-            }
-        })?;
+        read_rows(&segment, covered, &mut |row| replay.row(row.key, row.version))?;
     }
-    absorb(&mut rows);
+    let state = replay.finish()?;
     for sample in 0..state.keys().min(SAMPLES) {
         let (key, version) =
             state.nth(sample * state.keys() / SAMPLES.min(state.keys())).expect("there are so many keys");
@@ -187,7 +176,7 @@ fn from_rows(files: &RowFiles, records: &[Record]) -> Result<State, OpenError> {
     for part in parts {
         rebuild.append(part?);
     }
-    Ok(rebuild.finish())
+    Ok(compact_past_gaps(rebuild.finish()))
 }
 
 fn read_part(segments: &[Arc<Segment>]) -> Result<Rebuild, OpenError> {

@@ -5,11 +5,12 @@
 //! has forgotten, is never cut off; the start is refused then, and the files stay as they are.
 
 use super::error::OpenError;
-use super::segment::{self, Entry, Segment};
+use super::segment::{self, Segment};
 use super::writer::Tail;
 use crate::backend::format::{self, Commit, HEADER_BYTES, Header, Record as Stored, Trailer};
 use crate::batch::{Record, StoredRecord};
 use crate::mvcc::image::ImageId;
+use crate::threshold::Threshold;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Bytes read at a time.
-const READ_BYTES: usize = 4 << 20;
+const READ_BYTES: Threshold = Threshold::new(4 << 20, 1 << 10);
 
 pub struct Recovered {
     pub segments: Vec<Arc<Segment>>,
@@ -67,11 +68,12 @@ impl<'s> Scanner<'s> {
     /// Reads more; false at the end.
     fn fill(&mut self) -> io::Result<bool> {
         let left = self.buffer.len() - self.at;
-        let wanted = format::record_bytes(&self.buffer[self.at..]).max(READ_BYTES) as u64;
+        let wanted = format::record_bytes(&self.buffer[self.at..]).max(READ_BYTES.get()) as u64;
         let size = wanted.min(self.end.saturating_sub(self.offset)) as usize;
         if size <= left {
             return Ok(false);
         }
+        READ_BYTES.note(size);
         self.buffer.drain(..self.at);
         self.at = 0;
         self.buffer.resize(size, 0);
@@ -102,7 +104,7 @@ fn scan(segment: &Segment) -> io::Result<Option<Scan>> {
     loop {
         let offset = scanner.offset;
         match scanner.next()? {
-            Some((Stored::Row(row), size)) => rows.push((row.version, offset, size as u64)),
+            Some((Stored::Row(row), _)) => rows.push((row.version, offset)),
             Some((Stored::Stored(record), _)) => stored.push(Ok(record)),
             Some((Stored::Image(id), _)) => stored.push(Err(id)),
             Some((Stored::Commit(commit), _)) => {
@@ -117,13 +119,7 @@ fn scan(segment: &Segment) -> io::Result<Option<Scan>> {
                 }
                 if !has_table {
                     segment.write(|table| {
-                        for (version, offset, size) in rows.drain(..) {
-                            if table.entries.is_empty() {
-                                table.first_revision = version.mod_revision;
-                            }
-                            let delta = version.location - segment.header.first;
-                            table.push(Entry::new(delta as u32, offset, version.is_tombstone()), size);
-                        }
+                        rows.iter().for_each(|(version, at)| table.push(segment.header.first, version, *at));
                     });
                 }
                 rows.clear();
@@ -134,7 +130,9 @@ fn scan(segment: &Segment) -> io::Result<Option<Scan>> {
         }
     }
     let Some(first) = first else { return Ok(None) };
-    segment.write(|table| table.end = committed);
+    if !has_table {
+        segment.write(|table| table.extend_to(committed));
+    }
     Ok(Some(Scan { records, image, first, last, end: committed }))
 }
 

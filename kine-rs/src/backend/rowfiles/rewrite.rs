@@ -7,13 +7,15 @@
 use super::Options;
 use super::files::RowFiles;
 use super::fill::{Filler, WriteSpeed};
-use super::segment::{self, Entry, Segment, Usage};
+use super::segment::{self, Segment};
 use super::sync::Progress;
+use super::table::{Entry, Usage};
 use crate::backend::background;
 use crate::backend::format::Commit;
 use crate::backend::paths::{directory_of, sync_directory};
 use crate::mvcc::State;
 use crate::priority;
+use crate::threshold::Threshold;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -25,7 +27,7 @@ use std::time::{Duration, Instant};
 /// Pause after a failure, such as a full disk.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Rows copied at a time.
-const ROWS_MAX: usize = 256;
+const ROWS_MAX: Threshold = Threshold::new(256, 4);
 /// Tombstones that wait for older files may take up to one byte in this many. With more, the oldest file with dead values is rewritten,
 /// even if it has only a few.
 const TOMBSTONES_SHARE: u64 = 16;
@@ -193,6 +195,8 @@ impl Task {
             usage.dead_values + if is_clean_before(at) { usage.dead_tombstones } else { 0 }
         };
         let is_worthwhile = |at: usize| match goal {
+            // A file without rows: its records were about leases, for instance, and later files repeat those that still count.
+            _ if complete[at].1 == Usage::default() => true,
             Goal::Worthwhile => gain(at) > 0 && gain(at) >= complete[at].1.live,
             Goal::All => gain(at) > 0,
         };
@@ -255,7 +259,8 @@ impl Task {
         let first = &run.segments[0];
         let mut filler = Filler::begin(temporary(first), first.header, WriteSpeed::Gentle)?;
         for (segment, kept) in run.segments.iter().zip(kept) {
-            for spans in kept.chunks(ROWS_MAX) {
+            for spans in kept.chunks(ROWS_MAX.get()) {
+                ROWS_MAX.note(spans.len());
                 segment.visit(spans, &mut |_, row| filler.row(&row)).map_err(io::Error::other)?;
                 filler.flush()?;
             }

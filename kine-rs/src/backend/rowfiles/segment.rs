@@ -1,12 +1,15 @@
-//! One row file, and the table of its rows in memory.
+//! One row file.
 //!
 //! Invariants: rows are in the order of their locations. Bytes of a file never change once they were written; only the last file
-//! grows. The table keeps dead rows until the file is rewritten, because it says what the disk has.
+//! grows.
 
-use crate::backend::format::{self, ALIGNMENT, Commit, HEADER_BYTES, Header, Record, TRAILER_BYTES, Trailer};
+use super::table::{ENTRY_BYTES, Entry, Table};
+use crate::backend::format::{self, Commit, HEADER_BYTES, Header, Record, TRAILER_BYTES, Trailer};
 use crate::batch::{Location, Record as StoreRecord, RowRef};
+use crate::invariant::enforce_in_tests;
 use crate::mvcc::image::ImageId;
 use crate::rows::ReadError;
+use crate::threshold::Threshold;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -17,8 +20,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 const POISONED: &str = "no holder of a table panics";
 
-/// Bytes of the table per row, on disk.
-const ENTRY_BYTES: usize = 8;
+/// Rows with a smaller distance are read together, up to a size.
+const GAP_MAX: Threshold = Threshold::new(16 << 10, 256);
+const READ_BYTES_MAX: Threshold = Threshold::new(1 << 20, 2 << 10);
 
 pub struct Segment {
     pub header: Header,
@@ -28,91 +32,6 @@ pub struct Segment {
     /// The file is complete, and all of it is durable.
     pub is_sealed: AtomicBool,
     table: RwLock<Table>,
-}
-
-/// Place of a row: its location, less the first of the file; and its offset in units of `ALIGNMENT`, with two flags.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry {
-    pub delta: u32,
-    place: u32,
-}
-
-const DEAD: u32 = 1 << 31;
-const TOMBSTONE: u32 = 1 << 30;
-
-impl Entry {
-    pub fn new(delta: u32, offset: u64, is_tombstone: bool) -> Entry {
-        let place = (offset / ALIGNMENT) as u32;
-        assert!(place < TOMBSTONE, "a file is shorter than 8 GiB");
-        Entry { delta, place: place | if is_tombstone { TOMBSTONE } else { 0 } }
-    }
-
-    pub fn offset(self) -> u64 {
-        u64::from(self.place & (TOMBSTONE - 1)) * ALIGNMENT
-    }
-
-    pub fn is_dead(self) -> bool {
-        self.place & DEAD != 0
-    }
-
-    pub fn is_tombstone(self) -> bool {
-        self.place & TOMBSTONE != 0
-    }
-}
-
-#[derive(Default)]
-pub struct Table {
-    pub entries: Vec<Entry>,
-    /// End of the records.
-    pub end: u64,
-    pub first_revision: i64,
-    pub usage: Usage,
-}
-
-/// Bytes of rows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    pub live: u64,
-    pub dead_values: u64,
-    pub dead_tombstones: u64,
-}
-
-impl Table {
-    pub fn push(&mut self, entry: Entry, bytes: u64) {
-        self.entries.push(entry);
-        self.usage.live += bytes;
-        self.end = entry.offset() + bytes;
-    }
-
-    /// Locations are nearly dense, so the place of a row is guessed first.
-    fn find(&self, delta: u32) -> Option<usize> {
-        let guess = (delta as usize).min(self.entries.len().checked_sub(1)?);
-        if self.entries[guess].delta == delta {
-            return Some(guess);
-        }
-        self.entries[..=guess].binary_search_by_key(&delta, |entry| entry.delta).ok()
-    }
-
-    /// Bytes of the file in which the row is; other records can follow it there.
-    pub fn span(&self, at: usize) -> Range<u64> {
-        let end = self.entries.get(at + 1).map_or(self.end, |next| next.offset());
-        self.entries[at].offset()..end
-    }
-
-    /// Marks a row as dead. Returns its size; 0 if it was dead or is not here.
-    pub fn remove(&mut self, delta: u32) -> u64 {
-        let Some(at) = self.find(delta).filter(|at| !self.entries[*at].is_dead()) else { return 0 };
-        let span = self.span(at);
-        let bytes = (span.end - span.start).min(self.usage.live);
-        self.entries[at].place |= DEAD;
-        self.usage.live -= bytes;
-        if self.entries[at].is_tombstone() {
-            self.usage.dead_tombstones += bytes;
-        } else {
-            self.usage.dead_values += bytes;
-        }
-        bytes
-    }
 }
 
 impl Segment {
@@ -126,7 +45,7 @@ impl Segment {
             file,
             seed: format::seed(header.id),
             is_sealed: AtomicBool::new(false),
-            table: RwLock::new(Table { end: HEADER_BYTES as u64, ..Table::default() }),
+            table: RwLock::default(),
         })
     }
 
@@ -136,7 +55,7 @@ impl Segment {
         let sealed = read_table(&file, seed)?;
         let (table, trailer) = match sealed {
             Some((table, trailer)) => (table, Some(trailer)),
-            None => (Table { end: HEADER_BYTES as u64, ..Table::default() }, None),
+            None => (Table::default(), None),
         };
         let segment = Segment {
             header,
@@ -154,17 +73,17 @@ impl Segment {
     }
 
     pub fn write<T>(&self, write: impl FnOnce(&mut Table) -> T) -> T {
-        write(&mut self.table.write().expect(POISONED))
+        let mut table = self.table.write().expect(POISONED);
+        let result = write(&mut table);
+        enforce_in_tests(|| table.check());
+        result
     }
 
     /// Completes the file, whose records are durable, with the table of its rows. It takes the place of all files up to `replaces`.
     pub fn seal(&self, commit: Commit, replaces: u64, fsync: bool) -> io::Result<()> {
         let (bytes, end) = self.read(|table| {
             let mut bytes = Vec::with_capacity(table.entries.len() * ENTRY_BYTES + TRAILER_BYTES);
-            for entry in &table.entries {
-                bytes.extend_from_slice(&entry.delta.to_le_bytes());
-                bytes.extend_from_slice(&(entry.place & !DEAD).to_le_bytes());
-            }
+            table.entries.iter().for_each(|entry| entry.encode(&mut bytes));
             let trailer = Trailer {
                 rows: table.entries.len() as u64,
                 records_end: table.end,
@@ -234,16 +153,13 @@ impl Segment {
         spans: &[Range<u64>],
         each: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), ReadError> {
-        /// Rows with a smaller distance are read together, up to a size.
-        const GAP_MAX: u64 = 16 << 10;
-        const READ_BYTES_MAX: u64 = 1 << 20;
         let (mut buffer, mut done) = (Vec::new(), 0);
         while done < spans.len() {
             let start = spans[done].start;
             let mut last = done;
             while let Some(next) = spans.get(last + 1)
-                && next.start <= spans[last].end + GAP_MAX
-                && next.end - start <= READ_BYTES_MAX
+                && !GAP_MAX.is_exceeded(next.start.saturating_sub(spans[last].end))
+                && !READ_BYTES_MAX.is_exceeded(next.end - start)
             {
                 last += 1;
             }
@@ -300,17 +216,8 @@ fn read_table(file: &File, seed: u32) -> io::Result<Option<(Table, Trailer)>> {
     if !format::verifies(seed, &bytes) {
         return Ok(None);
     }
-    let number = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().expect("four bytes"));
-    let entries = bytes[..bytes.len() - TRAILER_BYTES].chunks_exact(ENTRY_BYTES);
-    let entries =
-        entries.map(|entry| Entry { delta: number(&entry[..4]), place: number(&entry[4..]) }).collect();
-    let mut table = Table {
-        entries,
-        end: trailer.records_end,
-        first_revision: trailer.first_revision,
-        usage: Usage::default(),
-    };
-    table.usage.live = table.entries.first().map_or(0, |first| table.end - first.offset());
+    let entries = bytes[..bytes.len() - TRAILER_BYTES].chunks_exact(ENTRY_BYTES).map(Entry::decode);
+    let table = Table::sealed(entries.collect(), &trailer);
     Ok(Some((table, trailer)))
 }
 
@@ -332,7 +239,7 @@ pub fn begin(
     format::put_commit(&mut bytes, segment.seed, commit);
     segment.file.write_all_at(&bytes, 0)?;
     let end = bytes.len() as u64;
-    segment.write(|table| table.end = end);
+    segment.write(|table| table.extend_to(end));
     Ok((segment, end))
 }
 

@@ -6,17 +6,18 @@
 #[cfg(test)]
 mod tests;
 
-use super::Options;
 use super::files::RowFiles;
 use super::rewrite::Rewriter;
-use super::segment::{Entry, Segment, begin, name};
+use super::segment::{Segment, begin, name};
 use super::sync::{Request, Syncer};
+use super::{FILE_BYTES, Options};
 use crate::backend::format::{self, Applied, Commit, Header};
 use crate::backend::sqlite::LockFile;
 use crate::batch::{Batch, Location, Record, Version};
 use crate::mvcc::State;
 use crate::mvcc::image::ImageId;
 use crate::rows::{CommitError, ReadError, RowReader, Rows, Size};
+use crate::threshold::Threshold;
 use bytes::Bytes;
 use raftstore::log::is_temporary;
 use std::fs::File;
@@ -26,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Bytes after which the rows are made durable, so that the log can forget them.
-const SYNC_BYTES: u64 = 8 << 20;
+const SYNC_BYTES: Threshold = Threshold::new(8 << 20, 8 << 10);
 /// Size to which the write buffer shrinks after a large batch.
 const BUFFER_BYTES_KEPT: usize = 1 << 20;
 /// Written to find out whether a full disk has space again.
@@ -55,7 +56,6 @@ pub struct RowWriter {
 struct Buffered {
     version: Version,
     offset: u64,
-    bytes: u64,
 }
 
 /// The end of the last file.
@@ -101,6 +101,7 @@ impl RowWriter {
 
     /// Begins the next file if the last one is complete. `records` are those of the state after the last batch.
     pub fn rotate(&mut self, records: impl FnOnce() -> Vec<Record>) -> Result<(), CommitError> {
+        FILE_BYTES.note(self.offset);
         if self.offset >= self.complete_at { self.begin_file(&records()) } else { Ok(()) }
     }
 
@@ -118,8 +119,7 @@ impl RowWriter {
             for row in &batch.rows {
                 let begin = self.buffer.len();
                 format::put_row(&mut self.buffer, self.current.seed, &row.into());
-                let bytes = (self.buffer.len() - begin) as u64;
-                rows.push(Buffered { version: row.version, offset: begin as u64, bytes });
+                rows.push(Buffered { version: row.version, offset: begin as u64 });
                 next_location = row.version.location + 1;
             }
             for record in &batch.records {
@@ -144,22 +144,20 @@ impl RowWriter {
         }
         let (segment, offset) = (&self.current, self.offset);
         let size = self.buffer.len() as u64;
-        segment.write(|table| {
-            for Buffered { version, offset: at, bytes } in rows {
-                if table.entries.is_empty() {
-                    table.first_revision = version.mod_revision;
-                }
-                let delta = version.location - segment.header.first;
-                table.push(Entry::new(delta as u32, offset + at, version.is_tombstone()), *bytes);
+        let added = segment.write(|table| {
+            let live = table.usage.live;
+            for Buffered { version, offset: at } in rows {
+                table.push(segment.header.first, version, offset + at);
             }
-            table.end = offset + size;
+            table.extend_to(offset + size);
+            table.usage.live - live
         });
-        self.files.live.fetch_add(rows.iter().map(|row| row.bytes).sum(), Ordering::Relaxed);
+        self.files.live.fetch_add(added, Ordering::Relaxed);
         self.files.allocated.fetch_add(size, Ordering::Relaxed);
         (self.offset, self.commit) = (offset + size, commit);
         self.buffer.shrink_to(BUFFER_BYTES_KEPT);
         self.unsynced += size;
-        if self.unsynced >= SYNC_BYTES {
+        if SYNC_BYTES.is_reached(self.unsynced) {
             self.unsynced = 0;
             self.syncer.ask(Request::Sync(self.current.clone(), commit));
         }
@@ -179,7 +177,8 @@ impl RowWriter {
             }
             begun => begun.map_err(failed)?,
         };
-        self.complete_at = self.options.file_bytes;
+        // With very many leases the records alone are as large as a file.
+        self.complete_at = offset + self.options.file_bytes;
         let segment = Arc::new(segment);
         self.files.write().push(segment.clone());
         self.files.allocated.fetch_add(offset, Ordering::Relaxed);

@@ -7,6 +7,7 @@
 use super::Place;
 use super::connection::{Connection, now, push_bytes};
 use crate::batch::{Batch, Record, StoredRecord};
+use crate::threshold::Threshold;
 use bytes::Bytes;
 use sqlx::Error;
 use sqlx::error::DatabaseError;
@@ -14,9 +15,9 @@ use sqlx::mysql::MySqlDatabaseError;
 use sqlx::postgres::PgDatabaseError;
 use std::collections::HashMap;
 
-/// MySQL takes statements of a bounded length (`max_allowed_packet`, at least 16 MiB by default in the releases we support). Longer
-/// text is sent in pieces.
-const TEXT_BYTES_MAX: usize = 8 << 20;
+/// MySQL takes statements of a bounded length (`max_allowed_packet`, at least 16 MiB by default in the releases we support). Text is
+/// sent in pieces, each of which ends with the row that takes it above this size.
+const TEXT_BYTES_MAX: Threshold = Threshold::new(4 << 20, 8 << 10);
 /// Codes for NULL in a column that can't have it.
 const NULL_REFUSED_BY_MYSQL: u16 = 1048;
 const NULL_REFUSED_BY_POSTGRES: &str = "23502";
@@ -240,7 +241,7 @@ fn texts(connection: &Connection, appending: &Appending<'_>) -> Vec<String> {
             text.bytes(&row.key);
             text.push(",");
             text.bytes(&row.value);
-            let is_full = text.last().len() > TEXT_BYTES_MAX / 2;
+            let is_full = TEXT_BYTES_MAX.is_exceeded(text.last().len());
             text.push(if is_full || rows.peek().is_none() { ");" } else { ")," });
             if is_full {
                 text.split();

@@ -7,10 +7,11 @@ use super::append::{Appending, append};
 use super::connection::{Connection, quick};
 use super::failure::Failure;
 use crate::batch::{Batch, Record, Row};
+use crate::threshold::Threshold;
 
 /// Rows and records, and bytes of rows, that are sent at a time.
-const ITEMS_MAX: usize = 1000;
-const BYTES_MAX: usize = 2 << 20;
+const ITEMS_MAX: Threshold = Threshold::new(1000, 32);
+const BYTES_MAX: Threshold = Threshold::new(2 << 20, 64 << 10);
 
 pub struct Filler<'a> {
     pub(super) connection: &'a mut Connection,
@@ -51,7 +52,8 @@ impl<'a> Filler<'a> {
 
     async fn send_if_full(&mut self) -> Result<(), Failure> {
         let items = self.unsent.rows.len() + self.unsent.records.len();
-        if items < ITEMS_MAX && self.unsent_bytes < BYTES_MAX { Ok(()) } else { self.send().await }
+        let is_full = ITEMS_MAX.is_reached(items) || BYTES_MAX.is_reached(self.unsent_bytes);
+        if is_full { self.send().await } else { Ok(()) }
     }
 
     async fn send(&mut self) -> Result<(), Failure> {

@@ -2,6 +2,7 @@
 
 use super::Place;
 use super::connection::{Columns, Connection};
+use crate::backend::gaps::compact_past_gaps;
 use crate::batch::{Record, Row, StoredRecord, Version};
 use crate::mvcc::{Rebuild, State};
 use bytes::Bytes;
@@ -38,7 +39,7 @@ pub async fn load(connection: &mut Connection, term: u64) -> Result<Loaded, Erro
                 FROM kine_rows ORDER BY location";
     connection.query(rows, &[], row).await?;
     connection.run("COMMIT".to_owned()).await?;
-    let mut state = rebuild.finish();
+    let mut state = compact_past_gaps(rebuild.finish());
     // The newest rows may be compacted, but their locations are taken.
     state.next_location = place.next_location as u64;
     (state.index, state.term) = (place.seq as u64, term);

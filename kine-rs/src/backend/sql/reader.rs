@@ -8,6 +8,7 @@ use super::{Background, PATIENCE, RETRY_AFTER};
 use crate::batch::{Location, Row, RowRef, Version};
 use crate::metrics::database::Database;
 use crate::rows::{ReadError, RowReader, ScanFrom};
+use crate::threshold::Threshold;
 use bytes::Bytes;
 use sqlx::Error;
 use std::sync::{Arc, Mutex};
@@ -16,8 +17,8 @@ use std::time::Instant;
 /// Idle connections kept. More are opened when more threads read at once, whose number the runtime bounds.
 const IDLE_MAX: usize = 4;
 /// Rows and bytes of values that one statement reads.
-const ROWS_MAX: usize = 1000;
-const BYTES_MAX: u64 = 8 << 20;
+const ROWS_MAX: Threshold = Threshold::new(1000, 32);
+const BYTES_MAX: Threshold = Threshold::new(8 << 20, 64 << 10);
 
 pub struct Reader {
     address: Arc<Address>,
@@ -104,7 +105,7 @@ pub fn pieces(versions: &[Version]) -> impl Iterator<Item = std::ops::Range<usiz
     let mut start = 0;
     std::iter::from_fn(move || {
         let (mut end, mut bytes) = (start, 0);
-        while end < versions.len() && end - start < ROWS_MAX && bytes < BYTES_MAX {
+        while end < versions.len() && !ROWS_MAX.is_reached(end - start) && !BYTES_MAX.is_reached(bytes) {
             bytes += u64::from(versions[end].value_len);
             end += 1;
         }
@@ -134,26 +135,23 @@ impl RowReader for Reader {
         bytes_max: usize,
         each: &mut dyn FnMut(RowRef<'_>),
     ) -> Result<(), ReadError> {
-        let heads = self.scan_heads(from, rows_max)?;
-        let mut bytes = 0;
-        let last = heads.iter().find(|row| {
-            bytes += row.version.value_len as usize;
-            bytes >= bytes_max
-        });
-        let (Some(first), Some(last)) = (heads.first(), last.or(heads.last())) else { return Ok(()) };
-        let bounds =
-            [Value::Number(first.version.location as i64), Value::Number(last.version.location as i64)];
-        let rows = self.read(async |connection| {
-            let mut rows = Vec::new();
-            let take = |row: &dyn Columns| {
-                rows.push(load::row(row)?);
-                Ok(())
-            };
-            const ROWS: &str = concat!(columns!(), "WHERE location BETWEEN ? AND ? ORDER BY location");
-            connection.query(ROWS, &bounds, take).await?;
-            Ok(rows)
-        })?;
-        rows.iter().map(RowRef::from).for_each(each);
+        // Compaction can remove all of the rows between the two statements. No rows at all would mean the end of the store.
+        while let Some(bounds) = bounds(&self.scan_heads(from, rows_max)?, bytes_max) {
+            let rows = self.read(async |connection| {
+                let mut rows = Vec::new();
+                let take = |row: &dyn Columns| {
+                    rows.push(load::row(row)?);
+                    Ok(())
+                };
+                const ROWS: &str = concat!(columns!(), "WHERE location BETWEEN ? AND ? ORDER BY location");
+                connection.query(ROWS, &bounds, take).await?;
+                Ok(rows)
+            })?;
+            if !rows.is_empty() {
+                rows.iter().map(RowRef::from).for_each(each);
+                break;
+            }
+        }
         Ok(())
     }
 
@@ -177,6 +175,16 @@ impl RowReader for Reader {
             Ok(rows)
         })
     }
+}
+
+/// Locations of the first row, and of the one with which the values reach `bytes_max`, or else of the last.
+fn bounds(heads: &[Row], bytes_max: usize) -> Option<[Value<'static>; 2]> {
+    let mut bytes = 0;
+    let last = heads.iter().find(|row| {
+        bytes += row.version.value_len as usize;
+        bytes >= bytes_max
+    });
+    Some([heads.first()?, last.or(heads.last())?].map(|row| Value::Number(row.version.location as i64)))
 }
 
 /// The first location at or above `revision`: rows are in the order of both, so it is found by halving.

@@ -16,6 +16,7 @@ use crate::batch::{Batch, LEVEL, Location, Row, Version};
 use crate::fatal::stop_process;
 use crate::mvcc::image::ImageId;
 use crate::rows::{Appended, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, Ticket};
+use crate::threshold::Threshold;
 use bytes::Bytes;
 use std::cell::Cell;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
 /// Batches taken in at a time.
-const BATCHES_MAX: i64 = 64;
+const BATCHES_MAX: Threshold = Threshold::new(64, 4);
 /// Pause between attempts to reach a database that has been away for long. Commands are refused in between.
 const RETRY_RARELY: Duration = Duration::from_secs(1);
 /// Time for which a database may lack the last batch that this process knows. A replica that took over can still be applying what it
@@ -270,7 +271,7 @@ impl Session {
             batches.push((place, Bytes::copy_from_slice(&row.bytes(3)?)));
             Ok(())
         };
-        let from = [Value::Number(self.at.seq), Value::Number(BATCHES_MAX)];
+        let from = [Value::Number(self.at.seq), Value::Number(BATCHES_MAX.get() as i64)];
         quick(&address, connection.query(BATCHES, &from, take)).await?;
         match batches.first() {
             Some((first, _)) if *first == self.at => {}
@@ -284,7 +285,7 @@ impl Session {
                 return Err(failure.into());
             }
         }
-        let is_full = batches.len() as i64 == BATCHES_MAX;
+        let is_full = BATCHES_MAX.is_reached(batches.len());
         let (first, last) = (self.at.next_location, batches[batches.len() - 1].0);
         let mut batches = batches.into_iter().skip(1).peekable();
         let mut rows = Vec::new();

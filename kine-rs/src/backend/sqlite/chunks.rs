@@ -7,13 +7,14 @@
 
 use crate::backend::format::{self, Record};
 use crate::batch::{Location, Row, RowRef};
+use crate::threshold::Threshold;
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension};
 
 /// Bytes at which a chunk is complete. Reading one value reads its whole chunk.
-const CHUNK_BYTES: usize = 4096;
+const CHUNK_BYTES: Threshold = Threshold::new(4096, 512);
 /// A walk reads up to this many unneeded rows on its way to the next one, instead of searching for that.
-const GAP_MAX: u64 = 64;
+const GAP_MAX: Threshold = Threshold::new(64, 4);
 
 /// Value that the checksums of rows begin with.
 fn seed() -> u32 {
@@ -35,7 +36,7 @@ pub(super) struct Packer {
 impl Packer {
     /// Adds the next row, in the caller's transaction.
     pub fn add(&mut self, connection: &Connection, row: &RowRef<'_>) -> rusqlite::Result<()> {
-        if self.rows.len() + row.key.len() + row.value.len() > CHUNK_BYTES {
+        if CHUNK_BYTES.is_exceeded(self.rows.len() + row.key.len() + row.value.len()) {
             self.finish(connection)?;
         }
         format::put_row(&mut self.rows, seed(), row);
@@ -157,7 +158,7 @@ pub(super) fn visit(
             let Some(chunk) = chunks.next()? else { return Ok(Some(locations[next])) };
             let last: Location = chunk.get(0)?;
             if last < locations[next] {
-                if locations[next] - last > GAP_MAX {
+                if GAP_MAX.is_exceeded(locations[next] - last) {
                     break;
                 }
                 continue;

@@ -13,9 +13,11 @@ use super::file::OpenError;
 use super::records::{compact_revision, meta};
 use crate::backend::image_files::ImageFiles;
 use crate::backend::paths::beside;
+use crate::backend::replay::Gap;
 use crate::batch::{Bucket, StoredRecord};
 use crate::mvcc::image::{ImageError, ImageId};
 use crate::mvcc::{Known, Location, State, Version};
+use crate::threshold::Threshold;
 use rusqlite::Connection;
 use std::path::Path;
 
@@ -39,7 +41,7 @@ pub(super) fn image_record(image: Option<ImageId>) -> StoredRecord {
 /// Live keys compared with their rows before anything is served.
 const SAMPLES: u64 = 32;
 /// Rows compared at a time afterwards.
-const COMPARED_ROWS_MAX: usize = 4096;
+const COMPARED_ROWS_MAX: Threshold = Threshold::new(4096, 16);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unusable {
@@ -49,6 +51,8 @@ pub(super) enum Unusable {
     Image(#[from] ImageError),
     #[error("it does not agree with row {0}")]
     Row(Location),
+    #[error(transparent)]
+    Gap(#[from] Gap),
     #[error("rows of {0} versions are missing")]
     Rows(u64),
     #[error("it is ahead of the database's compaction")]
@@ -91,7 +95,8 @@ pub(super) fn sample(connection: &Connection, state: &State) -> Result<(), Unusa
 pub(super) fn compare(connection: &Connection, state: &State) -> Result<(), Unusable> {
     let (mut live, mut past, mut from) = (0, 0, 0);
     loop {
-        let mut rows = chunks::heads(connection, from, COMPARED_ROWS_MAX)?;
+        let mut rows = chunks::heads(connection, from, COMPARED_ROWS_MAX.get())?;
+        COMPARED_ROWS_MAX.note(rows.len());
         rows.retain(|row| row.version.location < state.next_location);
         let Some(last) = rows.last() else { break };
         from = last.version.location + 1;
@@ -105,7 +110,7 @@ pub(super) fn compare(connection: &Connection, state: &State) -> Result<(), Unus
             }
         }
     }
-    let missing = state.keys() + state.past_from(state.compact_revision) - live - past;
+    let missing = state.kept_rows() - live - past;
     let compacted = compact_revision(connection)? > state.compact_revision;
     if missing == 0 || compacted { Ok(()) } else { Err(Unusable::Rows(missing)) }
 }

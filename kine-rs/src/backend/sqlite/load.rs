@@ -4,16 +4,14 @@ use super::chunks;
 use super::file::{OpenError, connect, from_sqlite};
 use super::index::{self, Unusable};
 use super::records;
+use crate::backend::gaps::compact_past_gaps;
 use crate::backend::image_files::ImageFiles;
-use crate::batch::{Batch, Location, Record, Row, Version};
+use crate::backend::replay::Replay;
+use crate::batch::{Location, Record, Version};
 use crate::mvcc::{REVISION_MAX, Rebuild, State};
-use bytes::Bytes;
 use rusqlite::{Connection, OpenFlags};
 use std::ops::Range;
 use std::path::Path;
-
-/// Rows absorbed at a time.
-const ROWS_MAX: usize = 4096;
 
 pub(super) struct Loaded {
     pub state: State,
@@ -45,22 +43,12 @@ fn from_image(
     files: &ImageFiles,
     records: &[Record],
 ) -> Result<Option<Loaded>, Unusable> {
-    let Some(mut state) = index::load(files, connection)? else { return Ok(None) };
+    let Some(state) = index::load(files, connection)? else { return Ok(None) };
     let (covered, revision) = (state.next_location, state.revision + 1);
-    // Leases first: keys are attached to them.
-    state.absorb(&Batch { records: records.to_vec(), ..Batch::default() });
-    let mut rows = Vec::new();
-    let mut absorb = |rows: &mut Vec<Row>| {
-        let batch = Batch { rows: std::mem::take(rows), ..Batch::default() };
-        state.absorb(&batch);
-    };
-    read_rows(path, connection, covered..i64::MAX as Location, revision, &mut |key, version| {
-        rows.push(Row { sub: 0, key: Bytes::copy_from_slice(key), version, value: Bytes::new() });
-        if rows.len() == ROWS_MAX {
-            absorb(&mut rows);
-        }
-    })?;
-    absorb(&mut rows);
+    let mut replay = Replay::new(state, records);
+    let later = covered..i64::MAX as Location;
+    read_rows(path, connection, later, revision, &mut |key, version| replay.row(key, version))?;
+    let state = replay.finish()?;
     index::sample(connection, &state)?;
     let rows = state.next_location - covered;
     tracing::info!(keys = state.keys(), rows, "read the image of the index and the rows after it");
@@ -72,7 +60,7 @@ fn from_rows(path: &Path, connection: &Connection, records: &[Record]) -> Result
     for part in read_all(path, connection)? {
         rebuild.append(part);
     }
-    Ok(Loaded { state: rebuild.finish(), covered: None })
+    Ok(Loaded { state: compact_past_gaps(rebuild.finish()), covered: None })
 }
 
 /// Reads all rows, a part of them per core. Parts are in order.

@@ -19,6 +19,7 @@ use crate::apply::{Identity, Term};
 use crate::backend::{Images, Opened, new_identity};
 use crate::batch::{Bucket, Location, StoredRecord};
 use crate::mvcc::State;
+use crate::threshold::Threshold;
 use rusqlite::{Connection, OpenFlags, config::DbConfig};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +29,7 @@ const SQLITE_VERSION_MIN: i32 = 3_051_003;
 
 /// A file up to this size is checked before anything is served; a larger one beside the first requests, because reading
 /// all of it would hold up a restart for seconds.
-const CHECK_FIRST_BYTES_MAX: u64 = 64 << 20;
+const CHECK_FIRST_BYTES_MAX: Threshold = Threshold::new(64 << 20, 256 << 10);
 
 /// Time that the writer waits for another program's transaction before it logs who holds the lock, and waits on.
 const LOCK_REPORTED_AFTER: Duration = Duration::from_secs(1);
@@ -88,7 +89,7 @@ pub(in crate::backend) fn open_database(options: &Options) -> Result<Database, O
             .and_then(|()| create_tables(&connection))
             .and_then(|()| connection.execute_batch("COMMIT"))
             .map_err(failed)?;
-    } else if bytes <= CHECK_FIRST_BYTES_MAX || owner == Owner::Earlier {
+    } else if !CHECK_FIRST_BYTES_MAX.is_exceeded(bytes) || owner == Owner::Earlier {
         check_integrity(path, &connection)?;
     }
     if owner == Owner::Earlier {
@@ -100,7 +101,7 @@ pub(in crate::backend) fn open_database(options: &Options) -> Result<Database, O
     state.term = identity.term.get();
     let reader = Arc::new(SqliteReader::new(path.clone(), file.clone()).map_err(failed)?);
     let loaded = covered.map(|_| LoadedIndex { state: state.clone(), files: files.clone() });
-    let pages = (bytes > CHECK_FIRST_BYTES_MAX).then_some(Pages);
+    let pages = CHECK_FIRST_BYTES_MAX.is_exceeded(bytes).then_some(Pages);
     let check = IntegrityCheck::start(path.clone(), pages, loaded).map_err(failed)?;
     let mut writer = SqliteWriter::new(connection, options, file, lock, check).map_err(failed)?;
     writer.begin_run(records).map_err(failed)?;

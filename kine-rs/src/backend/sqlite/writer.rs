@@ -15,6 +15,7 @@ use crate::backend::space::Space;
 use crate::batch::{Batch, Bucket, Location, StoredRecord, Version};
 use crate::mvcc::image::ImageId;
 use crate::rows::{Appended, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, copied};
+use crate::threshold::Threshold;
 use bytes::Bytes;
 use rusqlite::hooks::Wal;
 use rusqlite::{Connection, ffi};
@@ -28,7 +29,7 @@ use std::time::{Duration, Instant};
 const CHECKPOINT_BYTES: u64 = 4 << 20;
 /// Size of the WAL from which on the writer finishes a checkpoint itself, so that the WAL starts over. All clients wait meanwhile, so it does
 /// this once the background checkpoint has left little to do, or the WAL has twice this size.
-const WAL_BYTES_MAX: u64 = 32 << 20;
+const WAL_BYTES_MAX: Threshold = Threshold::new(32 << 20, 1 << 20);
 const LAST_PART_BYTES: u64 = 512 << 10;
 /// Free space that always stays in the file. The rest is given back without a request only if at most this much data has to be copied,
 /// because writes wait meanwhile.
@@ -225,8 +226,9 @@ impl SqliteWriter {
         }
         let unmoved = bytes.saturating_sub(self.checkpointer.moved_pages() * self.page_size);
         // The parts become smaller as the WAL grows.
-        let part = CHECKPOINT_BYTES.min(WAL_BYTES_MAX.saturating_sub(bytes) / 2).max(LAST_PART_BYTES / 2);
-        if bytes >= WAL_BYTES_MAX && (unmoved <= LAST_PART_BYTES || bytes >= 2 * WAL_BYTES_MAX) {
+        let bytes_max = WAL_BYTES_MAX.get() as u64;
+        let part = CHECKPOINT_BYTES.min(bytes_max.saturating_sub(bytes) / 2).max(LAST_PART_BYTES / 2);
+        if WAL_BYTES_MAX.is_reached(bytes) && (unmoved <= LAST_PART_BYTES || bytes >= 2 * bytes_max) {
             self.connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(())).or_else(|error| {
                 if is_full(&self.connection, &error) { Ok(()) } else { Err(fatal(error)) }
             })?;

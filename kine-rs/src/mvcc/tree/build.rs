@@ -2,6 +2,7 @@
 
 use super::leaf::{Leaf, common};
 use super::{BRANCH_CHILDREN_MAX, Branch, Child, LEAF_BYTES_MAX, LEAF_ENTRIES_MAX, LeafValue, Node, Tree};
+use crate::invariant::{enforce, ensure};
 
 /// Builds the packed leaves left to right, then the levels above them.
 pub struct Builder<R: LeafValue> {
@@ -23,7 +24,9 @@ impl<R: LeafValue> Default for Builder<R> {
 impl<R: LeafValue> Builder<R> {
     pub(super) fn push(&mut self, key: &[u8], record: &R) {
         // Leave an eighth free, so that the first insert after a restart does not split every leaf it meets.
-        if self.ends.len() == LEAF_ENTRIES_MAX * 7 / 8 || self.bytes.len() > LEAF_BYTES_MAX * 7 / 8 {
+        if self.ends.len() == LEAF_ENTRIES_MAX.get() * 7 / 8
+            || self.bytes.len() > LEAF_BYTES_MAX.get() * 7 / 8
+        {
             self.close_leaf();
         }
         self.bytes.extend_from_slice(key);
@@ -51,7 +54,7 @@ impl<R: LeafValue> Builder<R> {
         leaf.bytes.shrink_to_fit();
         let (first, last) = (first.to_vec(), last.to_vec());
         let in_order = self.leaf(&first, last, Child::of(Node::Leaf(leaf)));
-        debug_assert!(in_order, "entries ascend");
+        enforce(ensure(in_order, "the leaves of the index ascend"));
         self.bytes.clear();
         self.ends.clear();
     }
@@ -78,7 +81,7 @@ impl<R: LeafValue> Builder<R> {
             let mut nodes = level.into_iter().peekable();
             while let Some((separator, first)) = nodes.next() {
                 let mut branch = Branch { children: vec![first], separators: Vec::new(), ends: Vec::new() };
-                while branch.children.len() < BRANCH_CHILDREN_MAX * 7 / 8
+                while branch.children.len() < BRANCH_CHILDREN_MAX.get() * 7 / 8
                     && let Some((separator, child)) = nodes.next()
                 {
                     branch.insert_child(branch.children.len(), &separator, child);

@@ -179,7 +179,9 @@ impl Leaf {
 
     pub(super) fn split_if_full(&mut self, inserted: &[u8]) -> Option<(Vec<u8>, Leaf)> {
         let count = self.len();
-        if count <= LEAF_ENTRIES_MAX && (self.bytes.len() <= LEAF_BYTES_MAX || count < 2) {
+        if !LEAF_ENTRIES_MAX.is_exceeded(count)
+            && (count < 2 || !LEAF_BYTES_MAX.is_exceeded(self.bytes.len()))
+        {
             return None;
         }
         // Keys that arrive in order would leave every leaf half empty: split at the end for them.

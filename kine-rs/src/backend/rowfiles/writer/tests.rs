@@ -16,6 +16,8 @@ const STEPS: usize = 150;
 /// A store, and the log that it follows.
 struct Store {
     random: StdRng,
+    /// Number of distinct keys.
+    keys: u32,
     options: Options,
     database: PathBuf,
     log: Vec<Arc<Batch>>,
@@ -32,6 +34,7 @@ impl Store {
         let options = Options { dir: dir.join("rows"), fsync: false, file_bytes: 3000 };
         let mut store = Store {
             random: StdRng::seed_from_u64(seed),
+            keys: KEYS,
             database: dir.join("state.db"),
             options,
             log: Vec::new(),
@@ -56,23 +59,31 @@ impl Store {
         &mut self.opened.as_mut().unwrap().state
     }
 
+    /// A compaction, or a few changes of any keys.
     fn batch(&mut self) -> Batch {
+        if self.random.random_ratio(1, 6) {
+            let State { compact_revision, revision, .. } = *self.state();
+            let compacted = self.random.random_range(compact_revision.max(1)..=revision);
+            return Batch { term: 1, records: vec![Record::CompactRevision(compacted)], ..Batch::default() };
+        }
+        let count = self.random.random_range(1..4);
+        let change = |_| (self.random.random_range(0..self.keys), self.random.random_ratio(1, 3));
+        let changes: Vec<(u32, bool)> = (0..count).map(change).collect();
+        self.changes(changes)
+    }
+
+    /// One revision that writes each of the keys, or deletes it if that is wanted and it exists.
+    fn changes(&mut self, changes: impl IntoIterator<Item = (u32, bool)>) -> Batch {
         let mut next = self.state().clone();
         let mut batch = Batch { term: 1, ..Batch::default() };
-        if self.random.random_ratio(1, 6) {
-            batch.records.push(Record::CompactRevision(
-                self.random.random_range(next.compact_revision.max(1)..=next.revision),
-            ));
-            return batch;
-        }
         let revision = next.revision + 1;
-        for sub in 0..self.random.random_range(1..4) {
-            let key = format!("key{}", self.random.random_range(0..KEYS));
+        for (sub, (key, deletes)) in (0..).zip(changes) {
+            let key = format!("key{key}");
             let old = next.get(key.as_bytes());
             let location = next.next_location;
             let value = "v".repeat(self.random.random_range(0..200));
             let (version, value) = match old {
-                Some(_) if self.random.random_ratio(1, 3) => (0, String::new()),
+                Some(_) if deletes => (0, String::new()),
                 _ => (old.map_or(1, |old| old.version + 1), value),
             };
             let version = Version {
@@ -88,6 +99,25 @@ impl Store {
             batch.rows.push(row);
         }
         batch
+    }
+
+    /// Adds a batch to the log, and stores it.
+    fn append(&mut self, batch: Batch) {
+        let batch = Arc::new(batch);
+        self.log.push(batch.clone());
+        self.store(batch);
+    }
+
+    fn compact_all(&mut self) {
+        let revision = self.state().revision;
+        self.append(Batch { records: vec![Record::CompactRevision(revision)], ..Batch::default() });
+        self.compact();
+    }
+
+    fn defragment(&mut self) {
+        let Opened { writer, state, .. } = self.opened.as_mut().unwrap();
+        writer.set_garbage_apart(|| state.records()).unwrap();
+        writer.defragment().unwrap();
     }
 
     fn store(&mut self, batch: Arc<Batch>) {
@@ -159,7 +189,16 @@ impl Store {
         }
         assert_eq!((state.keys(), state.revision), (expected.keys(), expected.revision));
         assert_eq!(state.compact_revision, expected.compact_revision);
-        for key in 0..KEYS {
+        assert_eq!(state.check(), Ok(()));
+        let segments = files.read().clone();
+        assert!(segments.is_sorted_by_key(|segment| segment.header.first));
+        segments.iter().for_each(|segment| assert_eq!(segment.read(|table| table.check()), Ok(())));
+        let mut kept = Vec::new();
+        state.kept(|_, version| kept.push(*version));
+        assert_eq!(kept.len() as u64, expected.kept_rows());
+        let loaded = RowReader::load(&*files, &kept).unwrap();
+        assert!(kept.iter().map(|version| &values[&version.location]).eq(&loaded));
+        for key in 0..self.keys {
             let key = format!("key{key}");
             let live = state.get(key.as_bytes());
             assert_eq!(live, expected.get(key.as_bytes()), "{key}");
@@ -181,16 +220,11 @@ fn stored_rows_are_found_after_any_crash_and_nothing_deleted_comes_back() {
             match store.random.random_range(0..20) {
                 0 => store.crash(),
                 1 => store.take_image(),
-                2 => {
-                    let Opened { writer, state, .. } = store.opened.as_mut().unwrap();
-                    writer.set_garbage_apart(|| state.records()).unwrap();
-                    writer.defragment().unwrap();
-                }
+                2 => store.defragment(),
                 3..6 => store.compact(),
                 _ => {
-                    let batch = Arc::new(store.batch());
-                    store.log.push(batch.clone());
-                    store.store(batch);
+                    let batch = store.batch();
+                    store.append(batch);
                 }
             }
         }
@@ -212,19 +246,12 @@ fn space_of_dead_rows_is_given_back_and_a_received_store_takes_the_place() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = Store::new(1, dir.path());
     for _ in 0..2000 {
-        let batch = Arc::new(store.batch());
-        store.log.push(batch.clone());
-        store.store(batch);
+        let batch = store.batch();
+        store.append(batch);
     }
     let before = store.files.size().allocated;
-    let revision = store.state().revision;
-    let batch = Arc::new(Batch { records: vec![Record::CompactRevision(revision)], ..Batch::default() });
-    store.log.push(batch.clone());
-    store.store(batch);
-    store.compact();
-    let Opened { writer, state, .. } = store.opened.as_mut().unwrap();
-    writer.set_garbage_apart(|| state.records()).unwrap();
-    writer.defragment().unwrap();
+    store.compact_all();
+    store.defragment();
     let after = store.files.size();
     assert!(after.allocated < before / 20 && after.in_use <= after.allocated, "{before}: {after:?}");
     store.check();
@@ -235,6 +262,89 @@ fn space_of_dead_rows_is_given_back_and_a_received_store_takes_the_place() {
     receiver.finish(Applied { index: store.state().index, term: 1 }).unwrap();
     store.opened = None;
     receiver.replace().unwrap();
+    store.open();
+    store.check();
+}
+
+#[test]
+fn hundreds_of_files_survive_runs_of_writes_and_deletions() {
+    const RUN_KEYS: u32 = 6000;
+    for seed in 0..2 {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = Store { keys: RUN_KEYS, ..Store::new(seed, dir.path()) };
+        let (mut most, mut fewest_after) = (0, usize::MAX);
+        for step in 0..16 {
+            let first = store.random.random_range(0..RUN_KEYS - 1000);
+            let (run, deletes) = match step % 8 {
+                0 => (0..RUN_KEYS, false),
+                6 => (0..RUN_KEYS - 3, true),
+                _ => (first..first + 1000, store.random.random_bool(0.5)),
+            };
+            let is_changed =
+                |key: &u32| !deletes || store.state().get(format!("key{key}").as_bytes()).is_some();
+            for keys in run.filter(is_changed).collect::<Vec<_>>().chunks(20) {
+                let batch = store.changes(keys.iter().map(|key| (*key, deletes)));
+                store.append(batch);
+            }
+            most = most.max(store.files.read().len());
+            match store.random.random_range(0..4) {
+                _ if step % 8 == 6 => {
+                    store.take_image();
+                    store.compact_all();
+                    store.defragment();
+                    fewest_after = fewest_after.min(store.files.read().len());
+                    store.crash();
+                }
+                0 => store.crash(),
+                1 => store.take_image(),
+                _ => store.compact_all(),
+            }
+        }
+        store.crash();
+        assert!(most >= 200 && fewest_after <= 5, "seed {seed}: {most} files, then {fewest_after}");
+    }
+}
+
+#[test]
+fn leases_alone_neither_fill_files_that_stay_nor_begin_a_file_for_each_batch() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Store::new(1, dir.path());
+    let grant =
+        |id| Batch { records: vec![Record::LeaseGranted { id, ttl_seconds: 60 }], ..Batch::default() };
+    (1..=1000).for_each(|id| store.append(grant(id)));
+    let current = store.opened.as_ref().unwrap().writer.current.clone();
+    assert!(current.read(|table| table.end) > 5 * store.options.file_bytes, "the leases fill several files");
+    assert!((10..50).contains(&current.header.sequence), "{}", current.header.sequence);
+    store.defragment();
+    assert_eq!(store.files.read().len(), 1);
+    store.crash();
+    assert_eq!(store.state().lease_ids().len(), 1000);
+}
+
+#[test]
+fn rows_whose_locations_are_more_than_32_bits_apart_never_share_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Store::new(1, dir.path());
+    let far = u64::from(u32::MAX);
+    let mut receiver = Receiver::begin(&store.options, WriteSpeed::Gentle).unwrap();
+    for first in [1, far - 2, far + 3, 2 * far, 1 << 56] {
+        store.state().next_location = first;
+        for keys in [[0, 1], [0, 1]] {
+            let batch = store.changes(keys.map(|key| (key + (first % 13) as u32 * 2, false)));
+            receiver.add(&batch).unwrap();
+            store.state().absorb(&batch);
+            store.log.push(Arc::new(batch));
+        }
+    }
+    receiver.finish(Applied { index: store.log.len() as u64, term: 1 }).unwrap();
+    store.opened = None;
+    receiver.replace().unwrap();
+    store.open();
+    store.check();
+    store.compact_all();
+    store.defragment();
+    assert!(store.files.read().len() >= 4);
+    store.opened = None;
     store.open();
     store.check();
 }

@@ -1,0 +1,41 @@
+//! Bringing a state that was read from an image up to date, with the records of the store and the rows after the image.
+
+use crate::batch::{Batch, Record, Row, Version};
+use crate::mvcc::State;
+use crate::threshold::Threshold;
+use bytes::Bytes;
+
+/// Rows absorbed at a time.
+const ROWS_MAX: Threshold = Threshold::new(4096, 4);
+
+/// The history that the image and the rows make up has a gap. Only a state that is built from all rows tells which of them has the fault.
+#[derive(Debug, thiserror::Error)]
+#[error("the history of a key has a gap before revision {0}")]
+pub(super) struct Gap(i64);
+
+pub(super) struct Replay {
+    state: State,
+    batch: Batch,
+}
+
+impl Replay {
+    pub fn new(mut state: State, records: &[Record]) -> Self {
+        // Leases first: keys are attached to them.
+        records.iter().for_each(|record| state.assign(record));
+        Replay { state, batch: Batch::default() }
+    }
+
+    /// Takes the next row.
+    pub fn row(&mut self, key: &[u8], version: Version) {
+        self.batch.rows.push(Row { sub: 0, key: Bytes::copy_from_slice(key), version, value: Bytes::new() });
+        if ROWS_MAX.is_reached(self.batch.rows.len()) {
+            self.state.absorb(&self.batch);
+            self.batch.rows.clear();
+        }
+    }
+
+    pub fn finish(mut self) -> Result<State, Gap> {
+        self.state.absorb(&self.batch);
+        self.state.last_gap().map_or(Ok(self.state), |revision| Err(Gap(revision)))
+    }
+}
