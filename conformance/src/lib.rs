@@ -5,6 +5,7 @@
 //! [`transcript`] compares it with files, [`differential`] compares two servers on programs that [`generate`] makes up, and
 //! [`shrink`] makes what they found small.
 //! [`shell`] does the same to command lines of etcd's own programs.
+//! [`soak`] compares a large store with an exact model, through compactions and faults.
 //! [`contents`] compares a Go kine with ours on one database.
 //! [`server::Server`] owns the process under test, [`database::Database`] a database server for it, [`disk::Disk`] a disk whose power
 //! can be cut. Nothing in here links the datastore: servers are reached by address.
@@ -24,6 +25,7 @@ pub mod server;
 pub mod session;
 pub mod shell;
 pub mod shrink;
+pub mod soak;
 pub mod streams;
 pub mod suite;
 pub mod symbol;

@@ -23,6 +23,7 @@ mod python;
 mod sbom;
 mod scale;
 mod simulate;
+mod soak;
 mod suites;
 mod tree;
 mod upgrade;
@@ -70,6 +71,9 @@ enum Task {
     /// Run random programs on our datastore and on etcd, and show the first reply that differs
     #[command(disable_help_flag = true)]
     Differential(differential::Options),
+    /// Run writes, compactions and faults on a large store, and compare every answer with a model
+    #[command(disable_help_flag = true)]
+    Soak(soak::Options),
     /// Kill the leader of three controllers again and again, and measure how long writes wait
     Failovers(failovers::Options),
     /// Run a control plane with 500 simulated nodes and 5,000 pods, and replace all pods three times
@@ -115,6 +119,7 @@ fn main() -> Result<()> {
         Task::Upgrade(options) => upgrade::run(&root, &versions, &options),
         Task::Bench(options) => bench::run(&root, &cache, &versions, &options),
         Task::Differential(options) => differential::run(&root, &cache, &versions, &options),
+        Task::Soak(options) => soak::run(&root, &cache, &versions, &options),
         Task::Failovers(options) => failovers::run(&root, &cache, &versions, &options),
         Task::Scale(options) => scale::run(&root, &cache, &versions, &options),
         Task::Simulate(options) => simulate::run(&root, &options),

@@ -1,0 +1,283 @@
+//! The server processes of a soak test, and the requests to them. Unlike `server::Server`, it can end and ask every member of a group.
+//!
+//! Invariant: every wait has a bound, and a process that ends without being told to is an error. Servers are killed with the thread
+//! that started them. Nothing here knows the model.
+
+use std::fs::{self, File};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RangeResponse, StatusRequest};
+use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use super::compare::revision_of;
+use super::storage::{Files, Storage};
+use super::write::kv;
+use crate::server::connect;
+
+/// Time for the answer to any request, a defragmentation of gigabytes on a busy machine included.
+pub const ANSWER_MAX: Duration = Duration::from_secs(180);
+/// Time from exec to the first answered read, which may need all rows or the leader's snapshot.
+const START_MAX: Duration = Duration::from_secs(600);
+const STOP_MAX: Duration = Duration::from_secs(120);
+/// Time for one attempt to reach a starting server.
+const PROBE_MAX: Duration = Duration::from_secs(5);
+/// Time for a failing server to finish its log and end.
+const ENDING_MAX: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(20);
+const LOG_LINES_SHOWN: usize = 12;
+/// A key that is never written.
+const ABSENT_KEY: &str = "absent";
+
+pub struct Cluster {
+    /// Ends before the files are removed.
+    members: Vec<Option<Process>>,
+    pub files: Files,
+    /// Replies `Unavailable` that were excused.
+    pub unavailable_replies: usize,
+}
+
+struct Process {
+    child: Child,
+    /// `None` until the process has answered.
+    channel: Option<Channel>,
+}
+
+impl Cluster {
+    pub fn new(storage: Storage, members: usize) -> Result<Self> {
+        let files = Files::new(storage, members)?;
+        Ok(Self { members: (0..members).map(|_| None).collect(), files, unavailable_replies: 0 })
+    }
+
+    pub fn running(&self) -> Vec<usize> {
+        (0..self.members.len()).filter(|member| self.members[*member].is_some()).collect()
+    }
+
+    /// Starts the members that are not running, waits until they answer, and returns them.
+    pub async fn start_stopped(&mut self) -> Result<Vec<usize>> {
+        let stopped: Vec<usize> =
+            (0..self.members.len()).filter(|member| self.members[*member].is_none()).collect();
+        for &member in &stopped {
+            self.members[member] = Some(Process { child: self.spawn(member)?, channel: None });
+        }
+        let deadline = Instant::now() + START_MAX;
+        for &member in &stopped {
+            let channel = loop {
+                self.check_alive()?;
+                match timeout(PROBE_MAX, probe(&self.files.address(member))).await {
+                    Ok(Ok(channel)) => break channel,
+                    _ if Instant::now() < deadline => sleep(POLL).await,
+                    last => bail!("member {member} does not answer within {START_MAX:?}: {last:?}"),
+                }
+            };
+            self.members[member].as_mut().expect("the member was just started").channel = Some(channel);
+        }
+        Ok(stopped)
+    }
+
+    /// SIGKILL; the process is gone on return.
+    pub fn kill(&mut self, member: usize) -> Result<()> {
+        self.check_alive()?;
+        self.members[member] = None;
+        Ok(())
+    }
+
+    /// SIGTERM, and waits for a proper end.
+    pub async fn terminate(&mut self, member: usize) -> Result<()> {
+        self.check_alive()?;
+        let mut process = self.members[member].take().context("the member is not running")?;
+        kill_process(Pid::from_child(&process.child), Signal::TERM).context("SIGTERM")?;
+        let deadline = Instant::now() + STOP_MAX;
+        loop {
+            if let Some(status) = process.child.try_wait()? {
+                // etcd ends by raising the signal again.
+                let is_proper = status.success() || status.signal() == Some(libc::SIGTERM);
+                ensure!(is_proper, "member {member} ended with {status} after SIGTERM");
+                return Ok(());
+            }
+            ensure!(Instant::now() < deadline, "member {member} did not stop within {STOP_MAX:?}");
+            sleep(POLL).await;
+        }
+    }
+
+    pub fn check_alive(&mut self) -> Result<()> {
+        for (member, process) in self.members.iter_mut().enumerate() {
+            if let Some(process) = process
+                && let Some(status) = process.child.try_wait()?
+            {
+                bail!("member {member} has ended unexpectedly with {status}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends all servers after a failure, keeps their files, and returns a description with the ends of their logs.
+    pub async fn keep(&mut self) -> String {
+        sleep(ENDING_MAX).await;
+        let mut lines: Vec<String> = self.check_alive().err().iter().map(ToString::to_string).collect();
+        for member in 0..self.members.len() {
+            self.members[member] = None;
+            let path = self.files.log(member);
+            let log = fs::read_to_string(&path).unwrap_or_else(|error| error.to_string());
+            lines.push(format!("{} ends with:", path.display()));
+            let skipped = log.lines().count().saturating_sub(LOG_LINES_SHOWN);
+            lines.extend(log.lines().skip(skipped).map(|line| format!("  {line}")));
+        }
+        lines.extend(self.files.keep().err().map(|error| format!("the database was not copied: {error:#}")));
+        lines.push(format!("data and logs are kept in {}", self.files.dir().display()));
+        lines.join("\n")
+    }
+
+    pub fn channel(&self, member: usize) -> Result<Channel> {
+        let channel = self.members[member].as_ref().and_then(|process| process.channel.clone());
+        channel.with_context(|| format!("member {member} is not running"))
+    }
+
+    /// Sends a request once. The inner error is the server's.
+    pub async fn call<T>(
+        &self,
+        member: usize,
+        request: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
+    ) -> Result<Result<T, Status>> {
+        let reply = timeout(ANSWER_MAX, request(self.channel(member)?)).await;
+        let reply = reply.with_context(|| format!("member {member} gave no answer within {ANSWER_MAX:?}"))?;
+        Ok(reply.map(Response::into_inner))
+    }
+
+    /// True for an error that leaves the outcome open and is no fault: a group may elect a leader at any time, and etcd gives up on a
+    /// request after some seconds. A single server of ours has no such excuse.
+    pub fn excuses(&mut self, status: &Status) -> bool {
+        let may_fail = self.members.len() > 1 || self.files.storage == Storage::Etcd;
+        let is_excused = may_fail && status.code() == Code::Unavailable;
+        self.unavailable_replies += usize::from(is_excused);
+        is_excused
+    }
+
+    /// Sends a request that may be repeated, until its error is not excused.
+    pub async fn ask<T>(
+        &mut self,
+        member: usize,
+        request: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
+    ) -> Result<Result<T, Status>> {
+        let deadline = Instant::now() + ANSWER_MAX;
+        loop {
+            match self.call(member, &request).await? {
+                Err(status) if self.excuses(&status) => {
+                    self.check_alive()?;
+                    ensure!(
+                        Instant::now() < deadline,
+                        "member {member} has failed for {ANSWER_MAX:?}: {status}"
+                    );
+                    sleep(POLL).await;
+                }
+                reply => return Ok(reply),
+            }
+        }
+    }
+
+    /// Makes a change that fails with the code `done` once it is made. `None`: an attempt without a reply has made it.
+    pub async fn change<T>(
+        &mut self,
+        member: usize,
+        done: Code,
+        request: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
+    ) -> Result<Option<T>> {
+        let unavailable_before = self.unavailable_replies;
+        match self.ask(member, request).await? {
+            Err(status) if status.code() == done && self.unavailable_replies > unavailable_before => Ok(None),
+            reply => Ok(Some(reply?)),
+        }
+    }
+
+    pub async fn range(
+        &mut self,
+        member: usize,
+        request: &RangeRequest,
+    ) -> Result<Result<RangeResponse, Status>> {
+        self.ask(member, async |channel| kv(channel).range(request.clone()).await).await
+    }
+
+    /// The store's revision, by a linearizable read: the member has applied all acknowledged writes on return.
+    pub async fn revision(&mut self, member: usize) -> Result<i64> {
+        let request = RangeRequest { key: ABSENT_KEY.into(), ..RangeRequest::default() };
+        Ok(revision_of(self.range(member, &request).await??.header))
+    }
+
+    /// Sends a write that changes nothing through every member, so that no earlier write is still on its way. Returns the store's revision.
+    pub async fn settle(&mut self) -> Result<i64> {
+        let request = DeleteRangeRequest { key: ABSENT_KEY.into(), ..DeleteRangeRequest::default() };
+        let mut revision = 0;
+        for member in self.running() {
+            self.ask(member, async |channel| kv(channel).delete_range(request.clone()).await).await??;
+            revision = self.revision(member).await?;
+        }
+        Ok(revision)
+    }
+
+    pub async fn leader(&mut self) -> Result<usize> {
+        if self.members.len() == 1 {
+            return Ok(0);
+        }
+        let deadline = Instant::now() + ANSWER_MAX;
+        loop {
+            for member in self.running() {
+                let status = async |channel| MaintenanceClient::new(channel).status(StatusRequest {}).await;
+                let status = self.ask(member, status).await??;
+                if status.header.is_some_and(|header| header.member_id == status.leader) {
+                    return Ok(member);
+                }
+            }
+            ensure!(Instant::now() < deadline, "no member leads within {ANSWER_MAX:?}");
+            sleep(POLL).await;
+        }
+    }
+
+    /// True if the member's metrics count a snapshot that it has received since its start.
+    pub async fn has_installed_snapshot(&self, member: usize) -> Result<bool> {
+        let scrape = async {
+            let mut stream = TcpStream::connect(self.files.address(member)).await?;
+            stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").await?;
+            let mut metrics = String::new();
+            stream.read_to_string(&mut metrics).await.map(|_| metrics)
+        };
+        let metrics = timeout(ANSWER_MAX, scrape).await;
+        let metrics = metrics.with_context(|| format!("no metrics came within {ANSWER_MAX:?}"))??;
+        let mut counters =
+            metrics.lines().filter(|line| line.starts_with("etcd_network_snapshot_receive_success"));
+        Ok(counters.any(|line| !line.ends_with(" 0")))
+    }
+
+    fn spawn(&self, member: usize) -> Result<Child> {
+        let log = File::options().create(true).append(true).open(self.files.log(member))?;
+        let mut command = self.files.server(member)?;
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        // SAFETY: only async-signal-safe calls happen between fork and exec.
+        unsafe {
+            command.pre_exec(|| set_parent_process_death_signal(Some(Signal::KILL)).map_err(Into::into));
+        }
+        command.spawn().with_context(|| format!("start {}", command.get_program().display()))
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
+            eprintln!("server {} can't be killed: {error}", self.child.id());
+        }
+    }
+}
+
+/// A connection on which the server has answered a linearizable read.
+async fn probe(address: &str) -> Result<Channel> {
+    let channel = connect(&format!("http://{address}")).await?;
+    kv(channel.clone()).range(RangeRequest { key: ABSENT_KEY.into(), ..RangeRequest::default() }).await?;
+    Ok(channel)
+}

@@ -1,0 +1,79 @@
+//! Counts of what happened in a soak test: its summary, and the proof that a run reached what it is there for.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Names that end in `Max` are the largest number seen; all others are sums.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Count {
+    Rounds,
+    KeysMax,
+    BytesMax,
+    /// Changes since the last compaction.
+    HistoryMax,
+    Writes,
+    Creates,
+    Updates,
+    EmptyValues,
+    LargestValues,
+    HotWrites,
+    GuardsHeld,
+    GuardsFailed,
+    DeletedRunMax,
+    DeletionsOfNearlyAll,
+    KeysRevoked,
+    KeysExpired,
+    LogicalCompactions,
+    PhysicalCompactions,
+    Defragmentations,
+    Terminations,
+    Kills,
+    LeaderKills,
+    FollowerKills,
+    /// Writes that were under way when a server was killed.
+    WritesInFlight,
+    /// Writes without a reply that the store has, and that it does not have.
+    UnknownWritesStored,
+    UnknownWritesDropped,
+    UnavailableReplies,
+    StartsWithoutImage,
+    /// Returns of a member that had to receive the leader's snapshot.
+    SnapshotsInstalled,
+    Restores,
+    Gets,
+    Pages,
+    KeysOnlyPages,
+    CountsOnly,
+    KeysCompared,
+    ReadsAtOldRevisions,
+    CompactedReads,
+    LeasesCompared,
+    FullComparisons,
+    Events,
+    EventsWithPrevKv,
+    WatchesOfHistory,
+    CompactedWatches,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Counts(BTreeMap<Count, usize>);
+
+impl Counts {
+    pub fn of(&self, count: Count) -> usize {
+        self.0.get(&count).copied().unwrap_or(0)
+    }
+
+    pub(super) fn add(&mut self, count: Count, number: usize) {
+        *self.0.entry(count).or_default() += number;
+    }
+
+    pub(super) fn raise(&mut self, count: Count, number: usize) {
+        self.0.insert(count, self.of(count).max(number));
+    }
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|(count, number)| writeln!(out, "{number:>14}  {count:?}"))
+    }
+}

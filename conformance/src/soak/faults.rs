@@ -1,0 +1,178 @@
+//! Steps that end servers and bring them back. Each ends with all members running, and with a full comparison of those that had ended.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use proto::etcdserverpb::SnapshotRequest;
+use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::cluster::ANSWER_MAX;
+use super::commit::Sent;
+use super::data::{VALUE_BYTES_MAX, Value};
+use super::plan::{Mode, Role};
+use super::write::{NO_LEASE, Operation, Write, send};
+use super::{Count, Soak};
+
+/// Writes that are under way together when a server is killed.
+const WRITES_IN_FLIGHT: usize = 24;
+/// Bytes written while a member is down, in the first attempt: more than the 64 MiB of log that our leader keeps.
+const OUTAGE_BYTES: usize = 80 << 20;
+/// A leader keeps more log while it still counts on the member, so an outage may have to be repeated with more bytes.
+const OUTAGE_ATTEMPTS: usize = 4;
+/// Length of an outage before the writes begin: two election timeouts, after which the leader no longer counts on the member.
+const OUTAGE_SILENCE: Duration = Duration::from_secs(2);
+
+impl Soak {
+    pub(super) async fn terminate(&mut self) -> Result<()> {
+        let member = self.any_member();
+        self.cluster.terminate(member).await?;
+        self.counts.add(Count::Terminations, 1);
+        self.recover(Vec::new()).await
+    }
+
+    /// Kills one member, or sometimes all.
+    pub(super) async fn kill(&mut self) -> Result<()> {
+        for member in if self.random.one_in(3) { self.cluster.running() } else { vec![self.any_member()] } {
+            self.cluster.kill(member)?;
+            self.counts.add(Count::Kills, 1);
+        }
+        self.recover(Vec::new()).await
+    }
+
+    /// Sends writes to all members at once, and kills one of them when some are answered.
+    pub(super) async fn kill_writing(&mut self, role: Role) -> Result<()> {
+        let victim = self.member_in(role).await?;
+        let share = self.data.all().len() / WRITES_IN_FLIGHT;
+        let (mut sent, mut calls) = (Vec::new(), JoinSet::new());
+        for number in 0..WRITES_IN_FLIGHT {
+            // Each write has keys of its own, and begins with a put by which it is recognized.
+            let span = self.random.run(number * share..(number + 1) * share, 100);
+            let mut write = self.puts(span.start..span.start + span.len() / 2, NO_LEASE).swap_remove(0);
+            write.success.extend(self.mixed_operations(span.start + span.len() / 2..span.end));
+            let member = self.any_member();
+            let call = send(self.cluster.channel(member)?, write.request(&self.data));
+            calls.spawn(async move { (number, timeout(ANSWER_MAX, call).await) });
+            sent.push(Sent { write, reply: None });
+        }
+        let answered_before = self.random.scaled(WRITES_IN_FLIGHT / 2);
+        for answered in 1..=WRITES_IN_FLIGHT {
+            let (number, outcome) = calls.join_next().await.expect("every write has a call")?;
+            match outcome.with_context(|| format!("a write got no answer within {ANSWER_MAX:?}"))? {
+                Ok(reply) => sent[number].reply = Some(reply.into_inner()),
+                Err(status) if answered > answered_before || self.cluster.excuses(&status) => {}
+                Err(status) => return Err(status).context("a write was refused before the kill"),
+            }
+            if answered == answered_before {
+                self.cluster.kill(victim)?;
+                self.counts.add(Count::WritesInFlight, calls.len());
+            }
+        }
+        self.counts.add(Count::Kills, 1);
+        if self.config.members > 1 {
+            self.counts.add(if role == Role::Leader { Count::LeaderKills } else { Count::FollowerKills }, 1);
+        }
+        self.recover(sent).await
+    }
+
+    /// Starts a member without the image of its index, so that it reads all rows.
+    pub(super) async fn lose_image(&mut self) -> Result<()> {
+        let member = self.any_member();
+        // A proper stop writes an image; after a kill there may be none.
+        if self.counts.of(Count::StartsWithoutImage) > 0 && self.random.one_in(2) {
+            self.cluster.kill(member)?;
+        } else {
+            self.cluster.terminate(member).await?;
+        }
+        let removed = self.cluster.files.remove_images(member)?;
+        self.counts.add(Count::StartsWithoutImage, usize::from(removed > 0));
+        self.recover(Vec::new()).await
+    }
+
+    /// Keeps a member down until the log of the others has left it behind, so that it needs the leader's snapshot.
+    pub(super) async fn outage(&mut self) -> Result<()> {
+        for attempt in 1..=OUTAGE_ATTEMPTS {
+            let member = self.any_member();
+            self.close_watchers().await?;
+            self.cluster.kill(member)?;
+            sleep(OUTAGE_SILENCE).await;
+            self.cluster.settle().await?;
+            self.delete_run().await?;
+            let key = self.hot_key(1);
+            for _ in 0..attempt * OUTAGE_BYTES / VALUE_BYTES_MAX {
+                let value = Value::of_length(VALUE_BYTES_MAX, &mut self.random);
+                self.commit(Write::of(vec![Operation::Put { key, value, lease: NO_LEASE }])).await?;
+            }
+            // Only the snapshot can tell the member of the deletions that this compaction removes.
+            self.compact_at(self.model.revision - 2, Mode::Physical).await?;
+            self.transact().await?;
+            self.recover(Vec::new()).await?;
+            self.open_watchers().await?;
+            if self.cluster.has_installed_snapshot(member).await? {
+                self.counts.add(Count::SnapshotsInstalled, 1);
+                return Ok(());
+            }
+        }
+        bail!("no member needed a snapshot after {OUTAGE_ATTEMPTS} outages")
+    }
+
+    /// Saves a snapshot, writes on, and then replaces the store by one that is restored from the snapshot.
+    pub(super) async fn restore(&mut self) -> Result<()> {
+        let file = self.cluster.files.dir().join("snapshot.db");
+        let member = self.any_member();
+        self.save_snapshot(member, &file).await.context("save a snapshot")?;
+        let saved = self.model.clone();
+        self.transact().await?;
+        self.close_watchers().await?;
+        self.cluster.running().into_iter().try_for_each(|member| self.cluster.kill(member))?;
+
+        // The larger bump takes revisions beyond 32 bits.
+        let bump = self.random.pick(&[0, 0, 1000, 5_000_000_000]);
+        self.cluster.files.restore(&file, bump).await?;
+        std::fs::remove_file(&file).context("remove the snapshot")?;
+        self.model = saved;
+        if bump > 0 {
+            self.model.revision += bump;
+            self.model.compact(self.model.revision);
+        }
+        self.counts.add(Count::Restores, 1);
+        self.recover(Vec::new()).await?;
+        self.open_watchers().await
+    }
+
+    /// Starts the members that have ended, finds out which of the writes the store has, and compares.
+    async fn recover(&mut self, sent: Vec<Sent>) -> Result<()> {
+        let started = self.cluster.start_stopped().await?;
+        self.resolve(sent).await?;
+        self.resume_watchers().await?;
+        for member in started {
+            self.compare_all(member).await.context("comparison after a start")?;
+        }
+        self.watch_history().await
+    }
+
+    async fn member_in(&mut self, role: Role) -> Result<usize> {
+        let leader = self.cluster.leader().await?;
+        Ok(match role {
+            Role::Leader => leader,
+            Role::Follower => (leader + self.random.within(1..self.config.members)) % self.config.members,
+        })
+    }
+
+    async fn save_snapshot(&mut self, member: usize, path: &Path) -> Result<()> {
+        // A snapshot is not linearizable by itself.
+        self.cluster.revision(member).await?;
+        let open = async |channel| MaintenanceClient::new(channel).snapshot(SnapshotRequest {}).await;
+        let mut stream = self.cluster.ask(member, open).await??;
+        let mut file = File::create(path)?;
+        let silent = || format!("no piece came within {ANSWER_MAX:?}");
+        while let Some(piece) = timeout(ANSWER_MAX, stream.message()).await.with_context(silent)?? {
+            file.write_all(&piece.blob)?;
+        }
+        Ok(())
+    }
+}
