@@ -4,6 +4,8 @@ use std::process::Command;
 
 use conformance::database::{Database, Engine};
 use conformance::server::{Server, upstream_path};
+use proto::etcdserverpb::RangeRequest;
+use proto::etcdserverpb::kv_client::KvClient;
 
 use crate::refusals::refusal;
 use crate::{flavor, on};
@@ -73,6 +75,12 @@ fn kines_table(engine: Engine, (id, revision, name): Types) -> String {
     statements
 }
 
+fn drop_our_tables() -> String {
+    ["_rows", "_batches", "_records", "_leases", "_peers", "_head", ""]
+        .map(|name| format!("DROP TABLE kine{name};"))
+        .concat()
+}
+
 async fn takes_over(engine: Engine) {
     let database = Database::shared(engine);
     let expected = Command::new("gzip")
@@ -87,9 +95,7 @@ async fn takes_over(engine: Engine) {
         // The server creates the database, whose tables are then replaced by those of kine.
         let start = async || Server::start(flavor(engine), on(&database.endpoint_of(name))).await.unwrap();
         drop(start().await);
-        let ours = ["_rows", "_batches", "_records", "_leases", "_peers", "_head", ""]
-            .map(|name| format!("DROP TABLE kine{name};"));
-        database.sql(name, &(ours.concat() + &kines_table(engine, types))).unwrap();
+        database.sql(name, &(drop_our_tables() + &kines_table(engine, types))).unwrap();
         // A takeover that fails half way changes nothing.
         let endpoint = database.endpoint_of(name);
         database.sql(name, "INSERT INTO kine (id, name) VALUES (1000000, '')").unwrap();
@@ -136,4 +142,26 @@ async fn the_table_of_a_go_kine_in_postgres_is_taken_over() {
 #[tokio::test]
 async fn the_table_of_a_go_kine_in_mariadb_is_taken_over() {
     takes_over(Engine::Mariadb).await;
+}
+
+/// The table is read in pages of 200 rows, and written in batches of 1,000.
+#[tokio::test]
+async fn a_table_of_many_pages_is_taken_over() {
+    const ROWS: usize = 1100;
+    for engine in [Engine::Postgres, Engine::Mariadb] {
+        let database = Database::shared(engine);
+        let start =
+            async || Server::start(flavor(engine), on(&database.endpoint_of("largekine"))).await.unwrap();
+        drop(start().await);
+        let rows: Vec<String> =
+            (1000..1000 + ROWS).map(|id| format!("({id},'/many/{id}',1,0,0,0,0,'v',NULL)")).collect();
+        let table = kines_table(engine, types(engine)[1]);
+        let statements = format!("{}{table}INSERT INTO kine VALUES {};", drop_our_tables(), rows.join(","));
+        database.sql("largekine", &statements).unwrap();
+        let server = start().await;
+        let many = RangeRequest { key: "/many/".into(), range_end: "/many0".into(), ..Default::default() };
+        let found =
+            KvClient::connect(server.endpoint()).await.unwrap().range(many).await.unwrap().into_inner().kvs;
+        assert!(found.iter().map(|kv| kv.mod_revision as usize).eq(1000..1000 + ROWS), "{engine:?}");
+    }
 }

@@ -48,7 +48,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 /// Most commands of one batch; more wait for the next.
-const BATCH_COMMANDS_MAX: Threshold = Threshold::new(4096, 3);
+const BATCH_COMMANDS_MAX: Threshold = Threshold::new(4096, 2);
 /// Bytes of the commands of a batch, or of the rows that they write, and of their replies, after which it is closed. Bounds the time of a
 /// commit and its memory.
 const BATCH_BYTES_MAX: Threshold = Threshold::new(8 << 20, 16 << 10);

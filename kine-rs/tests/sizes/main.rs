@@ -6,6 +6,7 @@
 #![cfg(debug_assertions)]
 
 mod broken;
+mod leases;
 mod state;
 mod tree;
 

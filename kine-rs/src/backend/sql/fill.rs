@@ -11,7 +11,7 @@ use crate::threshold::Threshold;
 
 /// Rows and records, and bytes of rows, that are sent at a time.
 const ITEMS_MAX: Threshold = Threshold::new(1000, 32);
-const BYTES_MAX: Threshold = Threshold::new(2 << 20, 64 << 10);
+const BYTES_MAX: Threshold = Threshold::new(2 << 20, 8 << 10);
 
 pub struct Filler<'a> {
     pub(super) connection: &'a mut Connection,

@@ -18,7 +18,7 @@ use std::time::Instant;
 const IDLE_MAX: usize = 4;
 /// Rows and bytes of values that one statement reads.
 const ROWS_MAX: Threshold = Threshold::new(1000, 32);
-const BYTES_MAX: Threshold = Threshold::new(8 << 20, 64 << 10);
+const BYTES_MAX: Threshold = Threshold::new(8 << 20, 8 << 10);
 
 pub struct Reader {
     address: Arc<Address>,
