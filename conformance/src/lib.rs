@@ -7,21 +7,16 @@
 //! [`shell`] does the same to command lines of etcd's own programs.
 //! [`soak`] compares a large store with an exact model, through compactions and faults.
 //! [`contents`] compares a Go kine with ours on one database.
-//! [`server::Server`] owns the process under test, [`database::Database`] a database server for it, [`disk::Disk`] a disk whose power
-//! can be cut. Nothing in here links the datastore: servers are reached by address.
+//! The crate `testkit` starts the servers. Nothing in here links the datastore: servers are reached by address.
 
 pub mod command;
 pub mod contents;
-pub mod database;
 pub mod differential;
-pub mod disk;
 pub mod generate;
 pub mod literal;
 pub mod parse;
-pub mod ports;
 pub mod print;
 pub mod render;
-pub mod server;
 pub mod session;
 pub mod shell;
 pub mod shrink;
@@ -30,6 +25,8 @@ pub mod streams;
 pub mod suite;
 pub mod symbol;
 pub mod transcript;
+
+pub use testkit::{database, disk, ports, server};
 
 use std::collections::BTreeSet;
 use std::fs;

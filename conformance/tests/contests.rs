@@ -1,7 +1,6 @@
 //! The services Lock and Election: which client gets the lock or leads, in which order, and which keys remain.
 
 use bytes::Bytes;
-use conformance::server::{Flavor, Options, Server};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest};
@@ -13,6 +12,7 @@ use proto::v3electionpb::{
 use proto::v3lockpb::lock_client::LockClient;
 use proto::v3lockpb::{LockRequest, UnlockRequest};
 use std::time::Duration;
+use testkit::server::{Flavor, Options, Server};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};

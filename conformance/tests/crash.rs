@@ -5,16 +5,11 @@
 //! who wrote it; more puts beside them make for an index that is worth an image. The server is killed after a seeded number
 //! of acknowledgements, while others are under way.
 
-#[path = "../../worker/tests/support/requirement.rs"]
-mod requirement;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use conformance::disk;
-use conformance::server::{Flavor, Options, Server, connect};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::watch_client::WatchClient;
@@ -24,6 +19,8 @@ use proto::etcdserverpb::{
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use testkit::disk;
+use testkit::server::{Flavor, Options, Server, connect};
 use tokio::sync::{Notify, mpsc};
 use tonic::transport::Channel;
 
@@ -206,7 +203,7 @@ async fn a_process_on_mariadb_loses_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_loss_of_power_loses_nothing() {
     let test = "a_loss_of_power_loses_nothing";
-    if !requirement::is_root(test) || !requirement::is_met(disk::is_possible(), disk::NEEDS, test) {
+    if !disk::is_possible(test) {
         return;
     }
     for flavor in [Flavor::KineSqlite, Flavor::KineAsEtcd, Flavor::KineGroup] {

@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use conformance::server::{self, Flavor, Options, Server};
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::request_op::Request as Operation;
@@ -24,6 +23,7 @@ use proto::etcdserverpb::{
 use proto::mvccpb::event::EventType;
 use proto::mvccpb::{Event, KeyValue};
 use rand::Rng;
+use testkit::server::{self, Flavor, Options, Server};
 use tokio::task::JoinSet;
 use tonic::Streaming;
 use tonic::transport::Channel;

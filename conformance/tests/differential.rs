@@ -3,7 +3,7 @@
 
 use conformance::differential;
 use conformance::generate::{Generator, Weights};
-use conformance::server::Flavor;
+use testkit::server::Flavor;
 
 /// Every program starts on fresh servers, so its seed alone repeats a failure.
 fn check(flavor: Flavor, name: &str, seeds: std::ops::Range<u64>, length: usize, weights: &Weights) {

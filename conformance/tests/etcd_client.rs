@@ -1,7 +1,6 @@
 //! The Rust client (crate `etcd-client`): every group of its API on ours, and on a real etcd, which shows that the test is right. Each part
 //! has keys of its own; authentication comes last.
 
-use conformance::server::{Flavor, Options, Server};
 use etcd_client::{
     AlarmAction, AlarmType, Client, Compare, CompareOp, ConnectOptions, DeleteOptions, DowngradeOptions,
     Error, Event, EventType, GetOptions, KvClientPrefix, LeaseClientPrefix, LeaseGrantOptions,
@@ -10,6 +9,7 @@ use etcd_client::{
     WatchFilterType, WatchOptions, WatchStream,
 };
 use std::time::Duration;
+use testkit::server::{Flavor, Options, Server};
 use tokio::time::timeout;
 
 const DEADLINE: Duration = Duration::from_secs(60);

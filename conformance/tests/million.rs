@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use conformance::server::{Flavor, Options, Server};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::request_op::Request;
@@ -10,6 +9,7 @@ use proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, PutRequest, RangeRequest, RequestOp, SnapshotRequest,
     StatusRequest, TxnRequest,
 };
+use testkit::server::{Flavor, Options, Server};
 use tokio::time::timeout;
 
 /// A transaction writes so many transactions of so many keys.

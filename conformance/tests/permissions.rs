@@ -1,7 +1,6 @@
 //! Permissions that each RPC needs while auth is on: one table, compared with a real etcd and with ours.
 
 use bytes::Bytes;
-use conformance::server::{Flavor, Options, Server};
 use proto::authpb::{Permission, permission::Type};
 use proto::etcdserverpb::alarm_request::AlarmAction;
 use proto::etcdserverpb::auth_client::AuthClient;
@@ -19,6 +18,7 @@ use proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimReq
 use proto::v3lockpb::lock_client::LockClient;
 use proto::v3lockpb::{LockRequest, UnlockRequest};
 use std::time::Duration;
+use testkit::server::{Flavor, Options, Server};
 use tokio::time::timeout;
 use tokio_stream::once;
 use tonic::transport::{Channel, Endpoint};

@@ -1,8 +1,8 @@
 //! Kubernetes' own tests of its storage on our server. The other suites, and all of them on a real etcd: `cargo xtask suites`.
 //! `docs/internals/testing.md` lists their tests, and those that are left out with the reasons.
 
-use conformance::server::kine_path;
 use conformance::suite::{Bench, Suite};
+use testkit::server::kine_path;
 
 fn run(binary: &str) {
     let suite = Suite::find(binary).expect("one of the list");

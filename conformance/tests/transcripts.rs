@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use conformance::server::Flavor;
 use conformance::transcript;
+use testkit::server::Flavor;
 
 fn dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("transcripts")
@@ -28,7 +28,7 @@ macro_rules! transcripts {
         mod $name {
             $(#[test]
             fn $module() {
-                super::check(stringify!($name), conformance::server::Flavor::$flavor);
+                super::check(stringify!($name), testkit::server::Flavor::$flavor);
             })*
         }
     };

@@ -1,24 +1,28 @@
 //! The executable under the name `etcd`: its command line, its logs, its end.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
+use std::process::{Command, Output, Stdio};
+use testkit::dir::Dir;
+use testkit::http::{self, Answer};
+use testkit::ports::free_address;
+use testkit::process::Process;
+use testkit::programs::kine_named_etcd;
+use testkit::wait::until;
 
 const SIGTERM: i32 = 15;
 
 /// The executable under its other name, in a directory of its own.
 struct Etcd {
-    dir: TempDir,
+    dir: Dir,
 }
 
 impl Etcd {
     fn new() -> Etcd {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_kine"), dir.path().join("etcd")).expect("a link");
+        let dir = Dir::new();
+        kine_named_etcd(dir.path()).expect("a link");
         Etcd { dir }
     }
 
@@ -39,16 +43,13 @@ impl Etcd {
     }
 
     /// Starts it with its data in `data`.
-    fn spawn(&self, flags: &[&str], stderr: Stdio) -> (Child, SocketAddr) {
+    fn spawn(&self, flags: &[&str], stderr: Stdio) -> (Process, SocketAddr) {
         let scheme = if flags.contains(&"--auto-tls") { "https" } else { "http" };
-        let free: SocketAddr = ([127, 0, 0, 1], conformance::ports::free_port().expect("a free port")).into();
+        let free = free_address();
         let url = format!("{scheme}://{free}");
-        let child = self
-            .command(&["--data-dir=data", "--listen-client-urls", &url, "--advertise-client-urls", &url])
-            .args(flags)
-            .stderr(stderr)
-            .spawn()
-            .expect("it starts");
+        let mut command =
+            self.command(&["--data-dir=data", "--listen-client-urls", &url, "--advertise-client-urls", &url]);
+        let child = Process::spawn(command.args(flags).stderr(stderr)).expect("it starts");
         (child, free)
     }
 
@@ -71,37 +72,19 @@ impl Etcd {
 }
 
 struct Running {
-    child: Child,
+    child: Process,
     address: SocketAddr,
     lines: Vec<serde_json::Value>,
 }
 
 impl Running {
-    fn post(&self, path: &str, body: &str) -> String {
-        let mut stream = TcpStream::connect(self.address).expect("it listens");
-        let length = body.len();
-        write!(
-            stream,
-            "POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
-        )
-        .expect("sent");
-        let mut text = String::new();
-        stream.read_to_string(&mut text).expect("answered");
-        text
+    fn post(&self, path: &str, body: &str) -> Answer {
+        http::post(self.address, path, body)
     }
 
     /// The signal that ended it after SIGTERM.
     fn terminate(mut self) -> Option<i32> {
-        let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("sent");
-        self.child.wait().expect("it ends").signal()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // It has ended already where the test went well.
-        drop(self.child.kill().and_then(|()| self.child.wait()));
+        self.child.stop().signal()
     }
 }
 
@@ -126,10 +109,10 @@ fn data_survive_a_restart_and_a_stop_is_a_signal() {
     let running = etcd.start(&["--name=n", "--snapshot-count=5", "--wal-dir=log"]);
     let warned = running.lines.iter().find(|line| line["flags"] == "snapshot-count");
     assert_eq!(warned.expect("one warning")["level"], "warn");
-    assert!(running.post("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).starts_with("HTTP/1.1 200 "));
+    assert_eq!(running.post("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).status, 200);
     assert_eq!(running.terminate(), Some(SIGTERM));
     let running = etcd.start(&["--name=n"]);
-    let found = running.post("/v3/kv/range", r#"{"key":"Zm9v"}"#);
+    let found = running.post("/v3/kv/range", r#"{"key":"Zm9v"}"#).body;
     assert!(found.contains(r#""value":"YmFy""#), "{found}");
     assert_eq!(running.terminate(), Some(SIGTERM));
     assert!(Path::new(&etcd.file("data/member/state.rows")).exists());
@@ -150,13 +133,11 @@ fn a_full_console_blocks_no_request() {
     rustix::io::ioctl_fionbio(&console, false).expect("a pipe has this mode");
     let (child, address) = etcd.spawn(&["--name=n"], console.into());
     let mut running = Running { child, address, lines: Vec::new() };
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while TcpStream::connect(address).is_err() {
-        assert!(running.child.try_wait().expect("our child").is_none(), "it ended");
-        assert!(Instant::now() < deadline, "it does not listen");
-        std::thread::yield_now();
-    }
-    assert!(running.post("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).starts_with("HTTP/1.1 200 "));
+    until("the server to listen", || {
+        assert!(running.child.is_running(), "the server has exited");
+        TcpStream::connect(address).ok()
+    });
+    assert_eq!(running.post("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).status, 200);
     assert_eq!(running.terminate(), Some(SIGTERM));
 }
 

@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
 use base64::Engine;
 use kine_rs::bbolt::Hasher;
@@ -19,148 +18,47 @@ use prost::Message;
 use proto::etcdserverpb::AlarmMember;
 use proto::mvccpb::KeyValue;
 use serde_json::Value;
+use testkit::dir::Dir;
+use testkit::etcdctl::Server;
+use testkit::ports::free_url;
+use testkit::process::run;
+use testkit::programs::upstream;
 
-const READY_WITHIN: Duration = Duration::from_secs(60);
 const ROOT: [&str; 2] = ["--user", "root:secret"];
 
 type Records = Vec<(RecordKey, Vec<u8>)>;
 
-/// A temporary directory that stays, with its path printed, when the test fails.
-struct Dir(Option<tempfile::TempDir>);
-
-impl Dir {
-    fn new() -> Self {
-        Self(Some(tempfile::tempdir().expect("a temporary directory")))
-    }
-
-    fn join(&self, name: &str) -> PathBuf {
-        self.0.as_ref().expect("until drop").path().join(name)
-    }
+/// Puts these pairs in one transaction.
+fn put_all(etcd: &Server, pairs: &[(String, String)]) {
+    let puts: String = pairs.iter().map(|(key, value)| format!("put {key} {value}\n")).collect();
+    let mut child = etcd.command(&["txn"]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("runs");
+    let mut stdin = child.stdin.take().expect("piped");
+    stdin.write_all(format!("\n{puts}\n\n").as_bytes()).expect("etcdctl reads");
+    drop(stdin);
+    assert!(child.wait().expect("etcdctl ends").success());
 }
 
-impl Drop for Dir {
-    fn drop(&mut self) {
-        if let Some(dir) = self.0.take().filter(|_| std::thread::panicking()) {
-            eprintln!("kept {}", dir.keep().display());
-        }
-    }
-}
-
-/// A running real etcd.
-struct Etcd {
-    child: Child,
-    endpoint: String,
-}
-
-impl Etcd {
-    fn start(data_dir: &Path, peer_url: &str) -> Self {
-        let endpoint = free_url();
-        let log = File::create(data_dir.with_extension("log")).expect("a log file");
-        let child = Command::new(binary("etcd"))
-            .args(["--name", "m1", "--data-dir"])
-            .arg(data_dir)
-            .args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint])
-            .args(["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url])
-            .args(["--initial-cluster", &format!("m1={peer_url}")])
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("etcd starts");
-        let mut etcd = Self { child, endpoint };
-        etcd.wait_until_ready();
-        etcd
-    }
-
-    fn wait_until_ready(&mut self) {
-        let deadline = Instant::now() + READY_WITHIN;
-        loop {
-            // A read of a key works with and without authentication, as an answer or as a refusal.
-            let output = self.command(&["get", "ready"]).output().expect("etcdctl runs");
-            let text = String::from_utf8_lossy(&output.stderr).into_owned();
-            if output.status.success() || text.contains("user name is empty") {
-                return;
-            }
-            assert!(self.child.try_wait().expect("our child").is_none(), "etcd ended: {text}");
-            assert!(Instant::now() < deadline, "etcd is not ready: {text}");
-        }
-    }
-
-    fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(binary("etcdctl"));
-        command.args(["--endpoints", &self.endpoint, "--command-timeout", "30s"]).args(args);
-        command
-    }
-
-    fn ctl(&self, args: &[&str]) -> String {
-        run(&mut self.command(args))
-    }
-
-    fn json(&self, args: &[&str]) -> Value {
-        serde_json::from_str(&self.ctl(&[args, &["-w", "json"]].concat())).expect("JSON")
-    }
-
-    /// Puts these pairs in one transaction.
-    fn put_all(&self, pairs: &[(String, String)]) {
-        let puts: String = pairs.iter().map(|(key, value)| format!("put {key} {value}\n")).collect();
-        let mut child =
-            self.command(&["txn"]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("runs");
-        let mut stdin = child.stdin.take().expect("piped");
-        stdin.write_all(format!("\n{puts}\n\n").as_bytes()).expect("etcdctl reads");
-        drop(stdin);
-        assert!(child.wait().expect("etcdctl ends").success());
-    }
-
-    /// All keys as etcdctl shows them.
-    fn content(&self, user: &[&str]) -> BTreeMap<Vec<u8>, KeyValue> {
-        let answer = self.json(&[&["get", "", "--from-key"], user].concat());
-        let field = |kv: &Value, name: &str| kv[name].as_i64().unwrap_or(0);
-        let bytes = |kv: &Value, name: &str| {
-            base64::engine::general_purpose::STANDARD.decode(kv[name].as_str().unwrap_or("")).expect("base64")
-        };
-        let kvs = answer["kvs"].as_array().cloned().unwrap_or_default();
-        let content = kvs.iter().map(|kv| KeyValue {
-            key: bytes(kv, "key").into(),
-            value: bytes(kv, "value").into(),
-            create_revision: field(kv, "create_revision"),
-            mod_revision: field(kv, "mod_revision"),
-            version: field(kv, "version"),
-            lease: field(kv, "lease"),
-        });
-        content.map(|kv| (kv.key.to_vec(), kv)).collect()
-    }
-
-    fn stop(mut self) {
-        run(Command::new("kill").arg(self.child.id().to_string()));
-        self.child.wait().expect("our child");
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("etcd {}: {error}", self.child.id());
-        }
-    }
-}
-
-fn binary(name: &str) -> PathBuf {
-    let dir = std::env::var_os("K0S_TEST_BIN_DIR").expect("K0S_TEST_BIN_DIR has etcd, etcdctl and etcdutl");
-    Path::new(&dir).join(name)
-}
-
-fn free_url() -> String {
-    format!("http://127.0.0.1:{}", conformance::ports::free_port().expect("a free port"))
-}
-
-fn run(command: &mut Command) -> String {
-    let output = command.output().expect("the program runs");
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {error}");
-    String::from_utf8(output.stdout).expect("UTF-8")
+/// All keys as etcdctl shows them.
+fn content_of(etcd: &Server, user: &[&str]) -> BTreeMap<Vec<u8>, KeyValue> {
+    let answer = etcd.json(&[&["get", "", "--from-key"], user].concat());
+    let field = |kv: &Value, name: &str| kv[name].as_i64().unwrap_or(0);
+    let bytes = |kv: &Value, name: &str| {
+        base64::engine::general_purpose::STANDARD.decode(kv[name].as_str().unwrap_or("")).expect("base64")
+    };
+    let kvs = answer["kvs"].as_array().cloned().unwrap_or_default();
+    let content = kvs.iter().map(|kv| KeyValue {
+        key: bytes(kv, "key").into(),
+        value: bytes(kv, "value").into(),
+        create_revision: field(kv, "create_revision"),
+        mod_revision: field(kv, "mod_revision"),
+        version: field(kv, "version"),
+        lease: field(kv, "lease"),
+    });
+    content.map(|kv| (kv.key.to_vec(), kv)).collect()
 }
 
 fn utl(args: &[&str]) -> String {
-    run(Command::new(binary("etcdutl")).args(args))
+    run(Command::new(upstream("etcdutl")).args(args))
 }
 
 fn status(file: &Path) -> Value {
@@ -169,7 +67,7 @@ fn status(file: &Path) -> Value {
 }
 
 /// Restores a snapshot with etcdutl and starts etcd on it.
-fn restore(file: &Path, data_dir: &Path) -> Etcd {
+fn restore(file: &Path, data_dir: &Path) -> Server {
     let peer_url = free_url();
     utl(&[
         "snapshot",
@@ -184,7 +82,7 @@ fn restore(file: &Path, data_dir: &Path) -> Etcd {
         "--initial-advertise-peer-urls",
         &peer_url,
     ]);
-    Etcd::start(data_dir, &peer_url)
+    Server::etcd(data_dir, &peer_url)
 }
 
 fn read(file: &Path, trailer: TrailerPolicy) -> (Image, Records) {
@@ -230,18 +128,18 @@ fn latest(records: &Records) -> BTreeMap<Vec<u8>, KeyValue> {
 }
 
 /// Fills a real etcd with everything that has a place in a snapshot, and saves one.
-fn populated(dir: &Dir) -> (Etcd, PathBuf) {
-    let etcd = Etcd::start(&dir.join("source"), &free_url());
+fn populated(dir: &Dir) -> (Server, PathBuf) {
+    let etcd = Server::etcd(&dir.join("source"), &free_url());
     for round in 0..40 {
         let pairs: Vec<_> = (0..100).map(|n| (format!("key/{n:03}"), format!("value-{round}-{n}"))).collect();
-        etcd.put_all(&pairs);
+        put_all(&etcd, &pairs);
     }
     let lease = etcd.json(&["lease", "grant", "3600"])["ID"].as_i64().expect("an id");
     etcd.ctl(&["put", "leased", "v", "--lease", &format!("{lease:x}")]);
     for n in 1..60 {
-        etcd.put_all(&[(format!("long/{n}"), "x".repeat(n * 700))]);
+        put_all(&etcd, &[(format!("long/{n}"), "x".repeat(n * 700))]);
     }
-    etcd.put_all(&[("longest".into(), "y".repeat(1_400_000))]);
+    put_all(&etcd, &[("longest".into(), "y".repeat(1_400_000))]);
     etcd.ctl(&["del", "key/01", "--prefix"]);
     etcd.ctl(&["compact", "20"]);
     etcd.ctl(&["role", "add", "reader"]);
@@ -261,7 +159,7 @@ fn populated(dir: &Dir) -> (Etcd, PathBuf) {
 fn etcds_snapshot_is_read_and_ours_restores_all_of_it() {
     let dir = Dir::new();
     let (etcd, real) = populated(&dir);
-    let content = etcd.content(&ROOT);
+    let content = content_of(&etcd, &ROOT);
 
     let (image, records) = read(&real, TrailerPolicy::Required);
     assert_eq!(latest(&records), content);
@@ -285,7 +183,7 @@ fn etcds_snapshot_is_read_and_ours_restores_all_of_it() {
     assert_eq!(our_status["totalKey"].as_u64(), Some(content.len() as u64));
 
     let restored = restore(&ours, &dir.join("restored"));
-    assert_eq!(restored.content(&ROOT), content);
+    assert_eq!(content_of(&restored, &ROOT), content);
     assert_eq!(
         restored.json(&[&["lease", "list"], &ROOT[..]].concat())["leases"],
         etcd.json(&[&["lease", "list"], &ROOT[..]].concat())["leases"],
@@ -374,7 +272,7 @@ fn etcd_compacts_deletes_and_defragments_what_we_wrote() {
     assert_eq!(found["totalKey"], 18_000);
 
     let etcd = restore(&file, &dir.join("restored"));
-    assert_eq!(etcd.content(&[]), latest(&records));
+    assert_eq!(content_of(&etcd, &[]), latest(&records));
     // From the front, from the middle and in all: every page of the tree is rewritten, merged or freed by bbolt.
     etcd.ctl(&["compact", "30000", "--physical"]);
     etcd.ctl(&["lease", "revoke", "4d"]);
@@ -385,7 +283,7 @@ fn etcd_compacts_deletes_and_defragments_what_we_wrote() {
     etcd.ctl(&["snapshot", "save", saved.to_str().expect("UTF-8")]);
     status(&saved);
     let (_, records) = read(&saved, TrailerPolicy::Required);
-    assert_eq!(latest(&records), etcd.content(&[]));
+    assert_eq!(latest(&records), content_of(&etcd, &[]));
     etcd.ctl(&["del", "", "--from-key"]);
     etcd.ctl(&["compact", "100005", "--physical"]);
     etcd.ctl(&["defrag"]);
@@ -406,12 +304,12 @@ fn a_store_without_keys_is_restored_with_its_alarm() {
     write(&file, &image, &Vec::new());
     assert_eq!(status(&file)["totalKey"], 0);
     let etcd = restore(&file, &dir.join("restored"));
-    assert_eq!(etcd.content(&[]), BTreeMap::new());
+    assert_eq!(content_of(&etcd, &[]), BTreeMap::new());
     let alarms = etcd.ctl(&["alarm", "list"]);
     assert_eq!(alarms.split_whitespace().collect::<Vec<_>>(), ["memberID:5", "alarm:NOSPACE"]);
     etcd.ctl(&["alarm", "disarm"]);
     etcd.ctl(&["put", "k", "v"]);
-    assert_eq!(etcd.content(&[])[&b"k"[..]].mod_revision, 2);
+    assert_eq!(content_of(&etcd, &[])[&b"k"[..]].mod_revision, 2);
     etcd.stop();
     let (image, _) = read(&dir.join("restored/member/snap/db"), TrailerPolicy::Skipped);
     assert_eq!(image.alarms, []);

@@ -1,12 +1,6 @@
 //! Three members of a raft group, each a process of its own: a leader that is killed costs its clients time, but no write, and a
 //! lost member is replaced.
 
-#[path = "../../worker/tests/support/requirement.rs"]
-mod requirement;
-
-use conformance::disk::{self, Disk, fill};
-use conformance::ports::free_port;
-use conformance::server::connect;
 use futures::channel::mpsc;
 use futures::{StreamExt, stream};
 use proto::etcdserverpb::cluster_client::ClusterClient;
@@ -18,239 +12,27 @@ use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::watch_client::WatchClient;
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest,
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseStatus, MemberAddRequest,
-    MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
-    PutRequest, RangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, WatchCreateRequest,
-    WatchRequest,
+    AlarmRequest, AlarmType, CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest,
+    LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseStatus, MemberAddRequest, MemberListRequest,
+    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, WatchCreateRequest, WatchRequest,
 };
 use rustix::process::{Pid, Signal, kill_process};
-use std::fs::File;
-use std::io::Write;
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tempfile::TempDir;
+use testkit::disk::{self, Disk, fill};
+use testkit::group::Group;
+use testkit::http::{self, Answer};
+use testkit::ports::free_port;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 const MEMBERS: usize = 3;
-/// So short that no test has to wait for a comparison.
-const COMPARED_EVERY: &str = "100ms";
 const WITHIN: Duration = Duration::from_secs(60);
 /// Silence of a leader after which the others elect a new one.
 const ELECTION: Duration = Duration::from_secs(1);
-
-struct Group {
-    /// Disk of one member. It goes after the processes and before the directory.
-    disk: Option<Disk>,
-    dir: Option<TempDir>,
-    ports: Vec<(u16, u16)>,
-    members: Vec<Child>,
-    /// Scheme of the members' URLs for each other.
-    peer_scheme: &'static str,
-    flags: Vec<String>,
-}
-
-impl Group {
-    async fn start(members: usize) -> Self {
-        let mut group = Group::new(members);
-        group.found().await;
-        group
-    }
-
-    /// Places for members that are not started yet.
-    fn new(members: usize) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_kine"), dir.path().join("etcd")).unwrap();
-        let ports = (0..members).map(|_| (free_port().unwrap(), free_port().unwrap())).collect();
-        // Members can be replaced at once, not only after five seconds.
-        let flags = vec!["--strict-reconfig-check=false".to_owned()];
-        Group { disk: None, dir: Some(dir), ports, members: Vec::new(), peer_scheme: "http", flags }
-    }
-
-    async fn found(&mut self) {
-        for member in 0..self.ports.len() {
-            self.members.push(self.spawn(member, "new"));
-        }
-        for member in 0..self.ports.len() {
-            self.ready(member).await;
-        }
-    }
-
-    /// Adds a member. The first one tells the others of it.
-    async fn grow(&mut self) {
-        self.ports.push((free_port().unwrap(), free_port().unwrap()));
-        let (member, mut cluster) = (self.members.len(), ClusterClient::new(self.channel(0).await));
-        let peer_ur_ls = vec![format!("http://127.0.0.1:{}", self.ports[member].1)];
-        cluster.member_add(MemberAddRequest { peer_ur_ls, is_learner: false }).await.unwrap();
-        self.members.push(self.spawn(member, "existing"));
-        self.ready(member).await;
-    }
-
-    /// Removes the newest member, whose process ends then.
-    async fn shrink(&mut self) {
-        let id = self.status(self.members.len() - 1).await.header.unwrap().member_id;
-        let mut cluster = ClusterClient::new(self.channel(0).await);
-        cluster.member_remove(MemberRemoveRequest { id }).await.unwrap();
-        self.ports.pop();
-        self.members.pop().expect("there is more than one").wait().unwrap();
-    }
-
-    fn dir(&self) -> &Path {
-        self.dir.as_ref().expect("until drop").path()
-    }
-
-    fn spawn(&self, member: usize, state: &str) -> Child {
-        self.command(member, state).spawn().unwrap()
-    }
-
-    fn command(&self, member: usize, state: &str) -> Command {
-        let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let peer_url = |port: u16| format!("{}://127.0.0.1:{port}", self.peer_scheme);
-        let cluster: Vec<String> = self
-            .ports
-            .iter()
-            .enumerate()
-            .map(|(at, (_, peer))| format!("m{at}={}", peer_url(*peer)))
-            .collect();
-        let (client, peer) = self.ports[member];
-        let log = File::options().create(true).append(true).open(self.dir().join(format!("m{member}.log")));
-        let mut command = Command::new(self.dir().join("etcd"));
-        command
-            .args(["--name", &format!("m{member}"), "--initial-cluster", &cluster.join(",")])
-            .args(["--initial-cluster-state", state, "--data-dir"])
-            .arg(self.dir().join(format!("m{member}")))
-            .args(["--listen-client-urls", &url(client), "--advertise-client-urls", &url(client)])
-            .args(["--listen-peer-urls", &peer_url(peer), "--initial-advertise-peer-urls", &peer_url(peer)])
-            .args(["--corrupt-check-time", COMPARED_EVERY])
-            .args(&self.flags)
-            .stdout(Stdio::null())
-            .stderr(log.unwrap());
-        command
-    }
-
-    fn endpoint(&self, member: usize) -> String {
-        format!("http://127.0.0.1:{}", self.ports[member].0)
-    }
-
-    async fn channel(&self, member: usize) -> Channel {
-        let deadline = Instant::now() + WITHIN;
-        loop {
-            match connect(&self.endpoint(member)).await {
-                Ok(channel) => return channel,
-                Err(error) => assert!(Instant::now() < deadline, "member {member}: {error}"),
-            }
-            tokio::task::yield_now().await;
-        }
-    }
-
-    /// Waits until a member answers a linearizable read.
-    async fn ready(&self, member: usize) {
-        let mut kv = KvClient::new(self.channel(member).await);
-        let deadline = Instant::now() + WITHIN;
-        while let Err(status) = kv.range(RangeRequest { key: "k".into(), ..Default::default() }).await {
-            assert!(Instant::now() < deadline, "member {member}: {status}");
-        }
-    }
-
-    async fn status(&self, member: usize) -> StatusResponse {
-        let mut maintenance = MaintenanceClient::new(self.channel(member).await);
-        maintenance.status(StatusRequest {}).await.unwrap().into_inner()
-    }
-
-    /// Every member has the same keys with the same history, up to now.
-    async fn assert_equal(&self) {
-        let revision = self.status(0).await.header.unwrap().revision;
-        let mut hashes = Vec::new();
-        for member in 0..self.members.len() {
-            // A linearizable read waits until the member has everything.
-            self.ready(member).await;
-            let mut maintenance = MaintenanceClient::new(self.channel(member).await);
-            hashes.push(maintenance.hash_kv(HashKvRequest { revision }).await.unwrap().into_inner().hash);
-        }
-        assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
-    }
-
-    async fn kill(&mut self, member: usize) -> u64 {
-        let id = self.status(member).await.header.unwrap().member_id;
-        self.members[member].kill().and_then(|()| self.members[member].wait()).unwrap();
-        id
-    }
-
-    /// Sends an HTTP request, whose response ends the connection.
-    fn ask(&self, member: usize, path: &str) -> TcpStream {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.ports[member].0)).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
-        stream
-    }
-
-    /// A response with its headers.
-    fn get(&self, member: usize, path: &str) -> String {
-        std::io::read_to_string(self.ask(member, path)).unwrap()
-    }
-
-    /// Sum of a metric over its labels; `None`: the member doesn't have it.
-    fn metric(&self, member: usize, name: &str) -> Option<f64> {
-        let text = self.get(member, "/metrics");
-        let samples = text.lines().filter_map(|line| line.strip_prefix(name)?.rsplit_once(' '));
-        let values = samples.filter(|(labels, _)| labels.is_empty() || labels.starts_with('{'));
-        values.map(|(_, value)| value.trim().parse::<f64>().unwrap()).reduce(|sum, value| sum + value)
-    }
-
-    /// Asks a member to stop, as the init system does, and waits until it has.
-    async fn stop(&mut self, member: usize) {
-        kill_process(Pid::from_child(&self.members[member]), Signal::TERM).unwrap();
-        let deadline = Instant::now() + WITHIN;
-        while self.members[member].try_wait().unwrap().is_none() {
-            assert!(Instant::now() < deadline, "member {member} does not stop");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    }
-
-    /// Moves the leadership to a member.
-    async fn let_lead(&self, member: usize) {
-        let target_id = self.status(member).await.header.unwrap().member_id;
-        loop {
-            let leader = self.leader().await;
-            if leader == member {
-                break;
-            }
-            // Refused if another member leads by now.
-            MaintenanceClient::new(self.channel(leader).await)
-                .move_leader(MoveLeaderRequest { target_id })
-                .await
-                .ok();
-        }
-    }
-
-    async fn leader(&self) -> usize {
-        let deadline = Instant::now() + WITHIN;
-        loop {
-            for member in 0..self.members.len() {
-                let status = self.status(member).await;
-                if status.leader == status.header.unwrap().member_id {
-                    return member;
-                }
-            }
-            assert!(Instant::now() < deadline, "nobody leads");
-        }
-    }
-}
-
-impl Drop for Group {
-    fn drop(&mut self) {
-        for member in &mut self.members {
-            member.kill().and_then(|()| member.wait()).expect("our child");
-        }
-        if let Some(dir) = self.dir.take().filter(|_| std::thread::panicking()) {
-            eprintln!("kept {}", dir.keep().display());
-        }
-    }
-}
 
 #[derive(Clone, Copy, PartialEq)]
 enum Accident {
@@ -345,7 +127,7 @@ async fn a_leader_that_ends_or_pauses_costs_time_but_no_write_is_lost_or_done_tw
         if accident == Accident::Pause {
             kill_process(process, Signal::CONT).unwrap();
         } else {
-            group.members[leader] = group.spawn(leader, "new");
+            group.start_again(leader);
             // Its first answer is no older than what it knew before.
             let status = group.status(leader).await;
             assert!(status.leader != 0 && status.raft_term > term, "{status:?}");
@@ -387,7 +169,7 @@ async fn a_group_grows_from_one_to_five_and_shrinks_to_one_under_load() {
     let version = client.await.unwrap();
     // The last one also starts without the others.
     group.kill(0).await;
-    group.members[0] = group.spawn(0, "new");
+    group.start_again(0);
     group.ready(0).await;
     let read = RangeRequest { key: "k".into(), ..Default::default() };
     let found = KvClient::new(group.channel(0).await).range(read).await.unwrap().into_inner();
@@ -413,7 +195,7 @@ async fn members_that_join_right_after_a_compaction_are_given_nothing_twice_and_
         group.kill(member).await;
     }
     for member in 0..3 {
-        group.members[member] = group.spawn(member, "new");
+        group.start_again(member);
     }
     for member in 0..3 {
         group.ready(member).await;
@@ -539,7 +321,7 @@ async fn a_watch_that_wants_a_leader_ends_when_there_is_none() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_majority_reports_it_and_still_stops() {
     let mut group = Group::start(MEMBERS).await;
-    let is_healthy = |response: &str| response.starts_with("HTTP/1.1 200 ");
+    let is_healthy = |answer: &Answer| answer.status == 200;
     assert!((0..MEMBERS).all(|member| is_healthy(&group.get(member, "/health"))));
     let leader = group.leader().await;
     let mut kv = KvClient::new(group.channel(leader).await);
@@ -555,13 +337,13 @@ async fn a_leader_without_a_majority_reports_it_and_still_stops() {
     });
     let listed = lister.lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
     assert_eq!(listed, [LeaseStatus { id }], "a member lists its own leases");
-    let ready = group.ask(leader, "/readyz");
+    let mut ready = http::begin_get(group.address(leader), "/readyz");
     let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
     let timed_out = kv.put(put).await.unwrap_err();
     assert_eq!((timed_out.code(), timed_out.message()), (Code::Unavailable, "etcdserver: request timed out"));
     let health = group.get(leader, "/health");
-    assert!(health.starts_with("HTTP/1.1 503 ") && health.contains("RAFT NO LEADER"), "{health}");
-    let ready = std::io::read_to_string(ready).unwrap();
+    assert!(health.status == 503 && health.body.contains("RAFT NO LEADER"), "{health:?}");
+    let ready = http::receive(&mut ready).unwrap().body;
     assert!(ready.contains("[-]linearizable_read failed: etcdserver: request timed out\n"), "{ready}");
     assert_eq!(group.status(leader).await.errors, ["etcdserver: no leader"]);
     for invalid in [
@@ -593,8 +375,8 @@ async fn a_learner_refuses_the_same_calls_as_in_etcd_and_has_its_own_quota_once_
     let peer_ur_ls = vec![format!("http://127.0.0.1:{}", group.ports[1].1)];
     let added = cluster.member_add(MemberAddRequest { peer_ur_ls, is_learner: true }).await.unwrap();
     let id = added.into_inner().member.unwrap().id;
-    let learner = group.command(1, "existing").arg(format!("--quota-backend-bytes={QUOTA}")).spawn();
-    group.members.push(learner.unwrap());
+    let learner = group.spawn_with(1, "existing", &[&format!("--quota-backend-bytes={QUOTA}")]);
+    group.members.push(learner);
     let mut kv = KvClient::new(group.channel(1).await);
     let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
     let refused = kv.put(put.clone()).await.unwrap_err();
@@ -603,7 +385,7 @@ async fn a_learner_refuses_the_same_calls_as_in_etcd_and_has_its_own_quota_once_
     let old = RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     kv.range(old).await.unwrap();
     assert!(group.status(1).await.is_learner);
-    let ready = group.get(1, "/readyz");
+    let ready = group.get(1, "/readyz").body;
     assert!(ready.contains("[-]non_learner failed: not supported for learner\n"), "{ready}");
     assert!(ready.contains("[+]linearizable_read ok\n"), "{ready}");
 
@@ -699,7 +481,7 @@ async fn a_member_whose_data_differs_raises_an_alarm() {
         b"the right value",
         b"the wrong value",
     );
-    group.members[follower] = group.spawn(follower, "new");
+    group.start_again(follower);
     group.ready(follower).await;
     let mut maintenance = MaintenanceClient::new(group.channel(leader).await);
     let deadline = Instant::now() + WITHIN;
@@ -739,7 +521,7 @@ async fn damaged_data_of_a_member_is_replaced_by_that_of_the_others() {
         let rows = group.dir().join(format!("m{member}/member/state.rows"));
         group.ready(member).await;
         group.kill(member).await;
-        group.members[member] = group.spawn(member, "new");
+        group.start_again(member);
         group.ready(member).await;
         // A leader has to hand over before it can get anything from the others.
         if leads {
@@ -770,7 +552,7 @@ async fn damaged_data_of_a_member_is_replaced_by_that_of_the_others() {
         // Its log begins after the data that came from another member, so it can't give that again.
         group.kill(member).await;
         flip(&row_files(&rows)[0], 20);
-        group.members[member] = group.spawn(member, "new");
+        group.start_again(member);
         group.ready(member).await;
         let log = std::fs::read_to_string(group.dir().join(format!("m{member}.log"))).unwrap();
         assert_eq!(log.matches("getting all data anew").count(), 2, "{log}");
@@ -792,7 +574,7 @@ async fn damaged_data_of_a_member_is_replaced_by_that_of_the_others() {
     let (before_last, _) = values.nth_back(1).unwrap();
     bytes[before_last - 200..before_last].fill(7);
     std::fs::write(&segment, bytes).unwrap();
-    group.members[1] = group.spawn(1, "new");
+    group.start_again(1);
     group.ready(1).await;
     group.assert_equal().await;
     let log = std::fs::read_to_string(group.dir().join("m1.log")).unwrap();
@@ -804,11 +586,11 @@ async fn damaged_data_of_a_member_is_replaced_by_that_of_the_others() {
     }
     let rows = group.dir().join("m0/member/state.rows");
     flip(&row_files(&rows)[0], 20);
-    group.members[0] = group.spawn(0, "new");
+    group.start_again(0);
     // It answers once its log has begun anew.
     group.kill(0).await;
     let deadline = Instant::now() + WITHIN;
-    group.members[0] = group.command(0, "new").arg("--force-new-cluster").spawn().unwrap();
+    group.members[0] = group.spawn_with(0, "new", &["--force-new-cluster"]);
     let refused = loop {
         if let Some(status) = group.members[0].try_wait().unwrap() {
             break status;
@@ -823,7 +605,7 @@ const MIB: u64 = 1 << 20;
 
 /// Starts members of which the first has a disk of its own. `None`: this machine can't have one.
 async fn on_own_disk(members: usize, test: &str) -> Option<(Group, PathBuf)> {
-    if !requirement::is_root(test) || !requirement::is_met(disk::is_possible(), disk::NEEDS, test) {
+    if !disk::is_possible(test) {
         return None;
     }
     let mut group = Group::new(members);
@@ -871,7 +653,7 @@ async fn a_member_with_a_full_disk_leaves_the_writes_to_the_others() {
     for is_restarted in [false, true] {
         if is_restarted {
             group.stop(0).await;
-            group.members[0] = group.spawn(0, "new");
+            group.start_again(0);
         }
         assert!(has_key(&group, 0, "k").await);
         KvClient::new(group.channel(0).await).put(put(1)).await.unwrap();
@@ -906,7 +688,7 @@ async fn a_full_disk_of_an_only_member_refuses_new_values_and_nothing_else() {
 
     let ballast = fill(&dir, 0);
     group.stop(0).await;
-    group.members[0] = group.spawn(0, "new");
+    group.start_again(0);
     group.ready(0).await;
     let mut other = KvClient::new(group.channel(0).await);
     let all = delete("k", "l");

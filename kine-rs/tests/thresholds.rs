@@ -3,14 +3,14 @@
 
 #![cfg(debug_assertions)]
 
-use conformance::database::{Database, Engine};
-use conformance::server::{Flavor, Options, Server};
 use conformance::soak::{self, Config, Length, Storage};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::{PutRequest, RangeRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::Path;
+use testkit::database::{Database, Engine};
+use testkit::server::{Flavor, Options, Server};
 
 const KEYS: usize = 1200;
 const BYTES: u64 = 400_000;

@@ -168,10 +168,6 @@ fn is_locked(lock: &Path) -> io::Result<bool> {
 }
 
 #[cfg(test)]
-#[path = "../tests/support/requirement.rs"]
-mod requirement;
-
-#[cfg(test)]
 mod tests {
     use super::*;
     use crate::paths::PathChoices;
@@ -212,7 +208,7 @@ mod tests {
 
     #[test]
     fn paths_that_another_user_wrote_are_not_followed() {
-        if !requirement::is_root("paths_that_another_user_wrote_are_not_followed") {
+        if !testkit::requirement::is_root("paths_that_another_user_wrote_are_not_followed") {
             return;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -1,18 +1,16 @@
 //! Image bundles and a real containerd.
 
-#[path = "support/image.rs"]
-mod image;
-#[path = "support/requirement.rs"]
-mod requirement;
-
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use conformance::disk::{self, Disk};
-use image::{Image, MANIFEST_TYPE, descriptor, digest};
 use serde_json::json;
+use testkit::disk::{self, Disk};
+use testkit::image::{self, Image, MANIFEST_TYPE, descriptor, digest};
+use testkit::process::Process;
+use testkit::programs::{bin_dir, upstream};
+use testkit::requirement;
 use worker::containerd::client::Client;
 use worker::images::{Bundles, Progress};
 
@@ -66,11 +64,7 @@ async fn images_are_pinned_as_long_as_a_file_has_them() {
 
 #[tokio::test]
 async fn files_of_an_imported_image_survive_a_power_cut() {
-    if !requirement::is_met(
-        disk::is_possible(),
-        disk::NEEDS,
-        "files_of_an_imported_image_survive_a_power_cut",
-    ) {
+    if !disk::is_possible("files_of_an_imported_image_survive_a_power_cut") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -105,15 +99,9 @@ fn archive(annotation: &str, name: &str) -> Vec<u8> {
     image::tar(files)
 }
 
-fn bin_dir() -> PathBuf {
-    std::env::var_os("K0S_TEST_BIN_DIR")
-        .expect("`make test` sets it, see controller/tests/e2e/main.rs")
-        .into()
-}
-
 /// It stores images, runs no pods, and makes no directory like `/opt/containerd`.
 struct Containerd {
-    process: Child,
+    process: Process,
     socket: PathBuf,
 }
 
@@ -131,10 +119,8 @@ impl Containerd {
             quoted("socket.ttrpc"),
         );
         fs::write(dir.join("config.toml"), configuration).unwrap();
-        let log = fs::File::create(dir.join("log")).unwrap();
-        let mut command = Command::new(bin_dir().join("containerd"));
-        command.arg("--config").arg(dir.join("config.toml")).stdin(Stdio::null()).stdout(Stdio::null());
-        let process = command.stderr(log).spawn().unwrap();
+        let mut command = Command::new(upstream("containerd"));
+        let process = Process::start(command.arg("--config").arg(dir.join("config.toml")), &dir.join("log"));
         let containerd = Containerd { process, socket: dir.join("socket") };
         let started = Instant::now();
         while Client::new(&containerd.socket).images_with_label(PINNED).await.is_err() {
@@ -150,12 +136,5 @@ impl Containerd {
         let mut names: Vec<String> = images.into_iter().map(|image| image.name).collect();
         names.sort();
         names
-    }
-}
-
-impl Drop for Containerd {
-    fn drop(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
     }
 }

@@ -17,8 +17,8 @@ use anyhow::{Context, Result, bail};
 use proto::etcdserverpb::MemberListRequest;
 use proto::etcdserverpb::cluster_client::ClusterClient;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use testkit::http::metrics;
+use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -241,12 +241,4 @@ impl Side {
         let stdout = if is_message { self.names.message(&stdout) } else { self.names.printed(&stdout) };
         Ok(Outcome { status, stdout, stderr: self.names.printed(&stderr) })
     }
-}
-
-async fn metrics(address: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address).await.context("connect")?;
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.context("ask for metrics")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.context("metrics")?;
-    Ok(answer)
 }

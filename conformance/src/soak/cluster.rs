@@ -3,17 +3,15 @@
 //! Invariant: every wait has a bound, and a process that ends without being told to is an error. Servers are killed with the thread
 //! that started them. Nothing here knows the model.
 
-use std::fs::{self, File};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, Stdio};
+use std::fs::{self};
+use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RangeResponse, StatusRequest};
-use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use rustix::process::{Pid, Signal, kill_process};
+use testkit::{http, process};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -46,7 +44,7 @@ pub struct Cluster {
 }
 
 struct Process {
-    child: Child,
+    child: process::Process,
     /// `None` until the process has answered.
     channel: Option<Channel>,
 }
@@ -242,36 +240,14 @@ impl Cluster {
 
     /// True if the member's metrics count a snapshot that it has received since its start.
     pub async fn has_installed_snapshot(&self, member: usize) -> Result<bool> {
-        let scrape = async {
-            let mut stream = TcpStream::connect(self.files.address(member)).await?;
-            stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").await?;
-            let mut metrics = String::new();
-            stream.read_to_string(&mut metrics).await.map(|_| metrics)
-        };
-        let metrics = timeout(ANSWER_MAX, scrape).await;
-        let metrics = metrics.with_context(|| format!("no metrics came within {ANSWER_MAX:?}"))??;
+        let metrics = http::metrics(&self.files.address(member)).await?;
         let mut counters =
             metrics.lines().filter(|line| line.starts_with("etcd_network_snapshot_receive_success"));
         Ok(counters.any(|line| !line.ends_with(" 0")))
     }
 
-    fn spawn(&self, member: usize) -> Result<Child> {
-        let log = File::options().create(true).append(true).open(self.files.log(member))?;
-        let mut command = self.files.server(member)?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // SAFETY: only async-signal-safe calls happen between fork and exec.
-        unsafe {
-            command.pre_exec(|| set_parent_process_death_signal(Some(Signal::KILL)).map_err(Into::into));
-        }
-        command.spawn().with_context(|| format!("start {}", command.get_program().display()))
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("server {} can't be killed: {error}", self.child.id());
-        }
+    fn spawn(&self, member: usize) -> Result<process::Process> {
+        process::Process::logging_to(&mut self.files.server(member)?, &self.files.log(member))
     }
 }
 

@@ -7,8 +7,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -17,11 +16,23 @@ use crate::ports::free_port;
 
 /// Time for a server to accept clients.
 const START_MAX: Duration = Duration::from_secs(60);
+/// Random letters in the name of a new database: enough that no two tests get the same.
+const NAME_LETTERS: usize = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Engine {
     Postgres,
     Mariadb,
+}
+
+impl Engine {
+    /// Variable with the port and the directory of the shared server.
+    fn variable(self) -> &'static str {
+        match self {
+            Engine::Postgres => "K0S_TEST_POSTGRES",
+            Engine::Mariadb => "K0S_TEST_MARIADB",
+        }
+    }
 }
 
 /// Waits for the disk: for tests about crashes.
@@ -35,7 +46,8 @@ pub struct Database {
     engine: Engine,
     dir: PathBuf,
     port: u16,
-    script: Mutex<Script>,
+    /// `None` for a server that another process has started and shares.
+    script: Option<Mutex<Script>>,
 }
 
 struct Script {
@@ -145,7 +157,7 @@ impl Database {
             .context("start a shell")?;
         let commands = child.stdin.take().context("a pipe")?;
         let answers = BufReader::new(child.stdout.take().context("a pipe")?);
-        let script = Mutex::new(Script { commands, answers, child });
+        let script = Some(Mutex::new(Script { commands, answers, child }));
         let database = Self { engine, dir, port, script };
         database.wait().with_context(|| format!("{engine:?} can't be started"))?;
         database.wait_until_ready()?;
@@ -176,20 +188,34 @@ impl Database {
         }
     }
 
-    /// The server that all tests of a process share.
+    /// The server that tests share: that of the whole run (see the program `with-databases`), or else one for this process. Tests
+    /// must not stop it.
     ///
     /// # Panics
     /// As [`Self::start`] fails.
     pub fn shared(engine: Engine) -> &'static Self {
         static SERVERS: [OnceLock<Database>; 2] = [OnceLock::new(), OnceLock::new()];
+        let start = || Self::start(engine, Durable::No).unwrap_or_else(|error| panic!("{error:#}"));
         SERVERS[usize::from(engine == Engine::Mariadb)]
-            .get_or_init(|| Self::start(engine, Durable::No).unwrap_or_else(|error| panic!("{error:#}")))
+            .get_or_init(|| Self::of_run(engine).unwrap_or_else(start))
+    }
+
+    /// Makes this server the shared one of a command and of the processes that it starts.
+    pub fn share_with(&self, command: &mut Command) {
+        command.env(self.engine.variable(), format!("{}:{}", self.port, self.dir.display()));
+    }
+
+    fn of_run(engine: Engine) -> Option<Self> {
+        let place = std::env::var(engine.variable()).ok()?;
+        let (port, dir) = place.split_once(':')?;
+        Some(Self { engine, dir: dir.into(), port: port.parse().ok()?, script: None })
     }
 
     /// An endpoint of kine with a database that does not exist yet.
     pub fn endpoint(&self) -> String {
-        static NEXT: AtomicU32 = AtomicU32::new(1);
-        self.endpoint_of(&format!("test{}", NEXT.fetch_add(1, Ordering::Relaxed)))
+        // The name has no digits, so that a test can replace the port in the endpoint.
+        let letters: String = (0..NAME_LETTERS).map(|_| rand::random_range('a'..='z')).collect();
+        self.endpoint_of(&format!("test_{letters}"))
     }
 
     /// Runs statements in no particular database; returns what they print.
@@ -282,7 +308,7 @@ impl Database {
     /// # Panics
     /// When another user of this value has panicked.
     pub fn pid(&self) -> u32 {
-        self.script.lock().expect("no holder of the script panics").child.id()
+        self.script().child.id()
     }
 
     /// Number of statements that the server has carried out.
@@ -308,15 +334,20 @@ impl Database {
     /// # Errors
     /// When the script has ended.
     pub fn command(&self, command: &str) -> Result<()> {
-        let mut script = self.script.lock().expect("no holder of the script panics");
+        let mut script = self.script();
         writeln!(script.commands, "{command}").context("the script has ended")?;
         drop(script);
         self.wait()
     }
 
+    fn script(&self) -> MutexGuard<'_, Script> {
+        let script = self.script.as_ref().expect("only a server from `Database::start` can be controlled");
+        script.lock().expect("no holder of the script panics")
+    }
+
     fn wait(&self) -> Result<()> {
         let mut answer = String::new();
-        self.script.lock().expect("no holder of the script panics").answers.read_line(&mut answer)?;
+        self.script().answers.read_line(&mut answer)?;
         if answer != "done\n" {
             bail!("the script has ended; see {}", self.dir.display());
         }

@@ -14,6 +14,9 @@ use rustix::ioctl::{Opcode, Setter, ioctl, opcode};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempPath;
 
+use crate::dir::Dir;
+use crate::requirement;
+
 const BYTES: u64 = 512 << 20;
 /// `EXT4_IOC_SHUTDOWN`, and its flag that forbids to write the journal first.
 const SHUTDOWN: Opcode = opcode::read::<u32>(b'X', 125);
@@ -26,12 +29,14 @@ pub struct Disk {
     at: PathBuf,
 }
 
-/// Requirements that a machine must meet to have a `Disk`, beside root.
-pub const NEEDS: &str = "ext4 and loop devices";
-
-/// True if this machine can have a `Disk`.
-pub fn is_possible() -> bool {
-    tempfile::tempdir().is_ok_and(|dir| Disk::mount(dir.path()).is_ok())
+/// True if this machine can have a [`Disk`]. Otherwise the test is reported as not run, with the error of the mount.
+pub fn is_possible(test: &str) -> bool {
+    if !requirement::is_root(test) {
+        return false;
+    }
+    let dir = Dir::new();
+    let Err(error) = Disk::mount(dir.path()) else { return true };
+    requirement::is_met(false, &format!("ext4 and loop devices: {error:#}"), test)
 }
 
 impl Disk {

@@ -1,38 +1,21 @@
-//! Running servers, ours and real ones, and asking them with the real etcdctl.
+//! Servers, ours and real ones, on files that a test names, and questions to them with the real etcdctl.
+//!
+//! For tests of files that pass from one program to another. [`crate::server::Server`] owns its files and is asked by gRPC.
 
-use conformance::ports::free_port;
-use serde_json::Value;
-use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, ExitStatus, Output, Stdio};
 
-const WITHIN: Duration = Duration::from_secs(60);
+use serde_json::Value;
 
-/// A temporary directory that stays, with its path printed, when the test fails.
-pub struct Dir(Option<tempfile::TempDir>);
-
-impl Dir {
-    pub fn new() -> Self {
-        Dir(Some(tempfile::tempdir().expect("a temporary directory")))
-    }
-
-    pub fn join(&self, name: &str) -> PathBuf {
-        self.0.as_ref().expect("until drop").path().join(name)
-    }
-}
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        if let Some(dir) = self.0.take().filter(|_| std::thread::panicking()) {
-            eprintln!("kept {}", dir.keep().display());
-        }
-    }
-}
+use crate::ports::free_address;
+use crate::process::{Process, run, stderr};
+use crate::programs::{kine, upstream};
+use crate::wait::until;
 
 pub struct Server {
-    child: Child,
+    process: Process,
     address: String,
     log: PathBuf,
 }
@@ -44,20 +27,20 @@ impl Server {
     }
 
     pub fn kine_with(database: &Path, prepare: impl FnOnce(&mut Command)) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kine"));
+        let mut command = Command::new(kine());
         prepare(&mut command);
         Server::start_kine(command, database)
     }
 
     /// The real Go kine on a database, ready.
     pub fn go_kine(database: &Path) -> Self {
-        let mut command = Command::new(binary("kine"));
+        let mut command = Command::new(upstream("kine"));
         command.args(["--compact-min-retain", "0"]);
         Server::start_kine(command, database)
     }
 
     fn start_kine(mut command: Command, database: &Path) -> Self {
-        let address = free_address();
+        let address = free_address().to_string();
         command
             .args(["--listen-address", &address, "--metrics-bind-address", "0", "--endpoint"])
             .arg(format!("sqlite://{}?_journal_mode=WAL&cache=shared", database.display()));
@@ -66,7 +49,7 @@ impl Server {
 
     /// A real etcd on a data directory, ready.
     pub fn etcd(data_dir: &Path, peer_url: &str) -> Self {
-        let (mut command, address) = etcd_command(&binary("etcd"), "m1", data_dir, peer_url);
+        let (mut command, address) = etcd_command(&upstream("etcd"), "m1", data_dir, peer_url);
         command.args(["--initial-advertise-peer-urls", peer_url]);
         command.args(["--initial-cluster", &format!("m1={peer_url}")]);
         Server::start(command, address, data_dir.with_extension("log"))
@@ -110,18 +93,14 @@ impl Server {
     }
 
     fn spawn(mut command: Command, address: String, log: PathBuf) -> Self {
-        let out = File::options().create(true).append(true).open(&log).expect("a log file");
-        let child = command.stdout(Stdio::null()).stderr(out).spawn().expect("the server starts");
-        Server { child, address, log }
+        Server { process: Process::start(&mut command, &log), address, log }
     }
 
     fn ready(mut self) -> Self {
-        let deadline = Instant::now() + WITHIN;
-        while !self.answers() {
-            assert!(self.child.try_wait().expect("our child").is_none(), "ended: {}", self.log());
-            assert!(Instant::now() < deadline, "not ready: {}", self.log());
-            std::thread::yield_now();
-        }
+        until(&format!("the server with the log {} to answer", self.log.display()), || {
+            assert!(self.process.is_running(), "the server has exited: {}", self.log());
+            self.answers().then_some(())
+        });
         self
     }
 
@@ -138,7 +117,7 @@ impl Server {
     }
 
     pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(binary("etcdctl"));
+        let mut command = Command::new(upstream("etcdctl"));
         command.args(["--endpoints", &self.address, "--command-timeout", "30s"]).args(args);
         command
     }
@@ -170,12 +149,8 @@ impl Server {
 
     /// Events of some keys from a revision on, as etcdctl prints them, until `last` and the line after it are in them.
     pub fn watch(&self, keys: &[&str], from: i64, last: &str) -> String {
-        use std::io::{BufRead, BufReader};
-        let mut child = self
-            .command(&[&["watch"], keys, &["--rev", &from.to_string()]].concat())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("etcdctl runs");
+        let mut watch = self.command(&[&["watch"], keys, &["--rev", &from.to_string()]].concat());
+        let mut child = Process::spawn(watch.stdout(Stdio::piped())).expect("etcdctl runs");
         let mut seen = String::new();
         let mut lines = BufReader::new(child.stdout.take().expect("piped")).lines();
         let mut is_last = false;
@@ -184,7 +159,6 @@ impl Server {
             seen += &lines.next().expect("more events").expect("text");
             seen.push('\n');
         }
-        child.kill().and_then(|()| child.wait()).expect("our child");
         seen
     }
 
@@ -192,80 +166,35 @@ impl Server {
         std::fs::read_to_string(&self.log).expect("a log")
     }
 
-    pub fn kill(mut self) {
-        self.child.kill().and_then(|()| self.child.wait()).expect("our child");
+    pub fn kill(self) {
+        drop(self.process);
     }
 
     pub fn stop(mut self) {
-        run(Command::new("kill").arg(self.child.id().to_string()));
-        self.child.wait().expect("our child");
+        self.process.stop();
     }
 
     pub fn id(&self) -> u32 {
-        self.child.id()
+        self.process.id()
     }
 
     pub fn has_ended(&mut self) -> bool {
-        self.child.try_wait().expect("our child").is_some()
+        !self.process.is_running()
     }
 
-    /// Waits for it to end by itself.
+    /// Waits until the server exits by itself.
     pub fn ended(mut self) -> ExitStatus {
-        let deadline = Instant::now() + WITHIN;
-        loop {
-            if let Some(status) = self.child.try_wait().expect("our child") {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "it goes on: {}", self.log());
-            std::thread::yield_now();
-        }
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        if self.child.try_wait().is_ok_and(|ended| ended.is_none())
-            && let Err(error) = self.child.kill().and_then(|()| self.child.wait())
-        {
-            eprintln!("process {}: {error}", self.child.id());
-        }
+        self.process.wait_for_exit()
     }
 }
 
 /// A member under the name `etcd`, without the flags that describe a new cluster; and its address for clients.
 fn etcd_command(program: &Path, name: &str, data_dir: &Path, peer_url: &str) -> (Command, String) {
-    let address = free_address();
+    let address = free_address().to_string();
     let url = format!("http://{address}");
     let mut command = Command::new(program);
     command.args(["--name", name, "--data-dir"]).arg(data_dir);
     command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
     command.args(["--listen-peer-urls", peer_url]);
     (command, address)
-}
-
-pub fn binary(name: &str) -> PathBuf {
-    let dir = std::env::var_os("K0S_TEST_BIN_DIR").expect("K0S_TEST_BIN_DIR has etcd, etcdctl and kine");
-    Path::new(&dir).join(name)
-}
-
-fn free_address() -> String {
-    format!("127.0.0.1:{}", free_port().expect("a free port"))
-}
-
-pub fn free_url() -> String {
-    format!("http://{}", free_address())
-}
-
-pub fn run(command: &mut Command) -> String {
-    let output = command.output().expect("the program runs");
-    assert!(output.status.success(), "{command:?}: {}", stderr(&output));
-    String::from_utf8(output.stdout).expect("UTF-8")
-}
-
-pub fn stderr(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
-}
-
-pub fn text(path: &Path) -> &str {
-    path.to_str().expect("UTF-8")
 }

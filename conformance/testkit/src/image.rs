@@ -1,6 +1,4 @@
 //! A container image with one file, for tests of what stores and transports images.
-//!
-//! Used by the tests of `worker` and `controller`.
 
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};

@@ -2,6 +2,9 @@
 //!
 //! Invariant: no process outlives the test. A failed test keeps its directory and prints where it is.
 
+pub mod host;
+pub mod network;
+
 use std::fs::{self, File};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
@@ -10,53 +13,24 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use conformance::disk::Disk;
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::host::Host;
-use crate::network::Network;
+use self::host::Host;
+use self::network::Network;
+use crate::dir::Dir;
+use crate::disk::Disk;
+use crate::ports::free_address;
+use crate::process::run;
+use crate::programs::{bin_dir, k0s};
+use crate::wait::until;
 
-/// For whatever should take a few seconds, on a machine that does ten other things.
-pub const PATIENCE: Duration = Duration::from_secs(90);
-
-pub fn bin_dir() -> PathBuf {
-    let Some(dir) = std::env::var_os("K0S_TEST_BIN_DIR") else {
-        panic!(
-            "K0S_TEST_BIN_DIR is not set: it is the directory with the programs of a node and images for pods. `make test` \
-             sets it; by hand: K0S_TEST_BIN_DIR=$(cargo xtask upstream) cargo test -p controller"
-        );
-    };
-    dir.into()
-}
-
-pub fn k0s() -> PathBuf {
-    std::env::var_os("K0S_TEST_K0S").map_or_else(|| env!("CARGO_BIN_EXE_k0s").into(), PathBuf::from)
-}
-
-pub fn free_port() -> u16 {
-    conformance::ports::free_port().unwrap()
-}
-
-/// Repeats a question until it has an answer.
-pub fn until<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        if let Some(answer) = ask() {
-            return answer;
-        }
-        assert!(Instant::now() < deadline, "waited {PATIENCE:?} for {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
+/// Sends the signal with this name, such as `TERM`.
 pub fn send(signal: &str, pid: u32) {
     let status = Command::new("kill").args(["-s", signal, &pid.to_string()]).status().unwrap();
     assert!(status.success(), "kill -s {signal} {pid}");
 }
 
 pub struct Cluster {
-    dir: Option<TempDir>,
     data_dir: PathBuf,
     pub port: u16,
     process: Option<Child>,
@@ -77,25 +51,27 @@ pub struct Cluster {
     host: Option<Host>,
     /// The disk with the data directory, if it has its own.
     disk: Option<Disk>,
+    /// Dropped last: after the host with its mounts, and after the disk.
+    dir: Dir,
 }
 
 impl Cluster {
     pub fn new() -> Cluster {
-        let dir = tempfile::Builder::new().prefix("k0s-e2e-").tempdir().unwrap();
-        let port = free_port();
+        let dir = Dir::new();
+        let port = free_address().port();
         let config = format!(
             "spec:\n  \
                api: {{port: {port}, k0sApiPort: {}}}\n  \
                controllerManager: {{extraArgs: {{secure-port: \"{}\"}}}}\n  \
                scheduler: {{extraArgs: {{secure-port: \"{}\"}}}}\n",
-            free_port(),
-            free_port(),
-            free_port()
+            free_address().port(),
+            free_address().port(),
+            free_address().port()
         );
         fs::write(dir.path().join("k0s.yaml"), config).unwrap();
         let data_dir = dir.path().join("data");
         Cluster {
-            dir: Some(dir),
+            dir,
             data_dir,
             port,
             process: None,
@@ -213,7 +189,7 @@ impl Cluster {
     }
 
     pub fn dir(&self) -> &Path {
-        self.dir.as_ref().expect("only drop takes the directory").path()
+        self.dir.path()
     }
 
     pub fn data_dir(&self) -> &Path {
@@ -323,7 +299,7 @@ impl Cluster {
 
     /// Standard output of a `k0s` command that must succeed.
     pub fn k0s(&self, arguments: &[&str]) -> String {
-        successful(&mut self.command(arguments))
+        run(&mut self.command(arguments))
     }
 
     pub fn try_kubectl(&self, arguments: &[&str]) -> Output {
@@ -331,7 +307,7 @@ impl Cluster {
     }
 
     pub fn kubectl(&self, arguments: &[&str]) -> String {
-        successful(&mut self.kubectl_command(arguments))
+        run(&mut self.kubectl_command(arguments))
     }
 
     pub fn kubectl_command(&self, arguments: &[&str]) -> Command {
@@ -377,19 +353,18 @@ impl Cluster {
     }
 }
 
+impl Default for Cluster {
+    fn default() -> Cluster {
+        Cluster::new()
+    }
+}
+
 impl Drop for Cluster {
     fn drop(&mut self) {
         if let Some(mut process) = self.process.take() {
             // The components die with k0s.
             process.kill().ok();
             process.wait().ok();
-        }
-        // With all its mounts, before the directory.
-        drop(self.host.take());
-        drop(self.disk.take());
-        if std::thread::panicking() {
-            let kept = self.dir.take().expect("only the drop takes it").keep();
-            eprintln!("kept for a look: {}", kept.display());
         }
     }
 }
@@ -402,12 +377,4 @@ fn copy_executable(from: &Path, to: &Path) {
         fs::copy(&from, to).unwrap();
     }
     fs::set_permissions(to, fs::Permissions::from_mode(0o755)).unwrap();
-}
-
-/// Standard output of a command that must succeed.
-pub fn successful(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {}\n{stderr}", output.status);
-    String::from_utf8(output.stdout).unwrap()
 }

@@ -1,27 +1,84 @@
 //! Ports for the servers of tests.
+//!
+//! Invariant: no two running test processes get the same port, even while its server is stopped. A process claims blocks of ports by
+//! binding abstract Unix sockets that are named after them, and the kernel releases those when the process exits.
 
-use anyhow::{Result, bail};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::ops::Range;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self, UnixDatagram};
+use std::sync::{Mutex, PoisonError};
+
+use anyhow::{Context, Result};
 
 /// Ports of test servers: below those that the kernel gives to outgoing connections, which could take them before the server does.
 const PORTS: Range<u16> = 20_000..32_000;
+const BLOCK_PORTS: u16 = 20;
+const BLOCKS: u16 = (PORTS.end - PORTS.start) / BLOCK_PORTS;
 
-/// A port that is free on all addresses. No other caller in this process gets it.
+struct Claims {
+    sockets: Vec<UnixDatagram>,
+    /// Ports of the claimed blocks, in the order in which they are given out.
+    ports: Vec<u16>,
+    given: usize,
+}
+
+/// A port that is free on all addresses.
 ///
 /// # Errors
 /// When the machine has none.
 pub fn free_port() -> Result<u16> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Test processes that run side by side begin at different places.
-    let start = (std::process::id() as u16).wrapping_mul(7);
-    for _ in PORTS {
-        let offset = start.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
-        let port = PORTS.start + offset;
-        if TcpListener::bind(("0.0.0.0", port)).is_ok() {
-            return Ok(port);
+    static CLAIMS: Mutex<Claims> = Mutex::new(Claims { sockets: Vec::new(), ports: Vec::new(), given: 0 });
+    let mut claims = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut candidates = PORTS.map_while(|_| claims.next());
+    candidates.find(|&port| TcpListener::bind(("0.0.0.0", port)).is_ok()).context("no port is free")
+}
+
+/// A free port on the loopback address.
+pub fn free_address() -> SocketAddr {
+    ([127, 0, 0, 1], free_port().expect("a free port")).into()
+}
+
+pub fn free_url() -> String {
+    format!("http://{}", free_address())
+}
+
+impl Claims {
+    fn next(&mut self) -> Option<u16> {
+        // A long run that has claimed every block starts again with its first port.
+        if self.given == self.ports.len() && self.claim().is_none() {
+            self.given = 0;
         }
+        let port = *self.ports.get(self.given)?;
+        self.given += 1;
+        Some(port)
     }
-    bail!("no port is free")
+
+    fn claim(&mut self) -> Option<()> {
+        // A random start avoids the ports of a test that has just exited, whose servers may take a moment to follow.
+        let start = rand::random_range(0..BLOCKS);
+        let (first, socket) = (0..BLOCKS).find_map(|offset| {
+            let first = PORTS.start + (start + offset) % BLOCKS * BLOCK_PORTS;
+            let name = net::SocketAddr::from_abstract_name(format!("k0s-test-ports-{first}")).ok()?;
+            Some((first, UnixDatagram::bind_addr(&name).ok()?))
+        })?;
+        self.sockets.push(socket);
+        self.ports.extend(first..first + BLOCK_PORTS);
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn two_processes_never_get_the_same_port() {
+        let mut processes = [(); 2].map(|()| Claims { sockets: Vec::new(), ports: Vec::new(), given: 0 });
+        let ports: BTreeSet<u16> = (0..2000).map(|turn| processes[turn % 2].next().unwrap()).collect();
+        assert_eq!(ports.len(), 2000);
+        assert!(ports.iter().all(|port| PORTS.contains(port)));
+    }
 }

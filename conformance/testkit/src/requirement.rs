@@ -1,11 +1,10 @@
-//! Requirements of a test that not every machine meets, such as root. A test that cannot run is counted, never passed silently.
-//!
-//! Used by the tests of `worker`, `controller` and `conformance`.
+//! Requirements of a test that not every machine meets, such as root. A test that cannot run never counts as passed.
 
 use std::fs::File;
 use std::io::Write;
 
-/// File that lists the tests that could not run, one a line. `make test` sets it and counts the lines as ignored tests.
+/// File that lists the tests that could not run, one a line. `make test` sets it, and counts these tests as ignored instead of
+/// passed. `.ci/run` does not, so there they fail.
 const NOT_RUN: &str = "K0S_TEST_NOT_RUN";
 
 /// True if the test called `test` can run, given whether the machine `meets` what it `needs`.
@@ -23,7 +22,7 @@ pub fn is_met(meets: bool, needs: &str, test: &str) -> bool {
     };
     let mut list = File::options().create(true).append(true).open(list).unwrap();
     // One write, because tests run side by side.
-    list.write_all(format!("{test} (needs {needs})\n").as_bytes()).unwrap();
+    list.write_all(format!("{test} (needs {})\n", needs.replace('\n', " ")).as_bytes()).unwrap();
     false
 }
 

@@ -1,19 +1,21 @@
 //! The process under test: a real etcd, our `kine` or the Go one, with a directory of its own and a free port.
 //!
 //! A started server has answered a linearizable read and has settled. It is killed with the process that started it. After a panic its
-//! directory stays, and its path is printed. Executables: `K0S_TEST_BIN_DIR` holds `etcd` and the Go `kine`; `K0S_TEST_KINE` is our `kine`,
-//! or else the one this workspace was last built with.
+//! directory stays, and its path is printed.
 
-use std::fs::{self, File};
-use std::os::unix::fs::symlink;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::fs;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use crate::database::{Database, Engine};
+use crate::dir::Dir;
 use crate::disk::Disk;
 use crate::ports::free_port;
+use crate::process::Process;
+use crate::programs::kine_named_etcd;
+pub use crate::programs::{kine_path, upstream_path};
 use anyhow::{Context, Result, bail};
 use proto::etcdserverpb::cluster_client::ClusterClient;
 use proto::etcdserverpb::kv_client::KvClient;
@@ -22,7 +24,6 @@ use proto::etcdserverpb::{
     MemberListRequest, MemberListResponse, RangeRequest, StatusRequest, StatusResponse,
 };
 use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
@@ -43,15 +44,13 @@ const LOG_LINES_SHOWN: usize = 20;
 pub const STORAGE_VERSION_UNSETTLED: &str = "3.5.0";
 /// etcd's default quota. kine has no default, so it gets this one by a flag.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
-/// Directory of the upstream executables during development.
-const BIN_DIR_FALLBACK: &str = "/tmp/up/bin";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flavor {
     Etcd,
     KineSqlite,
     KineMemory,
-    /// Each server has a database of its own, on a database server that the tests of a process share.
+    /// Each server has a database of its own, on a database server that tests share.
     KinePostgres,
     KineMariadb,
     /// Our `kine` under the name and with the flags of `etcd`: a raft group of one member.
@@ -89,18 +88,17 @@ pub struct Options {
 pub struct Server {
     flavor: Flavor,
     options: Options,
-    /// The disk with the data, if it is not in the directory. Goes first.
-    disk: Option<Disk>,
-    /// `None` once the directory was given up to be kept.
-    dir: Option<TempDir>,
     port: u16,
     /// Endpoint of a database that is not in the directory.
     database: Option<String>,
-    child: Option<Child>,
+    child: Option<Process>,
     /// Peer URLs of a group's members; empty until it is started.
     peers: Vec<String>,
     /// The other members of a group.
-    others: Vec<Child>,
+    others: Vec<Process>,
+    /// The disk with the data, if it is not in the directory. It is dropped after the processes and before the directory.
+    disk: Option<Disk>,
+    dir: Dir,
 }
 
 impl Server {
@@ -119,10 +117,7 @@ impl Server {
         options: Options,
         prepare: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<Self> {
-        let dir = tempfile::Builder::new()
-            .prefix("k0s-conformance-")
-            .tempdir()
-            .context("a directory for the server")?;
+        let dir = Dir::new();
         let disk = if options.own_disk {
             fs::create_dir(dir.path().join(DISK)).context("a directory for the disk")?;
             Some(Disk::mount(&dir.path().join(DISK))?)
@@ -140,7 +135,7 @@ impl Server {
             flavor,
             options,
             disk,
-            dir: Some(dir),
+            dir,
             port: 0,
             database,
             child: None,
@@ -162,7 +157,7 @@ impl Server {
     }
 
     pub fn dir(&self) -> &Path {
-        self.dir.as_ref().expect("the directory is given up only by drop").path()
+        self.dir.path()
     }
 
     fn data_dir(&self) -> PathBuf {
@@ -176,7 +171,7 @@ impl Server {
 
     /// The process id, while there is a process.
     pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
+        self.child.as_ref().map(|child| child.id())
     }
 
     /// True if the process has ended by itself; waits a moment for one that is about to.
@@ -232,7 +227,7 @@ impl Server {
     /// When there is no such disk.
     pub fn cut_power(&mut self) -> Result<()> {
         let disk = self.disk.as_ref().context("the server has no disk of its own")?;
-        disk.cut_power(self.child.iter().chain(&self.others).map(Child::id))?;
+        disk.cut_power(self.child.iter().chain(&self.others).map(|process| process.id()))?;
         for mut process in self.child.take().into_iter().chain(self.others.drain(..)) {
             process.kill().context("kill")?;
             process.wait().context("wait for the killed server")?;
@@ -264,9 +259,9 @@ impl Server {
         if self.flavor == Flavor::KineGroup && self.others.is_empty() {
             self.start_others().await?;
         }
-        let command = self.command()?;
+        let mut command = self.command()?;
         let program = command.get_program().to_owned();
-        self.child = Some(self.spawn(command, &self.log_path())?);
+        self.child = Some(Process::logging_to(&mut command, &self.log_path())?);
         let deadline = Instant::now() + START_DEADLINE;
         loop {
             if let Some(status) = self.child.as_mut().and_then(|child| child.try_wait().transpose()) {
@@ -285,18 +280,6 @@ impl Server {
         }
     }
 
-    fn spawn(&self, mut command: Command, log: &Path) -> Result<Child> {
-        let log = File::options().create(true).append(true).open(log).context("the server's log")?;
-        command.stdin(Stdio::null()).stdout(log.try_clone().context("the log's second handle")?).stderr(log);
-        // SAFETY: only async-signal-safe calls happen between fork and exec.
-        unsafe {
-            command.pre_exec(|| {
-                rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(Into::into)
-            });
-        }
-        command.spawn().with_context(|| format!("start {}", command.get_program().display()))
-    }
-
     /// Starts all members of a group but the first, and waits until one of them leads: so the server under test follows.
     async fn start_others(&mut self) -> Result<()> {
         if self.peers.is_empty() {
@@ -306,8 +289,8 @@ impl Server {
         let mut client = String::new();
         for member in 1..MEMBERS {
             client = format!("http://127.0.0.1:{}", free_port()?);
-            let command = self.member(member, &client)?;
-            let other = self.spawn(command, &self.dir().join(format!("m{member}.log")))?;
+            let mut command = self.member(member, &client)?;
+            let other = Process::logging_to(&mut command, &self.dir().join(format!("m{member}.log")))?;
             self.others.push(other);
         }
         let deadline = Instant::now() + START_DEADLINE;
@@ -338,12 +321,7 @@ impl Server {
     }
 
     fn kine_named_etcd(&self) -> Result<PathBuf> {
-        let link = self.dir().join("bin/etcd");
-        if !link.exists() {
-            fs::create_dir_all(self.dir().join("bin")).context("a directory for the link")?;
-            symlink(kine_path()?, &link).context("a link to kine")?;
-        }
-        Ok(link)
+        kine_named_etcd(&self.dir().join("bin"))
     }
 
     fn etcd(&self, program: &Path) -> Result<Command> {
@@ -452,26 +430,6 @@ impl Server {
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        if self.child.is_some()
-            && let Err(error) = self.kill()
-        {
-            eprintln!("{:?} at {}: {error:#}", self.flavor, self.dir().display());
-        }
-        for other in &mut self.others {
-            if let Err(error) = other.kill().and_then(|()| other.wait()) {
-                eprintln!("{:?}, another member: {error}", self.flavor);
-            }
-        }
-        if std::thread::panicking()
-            && let Some(dir) = self.dir.take()
-        {
-            eprintln!("{:?}: data and log are kept in {}", self.flavor, dir.keep().display());
-        }
-    }
-}
-
 /// True if the server there answers a linearizable read, and has settled.
 async fn answers(endpoint: &str) -> bool {
     let Ok(channel) = connect(endpoint).await else { return false };
@@ -510,34 +468,4 @@ fn is_refusal(status: &Status) -> bool {
 pub async fn connect(endpoint: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(endpoint.to_string()).context("endpoint")?;
     endpoint.connect_timeout(CONNECT_DEADLINE).tcp_nodelay(true).connect().await.context("connect")
-}
-
-/// A program of `cargo xtask upstream`.
-///
-/// # Errors
-/// When it is not there.
-pub fn upstream_path(program: &str) -> Result<PathBuf> {
-    let dir =
-        std::env::var_os("K0S_TEST_BIN_DIR").map_or_else(|| PathBuf::from(BIN_DIR_FALLBACK), PathBuf::from);
-    existing(
-        dir.join(program),
-        "run `make test`, or set K0S_TEST_BIN_DIR to `cargo xtask upstream`'s directory",
-    )
-}
-
-/// Our kine.
-///
-/// # Errors
-/// When it was not built.
-pub fn kine_path() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os("K0S_TEST_KINE") {
-        return existing(path.into(), "K0S_TEST_KINE must be our kine");
-    }
-    let own = std::env::current_exe().context("this test's own path")?;
-    let target = own.ancestors().find(|dir| dir.join("deps").is_dir()).unwrap_or(Path::new("."));
-    existing(target.join("kine"), "run `cargo build -p kine-rs --bin kine`, or set K0S_TEST_KINE")
-}
-
-fn existing(path: PathBuf, otherwise: &str) -> Result<PathBuf> {
-    if path.is_file() { Ok(path) } else { bail!("{} does not exist: {otherwise}", path.display()) }
 }

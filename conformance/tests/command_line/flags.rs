@@ -1,9 +1,10 @@
 //! The command line of `etcd`: which flags exist, which values are refused with which error, and the effects of the others.
 
-use crate::process::{Ended, Ports, Program, READY, Running, ask, etcdctl, etcds, get, post, same};
+use crate::process::{Ended, Ports, Program, READY, Running, etcdctl, etcds, post, same};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
+use testkit::http::{ask, get};
 
 /// A flag in a help text: the heading it is under, its name, its default if it shows one.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,9 +1,10 @@
 //! Plain HTTP on the three kinds of listeners: the same statuses, headers and bodies.
 
-use crate::process::{Answer, Ports, Program, ask, etcds, get, post, same};
-use conformance::ports::free_port;
-use conformance::server::STORAGE_VERSION_UNSETTLED;
+use crate::process::{Ports, Program, etcds, post, same};
 use std::net::SocketAddr;
+use testkit::http::{Answer, ask, get};
+use testkit::ports::free_port;
+use testkit::server::STORAGE_VERSION_UNSETTLED;
 
 fn request(address: SocketAddr, line: &str, headers: &str) -> Answer {
     let mut answer = ask(address, &format!("{line} HTTP/1.1\r\nHost: localhost\r\n{headers}"), "");

@@ -1,9 +1,10 @@
 //! The command line and the metrics of `kine`, beside a real kine.
 
-use crate::process::{Ended, Program, ask, etcdctl, get, kines, same};
-use conformance::ports::free_port;
+use crate::process::{Ended, Program, etcdctl, kines, same};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use testkit::http::{ask, get};
+use testkit::ports::free_port;
 
 /// Flags of a help text with their variables.
 fn flags(program: &Program) -> BTreeMap<String, Option<String>> {

@@ -1,8 +1,9 @@
 //! Log lines about slow requests, and the destinations of logs.
 
-use crate::process::{DEADLINE, Ports, Program, READY, ask, etcds, post, same};
+use crate::process::{DEADLINE, Ports, Program, READY, etcds, post, same};
 use serde_json::{Value, json};
 use std::time::Instant;
+use testkit::http::ask;
 
 /// Requests of every kind that has its own log line, and one that has none.
 fn requests(ports: Ports) {

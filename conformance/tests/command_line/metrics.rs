@@ -1,8 +1,9 @@
 //! Series of `/metrics`: all series of a real etcd exist after the same requests, and their values are plausible.
 
-use crate::process::{Ports, Program, etcdctl, etcds, get, post, same};
+use crate::process::{Ports, Program, etcdctl, etcds, post, same};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
+use testkit::http::get;
 
 /// Series of etcd that are absent here, by how they begin, and why.
 const ABSENT: &[(&str, &str)] = &[
@@ -285,8 +286,7 @@ fn watchers_and_their_events_are_counted() {
             use proto::etcdserverpb::watch_client::WatchClient;
             use proto::etcdserverpb::watch_request::RequestUnion;
             use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
-            let channel =
-                conformance::server::connect(&format!("http://{address}")).await.expect("connected");
+            let channel = testkit::server::connect(&format!("http://{address}")).await.expect("connected");
             let create = |key: &'static str| WatchRequest {
                 request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
                     key: key.into(),

@@ -1,17 +1,17 @@
 //! Programs under test: started in a directory of their own, their log read as it is written, killed with their owner.
 
-use conformance::ports::free_port;
-use conformance::server::{kine_path, upstream_path};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::os::unix::process::CommandExt;
+use std::io::{BufRead, BufReader, Read};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use testkit::http;
+use testkit::ports::free_port;
+use testkit::process::Process;
+use testkit::server::{kine_path, upstream_path};
 
 /// Time limit for the next output of a program, and for its end.
 pub const DEADLINE: Duration = Duration::from_secs(60);
@@ -71,7 +71,7 @@ impl Program {
         self.dir.path().join(name)
     }
 
-    /// The program with these flags, which is killed when the test's process ends.
+    /// The program with these flags.
     pub fn command(&self, flags: &[impl AsRef<str>]) -> Command {
         let mut command = Command::new(&self.program);
         command
@@ -85,12 +85,6 @@ impl Program {
         {
             command.env_remove(name);
         }
-        // SAFETY: only async-signal-safe calls happen between fork and exec.
-        unsafe {
-            command.pre_exec(|| {
-                rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(Into::into)
-            });
-        }
         command
     }
 
@@ -100,7 +94,7 @@ impl Program {
     }
 
     pub fn run_command(&self, mut command: Command) -> Ended {
-        let mut child = command.spawn().expect("it starts");
+        let mut child = Process::spawn(&mut command).expect("it starts");
         let mut stdout = child.stdout.take().expect("a pipe");
         let stdout = std::thread::spawn(move || {
             let mut text = String::new();
@@ -129,7 +123,7 @@ impl Program {
     pub fn start_as(&self, flags: &[impl AsRef<str>], ready: &str) -> Running {
         let mut command = self.command(flags);
         command.stdout(Stdio::null());
-        let running = Running::new(self.name, command.spawn().expect("it starts"));
+        let running = Running::new(self.name, Process::spawn(&mut command).expect("it starts"));
         assert!(running.wait_for(|line| line.contains(ready)), "{} ended: {}", self.name, running.log());
         running
     }
@@ -172,7 +166,7 @@ impl Ports {
 /// A program that runs, and what it has written to its standard error.
 pub struct Running {
     name: &'static str,
-    child: Child,
+    child: Process,
     log: Arc<(Mutex<Log>, Condvar)>,
 }
 
@@ -183,7 +177,7 @@ struct Log {
 }
 
 impl Running {
-    fn new(name: &'static str, mut child: Child) -> Running {
+    fn new(name: &'static str, mut child: Process) -> Running {
         let stderr = BufReader::new(child.stderr.take().expect("a pipe"));
         let log = Arc::<(Mutex<Log>, Condvar)>::default();
         let shared = log.clone();
@@ -233,13 +227,7 @@ impl Running {
 
     /// Ends it unless it has ended; what it has said.
     pub fn end(mut self) -> (ExitStatus, String) {
-        let status = match self.wait_if_over() {
-            Some(status) => status,
-            None => {
-                kill_process(Pid::from_child(&self.child), Signal::TERM).expect("sent");
-                self.child.wait().expect("it ends")
-            }
-        };
+        let status = self.wait_if_over().unwrap_or_else(|| self.child.stop());
         self.wait_for(|_| false);
         (status, self.log())
     }
@@ -247,65 +235,13 @@ impl Running {
     /// Exit status of the process if its output has ended: it then exits without a signal.
     fn wait_if_over(&mut self) -> Option<ExitStatus> {
         let over = self.log.0.lock().expect("no reader panics").ended;
-        over.then(|| self.child.wait().expect("it ends"))
+        over.then(|| self.child.wait_for_exit())
     }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // It has ended already where the test went well.
-        drop(self.child.kill().and_then(|()| self.child.wait()));
-    }
-}
-
-/// An answer of HTTP/1.1.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
-    pub status: u16,
-    /// `name: value`, in order of their names, without the date.
-    pub headers: Vec<String>,
-    pub body: String,
-}
-
-/// One exchange on a connection of its own. `head` is the request line and headers, each with its end of line.
-pub fn ask(address: SocketAddr, head: &str, body: &str) -> Answer {
-    let mut stream = TcpStream::connect(address).expect("it listens");
-    exchange(&mut stream, head, body)
-}
-
-pub fn exchange(stream: &mut (impl Read + Write), head: &str, body: &str) -> Answer {
-    let length = body.len();
-    write!(stream, "{head}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}").expect("sent");
-    let mut text = String::new();
-    stream.read_to_string(&mut text).expect("answered");
-    let (head, body) = text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no head: {text:?}"));
-    let mut lines = head.lines();
-    let status = lines.next().and_then(|line| line.split(' ').nth(1)?.parse().ok()).expect("a status");
-    let skipped = ["Date:", "Connection:", "Transfer-Encoding:", "Content-Length:"];
-    let mut headers: Vec<String> =
-        lines.filter(|line| !skipped.iter().any(|name| line.starts_with(name))).map(str::to_owned).collect();
-    headers.sort();
-    let body = if text.contains("Transfer-Encoding: chunked") { unchunked(body) } else { body.to_owned() };
-    Answer { status, headers, body }
-}
-
-fn unchunked(mut body: &str) -> String {
-    let mut whole = String::new();
-    while let Some((size, rest)) = body.split_once("\r\n") {
-        let size = usize::from_str_radix(size, 16).expect("a size");
-        whole += &rest[..size];
-        body = rest[size..].trim_start_matches("\r\n");
-    }
-    whole
-}
-
-pub fn get(address: SocketAddr, path: &str) -> Answer {
-    ask(address, &format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n"), "")
 }
 
 /// The JSON a gateway answers.
 pub fn post(address: SocketAddr, path: &str, body: &str) -> Value {
-    let answer = ask(address, &format!("POST {path} HTTP/1.1\r\nHost: localhost\r\n"), body);
+    let answer = http::post(address, path, body);
     serde_json::from_str(&answer.body).unwrap_or_else(|error| panic!("{error}: {answer:?}"))
 }
 

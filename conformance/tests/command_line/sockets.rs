@@ -1,10 +1,11 @@
 //! Addresses that are not `http://host:port`: sockets of the file system, with and without TLS, and ports that speak both.
 
-use crate::process::{Ended, Ports, Program, READY, Running, etcdctl, etcds, exchange, kines, same};
-use conformance::ports::free_port;
+use crate::process::{Ended, Ports, Program, READY, Running, etcdctl, etcds, kines, same};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
+use testkit::http::exchange;
+use testkit::ports::free_port;
 
 /// A CA in `ca.pem` of the program's directory, and a certificate of it for `localhost`.
 fn certificates(program: &Program) {

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use conformance::database::{Database, Durable, Engine};
-use conformance::server::Server;
 use proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use rustix::process::Signal;
+use testkit::database::{Database, Durable, Engine};
+use testkit::server::Server;
 use tokio::time::sleep;
 use tonic::Code;
 
@@ -130,7 +130,7 @@ async fn a_session_that_the_database_has_ended_costs_no_transaction() {
 /// Every transaction may run in another session of PostgreSQL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn processes_share_postgres_behind_a_pooler() {
-    let database = Database::shared(Engine::Postgres);
+    let database = Database::start(Engine::Postgres, Durable::No).unwrap();
     let port = database.start_pooler().unwrap();
     let direct = database.endpoint_of("pooled");
     // The pooler knows no database that does not exist.

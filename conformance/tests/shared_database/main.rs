@@ -12,8 +12,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use conformance::database::{Database, Engine};
-use conformance::server::{Flavor, Options, Server, connect};
 use proto::authpb::UserAddOptions;
 use proto::etcdserverpb::auth_client::AuthClient;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -28,6 +26,8 @@ use proto::etcdserverpb::{
     WatchRequest,
 };
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::database::{Database, Engine};
+use testkit::server::{Flavor, Options, Server, connect};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 

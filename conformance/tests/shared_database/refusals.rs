@@ -1,9 +1,9 @@
 //! Starts that fail until a person changes something, and settings of a database that make no difference.
 
 use bytes::Bytes;
-use conformance::database::{Database, Engine};
-use conformance::server::{Options, Server};
 use proto::etcdserverpb::{PutRequest, RangeRequest};
+use testkit::database::{Database, Engine};
+use testkit::server::{Options, Server};
 
 use crate::{flavor, kv, on};
 

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::process::Command;
 
 use conformance::contents::contents;
-use conformance::database::{Database, Engine};
-use conformance::server::{Flavor, Options, Server, connect, kine_path, upstream_path};
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
 };
+use testkit::database::{Database, Engine};
+use testkit::server::{Flavor, Options, Server, connect, kine_path, upstream_path};
 
 use crate::{flavor, increment, kv, on};
 

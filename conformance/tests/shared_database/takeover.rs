@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use conformance::database::{Database, Engine};
-use conformance::server::{Server, upstream_path};
 use proto::etcdserverpb::RangeRequest;
 use proto::etcdserverpb::kv_client::KvClient;
+use testkit::database::{Database, Engine};
+use testkit::server::{Server, upstream_path};
 
 use crate::refusals::refusal;
 use crate::{flavor, on};

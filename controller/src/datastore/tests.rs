@@ -5,11 +5,11 @@ use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use conformance::database::{self, Database};
 use kine_rs::bbolt::etcd::{Image, Member, Meta, RecordKey, SnapshotPlanner, SnapshotWriter};
 use kine_rs::config::parse_endpoint;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::database::{self, Database};
 use time::OffsetDateTime;
 use tokio::sync::Mutex;
 use worker::paths::PathChoices;
@@ -61,7 +61,7 @@ impl Pki {
 
 /// An address of its own for each process with tests, because the port is always the same.
 pub static ADDRESS: LazyLock<String> = LazyLock::new(|| {
-    let [high, low] = conformance::ports::free_port().unwrap().to_be_bytes();
+    let [high, low] = testkit::ports::free_port().unwrap().to_be_bytes();
     format!("127.2.{high}.{low}")
 });
 

@@ -41,7 +41,7 @@ impl Running {
 impl Running {
     async fn serve(self) -> JoinToken {
         let bootstrap = BootstrapToken::generate();
-        let port = conformance::ports::free_port().unwrap();
+        let port = testkit::ports::free_port().unwrap();
         let secret = serde_json::to_vec(&token::secret(&bootstrap, Role::Controller, None)).unwrap();
         let has_expired = AtomicBool::new(false);
         let client = move || {

@@ -1,9 +1,7 @@
 //! Gives a test mounts and network interfaces of its own, so that it may do to them what a reset does.
 
 use rustix::mount::{MountPropagationFlags, mount_change};
-
-#[path = "../../../worker/tests/support/requirement.rs"]
-mod requirement;
+use testkit::requirement;
 
 /// Runs `test`, and the programs that it starts, with mounts and a network of their own.
 pub fn run(name: &str, test: impl FnOnce() + Send) {

@@ -4,9 +4,8 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
-
-use crate::cluster::{bin_dir, k0s};
-use crate::image::{Image, MANIFEST_TYPE, digest};
+use testkit::image::{Image, MANIFEST_TYPE, digest};
+use testkit::programs::{bin_dir, k0s};
 
 #[test]
 fn images_of_a_registry_are_bundled() {

@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use serde_json::Value;
+use testkit::node::Cluster;
 
-use crate::cluster::Cluster;
 use crate::refusals::error_of;
 
 /// Gives the commands after it another host name.

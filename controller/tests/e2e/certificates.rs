@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rcgen::{CertifiedKey, generate_simple_self_signed};
-
-use crate::cluster::{Cluster, PATIENCE, until};
+use testkit::node::Cluster;
+use testkit::wait::{PATIENCE, until};
 
 /// Lifetime of the certificates, which are renewed when a third of it is left. As long as a start may take.
 const LIFETIME: Duration = PATIENCE;

@@ -7,16 +7,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use conformance::disk;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{ListParams, PostParams};
 use serde_json::Value;
+use testkit::disk;
+use testkit::node::Cluster;
+use testkit::node::network::{Network, address, host_name};
+use testkit::wait::until;
 
-use crate::cluster::{Cluster, until};
-use crate::network::{Network, address, host_name};
 use crate::refusals::error_of;
-use crate::requirement;
 
 /// Longest time without a successful write in an accident. Usually it is a fraction of a second; a machine for tests does other things,
 /// too.
@@ -46,7 +46,7 @@ const ONE_WITHOUT_POWER: usize = 6000;
 #[test]
 fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     let test = "controllers_join_by_token_survive_the_loss_of_the_leader_and_leave";
-    if !requirement::is_root(test) || !requirement::is_met(disk::is_possible(), disk::NEEDS, test) {
+    if !disk::is_possible(test) {
         return;
     }
     let network = Network::new(MACHINES);

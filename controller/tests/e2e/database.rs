@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use conformance::database::{Database, Durable, Engine};
 use serde_json::Value;
+use testkit::database::{Database, Durable, Engine};
+use testkit::node::Cluster;
+use testkit::node::network::Network;
+use testkit::requirement;
+use testkit::wait::until;
 
-use crate::cluster::{Cluster, until};
 use crate::controllers::{join, no_acknowledged_write_is_lost, start};
-use crate::network::Network;
 use crate::refusals::error_of;
-use crate::requirement;
 
 /// All of them write at once, and none is a member of anything.
 #[test]

@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-
-use crate::cluster::{Cluster, until};
+use testkit::node::Cluster;
+use testkit::wait::until;
 
 #[test]
 fn a_start_can_be_interrupted() {

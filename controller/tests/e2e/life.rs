@@ -8,8 +8,9 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-
-use crate::cluster::{Cluster, PATIENCE, bin_dir, send, until};
+use testkit::node::{Cluster, send};
+use testkit::programs::bin_dir;
+use testkit::wait::{PATIENCE, until};
 
 const NAMESPACE: &str = "e2e";
 const COMPONENTS: [&str; 3] = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];

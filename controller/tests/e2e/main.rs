@@ -5,22 +5,15 @@
 mod airgap;
 mod backup;
 mod certificates;
-mod cluster;
 mod controllers;
 mod database;
-mod host;
-#[path = "../../../worker/tests/support/image.rs"]
-mod image;
 mod interrupted;
 mod life;
-mod network;
 mod one_file;
 mod ordinary_user;
 mod pods;
 mod reconciled;
 mod refusals;
-#[path = "../../../worker/tests/support/requirement.rs"]
-mod requirement;
 mod service;
 mod storage;
 mod system_users;

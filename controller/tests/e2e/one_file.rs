@@ -10,10 +10,10 @@ use std::process::Command;
 
 use payload::{Content, LAUNCHED_FROM, PROGRAM};
 use serde_json::Value;
+use testkit::programs::k0s;
+use testkit::requirement;
 
-use crate::cluster::k0s;
 use crate::refusals::error_of;
-use crate::requirement;
 
 #[test]
 fn first_start_unpacks_the_programs_and_goes_on_as_the_k0s_among_them() {

@@ -3,9 +3,9 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Command;
-
-use crate::cluster::{Cluster, bin_dir, k0s};
-use crate::requirement;
+use testkit::node::Cluster;
+use testkit::programs::{bin_dir, k0s};
+use testkit::requirement;
 
 const NOBODY: u32 = 65534;
 

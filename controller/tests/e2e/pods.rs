@@ -10,10 +10,12 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use serde_json::Value;
-
-use crate::cluster::{Cluster, bin_dir, successful, until};
-use crate::host::{self, Host};
-use crate::network::Network;
+use testkit::node::Cluster;
+use testkit::node::host::{self, Host};
+use testkit::node::network::Network;
+use testkit::process::run;
+use testkit::programs::bin_dir;
+use testkit::wait::until;
 
 const WEB: &str = "
 apiVersion: v1
@@ -120,7 +122,7 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
         let address = pod["status"]["podIPs"][1]["ip"].as_str().unwrap_or_else(|| panic!("{pod}"));
         assert_eq!(cluster.host().page(&format!("[{address}]:8080")).as_deref(), Some(PAGE));
     }
-    let images = successful(cluster.command(&["ctr"]).args(["images", "ls"]));
+    let images = run(cluster.command(&["ctr"]).args(["images", "ls"]));
     let image = images.lines().find(|line| line.starts_with("k0s.test/tools:1 ")).unwrap();
     assert!(image.contains("io.cri-containerd.pinned=pinned"), "{image}");
 
@@ -460,7 +462,7 @@ fn system_pods_share_a_shim_that_outlives_each(cluster: &Cluster) {
 
 /// A host with cgroups of version 1 has at least one.
 fn the_node_reports_deprecations(cluster: &Cluster) {
-    let listed = successful(cluster.command(&["ctr"]).args(["deprecations", "list"]));
+    let listed = run(cluster.command(&["ctr"]).args(["deprecations", "list"]));
     let deprecations = listed.lines().filter(|line| line.starts_with("io.containerd.deprecation/")).count();
     until("the node's condition and its events", || {
         let node = cluster.kubectl_json(&["get", "node", "single"]);

@@ -7,8 +7,8 @@ use std::process::Stdio;
 
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::{Value, json};
-
-use crate::cluster::{Cluster, until};
+use testkit::node::Cluster;
+use testkit::wait::until;
 
 const SYSTEM: [&str; 2] = ["-n", "kube-system"];
 

@@ -6,8 +6,9 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-
-use crate::cluster::{Cluster, PATIENCE, bin_dir, k0s};
+use testkit::node::Cluster;
+use testkit::programs::{bin_dir, k0s};
+use testkit::wait::PATIENCE;
 
 /// Runs a command that must fail, and returns its error message.
 pub fn error_of(mut command: Command) -> String {

@@ -7,11 +7,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rcgen::{CertifiedKey, generate_simple_self_signed};
+use testkit::node::Cluster;
+use testkit::node::host;
+use testkit::programs::{bin_dir, k0s};
+use testkit::wait::until;
 use worker::paths::{PathChoices, Paths};
 use worker::supervise::cgroup_prefix;
-
-use crate::cluster::{Cluster, bin_dir, k0s, until};
-use crate::host;
 
 /// A service is in a control group with the name of its unit, and `stop` waits until it has ended.
 const SYSTEMCTL: &str = r#"#!/bin/sh

@@ -3,9 +3,12 @@
 use std::process::Command;
 
 use crate::backup::Backup;
-use crate::cluster::{Cluster, bin_dir, free_port, until};
 use crate::refusals::error_of;
-use crate::takeover::Process;
+use testkit::node::Cluster;
+use testkit::ports::free_address;
+use testkit::process::Process;
+use testkit::programs::bin_dir;
+use testkit::wait::until;
 
 #[test]
 fn a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_comes_back() {
@@ -60,7 +63,7 @@ fn a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_comes_
 #[test]
 fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
     let mut cluster = Cluster::new();
-    let (client, peer) = (free_port(), free_port());
+    let (client, peer) = (free_address().port(), free_address().port());
     let url = |port: u16| format!("http://127.0.0.1:{port}");
     let etcd = |cluster: &Cluster| {
         let mut command = Command::new(bin_dir().join("etcd"));
@@ -92,13 +95,13 @@ fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
     let error = error_of(cluster.controller(&[]));
     assert!(error.contains("was not stopped properly"), "{error}");
 
-    let running = etcd(&cluster);
+    let mut running = etcd(&cluster);
     let health = || {
         Command::new(bin_dir().join("etcdctl"))
             .args(["--endpoints", &url(client), "endpoint", "health"])
             .output()
     };
-    crate::cluster::until("etcd to be healthy", || health().unwrap().status.success().then_some(()));
+    until("etcd to be healthy", || health().unwrap().status.success().then_some(()));
     running.stop();
     for _ in 0..2 {
         cluster.start();

@@ -6,9 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
-
-use crate::cluster::{Cluster, send, until};
-use crate::requirement;
+use testkit::node::{Cluster, send};
+use testkit::requirement;
+use testkit::wait::until;
 
 const API_SERVER: u32 = 64_001;
 const SCHEDULER: u32 = 64_002;

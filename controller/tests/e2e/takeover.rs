@@ -1,16 +1,19 @@
 //! From the Go kine to ours: under a kube-apiserver that keeps running, and in a data directory of upstream's k0s.
 //!
-//! Needs, besides what the other tests need, the Go `kine` in `K0S_TEST_BIN_DIR` and ours as `K0S_TEST_KINE`.
+//! Needs, besides what the other tests need, the Go `kine` in `K0S_TEST_BIN_DIR`.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use serde_json::Value;
-
-use crate::cluster::{Cluster, bin_dir, send, until};
+use testkit::node::Cluster;
+use testkit::process::Process;
+use testkit::programs;
+use testkit::programs::bin_dir;
+use testkit::wait::until;
 
 /// Kinds of everything that the test makes.
 const KINDS: &str = "configmaps,secrets,leases,widgets,events";
@@ -34,33 +37,6 @@ const NOBODY: u32 = 65534;
 /// Kind and name of objects, with uid and resource version, which identify the object and its state.
 type Known = BTreeMap<String, (String, String)>;
 
-/// A process of the test; it does not outlive it.
-pub struct Process(Child);
-
-impl Process {
-    pub fn start(command: &mut Command, log: &Path) -> Process {
-        let log = File::options().create(true).append(true).open(log).unwrap();
-        Process(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap())
-    }
-
-    /// Returns true while the process runs.
-    fn runs(&mut self) -> bool {
-        self.0.try_wait().unwrap().is_none()
-    }
-
-    pub fn stop(mut self) {
-        send("TERM", self.0.id());
-        until("a process to end", || self.0.try_wait().unwrap());
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.0.kill().ok();
-        self.0.wait().ok();
-    }
-}
-
 /// A kine, theirs or ours, as kube-apiserver's datastore.
 fn kine(program: &Path, database: &Path, socket: &Path, more: &[&str]) -> Command {
     let mut command = Command::new(program);
@@ -71,10 +47,6 @@ fn kine(program: &Path, database: &Path, socket: &Path, more: &[&str]) -> Comman
         .args(["--metrics-bind-address=0", "--watch-progress-notify-interval=1s"])
         .args(more);
     command
-}
-
-fn our_kine() -> PathBuf {
-    std::env::var_os("K0S_TEST_KINE").expect("K0S_TEST_KINE is our kine; `make test` sets it").into()
 }
 
 /// As upstream's k0s starts it on kine, but with compactions every few seconds.
@@ -187,11 +159,11 @@ fn kube_apiserver_goes_on_when_kine_is_replaced_by_ours() {
     let log = |name: &str| cluster.dir().join(format!("{name}.log"));
     // Otherwise the Go one compacts nothing before it has a thousand revisions.
     let mut theirs = kine(&bin_dir().join("kine"), &database, &socket, &["--compact-min-retain=0"]);
-    let theirs = Process::start(&mut theirs, &log("go-kine"));
+    let mut theirs = Process::start(&mut theirs, &log("go-kine"));
     until("the Go kine to listen", || socket.exists().then_some(()));
     let mut api_server = Process::start(&mut kube_apiserver(&cluster, &socket), &log("kube-apiserver"));
     until("kube-apiserver to be ready", || {
-        assert!(api_server.runs(), "{}", fs::read_to_string(log("kube-apiserver")).unwrap());
+        assert!(api_server.is_running(), "{}", fs::read_to_string(log("kube-apiserver")).unwrap());
         cluster.try_kubectl(&["get", "--raw", "/readyz"]).status.success().then_some(())
     });
 
@@ -214,7 +186,7 @@ fn kube_apiserver_goes_on_when_kine_is_replaced_by_ours() {
     theirs.stop();
     let kept = cluster.dir().join("kept.db");
     copy_database(&database, &kept);
-    let ours = Process::start(&mut kine(&our_kine(), &database, &socket, &[]), &log("kine"));
+    let mut ours = Process::start(&mut kine(&programs::kine(), &database, &socket, &[]), &log("kine"));
     // The first requests may still meet connections to the one that is gone.
     until("kube-apiserver to write again", || {
         cluster.try_kubectl(&["create", "configmap", "under-ours"]).status.success().then_some(())
@@ -233,7 +205,7 @@ fn kube_apiserver_goes_on_when_kine_is_replaced_by_ours() {
     let wanted = ["ADDED under-kine", "ADDED under-ours", "MODIFIED c3", "DELETED c4", "ADDED last"];
     assert_eq!(what, wanted);
     assert!(events.is_sorted_by(|a, b| a.1 < b.1), "{events:?}");
-    assert!(watch.runs() && api_server.runs(), "a client had to start again");
+    assert!(watch.is_running() && api_server.is_running(), "a client had to start again");
     // A client that resumes from before the change gets the same events.
     let again = format!("{}&timeoutSeconds=1", watch_path(&version));
     assert_eq!(delivered(&cluster.kubectl(&["get", "--raw", &again])), events);

@@ -1,11 +1,12 @@
 //! The JSON gateway, as clients without gRPC use it.
 
-use crate::server::{Server, ask};
+use crate::server::Server;
 use kine_rs::config::Config;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::time::Duration;
+use testkit::http::ask;
 
 /// Time limit for a line of a stream.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -70,13 +71,13 @@ fn errors_have_etcds_codes_texts_and_statuses() {
     assert_eq!(large.status, 429);
     let clean = server.get("//v3//kv/range?a=//b");
     assert_eq!(clean.status, 307);
-    assert!(clean.headers.contains("location: /v3/kv/range?a=//b"), "{}", clean.headers);
+    assert!(clean.has_header("location: /v3/kv/range?a=//b"), "{:?}", clean.headers);
     let get = server.get("/v3/kv/range");
     let refusal: Value = serde_json::from_str(&get.body).expect("JSON");
     assert_eq!((get.status, refusal), (501, json!({"code": 12, "message": "Method Not Allowed"})));
     let options = ask(server.address(), "OPTIONS /v3/kv/range HTTP/1.1\r\nHost: localhost\r\n", "");
     assert_eq!(options.status, 200);
-    assert!(options.headers.contains("access-control-allow-methods: post"), "{}", options.headers);
+    assert!(options.has_header("access-control-allow-methods: post"), "{:?}", options.headers);
     server.stop();
 }
 

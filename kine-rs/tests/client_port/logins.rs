@@ -1,10 +1,9 @@
 //! How a server identifies its callers: by signed tokens, by simple tokens, and by the names in their certificates.
 
+use crate::server::Server;
 use kine_rs::auth::jwt::{JwtOptions, TTL_DEFAULT};
 use kine_rs::auth::{AuthOptions, Tokens};
-use kine_rs::backend::Endpoint;
-use kine_rs::config::{Config, Listen, Tls};
-use kine_rs::embed::Datastore;
+use kine_rs::config::{Config, Tls};
 use proto::etcdserverpb::auth_client::AuthClient;
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::{
@@ -14,35 +13,9 @@ use proto::etcdserverpb::{
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
-use tonic::transport::{Channel, Endpoint as Address};
+use testkit::programs::upstream;
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
-
-/// A server in this process that is stopped with the test.
-struct Server(Option<Datastore>);
-
-impl Server {
-    fn start(config: Config) -> Self {
-        let listen = vec![Listen::Tcp(([127, 0, 0, 1], 0).into())];
-        let config = Config { endpoint: Endpoint::Memory, listen, ..config };
-        Server(Some(Datastore::start(config).expect("the server starts")))
-    }
-
-    fn port(&self) -> u16 {
-        self.0.as_ref().expect("it is stopped only by drop").addresses()[0].port()
-    }
-
-    async fn connect(&self) -> Channel {
-        let address = format!("http://127.0.0.1:{}", self.port());
-        Address::from_shared(address).unwrap().connect().await.unwrap()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.0.take().expect("dropped once").stop(Duration::ZERO);
-    }
-}
 
 /// Root with its role, auth on.
 async fn enable(channel: &Channel) {
@@ -148,9 +121,8 @@ impl Etcdctl {
 
     /// Runs etcdctl with a certificate. Returns its output, and whether it succeeded.
     fn run_as(&self, certificate: &str, arguments: &[&str]) -> (String, bool) {
-        let bin = std::env::var_os("K0S_TEST_BIN_DIR").expect("K0S_TEST_BIN_DIR has etcdctl");
         let file = |name: &str| self.dir.join(name);
-        let output = Command::new(Path::new(&bin).join("etcdctl"))
+        let output = Command::new(upstream("etcdctl"))
             .arg(format!("--endpoints=https://localhost:{}", self.port))
             .arg("--cacert")
             .arg(file("ca.pem"))
@@ -176,7 +148,7 @@ fn with_client_certificates(certificate_names_user: bool) -> (Server, Etcdctl, t
     };
     let auth = AuthOptions { certificate_names_user, ..AuthOptions::default() };
     let server = Server::start(Config { tls: Some(tls), auth, ..Config::default() });
-    let etcdctl = Etcdctl { dir: dir.path().to_path_buf(), port: server.port() };
+    let etcdctl = Etcdctl { dir: dir.path().to_path_buf(), port: server.address().port() };
     for arguments in [
         &["user", "add", "root", "--no-password"][..],
         &["user", "grant-role", "root", "root"],

@@ -1,6 +1,7 @@
-//! Everything that a port for clients serves besides gRPC.
+//! Everything that a port for clients serves besides gRPC, and how it identifies its callers.
 
 mod gateway;
+mod logins;
 mod probes;
 mod server;
 mod tls;

@@ -1,6 +1,6 @@
 //! Metrics, health, version, and the rules of who may ask.
 
-use crate::server::{Server, ask};
+use crate::server::Server;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -11,6 +11,7 @@ use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest, alarm_request::AlarmAction};
 use std::io::Write;
+use testkit::http::ask;
 use tonic::Code;
 use tonic::body::Body;
 use tonic::transport::Channel;
@@ -36,7 +37,7 @@ async fn metrics_tell_what_clients_did() {
     kv.put(PutRequest::default()).await.expect_err("a put without a key");
     let metrics = server.get("/metrics");
     assert_eq!(metrics.status, 200);
-    assert!(metrics.headers.contains("content-type: text/plain; version=0.0.4"), "{}", metrics.headers);
+    assert!(metrics.has_header("content-type: text/plain; version=0.0.4"), "{:?}", metrics.headers);
     let value = |name: &str| sample(&metrics.body, name);
     let put = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
     assert_eq!(value(&format!("grpc_server_started_total{{{put}}}")), Some(4.0));
@@ -101,11 +102,11 @@ fn paths_and_methods_are_answered_as_etcd_does() {
     let server = Server::start(Config::default());
     let version = server.get("/version");
     assert_eq!(version.body, r#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
-    assert!(version.headers.contains("access-control-allow-origin: *"), "{}", version.headers);
+    assert!(version.has_header("access-control-allow-origin: *"), "{:?}", version.headers);
     assert_eq!(server.get("/debug/pprof/").status, 404);
     let post = ask(server.address(), "POST /health HTTP/1.1\r\nHost: localhost\r\n", "");
     assert_eq!((post.status, post.body.as_str()), (405, "Method Not Allowed\n"));
-    assert!(post.headers.contains("allow: get"), "{}", post.headers);
+    assert!(post.has_header("allow: get"), "{:?}", post.headers);
     server.stop();
 }
 
@@ -172,7 +173,7 @@ async fn compressed_requests_are_answered() {
 
 #[test]
 fn a_metrics_listener_serves_no_data_and_a_host_list_is_kept() {
-    let free = ([127, 0, 0, 1], conformance::ports::free_port().expect("a free port")).into();
+    let free = ([127, 0, 0, 1], testkit::ports::free_port().expect("a free port")).into();
     let metrics = Listener { at: Listen::Tcp(free), tls: None, serves: Serves::Metrics };
     let http = Http { host_whitelist: vec!["good".into()], ..Http::default() };
     let server = Server::start(Config { others: vec![metrics], http, ..Config::default() });

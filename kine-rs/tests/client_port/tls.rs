@@ -242,7 +242,7 @@ fn a_client_needs_one_of_the_common_names() {
 #[test]
 fn one_port_can_be_plain_and_encrypted() {
     let pki = Pki::new();
-    let free = ([127, 0, 0, 1], conformance::ports::free_port().expect("a free port")).into();
+    let free = ([127, 0, 0, 1], testkit::ports::free_port().expect("a free port")).into();
     let listener = |tls| Listener { at: Listen::Tcp(free), tls, serves: Serves::Everything };
     let others = vec![listener(None), listener(Some(pki.tls()))];
     let server = Server::start_at(Vec::new(), Config { others, ..Config::default() });

@@ -1,12 +1,14 @@
 //! Databases of the Go kine: our server takes each over completely or not at all, and serves its data.
 
-use crate::servers::{Dir, Server, stderr};
 use crate::sqlite_file::refused;
 use rusqlite::Connection;
 use serde_json::Value;
 use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
+use testkit::dir::Dir;
+use testkit::etcdctl::Server;
+use testkit::process::stderr;
 
 /// A transaction in etcdctl's form; kine takes only those that kube-apiserver sends.
 fn txn(server: &Server, compare: &str, then: &str, or: &str) {

@@ -1,12 +1,13 @@
 //! The image of the index under a real process: killed at each of its steps, and on a disk that fails.
 
-use crate::servers::{Dir, Server};
 use crate::sqlite_file::{beside, fault_library, faulty};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use std::path::Path;
 use std::time::{Duration, Instant};
+use testkit::dir::Dir;
+use testkit::etcdctl::Server;
 use tonic::transport::Endpoint;
 
 const WITHIN: Duration = Duration::from_secs(60);

@@ -5,8 +5,5 @@
 mod go_kine;
 mod index;
 mod recorded_kine;
-#[path = "../../../worker/tests/support/requirement.rs"]
-mod requirement;
-mod servers;
 mod snapshot;
 mod sqlite_file;

@@ -1,7 +1,6 @@
 //! Databases that real Go kines left when they were killed (`conformance/go-kine`): each is taken over whole, whatever
 //! stops the takeover half way.
 
-use crate::servers::{Dir, Server, binary, stderr, text};
 use crate::sqlite_file::{beside, fault_library};
 use conformance::contents::contents;
 use kine_rs::backend::Endpoint;
@@ -13,6 +12,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use testkit::dir::{Dir, text};
+use testkit::etcdctl::Server;
+use testkit::process::stderr;
+use testkit::programs;
 
 /// One of every minor release but 0.15, with the version of the key that kube-apiserver calls `compact_rev_key`.
 const VERSIONS: [(&str, i64); 7] = [
@@ -141,7 +144,10 @@ fn the_kept_table_leads_back_to_kine() {
     ours.ctl(&["put", "/after", "the takeover"]);
     ours.stop();
     let mut theirs = Command::new("timeout");
-    theirs.arg("60").arg(binary("kine")).args(["--metrics-bind-address=0", "--listen-address=127.0.0.1:0"]);
+    theirs
+        .arg("60")
+        .arg(programs::upstream("kine"))
+        .args(["--metrics-bind-address=0", "--listen-address=127.0.0.1:0"]);
     let said =
         stderr(&theirs.arg(format!("--endpoint=sqlite://{}", text(&database))).output().expect("it runs"));
     assert!(said.contains("no such column: name"), "{said}");
@@ -198,7 +204,7 @@ enum End {
 fn start_with_fault(database: &Path, library: &Path, what: &str, error: i32, spared: u32) -> End {
     let (fault, log) = (database.with_extension("fault"), database.with_extension("fault.log"));
     std::fs::write(&fault, format!("{what} {error} {spared}")).expect("room");
-    let mut child = Command::new(env!("CARGO_BIN_EXE_kine"))
+    let mut child = Command::new(programs::kine())
         .args(["--listen-address", "127.0.0.1:0", "--metrics-bind-address", "0", "--endpoint"])
         .arg(format!("sqlite://{}", database.display()))
         .envs([("LD_PRELOAD", library), ("FAULT_FILE", &fault)])

@@ -1,13 +1,17 @@
 //! Snapshots in both directions: what one saved, the other serves, with the same hash.
 
-use crate::servers::{Dir, Server, binary, free_url, run, stderr, text};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
+use testkit::dir::{Dir, text};
+use testkit::etcdctl::Server;
+use testkit::ports::free_url;
+use testkit::process::{run, stderr};
+use testkit::programs;
 
 fn utl(args: &[&str]) -> String {
-    run(Command::new(binary("etcdutl")).args(args))
+    run(Command::new(programs::upstream("etcdutl")).args(args))
 }
 
 fn status(file: &Path) -> Value {
@@ -15,7 +19,7 @@ fn status(file: &Path) -> Value {
 }
 
 fn restore(file: &Path, database: &Path, options: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_kine"))
+    Command::new(programs::kine())
         .args(["snapshot", "restore", text(file), "--endpoint", &format!("sqlite://{}", database.display())])
         .args(options)
         .output()
@@ -157,7 +161,7 @@ fn we_serve_what_etcd_saved() {
 fn ours_takes_the_place_of_etcd_on_its_data_directory() {
     let dir = Dir::new();
     let program = dir.join("etcd");
-    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_kine"), &program).expect("a link");
+    std::os::unix::fs::symlink(programs::kine(), &program).expect("a link");
     let peer_url = free_url();
     let theirs = Server::etcd(&dir.join("theirs"), &peer_url);
     populate(&theirs);
@@ -190,7 +194,7 @@ fn ours_takes_the_place_of_etcd_on_its_data_directory() {
 fn members_found_a_cluster_on_directories_that_we_have_restored() {
     let dir = Dir::new();
     let program = dir.join("etcd");
-    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_kine"), &program).expect("a link");
+    std::os::unix::fs::symlink(programs::kine(), &program).expect("a link");
     let theirs = Server::etcd(&dir.join("theirs"), &free_url());
     populate(&theirs);
     let (file, damaged) = (dir.join("snapshot.db"), dir.join("damaged.db"));
@@ -200,7 +204,7 @@ fn members_found_a_cluster_on_directories_that_we_have_restored() {
     std::fs::write(&damaged, bytes).expect("a file");
     let errors = |file: &Path, data_dir: &Path| {
         let arguments = ["snapshot", "restore", text(file), "--data-dir", text(data_dir)];
-        stderr(&Command::new(env!("CARGO_BIN_EXE_kine")).args(arguments).output().expect("kine runs"))
+        stderr(&Command::new(programs::kine()).args(arguments).output().expect("kine runs"))
     };
     assert!(errors(&file, &dir.join("theirs")).contains("has the data of a real etcd"));
     let members = ["a", "b", "c"].map(|name| (name.to_owned(), dir.join(name), free_url()));

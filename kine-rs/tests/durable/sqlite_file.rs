@@ -1,20 +1,22 @@
 //! The database file: which files are accepted, which faults it survives, and that it does not grow without need.
 
-use crate::requirement;
-use crate::servers::{Dir, Server, run, stderr, text};
-use conformance::disk::{self, Disk, fill};
 use rusqlite::Connection;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use testkit::dir::{Dir, text};
+use testkit::disk::{self, Disk, fill};
+use testkit::etcdctl::Server;
+use testkit::process::{run, stderr};
+use testkit::programs;
 
 const MIB: usize = 1 << 20;
 
 /// Standard error of our kine when it refuses a database.
 pub fn refused(database: &Path) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_kine"))
+    let output = Command::new(programs::kine())
         .args(["--listen-address", "127.0.0.1:0", "--metrics-bind-address", "0", "--endpoint"])
         .arg(format!("sqlite://{}", database.display()))
         .output()
@@ -376,7 +378,7 @@ fn a_full_disk_raises_nospace_until_there_is_space_again() {
 #[test]
 fn a_full_disk_leaves_space_to_delete_and_a_store_starts_on_it() {
     let test = "a_full_disk_leaves_space_to_delete_and_a_store_starts_on_it";
-    if !requirement::is_root(test) || !requirement::is_met(disk::is_possible(), disk::NEEDS, test) {
+    if !disk::is_possible(test) {
         return;
     }
     let dir = Dir::new();
@@ -449,7 +451,7 @@ fn writes_wait_for_another_program_that_holds_the_write_lock() {
     run(Command::new("kill").arg(server.id().to_string()));
     server.ended();
     put.kill().and_then(|()| put.wait()).expect("our child");
-    let mut interrupted = Command::new(env!("CARGO_BIN_EXE_kine"))
+    let mut interrupted = Command::new(programs::kine())
         .args(["--listen-address", "127.0.0.1:0", "--metrics-bind-address", "0", "--endpoint"])
         .arg(format!("sqlite://{}", database.display()))
         .stderr(Stdio::piped())

@@ -14,8 +14,7 @@ use proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
 use proto::mvccpb::KeyValue;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -164,18 +163,9 @@ async fn a_large_reply_in_json_is_that_of_grpc() {
 
 /// The body of an answer that ends with its connection; it may come in chunks.
 fn post(address: SocketAddr, path: &str, body: &str) -> String {
-    let mut stream = TcpStream::connect(address).expect("the server listens");
-    let length = body.len();
-    write!(
-        stream,
-        "POST {path} HTTP/1.0\r\nHost: x\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
-    )
-    .expect("sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("answered");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
-    assert!(head.starts_with("HTTP/1.0 200"), "{head}");
-    body.to_owned()
+    let answer = testkit::http::ask(address, &format!("POST {path} HTTP/1.0\r\nHost: x\r\n"), body);
+    assert_eq!(answer.status, 200, "{:?}", answer.headers);
+    answer.body
 }
 
 /// Begins to read a list, overwrites everything and compacts, and reads on.

@@ -1,17 +1,17 @@
 //! Servers under load: ours in this process with bounds to test at, ours and a real etcd as processes to weigh.
 
-use conformance::ports::free_port;
 use kine_rs::backend::{Endpoint, RaftMember, RaftOptions, RaftStart};
 use kine_rs::config::{Config, Listen};
 use kine_rs::embed::Datastore;
 use raftstore::identity::member_id;
 use std::fs;
-use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
+use testkit::ports::free_address;
+use testkit::wait::until;
+use testkit::{http, process, programs};
 
 /// A server in this process, over rows in memory.
 pub struct Inside {
@@ -66,13 +66,7 @@ impl Inside {
 
     /// The value of a metric without labels.
     pub fn metric(&self, name: &str) -> usize {
-        let mut stream = TcpStream::connect(self.address()).expect("it listens");
-        write!(stream, "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-            .expect("it reads");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("it answers");
-        let value = answer.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        value.expect("the metric exists").parse().expect("a whole number")
+        http::metric(self.address(), name).expect("the metric exists") as usize
     }
 
     pub fn stop(self) {
@@ -82,7 +76,7 @@ impl Inside {
 
 /// A server as a process of its own. Dies with its owner.
 pub struct Process {
-    child: Child,
+    child: process::Process,
     address: SocketAddr,
     _dir: TempDir,
 }
@@ -109,7 +103,7 @@ impl Process {
     }
 
     fn command(address: SocketAddr, dir: &TempDir) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kine"));
+        let mut command = Command::new(programs::kine());
         command
             .args(["--listen-address", &address.to_string(), "--metrics-bind-address", "0"])
             .args(["--unsafe-no-fsync", "--cache-mib", "0"])
@@ -120,8 +114,7 @@ impl Process {
     pub fn etcd(flags: &[&str]) -> Process {
         Process::start(|address, dir| {
             let (client, peer) = (format!("http://{address}"), format!("http://{}", free_address()));
-            let bin = PathBuf::from(std::env::var_os("K0S_TEST_BIN_DIR").expect("K0S_TEST_BIN_DIR has etcd"));
-            let mut command = Command::new(bin.join("etcd"));
+            let mut command = Command::new(programs::upstream("etcd"));
             command
                 .args(["--data-dir", &dir.path().join("etcd").display().to_string(), "--unsafe-no-fsync"])
                 .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
@@ -135,14 +128,12 @@ impl Process {
     fn start(command: impl FnOnce(SocketAddr, &TempDir) -> Command) -> Process {
         let (address, dir) = (free_address(), tempfile::tempdir().expect("a directory"));
         let mut command = command(address, &dir);
-        let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
-        let mut process = Process { child, address, _dir: dir };
-        while TcpStream::connect(address).is_err() {
-            let ended = process.child.try_wait().expect("our child");
-            assert!(ended.is_none(), "{:?} ended: {ended:?}", command.get_program());
-            std::thread::yield_now();
-        }
-        process
+        let mut child = process::Process::start(&mut command, &dir.path().join("log"));
+        until("the server to listen", || {
+            assert!(child.is_running(), "{:?} has exited", command.get_program());
+            TcpStream::connect(address).ok()
+        });
+        Process { child, address, _dir: dir }
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -155,12 +146,12 @@ impl Process {
 
     /// Resident memory now.
     pub fn rss_bytes(&self) -> usize {
-        self.status("VmRSS:")
+        process::memory_bytes(self.child.id(), "VmRSS")
     }
 
     /// The most there was since `forget_peak`.
     pub fn peak_rss_bytes(&self) -> usize {
-        self.status("VmHWM:")
+        process::memory_bytes(self.child.id(), "VmHWM")
     }
 
     pub fn forget_peak(&self) {
@@ -168,22 +159,4 @@ impl Process {
         const RESET_PEAK: &str = "5";
         fs::write(format!("/proc/{}/clear_refs", self.child.id()), RESET_PEAK).expect("our child's");
     }
-
-    fn status(&self, field: &str) -> usize {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("it runs");
-        let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("the field");
-        let kib: usize = line.trim().trim_end_matches(" kB").parse().expect("a number");
-        kib << 10
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.child.kill().expect("it runs");
-        self.child.wait().expect("it ends");
-    }
-}
-
-fn free_address() -> SocketAddr {
-    ([127, 0, 0, 1], free_port().expect("a free port")).into()
 }

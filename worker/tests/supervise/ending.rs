@@ -4,10 +4,10 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::requirement;
 use worker::supervise::{Backoff, CgroupUse, Descendants, Exit, Readiness, State, Supervisor};
 
 use crate::fixture::{Fixture, is_alive, line_after, sh, soon, until};
-use crate::requirement;
 
 const NEVER: Duration = Duration::from_secs(3600);
 const STUBBORN: &str = "trap '' TERM; echo up; while :; do sleep 0.1; done";

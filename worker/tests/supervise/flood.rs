@@ -1,20 +1,21 @@
-//! A component that floods its output. Alone in this process, whose memory is measured.
-
-#[path = "supervise/fixture.rs"]
-#[allow(dead_code, reason = "shared with the other tests of the supervisor")]
-mod fixture;
+//! A component that floods its output. The test runs in a process of its own, whose memory is measured.
 
 use std::time::Duration;
 
-use fixture::{Fixture, sh, soon, until};
+use testkit::process::{is_alone, memory_bytes};
 use worker::supervise::{Backoff, State};
+
+use crate::fixture::{Fixture, sh, soon, until};
 
 const NEVER: Duration = Duration::from_secs(3600);
 /// Memory that 100 MB of output may cost this process.
-const GROWTH_MAX_KIB: u64 = 16 * 1024;
+const GROWTH_MAX_KIB: usize = 16 * 1024;
 
 #[tokio::test]
 async fn flood_neither_blocks_the_component_nor_grows_memory() {
+    if !is_alone("flood::flood_neither_blocks_the_component_nor_grows_memory") {
+        return;
+    }
     let fixture = Fixture::new();
     let before = resident_kib();
     // A million lines, and then a line of 100 MB.
@@ -33,8 +34,6 @@ async fn flood_neither_blocks_the_component_nor_grows_memory() {
     supervisor.stop(soon()).await.unwrap();
 }
 
-fn resident_kib() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
-    line.split_whitespace().nth(1).unwrap().parse().unwrap()
+fn resident_kib() -> usize {
+    memory_bytes(std::process::id(), "VmRSS") >> 10
 }

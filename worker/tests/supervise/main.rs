@@ -2,10 +2,9 @@
 
 mod ending;
 mod fixture;
+mod flood;
 mod group;
 mod lifecycle;
 mod output;
 mod refusals;
-#[path = "../support/requirement.rs"]
-mod requirement;
 mod survivors;

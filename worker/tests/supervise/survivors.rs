@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use testkit::requirement;
 use worker::accounts::User;
 use worker::supervise::{CgroupUse, ComponentSpec, Launcher, LauncherConfig, Supervisor};
 
 use crate::fixture::{Fixture, PATIENCE, is_alive, sh, soon, state_dir, until};
-use crate::requirement;
 
 const ROLE: &str = "SUPERVISE_TEST_ROLE";
 const ROLE_ARGS: [&str; 2] = ["--exact", "survivors::another_process"];

@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::cluster::send;
-use crate::network::{BRIDGE, Network};
+use super::network::{BRIDGE, Network};
+use super::send;
 use crate::requirement;
 
 pub struct Host {
@@ -24,7 +24,7 @@ pub fn is_possible(test: &str) -> bool {
 }
 
 fn script() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../xtask/host.sh")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../xtask/host.sh")
 }
 
 impl Host {

@@ -1,0 +1,81 @@
+//! Paths of the programs that tests start.
+//!
+//! `K0S_TEST_BIN_DIR` is the directory that `cargo xtask upstream` prints. It has no default, because tests often run as root. Our own
+//! programs are those that cargo has built beside the test, unless `K0S_TEST_KINE` or `K0S_TEST_K0S` names others.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+
+const BIN_DIR_ADVICE: &str = "run `make test`, or export K0S_TEST_BIN_DIR=$(cargo xtask upstream)";
+
+/// Directory with upstream's programs, clients and images.
+pub fn bin_dir() -> PathBuf {
+    find_bin_dir().unwrap_or_else(|error| panic!("{error:#}"))
+}
+
+/// [`upstream_path`] for a test, which fails without the program.
+pub fn upstream(program: &str) -> PathBuf {
+    upstream_path(program).unwrap_or_else(|error| panic!("{error:#}"))
+}
+
+/// [`kine_path`] for a test, which fails without the program.
+pub fn kine() -> PathBuf {
+    kine_path().unwrap_or_else(|error| panic!("{error:#}"))
+}
+
+/// Our k0s.
+pub fn k0s() -> PathBuf {
+    own_path("k0s", "K0S_TEST_K0S").unwrap_or_else(|error| panic!("{error:#}"))
+}
+
+/// A program of `cargo xtask upstream`.
+///
+/// # Errors
+/// When it does not exist.
+pub fn upstream_path(program: &str) -> Result<PathBuf> {
+    existing(find_bin_dir()?.join(program), BIN_DIR_ADVICE)
+}
+
+/// Our kine.
+///
+/// # Errors
+/// When it was not built.
+pub fn kine_path() -> Result<PathBuf> {
+    own_path("kine", "K0S_TEST_KINE")
+}
+
+/// A link named `etcd` in `dir` that leads to our kine, which takes etcd's flags under that name.
+///
+/// # Errors
+/// When kine was not built, or the link can't be made.
+pub fn kine_named_etcd(dir: &Path) -> Result<PathBuf> {
+    let link = dir.join("etcd");
+    if !link.exists() {
+        fs::create_dir_all(dir).context("a directory for the link")?;
+        symlink(kine_path()?, &link).context("a link to kine")?;
+    }
+    Ok(link)
+}
+
+fn find_bin_dir() -> Result<PathBuf> {
+    let dir = std::env::var_os("K0S_TEST_BIN_DIR");
+    dir.map(PathBuf::from).with_context(|| format!("K0S_TEST_BIN_DIR is not set: {BIN_DIR_ADVICE}"))
+}
+
+fn own_path(program: &str, variable: &str) -> Result<PathBuf> {
+    if let Some(path) = std::env::var_os(variable) {
+        return existing(path.into(), &format!("{variable} must be our {program}"));
+    }
+    let advice = format!("run `cargo build --workspace` with the test's profile, or set {variable}");
+    let own = std::env::current_exe().context("this test's own path")?;
+    let profile = own.ancestors().find(|dir| dir.join("deps").is_dir());
+    existing(profile.with_context(|| format!("{program} was not found: {advice}"))?.join(program), &advice)
+}
+
+fn existing(path: PathBuf, advice: &str) -> Result<PathBuf> {
+    ensure!(path.is_file(), "{} does not exist: {advice}", path.display());
+    Ok(path)
+}

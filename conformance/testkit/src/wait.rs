@@ -1,0 +1,52 @@
+//! Waiting for a condition. Tests wait for progress, never for a fixed time.
+
+use std::time::{Duration, Instant};
+
+/// Time limit for anything that should take a few seconds, on a machine that does ten other things.
+pub const PATIENCE: Duration = Duration::from_secs(90);
+/// The pause between two questions doubles from the first to the longest: quick events are seen soon, and slow ones cost little.
+const PAUSE_FIRST: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// Repeats a question until it has an answer.
+///
+/// # Panics
+/// After [`PATIENCE`]; the message names `what` was awaited.
+pub fn until<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
+    let mut pauses = Pauses::new();
+    loop {
+        if let Some(answer) = ask() {
+            return answer;
+        }
+        std::thread::sleep(pauses.next(what));
+    }
+}
+
+/// [`until`] for asynchronous tests.
+pub async fn until_async<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
+    let mut pauses = Pauses::new();
+    loop {
+        if let Some(answer) = ask().await {
+            return answer;
+        }
+        tokio::time::sleep(pauses.next(what)).await;
+    }
+}
+
+struct Pauses {
+    started: Instant,
+    next: Duration,
+}
+
+impl Pauses {
+    fn new() -> Pauses {
+        Pauses { started: Instant::now(), next: PAUSE_FIRST }
+    }
+
+    fn next(&mut self, what: &str) -> Duration {
+        assert!(self.started.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
+        let pause = self.next;
+        self.next = PAUSE_MAX.min(2 * pause);
+        pause
+    }
+}
