@@ -115,7 +115,7 @@ impl Metric {
         }
     }
 
-    fn more_is_better(self) -> bool {
+    pub(crate) fn more_is_better(self) -> bool {
         self.unit() == "/s"
     }
 

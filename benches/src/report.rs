@@ -4,6 +4,13 @@
 //! are compared.
 //!
 //! The ratio alone decides whether a goal is met, near or missed. Rows that were not measured are left out.
+//!
+//! [`page`] writes the figures of the manual, which names no goals.
+
+mod chart;
+pub mod page;
+pub mod record;
+mod tables;
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -61,19 +68,29 @@ impl Report {
         table
     }
 
+    /// True if the load generator used its whole core in some run, so that throughputs may be lower bounds.
+    pub fn client_saturated(&self) -> bool {
+        self.client_saturated
+    }
+
+    fn median(&self, server: Kind, metric: Metric) -> Option<f64> {
+        Some(median(self.rounds.get(&(server, metric))?.values().copied()))
+    }
+
+    /// `None` if no round has measured both.
+    fn ratio(&self, ours: Kind, peer: Kind, metric: Metric) -> Option<f64> {
+        let (ours, theirs) = (self.rounds.get(&(ours, metric))?, self.rounds.get(&(peer, metric))?);
+        let both = ours.iter().filter_map(|(round, ours)| Some((ours, theirs.get(round)?)));
+        let ratios: Vec<_> = both.map(|(ours, theirs)| metric.ratio(*ours, *theirs)).collect();
+        (!ratios.is_empty()).then(|| median(ratios))
+    }
+
     /// `None` if ours or the peer was not measured.
     fn judge(&self, row: &Row) -> Option<Judgement> {
-        let rounds = self.rounds.get(&(row.of, row.metric))?;
-        let ours = median(rounds.values().copied());
+        let ours = self.median(row.of, row.metric)?;
         let (peer, ratio) = match row.against {
             Against::Peer(kind) => {
-                let theirs = self.rounds.get(&(kind, row.metric))?;
-                let both = rounds.iter().filter_map(|(round, ours)| Some((ours, theirs.get(round)?)));
-                let ratios: Vec<_> = both.map(|(ours, theirs)| row.metric.ratio(*ours, *theirs)).collect();
-                if ratios.is_empty() {
-                    return None;
-                }
-                (Some((kind.name(), median(theirs.values().copied()))), median(ratios))
+                (Some((kind.name(), self.median(kind, row.metric)?)), self.ratio(row.of, kind, row.metric)?)
             }
             Against::Figure(value) => (Some(("figure", value)), row.metric.ratio(ours, value)),
             Against::Absolute => (None, ours),

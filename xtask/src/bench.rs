@@ -12,7 +12,7 @@ use crate::{cargo, upstream};
 
 #[derive(Args)]
 pub struct Options {
-    /// One short round, printed only; otherwise five rounds, written to docs/benchmarks
+    /// One short round, printed only; otherwise five rounds, which replace the figures of the manual and the README
     #[arg(long)]
     quick: bool,
     /// Rounds [default: 5, quick: 1]
@@ -36,7 +36,7 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
     if options.quick {
         suite.arg("--quick");
     } else {
-        suite.arg("--out").arg(root.join("docs/benchmarks"));
+        suite.arg("--out").arg(cache.scratch("bench-reports")).arg("--manual").arg(root);
     }
     if let Some(rounds) = options.rounds {
         suite.args(["--rounds", &rounds.to_string()]);

@@ -9,7 +9,8 @@ use anyhow::{Context, Result, ensure};
 use benches::controller::Controller;
 use benches::effort::Effort;
 use benches::goals;
-use benches::report::{self, Report};
+use benches::report::record::Run;
+use benches::report::{self, Report, page};
 use benches::server::{Kind, Program};
 use benches::suite::Suite;
 use clap::Args;
@@ -50,6 +51,9 @@ pub struct Options {
     /// Directory for <date>.md and <date>.csv [default: print only]
     #[arg(long)]
     out: Option<PathBuf>,
+    /// Checkout in whose manual and README the measured figures are replaced
+    #[arg(long, value_name = "DIR")]
+    manual: Option<PathBuf>,
 }
 
 impl Options {
@@ -67,6 +71,7 @@ impl Options {
         programs.retain(|program| self.servers.is_empty() || self.servers.contains(&program.kind));
         programs.retain(|program| program.members == 1 || matches!(program.kind, Kind::Raft | Kind::Etcd));
         let header = self.header(&programs, rounds)?;
+        let run = self.description(&programs, rounds)?;
         let suite = Suite {
             programs,
             controller: Controller {
@@ -82,12 +87,36 @@ impl Options {
             work_dir: self.work_dir.clone(),
         };
         let samples = suite.run().await?;
-        let document = format!("{header}\n{}", Report::new(&samples).markdown(goals::rows(&self.rows)));
+        let report = Report::new(&samples);
+        let document = format!("{header}\n{}", report.markdown(goals::rows(&self.rows)));
         println!("{document}");
-        match &self.out {
-            Some(out) => write_files(out, &document, &report::csv(&samples)),
-            None => Ok(()),
+        if let Some(out) = &self.out {
+            write_files(out, &document, &report::csv(&samples))?;
         }
+        if let Some(root) = &self.manual {
+            let saturated =
+                "The load generator used its whole core at times, so throughputs are lower bounds.";
+            let note = if report.client_saturated() { saturated.to_owned() } else { String::new() };
+            page::publish(root, Run { note, samples, ..run })?;
+        }
+        Ok(())
+    }
+
+    /// The run as the manual describes it, without its results.
+    fn description(&self, programs: &[Program], rounds: u32) -> Result<Run> {
+        let mut releases: Vec<String> =
+            programs.iter().map(|program| release(&program.path)).collect::<Result<_>>()?;
+        // Our two stores are one program.
+        releases.dedup();
+        Ok(Run {
+            date: date()?,
+            members: self.members.get(),
+            rounds: format!("{rounds} {}", if self.quick { "short" } else { "full" }),
+            machine: format!("{}, load {}", machine(), load_average()),
+            programs: releases.join(", "),
+            note: String::new(),
+            samples: Vec::new(),
+        })
     }
 
     /// Description of the run, complete enough to repeat it.
@@ -101,16 +130,8 @@ impl Options {
             self.server_core,
             self.client_core,
         );
-        let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-        let model = cpu.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or("unknown");
-        let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-        text +=
-            &format!("- machine: {}, Linux {}\n", model.trim_start_matches([' ', '\t', ':']), kernel.trim());
-        let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-        text += &format!(
-            "- load average at the start (0 is best): {}\n",
-            load.split(' ').next().unwrap_or("unknown")
-        );
+        text += &format!("- machine: {}\n", machine());
+        text += &format!("- load average at the start (0 is best): {}\n", load_average());
         if self.members.get() > 1 {
             text += &format!(
                 "- {} members share the server's core and the disk, except in rows 36 and up. Clients use the leader. CPU and memory \
@@ -123,6 +144,19 @@ impl Options {
         }
         Ok(text)
     }
+}
+
+/// Processor and kernel.
+fn machine() -> String {
+    let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = cpu.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or("unknown");
+    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    format!("{}, Linux {}", model.trim_start_matches([' ', '\t', ':']), kernel.trim())
+}
+
+fn load_average() -> String {
+    let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    load.split(' ').next().unwrap_or("unknown").to_owned()
 }
 
 fn date() -> Result<String> {
