@@ -28,6 +28,8 @@ const COMPRESSION_LEVEL: i32 = 12;
 const EPOCH: &str = "1970-01-01T00:00:00Z";
 const SEARCH_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const CERTIFICATES: &str = "usr/share/ca-certificates/mozilla";
+/// The images have the names of upstream's, so only this label tells a scanner or an auditor who built them.
+const VENDOR: &str = "k0s-rs, an independent implementation of k0s; not built by the k0s project";
 
 /// Archive that an image is packed into.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
@@ -142,7 +144,7 @@ fn pack(cache: &Cache, versions: &Versions, upstream: &Path, bundles: &[Bundle])
     let kubernetes = &versions.group("kubernetes")?.version;
     let sources = Sources::fetch(cache, versions, &definitions)?;
     let recipe = format!("{definitions:?}");
-    let mut parts = vec![recipe.as_bytes(), kubernetes.as_bytes()];
+    let mut parts = vec![recipe.as_bytes(), kubernetes.as_bytes(), VENDOR.as_bytes()];
     parts.extend(sources.directories().map(|dir| dir.as_os_str().as_encoded_bytes()));
     cache.entry(&format!("images-{}", cache::key(&parts)), |dir| {
         eprintln!("packing {} images", definitions.images.len());
@@ -283,6 +285,7 @@ impl Image {
             "created": EPOCH,
             "config": {
                 "Entrypoint": entrypoint, "Cmd": self.arguments, "Env": [SEARCH_PATH], "User": self.user, "WorkingDir": "/",
+                "Labels": { "org.opencontainers.image.vendor": VENDOR },
             },
             "rootfs": { "type": "layers", "diff_ids": diff_ids },
             "history": history.collect::<Vec<_>>(),
@@ -422,6 +425,17 @@ mod tests {
             };
             let expected = format!("Image::new({name:?}, {tag})");
             assert!(configuration.contains(&expected), "controller/src/config/images.rs has no {expected}");
+        }
+    }
+
+    #[test]
+    fn every_image_says_who_built_it() {
+        for (name, image) in Definitions::parse(CHECKED_IN).unwrap().images {
+            assert_eq!(
+                image.config(&[])["config"]["Labels"]["org.opencontainers.image.vendor"],
+                VENDOR,
+                "{name}"
+            );
         }
     }
 

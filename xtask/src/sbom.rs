@@ -78,7 +78,8 @@ pub fn document(root: &Path, name: &str, sha256: &str, materials: &Materials) ->
         "dataLicense": "CC0-1.0",
         "SPDXID": "SPDXRef-DOCUMENT",
         "name": name,
-        "documentNamespace": format!("https://github.com/k0sproject/k0s/spdx/{sha256}"),
+        // Only an identifier. SPDX offers this prefix to projects without a web site.
+        "documentNamespace": format!("https://spdx.org/spdxdocs/{name}-{sha256}"),
         // Fixed, so that two builds give the same document.
         "creationInfo": { "created": "1970-01-01T00:00:00Z", "creators": ["Tool: k0s-xtask"] },
         "packages": packages(name, sha256, &parts),

@@ -19,7 +19,6 @@ pub fn unit(definition: &Definition) -> String {
     format!(
         "[Unit]\n\
          Description={description}\n\
-         Documentation=https://docs.k0sproject.io\n\
          ConditionFileIsExecutable={executable}\n\
          Wants=network-online.target\n\
          After=network-online.target\n\
