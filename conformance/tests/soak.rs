@@ -25,7 +25,7 @@ const ALWAYS: [Count; 31] = [
     Count::Defragmentations,
     Count::Terminations,
     Count::Kills,
-    Count::WritesInFlight,
+    Count::UnansweredWrites,
     Count::Restores,
     Count::Gets,
     Count::Pages,

@@ -8,8 +8,8 @@ use tonic::{Code, Status};
 
 pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 pub const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
-/// The number of a key is within this many bytes of its name.
-const NAME_BYTES_SHOWN: usize = 40;
+/// The number of a key ends after this many bytes of its name; random bytes follow.
+const NAME_BYTES_SHOWN: usize = 26;
 
 pub fn revision_of(header: Option<ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
@@ -78,9 +78,13 @@ pub fn describe(found: Option<&KeyValue>) -> String {
     };
     format!(
         "{} ({} bytes) create={create_revision} mod={mod_revision} version={version} lease={lease} value: {} bytes, CRC {:08x}",
-        key[..key.len().min(NAME_BYTES_SHOWN)].escape_ascii(),
+        short_name(key),
         key.len(),
         value.len(),
         crc32c::crc32c(value)
     )
+}
+
+pub fn short_name(key: &[u8]) -> String {
+    key[..key.len().min(NAME_BYTES_SHOWN)].escape_ascii().to_string()
 }

@@ -30,8 +30,8 @@ pub enum Count {
     Kills,
     LeaderKills,
     FollowerKills,
-    /// Writes that were under way when a server was killed.
-    WritesInFlight,
+    /// Writes that a kill left without a reply.
+    UnansweredWrites,
     /// Writes without a reply that the store has, and that it does not have.
     UnknownWritesStored,
     UnknownWritesDropped,

@@ -10,6 +10,7 @@ use proto::etcdserverpb::SnapshotRequest;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use tonic::{Response, Status};
 
 use super::cluster::ANSWER_MAX;
 use super::commit::Sent;
@@ -19,7 +20,10 @@ use super::write::{NO_LEASE, Operation, Write, send};
 use super::{Count, Soak};
 
 /// Writes that are under way together when a server is killed.
-const WRITES_IN_FLIGHT: usize = 24;
+const WRITES_IN_FLIGHT: usize = 12;
+const KILL_DELAY_MILLISECONDS_MAX: usize = 16;
+/// Kills of one step, until one of them leaves a write without a reply.
+const KILL_ATTEMPTS: usize = 20;
 /// Bytes written while a member is down, in the first attempt: more than the 64 MiB of log that our leader keeps.
 const OUTAGE_BYTES: usize = 80 << 20;
 /// A leader keeps more log while it still counts on the member, so an outage may have to be repeated with more bytes.
@@ -44,39 +48,60 @@ impl Soak {
         self.recover(Vec::new()).await
     }
 
-    /// Sends writes to all members at once, and kills one of them when some are answered.
+    /// Kills a member in a stream of writes, again if all of them were answered nevertheless.
     pub(super) async fn kill_writing(&mut self, role: Role) -> Result<()> {
-        let victim = self.member_in(role).await?;
-        let share = self.data.all().len() / WRITES_IN_FLIGHT;
-        let (mut sent, mut calls) = (Vec::new(), JoinSet::new());
-        for number in 0..WRITES_IN_FLIGHT {
-            // Each write has keys of its own, and begins with a put by which it is recognized.
+        for _ in 0..KILL_ATTEMPTS {
+            let victim = self.member_in(role).await?;
+            let sent = self.write_until_killed(victim).await?;
+            let unanswered = sent.iter().filter(|sent| sent.reply.is_none()).count();
+            self.counts.add(Count::UnansweredWrites, unanswered);
+            self.counts.add(Count::Kills, 1);
+            if self.config.members > 1 {
+                self.counts
+                    .add(if role == Role::Leader { Count::LeaderKills } else { Count::FollowerKills }, 1);
+            }
+            self.recover(sent).await?;
+            if unanswered > 0 {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps several writes under way on all members, kills one member, and waits for the outcomes.
+    async fn write_until_killed(&mut self, victim: usize) -> Result<Vec<Sent>> {
+        let writes = WRITES_IN_FLIGHT + self.random.within(1..3 * WRITES_IN_FLIGHT);
+        let share = self.data.all().len() / writes;
+        let (mut sent, mut calls): (Vec<Sent>, _) = (Vec::new(), JoinSet::new());
+        let silent = || format!("a write got no answer within {ANSWER_MAX:?}");
+        for number in 0..writes {
+            if calls.len() == WRITES_IN_FLIGHT {
+                let (answered, outcome): (usize, Result<Result<Response<_>, Status>, _>) =
+                    calls.join_next().await.expect("writes are under way")?;
+                match outcome.with_context(silent)? {
+                    Ok(reply) => sent[answered].reply = Some(reply.into_inner()),
+                    Err(status) if self.cluster.excuses(&status) => {}
+                    Err(status) => return Err(status).context("a write was refused before the kill"),
+                }
+            }
+            // Each write reads and changes keys of its own, and begins with a put by which it is recognized.
             let span = self.random.run(number * share..(number + 1) * share, 100);
-            let mut write = self.puts(span.start..span.start + span.len() / 2, NO_LEASE).swap_remove(0);
-            write.success.extend(self.mixed_operations(span.start + span.len() / 2..span.end));
-            let member = self.any_member();
+            let middle = span.start + span.len() / 2;
+            let mut write = self.puts(span.start..middle, NO_LEASE).swap_remove(0);
+            write.success.extend(self.mixed_operations(middle..span.end));
+            let member = if number + 1 == writes { victim } else { self.any_member() };
             let call = send(self.cluster.channel(member)?, write.request(&self.data));
             calls.spawn(async move { (number, timeout(ANSWER_MAX, call).await) });
             sent.push(Sent { write, reply: None });
         }
-        let answered_before = self.random.scaled(WRITES_IN_FLIGHT / 2);
-        for answered in 1..=WRITES_IN_FLIGHT {
-            let (number, outcome) = calls.join_next().await.expect("every write has a call")?;
-            match outcome.with_context(|| format!("a write got no answer within {ANSWER_MAX:?}"))? {
-                Ok(reply) => sent[number].reply = Some(reply.into_inner()),
-                Err(status) if answered > answered_before || self.cluster.excuses(&status) => {}
-                Err(status) => return Err(status).context("a write was refused before the kill"),
-            }
-            if answered == answered_before {
-                self.cluster.kill(victim)?;
-                self.counts.add(Count::WritesInFlight, calls.len());
-            }
+        // The last writes reach different stages in this time.
+        sleep(Duration::from_millis(self.random.scaled(KILL_DELAY_MILLISECONDS_MAX) as u64 - 1)).await;
+        self.cluster.kill(victim)?;
+        while let Some(ended) = calls.join_next().await {
+            let (number, outcome) = ended?;
+            sent[number].reply = outcome.with_context(silent)?.ok().map(Response::into_inner);
         }
-        self.counts.add(Count::Kills, 1);
-        if self.config.members > 1 {
-            self.counts.add(if role == Role::Leader { Count::LeaderKills } else { Count::FollowerKills }, 1);
-        }
-        self.recover(sent).await
+        Ok(sent)
     }
 
     /// Starts a member without the image of its index, so that it reads all rows.

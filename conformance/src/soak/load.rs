@@ -20,7 +20,9 @@ impl Soak {
         let all = self.data.all();
         let start = self.random.within(all.clone());
         let absent = (start..all.end).chain(0..start).filter(|key| self.model.latest(*key).is_none());
-        let keys = absent.take(missing.min(self.config.keys.div_ceil(GROWTHS_TO_FULL))).collect();
+        // In a small store, too, one growth makes up for the deletion of a run.
+        let share = self.config.keys.div_ceil(GROWTHS_TO_FULL).max(2 * RUN_KEYS_MIN);
+        let keys = absent.take(missing.min(share)).collect();
         let keys = self.in_any_order(keys);
         self.put_all(keys, NO_LEASE).await
     }

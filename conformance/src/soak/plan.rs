@@ -47,7 +47,7 @@ pub enum Role {
     Follower,
 }
 
-/// A `Grow` adds up to this part of the keys, so that many in a row fill an empty store.
+/// Number of `Grow` steps that fill an empty store of any size.
 pub const GROWTHS_TO_FULL: usize = 8;
 /// Rounds form cycles of this length. The last two rounds of a cycle have no compaction.
 const CYCLE_ROUNDS: u64 = 6;

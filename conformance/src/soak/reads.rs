@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-use super::compare::{self, COMPACTED, FUTURE, revision_of};
+use super::compare::{self, COMPACTED, FUTURE, revision_of, short_name};
 use super::data::{Key, Span};
 use super::write::NO_LEASE;
 use super::{Count, Soak};
@@ -139,7 +139,12 @@ impl Soak {
     }
 
     async fn read(&mut self, member: usize, request: &RangeRequest, expected: &RangeResponse) -> Result<()> {
-        let context = || format!("member {member}, {request:?}");
+        let context = || {
+            let RangeRequest { key, range_end, limit, revision, keys_only, count_only, .. } = request;
+            let bounds = format!("{}..{}", short_name(key), short_name(range_end));
+            let flags = format!("limit={limit} keys_only={keys_only} count_only={count_only}");
+            format!("read of {bounds} at revision {revision} on member {member} ({flags})")
+        };
         let reply = self.cluster.range(member, request).await.with_context(context)?.with_context(context)?;
         compare::same("the revision", revision_of(reply.header), self.model.revision)
             .and_then(|()| compare::range(&reply, expected))
