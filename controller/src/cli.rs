@@ -12,6 +12,8 @@ mod install;
 mod instance;
 mod kubeconfig;
 mod kubectl;
+#[cfg(test)]
+mod reference;
 mod reset;
 mod restore;
 mod start;

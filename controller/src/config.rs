@@ -26,6 +26,8 @@ mod load_balancing;
 mod network;
 mod patches;
 mod problem;
+#[cfg(test)]
+mod reference;
 mod secret;
 mod source;
 mod storage;
@@ -122,12 +124,15 @@ section! {
         scheduler "scheduler": Scheduler = Scheduler::default(),
         storage "storage": Storage = Storage::default(),
         network "network": Network = Network::default(),
+        /// Settings of the kubelet, which a worker chooses with `--profile`.
         worker_profiles "workerProfiles": Vec<WorkerProfile> = Vec::new(),
         telemetry "telemetry": Telemetry = Telemetry::default(),
+        /// System users that the components run as.
         install_config "installConfig": InstallConfig = InstallConfig::default(),
         images "images": Images = Images::default(),
         extensions "extensions": Extensions = Extensions::default(),
         konnectivity "konnectivity": Konnectivity = Konnectivity::default(),
+        /// Feature gates of Kubernetes.
         feature_gates "featureGates": Vec<FeatureGate> = Vec::new(),
         metrics_server "metricsServer": Option<MetricsServer> = None,
     }

@@ -11,6 +11,8 @@ pub mod cli;
 pub mod cluster;
 pub mod config;
 pub mod datastore;
+#[cfg(test)]
+mod generated_page;
 pub mod join;
 mod netlink;
 pub mod pki;

@@ -12,18 +12,19 @@ use super::problem::{FieldPath, Report, quoted};
 
 section! {
     pub struct Api: rules {
-        /// Advertised to the cluster. By default the host's first public address.
+        /// Address that the API server advertises. By default the host's first public address.
         address "address" (zero_is_default): IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST),
         /// Listen on `address` only; the cluster's own clients then use it instead of localhost.
         only_bind_to_address "onlyBindToAddress": bool = false,
-        /// A load balancer or name in front of all controllers.
+        /// Host, with an optional port, of a load balancer in front of all controllers.
         external_address "externalAddress" (zero_is_default): Option<HostPort> = None,
+        /// Port of the Kubernetes API.
         port "port" (zero_is_default): Port = Port::of(6443),
         /// Port of the join API.
         k0s_api_port "k0sApiPort" (zero_is_default): Port = Port::of(9443),
         /// Further names and addresses for the server certificate.
         sans "sans": Vec<String> = Vec::new(),
-        /// Flags of kube-apiserver without their dashes; they win over ours.
+        /// Flags of kube-apiserver without their dashes; they replace those that k0s sets.
         extra_args "extraArgs": BTreeMap<String, String> = BTreeMap::new(),
         /// Arguments of kube-apiserver, appended as they are.
         raw_args "rawArgs": Vec<String> = Vec::new(),
@@ -34,7 +35,9 @@ section! {
 section! {
     /// Lifetimes of a certificate authority and of the certificates it signs.
     pub struct CertificateAuthority: rules {
+        /// Lifetime of a CA that k0s creates.
         expires_after "expiresAfter": GoDuration = GoDuration::from_hours(87_600),
+        /// Lifetime of the certificates that it signs.
         certificates_expire_after "certificatesExpireAfter": GoDuration = GoDuration::from_hours(8_760),
     }
 }

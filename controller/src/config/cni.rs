@@ -17,21 +17,27 @@ choice! {
 
 section! {
     pub struct KubeRouter {
+        /// Let kube-router choose the MTU of pods.
         auto_mtu "autoMTU" (always): bool = true,
         /// Used only without `autoMTU`.
         mtu "mtu": i32 = 0,
-        /// 0 turns metrics off.
+        /// Port of its metrics; 0 turns them off.
         metrics_port "metricsPort": i32 = 8080,
+        /// Whether a pod can reach itself through a service.
         hairpin "hairpin": Hairpin = Hairpin::Enabled,
-        /// Deprecated for `hairpin`.
+        /// Deprecated: use `hairpin`.
         hairpin_mode "hairpinMode": bool = false,
+        /// Let the bridge plugin masquerade the traffic of pods.
         ip_masq "ipMasq": bool = false,
-        /// Deprecated for `extraArgs`.
+        /// Deprecated: use `extraArgs`.
         peer_router_asns "peerRouterASNs": String = String::new(),
-        /// Deprecated for `extraArgs`.
+        /// Deprecated: use `extraArgs`.
         peer_router_ips "peerRouterIPs": String = String::new(),
+        /// Flags of kube-router without their dashes; they replace those that k0s sets.
         extra_args "extraArgs": BTreeMap<String, String> = BTreeMap::new(),
+        /// Arguments of kube-router, appended as they are.
         raw_args "rawArgs": Vec<String> = Vec::new(),
+        /// Changes to the objects of its stack.
         patches "patches": Vec<Patch> = Vec::new(),
     }
 }

@@ -11,7 +11,7 @@ section! {
     pub struct FeatureGate: rules {
         name "name": String = String::new(),
         enabled "enabled" (always): bool = false,
-        /// Empty: all of [`COMPONENTS`].
+        /// Components that get the gate. Empty: kube-apiserver, kube-controller-manager, kubelet, kube-scheduler and kube-proxy.
         components "components": Vec<String> = Vec::new(),
     }
 }

@@ -39,22 +39,35 @@ pub trait Field {
 
     /// Reports broken rules that reading could not see.
     fn check(&self, _at: &FieldPath, _report: &mut Report) {}
+
+    /// Adds the fields below this value, which is at `path`.
+    #[cfg(test)]
+    fn describe(&self, _path: &str, _fields: &mut Vec<Described>) {}
+}
+
+/// A field as the manual's reference shows it.
+#[cfg(test)]
+pub struct Described {
+    pub path: String,
+    pub doc: &'static str,
+    pub schema: Value,
+    pub default: Value,
 }
 
 /// Declares a section: `field "nameInTheFile": Type = default`, where a rule may follow the name: `(always)` is written
 /// even when zero, `(zero_is_default)` reads `0` and `""` as "not given". `pub struct Name: rules` calls
-/// `Name::rules(&self, at, report)` in `check`.
+/// `Name::rules(&self, at, report)` in `check`. The doc comment of a field is its text in the manual.
 macro_rules! section {
     (
         $(#[$meta:meta])*
         pub struct $name:ident $(: $rules:ident)? {
-            $( $(#[$field_meta:meta])* $field:ident $key:literal $(($mode:ident))? : $type:ty = $default:expr ),* $(,)?
+            $( $(#[doc = $doc:literal])* $field:ident $key:literal $(($mode:ident))? : $type:ty = $default:expr ),* $(,)?
         }
     ) => {
         $(#[$meta])*
         #[derive(Clone, Debug, PartialEq)]
         pub struct $name {
-            $( $(#[$field_meta])* pub $field: $type, )*
+            $( $(#[doc = $doc])* pub $field: $type, )*
         }
 
         impl Default for $name {
@@ -104,6 +117,20 @@ macro_rules! section {
             ) {
                 $( self.$field.check(&at.child($key), report); )*
                 $( self.$rules(at, report); )?
+            }
+
+            #[cfg(test)]
+            fn describe(&self, path: &str, fields: &mut Vec<$crate::config::field::Described>) {
+                $(
+                    let below = format!("{path}.{}", $key);
+                    fields.push($crate::config::field::Described {
+                        path: below.clone(),
+                        doc: concat!($($doc),*),
+                        schema: <$type as $crate::config::field::Field>::schema(),
+                        default: self.$field.write(),
+                    });
+                    self.$field.describe(&below, fields);
+                )*
             }
         }
     };
@@ -406,6 +433,11 @@ impl<T: Field + Default> Field for Option<T> {
             value.check(at, report);
         }
     }
+
+    #[cfg(test)]
+    fn describe(&self, path: &str, fields: &mut Vec<Described>) {
+        self.as_ref().unwrap_or(&T::default()).describe(path, fields);
+    }
 }
 
 /// A list replaces the default list.
@@ -441,6 +473,11 @@ impl<T: Field + Default> Field for Vec<T> {
         for (n, item) in self.iter().enumerate() {
             item.check(&at.index(n), report);
         }
+    }
+
+    #[cfg(test)]
+    fn describe(&self, path: &str, fields: &mut Vec<Described>) {
+        T::default().describe(&format!("{path}[]"), fields);
     }
 }
 

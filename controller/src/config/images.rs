@@ -24,6 +24,7 @@ section! {
         windows "windows": WindowsImages = WindowsImages::default(),
         /// Host (and path) that replaces the host of every image.
         repository "repository": String = String::new(),
+        /// Pull policy of the system pods; `Never` for machines without a registry.
         default_pull_policy "default_pull_policy" (zero_is_default): PullPolicy = PullPolicy::IfNotPresent,
     }
 }

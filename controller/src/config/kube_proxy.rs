@@ -12,16 +12,25 @@ use super::problem::{FieldPath, Report, quoted};
 
 section! {
     pub struct KubeProxy: rules {
+        /// Do not run kube-proxy.
         disabled "disabled": bool = false,
+        /// `userspace` is refused: Kubernetes has removed it.
         mode "mode": Mode = Mode::Iptables,
         metrics_bind_address "metricsBindAddress": String = "0.0.0.0:10249".to_owned(),
         healthz_bind_address "healthzBindAddress": String = "0.0.0.0:10256".to_owned(),
+        /// As in kube-proxy's own configuration.
         iptables "iptables": Iptables = Iptables::default(),
+        /// As in kube-proxy's own configuration.
         ipvs "ipvs": Ipvs = Ipvs::default(),
+        /// As in kube-proxy's own configuration.
         nftables "nftables": Nftables = Nftables::default(),
+        /// Ranges of the addresses on which node ports are served.
         node_port_addresses "nodePortAddresses": Vec<String> = Vec::new(),
+        /// Flags of kube-proxy without their dashes; they replace those that k0s sets.
         extra_args "extraArgs": BTreeMap<String, String> = BTreeMap::new(),
+        /// Arguments of kube-proxy, appended as they are.
         raw_args "rawArgs": Vec<String> = Vec::new(),
+        /// Changes to the objects of its stack.
         patches "patches": Vec<Patch> = Vec::new(),
     }
 }

@@ -16,7 +16,9 @@ use super::secret::{HIDDEN, Secret};
 
 section! {
     pub struct NodeLocalLoadBalancing {
+        /// Use the node's own load balancer also with one controller. Not together with `spec.api.externalAddress`.
         enabled "enabled" (always): bool = false,
+        /// Chooses the section whose ports apply. The load balancer is always a part of the k0s process.
         kind "type" (zero_is_default): NodeLocalType = NodeLocalType::EnvoyProxy,
         envoy_proxy "envoyProxy": Option<EnvoyProxy> = Some(EnvoyProxy::default()),
         traefik "traefik": Option<Traefik> = None,
@@ -32,20 +34,26 @@ choice! {
 
 section! {
     pub struct EnvoyProxy {
+        /// Not used by the nodes of this k0s.
         image "image": Image = Image::new("quay.io/k0sproject/envoy-distroless", "v1.39.0"),
-        /// `None`: `spec.images.default_pull_policy`.
+        /// Not used by the nodes of this k0s. By default `spec.images.default_pull_policy`.
         image_pull_policy "imagePullPolicy" (zero_is_default): Option<PullPolicy> = None,
+        /// Port on loopback that leads to the Kubernetes API.
         api_server_bind_port "apiServerBindPort" (zero_is_default): Port = Port::of(7443),
+        /// Port on loopback that leads to konnectivity-server.
         konnectivity_server_bind_port "konnectivityServerBindPort": Port = Port::of(7132),
     }
 }
 
 section! {
     pub struct Traefik {
+        /// Not used by the nodes of this k0s.
         image "image": Image = Image::new("quay.io/k0sproject/traefik", "v3.7.8-k0s.0"),
-        /// `None`: `spec.images.default_pull_policy`.
+        /// Not used by the nodes of this k0s. By default `spec.images.default_pull_policy`.
         image_pull_policy "imagePullPolicy" (zero_is_default): Option<PullPolicy> = None,
+        /// Port on loopback that leads to the Kubernetes API.
         api_server_bind_port "apiServerBindPort" (zero_is_default): Port = Port::of(7443),
+        /// Port on loopback that leads to konnectivity-server.
         konnectivity_server_bind_port "konnectivityServerBindPort": Port = Port::of(7132),
     }
 }

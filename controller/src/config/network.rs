@@ -18,15 +18,20 @@ const SERVICE_HOST_BITS_MAX: u8 = 20;
 
 section! {
     pub struct Network: rules {
+        /// The pod network; it cannot be changed later. With `custom` you install one yourself. `calico` is not supported.
         provider "provider" (zero_is_default): Provider = Provider::KubeRouter,
+        /// Addresses of pods.
         pod_cidr "podCIDR" (zero_is_default): Cidr = Cidr::v4(Ipv4Addr::new(10, 244, 0, 0), 16),
+        /// Addresses of services.
         service_cidr "serviceCIDR" (zero_is_default): Cidr = Cidr::v4(Ipv4Addr::new(10, 96, 0, 0), 12),
+        /// DNS domain of services.
         cluster_domain "clusterDomain" (zero_is_default): String = "cluster.local".to_owned(),
-        /// `None`: the family of the address the API is known by.
+        /// Family that comes first with dual stack. By default that of the address of the API.
         primary_address_family "primaryAddressFamily" (zero_is_default): Option<AddressFamily> = None,
+        /// IPv6 addresses beside the IPv4 ones.
         dual_stack "dualStack": DualStack = DualStack::default(),
         kube_proxy "kubeProxy": KubeProxy = KubeProxy::default(),
-        /// Means nothing with another provider.
+        /// Ignored with another provider.
         kube_router "kuberouter": KubeRouter = KubeRouter::default(),
         /// There is one with that provider; means nothing with another.
         calico "calico": Option<Calico> = None,
@@ -54,6 +59,7 @@ section! {
 
 section! {
     pub struct CoreDns {
+        /// Changes to the objects of its stack.
         patches "patches": Vec<Patch> = Vec::new(),
     }
 }

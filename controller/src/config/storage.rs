@@ -28,6 +28,7 @@ use super::secret::{HIDDEN, Secret};
 
 section! {
     pub struct Storage: rules {
+        /// `etcd` and `raft` mean the same. `kine` chooses by `kine.dataSource`. The default with `--single` is SQLite.
         kind "type" (zero_is_default): StorageType = StorageType::Etcd,
         etcd "etcd": Etcd = Etcd::default(),
         kine "kine": Option<Kine> = None,
@@ -47,20 +48,25 @@ choice! {
 
 section! {
     pub struct Etcd: rules {
-        /// By default the host's first public address.
+        /// Address at which other controllers reach this one's datastore. By default the host's first public address.
         peer_address "peerAddress" (zero_is_default): String = "127.0.0.1".to_owned(),
+        /// Only `force-new-cluster` has an effect.
         extra_args "extraArgs": BTreeMap<String, String> = BTreeMap::new(),
+        /// No effect.
         raw_args "rawArgs": Vec<String> = Vec::new(),
         ca "ca": CertificateAuthority = CertificateAuthority::default(),
+        /// An etcd that k0s does not manage, in place of its own datastore.
         external_cluster "externalCluster": Option<ExternalCluster> = None,
     }
 }
 
 section! {
     pub struct ExternalCluster: rules {
+        /// Client URLs. Required.
         endpoints "endpoints": Vec<String> = Vec::new(),
+        /// Prefix of all keys. Required.
         etcd_prefix "etcdPrefix": String = String::new(),
-        /// All three or none; none means no TLS.
+        /// Give all three files, or none for a connection without TLS.
         ca_file "caFile": String = String::new(),
         client_cert_file "clientCertFile": String = String::new(),
         client_key_file "clientKeyFile": String = String::new(),
@@ -71,7 +77,9 @@ section! {
     pub struct Kine {
         /// `sqlite://…`, `postgres://…`, `mysql://…`, …; empty: SQLite in the data directory.
         data_source "dataSource": Secret = Secret::default(),
+        /// Only `ca-file`, `cert-file`, `key-file` and `skip-verify` have an effect, with PostgreSQL and MySQL.
         extra_args "extraArgs": BTreeMap<String, String> = BTreeMap::new(),
+        /// No effect.
         raw_args "rawArgs": Vec<String> = Vec::new(),
     }
 }

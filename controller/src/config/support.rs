@@ -14,14 +14,14 @@ use super::field::Field;
 use super::problem::{FieldError, FieldPath, Report};
 
 /// Fields, or whole sections, that may only have their default value.
-const NOT_BUILT: &[&str] = &[
+pub(super) const NOT_BUILT: &[&str] = &[
     "spec.network.controlPlaneLoadBalancing.enabled",
     "spec.extensions.helm.repositories",
     "spec.extensions.helm.charts",
 ];
 
 /// Fields that are taken because existing files have them, and what is said when they ask for something.
-const WITHOUT_EFFECT: &[(&str, &str)] = &[
+pub(super) const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("spec.telemetry.enabled", "nothing is ever sent anywhere"),
     ("spec.installConfig.users.etcdUser", "the datastore is in the k0s process"),
     ("spec.installConfig.users.kineUser", "the datastore is in the k0s process"),
