@@ -26,13 +26,14 @@ FUZZ_SECONDS ?= 20
 CARGO_DENY_VERSION := 0.20.2
 CARGO_DENY_ROOT := $(K0S_CACHE_DIR)/tools/cargo-deny-$(CARGO_DENY_VERSION)
 
-.PHONY: help run build test check mine lint deny unit fuzz upstream bench
+.PHONY: help run build test check mine lint deny unit fuzz upstream bench docs
 
 help:
 	@echo "make run     build what is missing and run a cluster in the foreground; pods need root (DATA_DIR=, BIN_DIR=, ARGS=)"
 	echo "make test    everything CI runs"
 	echo "make build   k0s and kine, release profile, into $(RELEASE)"
 	echo "make bench   compare with real etcd and kine; takes an hour (a look: make bench ARGS=--quick)"
+	echo "make docs    the manual as a book, into $(K0S_CACHE_DIR)/book"
 
 run: mine
 	@xtask/prerequisites.sh rust gcc $(if $(BIN_DIR),,go)
@@ -104,3 +105,10 @@ fuzz: check
 
 bench: check mine
 	@cargo xtask bench $(ARGS)
+
+docs:
+	@if ! command -v mdbook >/dev/null; then
+	    echo "make docs needs mdbook in PATH. Install it with: cargo install --locked mdbook (conda-forge has it, too)" >&2
+	    exit 1
+	fi
+	mdbook build docs --dest-dir "$(K0S_CACHE_DIR)/book"
