@@ -66,7 +66,7 @@ struct Component {
 impl Cluster {
     pub fn start(scale: &Scale, dir: &Path) -> Result<Self> {
         let port = free_port()?;
-        let config = write(dir.join("k0s.yaml"), &format!("{:#}\n", config(scale.storage, port)?))?;
+        let config = write(dir.join("k0s.yaml"), &format!("{:#}\n", config(scale.storage, port, dir)?))?;
         let mut command = Command::new(&scale.k0s);
         command.args(["controller", "--disable-components", DISABLED, "--config"]).arg(config);
         command.args(directory_flags(dir)).arg("--bin-dir").arg(&scale.upstream);
@@ -164,7 +164,7 @@ impl Cluster {
 }
 
 /// The cluster's configuration. Its time limits are long, so that a busy machine loses no leader and no node.
-fn config(storage: Storage, port: u16) -> Result<Value> {
+fn config(storage: Storage, port: u16, dir: &Path) -> Result<Value> {
     let elected = || -> Result<Value> {
         Ok(json!({
             "secure-port": free_port()?.to_string(),
@@ -178,6 +178,8 @@ fn config(storage: Storage, port: u16) -> Result<Value> {
     // With the default of 20, a replacement of 5,000 pods takes over eight minutes on any machine.
     manager["kube-api-qps"] = "100".into();
     manager["kube-api-burst"] = "100".into();
+    // It would create its default directory, which is below /usr.
+    manager["flex-volume-plugin-dir"] = dir.join("volume-plugins").to_string_lossy().into();
     let mut storage_spec = json!({"type": storage.name()});
     if storage == Storage::Raft {
         // The peer port is fixed, so each run needs an address of its own.
