@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use worker::accounts::{LookupError, User};
-use worker::files::{self, Owner};
+use worker::host::accounts::{LookupError, User};
+use worker::host::files::{self, Owner};
 
 use crate::config::SystemUsers;
 

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use worker::executables::{MissingExecutable, SearchPath};
+use worker::host::executables::{MissingExecutable, SearchPath};
 
 use crate::config::{ClusterConfig, Provider};
 

@@ -14,7 +14,7 @@ use kube::config::AuthInfo;
 use kube::{Client, Config};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use worker::paths::Paths;
+use worker::host::paths::Paths;
 
 use crate::config::Api;
 

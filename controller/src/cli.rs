@@ -39,9 +39,9 @@ use clap::{
 use tracing::Level;
 
 use crate::run::RunError;
-use ::worker::causes::with_causes;
-use ::worker::logs::{self, Console};
-use ::worker::paths::{self, PathChoices};
+use ::worker::host::causes::with_causes;
+use ::worker::host::logs::{self, Console};
+use ::worker::host::paths::{self, PathChoices};
 
 /// Flags whose empty value means the default, as scripts with an unset variable write them. `--data-dir` is not among them: `k0s reset`
 /// would delete the default directory.

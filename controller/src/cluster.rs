@@ -35,7 +35,7 @@ use futures::future::join;
 use kube::Client;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
-use worker::paths::Paths;
+use worker::host::paths::Paths;
 
 use crate::api_client;
 use crate::config::ClusterConfig;

@@ -24,8 +24,8 @@ use kine_rs::config::{Config, Listen};
 use kine_rs::embed;
 use kine_rs::server::StartError;
 use tokio::sync::oneshot;
-use worker::files::{self, Access, FileError};
-use worker::paths::Paths;
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
 use worker::status;
 
 use self::existing::{ExistingError, Held};

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use time::OffsetDateTime;
-use worker::files::{self, Access, FileError};
+use worker::host::files::{self, Access, FileError};
 
 use crate::accounts::{Account, Accounts};
 use certificate::{CertificateError, CertifiedKey};

@@ -17,10 +17,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use worker::arguments::{Arguments, Overridden};
 use worker::health::{HealthProbe, Trust};
-use worker::paths::Paths;
-use worker::ports::PortClaim;
+use worker::host::arguments::{Arguments, Overridden};
+use worker::host::paths::Paths;
+use worker::host::ports::PortClaim;
 use worker::supervise::{ComponentSpec, Readiness, SETTLE, StopPolicy, component_environment};
 
 use crate::accounts::{Account, Accounts};

@@ -25,9 +25,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use worker::containerd::client::Client;
-use worker::executables::{self, SearchPath};
-use worker::instance::{self, Instance, RuntimeConfigError, RuntimeLock};
-use worker::paths::Paths;
+use worker::host::executables::{self, SearchPath};
+use worker::host::instance::{self, Instance, RuntimeConfigError, RuntimeLock};
+use worker::host::paths::Paths;
 
 use crate::config::SystemUsers;
 use crate::service::{Service, ServiceError, users};
@@ -145,7 +145,7 @@ fn claim(paths: &Paths) -> Result<Option<RuntimeLock>, ResetError> {
     }
     let created = fs::create_dir_all(&paths.run_dir);
     created
-        .map_err(worker::files::FileError::on("create directory", &paths.run_dir))
+        .map_err(worker::host::files::FileError::on("create directory", &paths.run_dir))
         .map_err(RuntimeConfigError::from)?;
     Ok(Some(RuntimeLock::take(paths)?))
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use rustix::process::Pid;
-use worker::files::{self, Access, FileError};
+use worker::host::files::{self, Access, FileError};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {

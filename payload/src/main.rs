@@ -2,7 +2,7 @@
 //!
 //! On a node k0s is unpacked already, beside the other programs, and the launcher costs a millisecond. Elsewhere k0s runs from memory, so that
 //! a command like `k0s version` leaves no files behind. A start of a node from there unpacks everything and goes on from the disk
-//! (`worker/src/executables.rs`).
+//! (`worker/src/host/executables.rs`).
 
 use std::env;
 use std::error::Error;

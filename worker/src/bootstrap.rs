@@ -16,10 +16,10 @@ use std::time::Duration;
 use kube::config::{AuthInfo, Cluster, Context, KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::config::{NamedAuthInfo, NamedCluster, NamedContext};
 
-use crate::files::{self, Access, FileError};
-use crate::join_token::JoinToken;
-use crate::kubeconfig::yaml;
-use crate::paths::Paths;
+use crate::host::files::{self, Access, FileError};
+use crate::host::join_token::JoinToken;
+use crate::host::kubeconfig::yaml;
+use crate::host::paths::Paths;
 
 const SECRET_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o755;
@@ -294,8 +294,8 @@ fn remove(path: &Path) -> Result<(), FileError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::join_token::{BootstrapToken, Role};
-    use crate::paths::PathChoices;
+    use crate::host::join_token::{BootstrapToken, Role};
+    use crate::host::paths::PathChoices;
 
     fn token(server: &str) -> JoinToken {
         JoinToken {

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::thread::{CapabilitySet, capabilities};
 
-use crate::executables::{MissingExecutable, SearchPath};
-use crate::files::{self, Access, FileError};
-use crate::paths::Paths;
+use crate::host::executables::{MissingExecutable, SearchPath};
+use crate::host::files::{self, Access, FileError};
+use crate::host::paths::Paths;
 use crate::supervise::{ComponentSpec, Descendants, Readiness, StopPolicy, component_environment};
 use client::Client;
 

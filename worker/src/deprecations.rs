@@ -13,8 +13,8 @@ use kube::{Api, Client};
 use serde_json::json;
 
 use crate::bootstrap::ApiAccess;
-use crate::causes::with_causes;
 use crate::containerd::client::{self, Deprecation};
+use crate::host::causes::with_causes;
 
 const CONDITION: &str = "ContainerdHasNoDeprecations";
 const COMPONENT: &str = "containerd-deprecation-monitor";

@@ -20,7 +20,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::http;
+use crate::host::http;
 use crate::supervise::Probe;
 
 /// A verbose reply lists each check on a line; there are fewer than a hundred.

@@ -21,7 +21,7 @@ use tokio::process::Command;
 use tonic::Status;
 
 use crate::containerd::client::{Client, Image, NAMESPACE, Target};
-use crate::files::FileError;
+use crate::host::files::FileError;
 
 const PINNED: &str = "io.cri-containerd.pinned";
 /// JSON: path of a bundle -> its time of modification when it was imported.

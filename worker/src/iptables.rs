@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::str::FromStr;
 
-use crate::executables::SearchPath;
-use crate::files::FileError;
+use crate::host::executables::SearchPath;
+use crate::host::files::FileError;
 
 const NAMES: [&str; 6] =
     ["iptables", "iptables-save", "iptables-restore", "ip6tables", "ip6tables-save", "ip6tables-restore"];
@@ -134,7 +134,7 @@ fn detect(nft: &str, legacy: &str) -> Option<Mode> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::executables;
+    use crate::host::executables;
 
     #[test]
     fn every_start_provides_iptables_on_a_host_without_it() {

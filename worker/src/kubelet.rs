@@ -15,13 +15,13 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Map, Value, json};
 use tokio::net::TcpStream;
 
-use crate::arguments::{Arguments, Overridden};
 use crate::bootstrap::{KubeletFiles, certificate_dir};
-use crate::executables::{MissingExecutable, SearchPath};
-use crate::files::{self, Access, FileError};
-use crate::http;
-use crate::paths::Paths;
-use crate::ports::PortClaim;
+use crate::host::arguments::{Arguments, Overridden};
+use crate::host::executables::{MissingExecutable, SearchPath};
+use crate::host::files::{self, Access, FileError};
+use crate::host::http;
+use crate::host::paths::Paths;
+use crate::host::ports::PortClaim;
 use crate::resolv_conf;
 use crate::supervise::{ComponentSpec, Readiness, SETTLE, component_environment};
 
@@ -334,7 +334,7 @@ fn readiness(port: u16) -> Readiness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::paths::PathChoices;
+    use crate::host::paths::PathChoices;
 
     #[test]
     fn taints_are_written_as_for_kubectl() {

@@ -16,9 +16,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::causes::with_causes;
-use crate::files::{self, Access};
-use crate::paths::Paths;
+use crate::host::causes::with_causes;
+use crate::host::files::{self, Access};
+use crate::host::paths::Paths;
 
 const NAMESPACE: &str = "kube-system";
 const CACHE_MODE: u32 = 0o644;

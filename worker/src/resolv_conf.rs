@@ -7,7 +7,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use crate::files::{self, Access, FileError};
+use crate::host::files::{self, Access, FileError};
 
 /// The host's own file, then those in which caches on loopback list the servers that they ask.
 pub const OF_HOST: [&str; 4] = [

@@ -18,15 +18,15 @@ use crate::bootstrap::{AccessError, ApiAccess, Join};
 use crate::containerd::{Containerd, ContainerdError};
 use crate::controller_ports::{ControllerPorts, ListenError};
 use crate::deprecations;
-use crate::executables::{MissingExecutable, SearchPath};
-use crate::files::{self, Access, FileError};
+use crate::host::executables::{MissingExecutable, SearchPath};
+use crate::host::files::{self, Access, FileError};
+use crate::host::paths::Paths;
+use crate::host::ports::{self, PortInUse};
 use crate::images::{Bundles, Progress};
 use crate::iptables::{self, ModeChoice};
 use crate::kernel;
 use crate::kubelet::{Facts, KubeletError, KubeletOptions};
 use crate::node_ip::{self, MissingFamily};
-use crate::paths::Paths;
-use crate::ports::{self, PortInUse};
 use crate::profile::{Profile, ProfileError, Source};
 use crate::supervise::{ComponentSpec, Group, Launcher, OrphanError, StartError, StatusBoard, StopError};
 
@@ -370,7 +370,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::paths::PathChoices;
+    use crate::host::paths::PathChoices;
     use crate::supervise::{CgroupUse, LauncherConfig};
 
     #[tokio::test]

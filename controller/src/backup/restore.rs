@@ -14,10 +14,10 @@ use kine_rs::backend::Endpoint;
 use kine_rs::bbolt::etcd::TrailerPolicy;
 use kine_rs::conversion::{self, ConversionError};
 use kine_rs::snapshot::{self, Restore as Options};
-use worker::causes::with_causes;
-use worker::files::{self, Access, FileError};
-use worker::instance::{RuntimeConfigError, RuntimeLock};
-use worker::paths::Paths;
+use worker::host::causes::with_causes;
+use worker::host::files::{self, Access, FileError};
+use worker::host::instance::{RuntimeConfigError, RuntimeLock};
+use worker::host::paths::Paths;
 
 use super::unpack::{UnpackError, unpack};
 use super::{CONFIGURATION, ETCD_SNAPSHOT, KEYS, KINE_DATABASE, SHARED};

@@ -12,8 +12,8 @@ use flate2::{Compression, write::GzEncoder};
 use kine_rs::snapshot::Arriving;
 use tar::{Builder, Header};
 use time::OffsetDateTime;
-use worker::files::FileError;
-use worker::paths::Paths;
+use worker::host::files::FileError;
+use worker::host::paths::Paths;
 
 use super::{CONFIGURATION, ETCD_SNAPSHOT, KEYS, SHARED};
 
@@ -116,7 +116,7 @@ fn existing<T>(result: io::Result<T>, path: &Path) -> Result<Option<T>, FileErro
 
 #[cfg(test)]
 mod tests {
-    use worker::paths::PathChoices;
+    use worker::host::paths::PathChoices;
 
     use super::super::unpack::unpack;
     use super::*;

@@ -10,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 use flate2::read::GzDecoder;
 use tar::EntryType;
-use worker::files::FileError;
+use worker::host::files::FileError;
 
 /// Neither set-uid nor writable by others than the owner.
 const MODE_MAX: u32 = 0o755;

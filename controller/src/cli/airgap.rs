@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use worker::executables::SearchPath;
+use worker::host::executables::SearchPath;
 
 use super::{LogFlags, PathFlags, instance};
 use crate::airgap::{self, Download, Security};

@@ -10,7 +10,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use time::OffsetDateTime;
 use time::macros::format_description;
-use worker::files::{self, Access, Owner};
+use worker::host::files::{self, Access, Owner};
 
 use super::worker::STDIN;
 use super::{LogFlags, PathFlags, instance, status};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use worker::paths::DEFAULT_DATA_DIR;
+use worker::host::paths::DEFAULT_DATA_DIR;
 
 use super::{LogFlags, PathFlags, kubectl};
 use crate::config::{self, HostAddresses, Overrides, ShowImages, Source, StorageType};

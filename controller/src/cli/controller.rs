@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use worker::arguments::parse_extra;
 use worker::bootstrap::Join;
-use worker::paths::{PathChoices, Paths};
+use worker::host::arguments::parse_extra;
+use worker::host::paths::{PathChoices, Paths};
 use worker::preflight::{self, Roles};
 
 use super::worker::{NodeFlags, STDIN, token_source};

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use worker::containerd::client::NAMESPACE;
-use worker::executables::{LAUNCHED_FROM, SearchPath};
+use worker::host::executables::{LAUNCHED_FROM, SearchPath};
 
 use super::{instance, kubectl};
 

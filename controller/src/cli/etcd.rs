@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
-use worker::paths::Paths;
+use worker::host::paths::Paths;
 
 use super::instance::{self, Located};
 use super::status::Format as Document;

@@ -13,7 +13,7 @@ use std::time::Instant;
 use anyhow::{Context, bail, ensure};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, Subcommand};
-use worker::executables::installed_file;
+use worker::host::executables::installed_file;
 
 use super::controller::Controller;
 use super::worker::Worker;

@@ -5,8 +5,8 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
-use worker::instance::{self, Instance, RuntimeConfigSpec};
-use worker::paths::{self, PathChoices, Paths};
+use worker::host::instance::{self, Instance, RuntimeConfigSpec};
+use worker::host::paths::{self, PathChoices, Paths};
 use worker::status::client::AskError;
 
 use crate::config::{self, ClusterConfig, HostAddresses, Overrides, Source, StorageType};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use time::OffsetDateTime;
-use worker::kubeconfig::Kubeconfig as Document;
+use worker::host::kubeconfig::Kubeconfig as Document;
 
 use super::instance::{self, Located};
 use super::{LogFlags, PathFlags};

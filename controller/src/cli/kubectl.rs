@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail};
-use worker::executables::{LAUNCHED_FROM, SearchPath};
-use worker::files;
-use worker::paths::{PathChoices, Paths};
+use worker::host::executables::{LAUNCHED_FROM, SearchPath};
+use worker::host::files;
+use worker::host::paths::{PathChoices, Paths};
 
 use super::{PathFlags, instance};
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use worker::paths::{self, PathChoices, Paths};
+use worker::host::paths::{self, PathChoices, Paths};
 
 use super::{LogFlags, PathFlags};
 use crate::config::{self, HostAddresses, Overrides, Source, StorageType, SystemUsers};

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
-use worker::files::{self, Access};
-use worker::paths::Paths;
+use worker::host::files::{self, Access};
+use worker::host::paths::Paths;
 
 use super::worker::STDIN;
 use super::{LogFlags, PathFlags};

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use clap::{ArgAction, Args, ValueEnum};
-use worker::paths::DEFAULT_DATA_DIR;
+use worker::host::paths::DEFAULT_DATA_DIR;
 use worker::preflight::{self, Finding, Roles, Scope};
 
 use super::LogFlags;

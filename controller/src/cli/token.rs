@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use time::OffsetDateTime;
-use worker::files::{self, Access};
-use worker::join_token::{self, BootstrapToken, JoinToken, Role};
+use worker::host::files::{self, Access};
+use worker::host::join_token::{self, BootstrapToken, JoinToken, Role};
 use worker::status::{self, client};
 
 use super::instance::{self, Located};

@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use worker::arguments::parse_extra;
 use worker::bootstrap::Join;
+use worker::host::arguments::parse_extra;
+use worker::host::join_token::Role;
+use worker::host::memory;
+use worker::host::paths::{PathChoices, Paths};
 use worker::iptables::ModeChoice;
-use worker::join_token::Role;
 use worker::kubelet::{KubeletOptions, Taint};
-use worker::memory;
-use worker::paths::{PathChoices, Paths};
 use worker::preflight::{self, Roles};
 use worker::role;
 

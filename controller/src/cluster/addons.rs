@@ -142,7 +142,7 @@ fn arguments(
     extra: &std::collections::BTreeMap<String, String>,
     raw: &[String],
 ) -> Vec<String> {
-    let mut arguments = worker::arguments::Arguments::default();
+    let mut arguments = worker::host::arguments::Arguments::default();
     for (name, value) in ours {
         arguments.set(name, value);
     }

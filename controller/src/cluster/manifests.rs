@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{sleep, timeout};
-use worker::files::{self, Access, FileError};
+use worker::host::files::{self, Access, FileError};
 
 use super::objects;
 use crate::config::document::{self, DocumentError};

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use kine_rs::backend::{self, OpenError, RaftIdentity, RaftOptions, RaftStart, SqlAddress};
 use kine_rs::conversion::{self, ConversionError};
-use worker::files::{self, Access, FileError};
-use worker::paths::Paths;
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
 
 use super::upstream_etcd::{self, TakeoverError};
 use super::{FILE_MODE, found, log_dir};

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use testkit::database::{self, Database};
 use time::OffsetDateTime;
 use tokio::sync::Mutex;
-use worker::paths::PathChoices;
+use worker::host::paths::PathChoices;
 use worker::status::client;
 
 use super::*;

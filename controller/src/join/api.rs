@@ -27,7 +27,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
-use worker::join_token::BootstrapToken;
+use worker::host::join_token::BootstrapToken;
 
 use super::documents::{Authorities, CA_PATH, MEMBERS_PATH, MemberAnswer, MemberRequest};
 use super::token;

@@ -21,8 +21,8 @@ use time::OffsetDateTime;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
-use worker::http;
-use worker::join_token::JoinToken;
+use worker::host::http;
+use worker::host::join_token::JoinToken;
 
 use super::documents::{Authorities, CA_PATH, MEMBERS_PATH, MemberAnswer, MemberRequest};
 use crate::config::{DatastoreKind, join_host_port};
@@ -249,7 +249,7 @@ impl Api<'_> {
 
 #[cfg(test)]
 mod tests {
-    use worker::join_token::{BootstrapToken, Role};
+    use worker::host::join_token::{BootstrapToken, Role};
 
     use super::*;
     use crate::datastore::tests::PKI;

@@ -15,9 +15,9 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use worker::files::FileError;
-use worker::join_token::{JoinToken, Role, TokenError};
-use worker::paths::Paths;
+use worker::host::files::FileError;
+use worker::host::join_token::{JoinToken, Role, TokenError};
+use worker::host::paths::Paths;
 
 use super::client::{self, JoinError, Joined, Newcomer};
 use crate::config::{Datastore, Secret};

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, Response, StatusCode};
 use time::OffsetDateTime;
-use worker::join_token::{BootstrapToken, JoinToken, Role};
+use worker::host::join_token::{BootstrapToken, JoinToken, Role};
 
 use super::api::{JoinApi, Settings};
 use super::client::{JoinError, Newcomer, join};

@@ -1,7 +1,7 @@
 //! The cluster's side of join tokens: Secrets `bootstrap-token-<id>` in kube-system, with upstream's fields.
 //!
 //! Invariant: a token is valid exactly while its Secret exists and has not expired, on every controller. kube-apiserver checks
-//! workers' tokens itself, the join API those of controllers. `worker::join_token` has the text that a machine is given.
+//! workers' tokens itself, the join API those of controllers. `worker::host::join_token` has the text that a machine is given.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Api, Client};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use worker::join_token::{BootstrapToken, Role};
+use worker::host::join_token::{BootstrapToken, Role};
 
 const NAMESPACE: &str = "kube-system";
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";

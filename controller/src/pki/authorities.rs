@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use time::OffsetDateTime;
-use worker::files::{self, Access, FileError};
+use worker::host::files::{self, Access, FileError};
 
 use super::certificate::{self, Authority, CertifiedKey};
 use super::{CERTIFICATE_MODE, DIRECTORY_MODE, PairFiles, PairOwners, PkiError, Request, SECRET_MODE, read};

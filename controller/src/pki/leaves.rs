@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use time::OffsetDateTime;
-use worker::files::{self, Access};
-use worker::kubeconfig::Kubeconfig;
+use worker::host::files::{self, Access};
+use worker::host::kubeconfig::Kubeconfig;
 
 use super::authorities::{self, Signers};
 use super::certificate::{self, Authority, BACKDATED, CertifiedKey, LeafSpec, Subject};

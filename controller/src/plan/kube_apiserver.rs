@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use worker::arguments::{Arguments, Overridden};
 use worker::health::{Credentials, HealthProbe, Trust};
-use worker::ports::PortClaim;
+use worker::host::arguments::{Arguments, Overridden};
+use worker::host::ports::PortClaim;
 use worker::supervise::Readiness;
 
 use super::{Facts, Process};

@@ -1,6 +1,6 @@
 //! kube-controller-manager: its arguments and its port.
 
-use worker::arguments::{Arguments, Overridden};
+use worker::host::arguments::{Arguments, Overridden};
 
 use super::{Facts, Process};
 use crate::accounts::Account;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use worker::paths::PathChoices;
+use worker::host::paths::PathChoices;
 
 use super::*;
 use crate::config::{self, HostAddresses, Overrides, StorageType};
@@ -139,7 +139,8 @@ spec:
   featureGates: [{name: G, enabled: true}]
 "#;
     let plan = plan_with(config, |facts| {
-        facts.controller_manager_extra_args = worker::arguments::parse_extra("--cluster-name mine").unwrap();
+        facts.controller_manager_extra_args =
+            worker::host::arguments::parse_extra("--cluster-name mine").unwrap();
         facts.log_levels = LogLevels::with(vec!["kube-scheduler=5".parse().unwrap()]);
     });
     assert_eq!(value(&plan, KUBE_APISERVER, "secure-port"), Some("7443"));

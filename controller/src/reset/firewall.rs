@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use worker::executables::{self, SearchPath};
+use worker::host::executables::{self, SearchPath};
 
 use super::leftovers::NETWORK;
 

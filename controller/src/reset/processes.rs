@@ -14,7 +14,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use worker::paths::{self, Paths};
+use worker::host::paths::{self, Paths};
 use worker::supervise::MANAGED;
 
 /// Time for the kernel to end killed processes.

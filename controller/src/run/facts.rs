@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use worker::executables::{MissingExecutable, SearchPath};
-use worker::memory;
-use worker::paths::Paths;
+use worker::host::executables::{MissingExecutable, SearchPath};
+use worker::host::memory;
+use worker::host::paths::Paths;
 
 use crate::accounts::Accounts;
 use crate::cluster;

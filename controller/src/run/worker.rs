@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::time::Instant;
 
 use sd_notify::NotifyState;
-use worker::instance::{K0sVars, RuntimeConfigSpec};
+use worker::host::instance::{K0sVars, RuntimeConfigSpec};
 use worker::role::{self, Worker};
 use worker::status::server::{StatusServer, StatusSource};
 use worker::status::{ConnectionStatus, Status};

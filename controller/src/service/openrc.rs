@@ -4,7 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use worker::files::FileError;
+use worker::host::files::FileError;
 
 use super::{Definition, ServiceError, output, run};
 

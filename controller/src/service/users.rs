@@ -81,7 +81,7 @@ type Call<'a> = (&'a str, Vec<&'a str>);
 /// Runs the usual commands, or those of BusyBox where the first of the usual ones does not exist.
 fn run(action: &'static str, name: &str, usual: &[Call], busybox: &[Call]) -> Result<(), UserError> {
     let failed = |reason: String| UserError::Failed { action, name: name.to_owned(), reason };
-    let exists = worker::executables::in_path(usual[0].0).is_some();
+    let exists = worker::host::executables::in_path(usual[0].0).is_some();
     for (program, arguments) in if exists { usual } else { busybox } {
         let output = Command::new(program).args(arguments).output();
         let output = output.map_err(|error| failed(format!("{program}: {error}")))?;

@@ -11,7 +11,7 @@ use testkit::node::Cluster;
 use testkit::node::host;
 use testkit::programs::{bin_dir, k0s};
 use testkit::wait::until;
-use worker::paths::{PathChoices, Paths};
+use worker::host::paths::{PathChoices, Paths};
 use worker::supervise::cgroup_prefix;
 
 /// A service is in a control group with the name of its unit, and `stop` waits until it has ended.

@@ -9,7 +9,7 @@ use rustix::fs::StatFs;
 use rustix::process::{Resource, getrlimit};
 
 use super::{Findings, Outcome, Roles};
-use crate::executables;
+use crate::host::executables;
 
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;

@@ -11,7 +11,7 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 
 use super::ConnectionStatus;
-use crate::causes::with_causes;
+use crate::host::causes::with_causes;
 
 /// Time for an answer, as in upstream. Clients of the status socket wait longer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);

@@ -183,8 +183,8 @@ fn plain(status: StatusCode, text: &'static str) -> Response<Full<Bytes>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::instance::K0sVars;
-    use crate::paths::{PathChoices, Paths};
+    use crate::host::instance::K0sVars;
+    use crate::host::paths::{PathChoices, Paths};
     use crate::status::client;
 
     fn source(paths: &Paths) -> StatusSource {

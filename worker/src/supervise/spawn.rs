@@ -28,7 +28,7 @@ use super::pidfd::PidFd;
 use super::process::Process;
 use super::spec::ComponentSpec;
 use super::state_file::{Identity, StateFile};
-use crate::accounts::User;
+use crate::host::accounts::User;
 
 /// Requests waiting for the thread. A request takes a millisecond; a full queue makes the next one wait.
 const REQUESTS_MAX: usize = 16;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 pub use rustix::process::Signal;
 
-use crate::accounts::User;
+use crate::host::accounts::User;
 
 /// Default time for a component to become ready. On a slow machine kube-apiserver needs more than upstream's two minutes, because the pods
 /// start at the same time.

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use worker::accounts::User;
+use worker::host::accounts::User;
 use worker::supervise::{
     CgroupUse, ComponentSpec, Launcher, LauncherConfig, LauncherError, SpawnError, StartError, Supervisor,
 };

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use testkit::requirement;
-use worker::accounts::User;
+use worker::host::accounts::User;
 use worker::supervise::{CgroupUse, ComponentSpec, Launcher, LauncherConfig, Supervisor};
 
 use crate::fixture::{Fixture, PATIENCE, is_alive, sh, soon, state_dir, until};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::paths::Paths;
+use crate::host::paths::Paths;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -85,7 +85,7 @@ impl K0sVars {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::paths::PathChoices;
+    use crate::host::paths::PathChoices;
 
     #[test]
     fn keys_are_upstreams_and_paths_can_be_read_back() {

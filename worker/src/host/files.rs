@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 pub use payload::is_trusted;
 
-use crate::accounts::User;
+use crate::host::accounts::User;
 
 /// The account that a file belongs to. The file's group is always root's: the primary group of a system user may be `nogroup`,
 /// whose other members are unrelated programs.

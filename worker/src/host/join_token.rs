@@ -18,7 +18,7 @@ use flate2::write::GzEncoder;
 use rand::Rng;
 use serde::Serialize;
 
-use crate::kubeconfig::yaml;
+use crate::host::kubeconfig::yaml;
 
 /// A kubeconfig with one CA has about 2 KiB; a user may have put a chain of CAs into it.
 const KUBECONFIG_BYTES_MAX: usize = 256 * 1024;

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 pub use payload::LAUNCHED_FROM;
 use payload::{MARKER, PROGRAM, Payload, PayloadError};
 
-use crate::files;
-use crate::paths::{self, Paths};
+use crate::host::files;
+use crate::host::paths::{self, Paths};
 
 /// This program, also after an upgrade has replaced the file that it was started from.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";

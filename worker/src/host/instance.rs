@@ -15,8 +15,8 @@ use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::files::{self, Access, FileError};
-use crate::paths::Paths;
+use crate::host::files::{self, Access, FileError};
+use crate::host::paths::Paths;
 
 pub use vars::K0sVars;
 
@@ -170,7 +170,7 @@ fn is_locked(lock: &Path) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::paths::PathChoices;
+    use crate::host::paths::PathChoices;
 
     #[test]
     fn running_instance_is_found_while_its_lock_is_held() {

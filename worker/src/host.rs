@@ -1,0 +1,17 @@
+//! Parts that every node needs, whatever its role: paths, files, accounts, executables, ports, locks, the log and credentials.
+//!
+//! Used by the other modules of this crate and by `controller`. Nothing here starts a component or talks to a cluster.
+
+pub mod accounts;
+pub mod arguments;
+pub mod causes;
+pub mod executables;
+pub mod files;
+pub mod http;
+pub mod instance;
+pub mod join_token;
+pub mod kubeconfig;
+pub mod logs;
+pub mod memory;
+pub mod paths;
+pub mod ports;
