@@ -17,10 +17,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use worker::health::{HealthProbe, Trust};
 use worker::host::arguments::{Arguments, Overridden};
 use worker::host::paths::Paths;
 use worker::host::ports::PortClaim;
+use worker::supervise::health::{HealthProbe, Trust};
 use worker::supervise::{ComponentSpec, Readiness, SETTLE, StopPolicy, component_environment};
 
 use crate::accounts::{Account, Accounts};

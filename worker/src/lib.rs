@@ -9,7 +9,6 @@ pub mod bootstrap;
 pub mod containerd;
 mod controller_ports;
 mod deprecations;
-pub mod health;
 pub mod host;
 pub mod images;
 pub mod iptables;
@@ -29,3 +28,4 @@ pub use host::{
     accounts, arguments, causes, executables, files, http, instance, join_token, kubeconfig, logs, memory,
     paths, ports,
 };
+pub use supervise::health;

@@ -16,6 +16,7 @@
 mod cgroup;
 mod environment;
 mod group;
+pub mod health;
 mod launcher;
 mod orphan;
 mod output;

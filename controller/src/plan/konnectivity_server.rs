@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use std::sync::Arc;
-use worker::health::{HealthProbe, Trust};
 use worker::host::arguments::Arguments;
 use worker::host::files::{self, Access};
 use worker::host::paths::Paths;
 use worker::host::ports::PortClaim;
+use worker::supervise::health::{HealthProbe, Trust};
 use worker::supervise::{Probe, Readiness};
 
 use super::kube_apiserver::{CIPHER_SUITES, KONNECTIVITY_AUDIENCE};

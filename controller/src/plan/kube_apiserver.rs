@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use worker::health::{Credentials, HealthProbe, Trust};
 use worker::host::arguments::{Arguments, Overridden};
 use worker::host::ports::PortClaim;
 use worker::supervise::Readiness;
+use worker::supervise::health::{Credentials, HealthProbe, Trust};
 
 use super::{Facts, Process};
 use crate::accounts::Account;
