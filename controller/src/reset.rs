@@ -24,10 +24,10 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use worker::containerd::client::Client;
 use worker::host::executables::{self, SearchPath};
 use worker::host::instance::{self, Instance, RuntimeConfigError, RuntimeLock};
 use worker::host::paths::Paths;
+use worker::role::containerd::client::Client;
 
 use crate::config::SystemUsers;
 use crate::service::{Service, ServiceError, users};

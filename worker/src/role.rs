@@ -7,6 +7,19 @@
 //! Invariant: pods outlive everything here. Stopping, killing or restarting k0s, containerd or the kubelet leaves them running, and
 //! the next start finds them again. `controller` runs this in the same process as a control plane, or alone.
 
+pub mod bootstrap;
+pub mod containerd;
+mod controller_ports;
+mod deprecations;
+pub mod images;
+pub mod iptables;
+mod kernel;
+pub mod kubelet;
+mod load_balancer;
+mod node_ip;
+pub mod profile;
+mod resolv_conf;
+
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -14,21 +27,19 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::bootstrap::{AccessError, ApiAccess, Join};
-use crate::containerd::{Containerd, ContainerdError};
-use crate::controller_ports::{ControllerPorts, ListenError};
-use crate::deprecations;
 use crate::host::executables::{MissingExecutable, SearchPath};
 use crate::host::files::{self, Access, FileError};
 use crate::host::paths::Paths;
 use crate::host::ports::{self, PortInUse};
-use crate::images::{Bundles, Progress};
-use crate::iptables::{self, ModeChoice};
-use crate::kernel;
-use crate::kubelet::{Facts, KubeletError, KubeletOptions};
-use crate::node_ip::{self, MissingFamily};
-use crate::profile::{Profile, ProfileError, Source};
 use crate::supervise::{ComponentSpec, Group, Launcher, OrphanError, StartError, StatusBoard, StopError};
+use bootstrap::{AccessError, ApiAccess, Join};
+use containerd::{Containerd, ContainerdError};
+use controller_ports::{ControllerPorts, ListenError};
+use images::{Bundles, Progress};
+use iptables::ModeChoice;
+use kubelet::{Facts, KubeletError, KubeletOptions};
+use node_ip::MissingFamily;
+use profile::{Profile, ProfileError, Source};
 
 /// Interval of looking for changes of containerd's configuration. A change must be the same at two looks to count.
 const CONFIG_LOOK_EVERY: Duration = Duration::from_secs(3);
@@ -129,7 +140,7 @@ impl Worker {
     ) -> Result<Infallible, WorkerError> {
         let paths = &options.paths;
         let search = SearchPath::of(paths);
-        search.find(crate::kubelet::NAME)?;
+        search.find(crate::role::kubelet::NAME)?;
         let environment = search.in_environment(options.environment.clone());
         kernel::prepare();
         iptables::provide(options.iptables_mode, &search, &paths.staged_bin_dir())?;
@@ -351,7 +362,7 @@ async fn follow_configuration(
 
 /// Has containerd read its configuration without starting.
 async fn check_configuration(search: &SearchPath, config: PathBuf) -> Result<(), String> {
-    let program = search.find(crate::containerd::NAME).map_err(|error| error.to_string())?;
+    let program = search.find(crate::role::containerd::NAME).map_err(|error| error.to_string())?;
     let mut command = tokio::process::Command::new(program);
     command.arg("--config").arg(config).args(["config", "dump"]).stdin(Stdio::null()).kill_on_drop(true);
     let output = command.output().await.map_err(|error| error.to_string())?;

@@ -11,8 +11,8 @@ use testkit::image::{self, Image, MANIFEST_TYPE, descriptor, digest};
 use testkit::process::Process;
 use testkit::programs::{bin_dir, upstream};
 use testkit::requirement;
-use worker::containerd::client::Client;
-use worker::images::{Bundles, Progress};
+use worker::role::containerd::client::Client;
+use worker::role::images::{Bundles, Progress};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const PINNED: &str = "io.cri-containerd.pinned";

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use worker::bootstrap::Join;
 use worker::host::arguments::parse_extra;
 use worker::host::paths::{PathChoices, Paths};
 use worker::preflight::{self, Roles};
+use worker::role::bootstrap::Join;
 
 use super::worker::{NodeFlags, STDIN, token_source};
 use super::{LongRunningLogFlags, PathFlags};

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use worker::containerd::client::NAMESPACE;
 use worker::host::executables::{LAUNCHED_FROM, SearchPath};
+use worker::role::containerd::client::NAMESPACE;
 
 use super::{instance, kubectl};
 

@@ -5,15 +5,15 @@ use std::time::Instant;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use worker::bootstrap::Join;
 use worker::host::arguments::parse_extra;
 use worker::host::join_token::Role;
 use worker::host::memory;
 use worker::host::paths::{PathChoices, Paths};
-use worker::iptables::ModeChoice;
-use worker::kubelet::{KubeletOptions, Taint};
 use worker::preflight::{self, Roles};
 use worker::role;
+use worker::role::bootstrap::Join;
+use worker::role::iptables::ModeChoice;
+use worker::role::kubelet::{KubeletOptions, Taint};
 
 use super::{LongRunningLogFlags, PathFlags};
 use crate::config::{Image, Images};

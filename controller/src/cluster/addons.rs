@@ -12,7 +12,7 @@ mod metrics_server;
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use worker::containerd::SHIM_GROUP;
+use worker::role::containerd::SHIM_GROUP;
 
 use super::patches::{self, PatchError};
 use crate::config::{ClusterConfig, Patch, Provider};

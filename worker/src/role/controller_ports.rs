@@ -11,8 +11,8 @@ use std::io;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::load_balancer::{First, LoadBalancer, Servers};
-use crate::profile::Profile;
+use crate::role::load_balancer::{First, LoadBalancer, Servers};
+use crate::role::profile::Profile;
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on port {port} of loopback for connections to the controllers")]
@@ -117,7 +117,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::profile::{Konnectivity, LoadBalancerPorts, NodeLocalLoadBalancing};
+    use crate::role::profile::{Konnectivity, LoadBalancerPorts, NodeLocalLoadBalancing};
 
     #[tokio::test]
     async fn ports_open_when_the_profile_turns_load_balancing_on_and_stay_open() {

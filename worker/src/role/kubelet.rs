@@ -15,14 +15,14 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Map, Value, json};
 use tokio::net::TcpStream;
 
-use crate::bootstrap::{KubeletFiles, certificate_dir};
 use crate::host::arguments::{Arguments, Overridden};
 use crate::host::executables::{MissingExecutable, SearchPath};
 use crate::host::files::{self, Access, FileError};
 use crate::host::http;
 use crate::host::paths::Paths;
 use crate::host::ports::PortClaim;
-use crate::resolv_conf;
+use crate::role::bootstrap::{KubeletFiles, certificate_dir};
+use crate::role::resolv_conf;
 use crate::supervise::{ComponentSpec, Readiness, SETTLE, component_environment};
 
 pub const NAME: &str = "kubelet";

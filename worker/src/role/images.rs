@@ -20,8 +20,8 @@ use serde_json::Value;
 use tokio::process::Command;
 use tonic::Status;
 
-use crate::containerd::client::{Client, Image, NAMESPACE, Target};
 use crate::host::files::FileError;
+use crate::role::containerd::client::{Client, Image, NAMESPACE, Target};
 
 const PINNED: &str = "io.cri-containerd.pinned";
 /// JSON: path of a bundle -> its time of modification when it was imported.

@@ -12,9 +12,9 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::json;
 
-use crate::bootstrap::ApiAccess;
-use crate::containerd::client::{self, Deprecation};
 use crate::host::causes::with_causes;
+use crate::role::bootstrap::ApiAccess;
+use crate::role::containerd::client::{self, Deprecation};
 
 const CONDITION: &str = "ContainerdHasNoDeprecations";
 const COMPONENT: &str = "containerd-deprecation-monitor";
