@@ -2,7 +2,7 @@
 //!
 //! [`Queue`] has log lines on their way there. Invariant: logging never waits. A thread writes the lines in order; when [`LINES_MAX`]
 //! lines wait, further ones are lost, and their number is logged as soon as the console is read again. Only [`Queue::flush`] waits, at
-//! most [`FLUSH_WITHIN`], and only a process that ends calls it. [`end_soon`] is for the last message of a process.
+//! most [`FLUSH_WITHIN`], and only a process that ends calls it. [`stop_process`] is for the last message of a process.
 //!
 //! `tracing-appender` does nearly the same, but prints a message itself when it cannot flush. On a stopped terminal that blocks
 //! for ever, so the process could not end.
@@ -21,6 +21,16 @@ const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 const FLUSH_POLL: Duration = Duration::from_millis(1);
 /// Time limit for the last message.
 const END_WITHIN: Duration = Duration::from_secs(1);
+
+/// Logs `message` with `reason`, prints `fatal: <reason>` to stderr, and exits with status 1. Takes at most a second, even when the
+/// console is not read.
+pub fn stop_process(message: &str, reason: &str) -> ! {
+    if end_soon() {
+        tracing::error!(reason, "{message}");
+        eprintln!("fatal: {reason}");
+    }
+    std::process::exit(1)
+}
 
 /// Ends the process with status 1 within a second, whatever it does. For a last message that is written directly: when this returns false,
 /// there is no time limit, and the message must not be written.

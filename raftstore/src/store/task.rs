@@ -29,9 +29,6 @@ type Finished = (Log<Disk>, Result<Written<File>, WriteError>, Duration);
 type Opened = (u64, io::Result<Box<dyn SnapshotSource>>);
 type Answer = oneshot::Sender<Result<(), ProposeChangeError>>;
 
-/// Time limit for writing the reason when the process has to end.
-const MESSAGE_TIME_MAX: Duration = Duration::from_secs(1);
-
 /// Messages that are taken in before the machine's answers are sent.
 const ARRIVALS_PER_TURN_MAX: usize = 256;
 
@@ -465,14 +462,5 @@ fn or_stop<T>(result: io::Result<T>) -> T {
 
 /// Ends the process: it is unknown what is on disk, and only a restart reads it anew.
 fn stop_process(reason: &str) -> ! {
-    // A stopped terminal blocks every write to it, so another thread ends the process if the message takes too long.
-    let end_later = || {
-        std::thread::sleep(MESSAGE_TIME_MAX);
-        std::process::exit(1)
-    };
-    if std::thread::Builder::new().name("raft-fatal".to_owned()).spawn(end_later).is_ok() {
-        tracing::error!(reason, "stopping: the raft store can't promise durability any more");
-        eprintln!("fatal: {reason}");
-    }
-    std::process::exit(1);
+    console::stop_process("stopping: the raft store can't promise durability any more", reason)
 }
