@@ -32,6 +32,7 @@ use self::existing::{ExistingError, Held};
 use self::members::{Members, MembersError, Place};
 use self::upstream_etcd::TakeoverError;
 use crate::accounts::{Account, Accounts};
+use crate::blocking::blocking;
 use crate::config::{self, ExternalCluster};
 
 const SOCKET_MODE: u32 = 0o600;
@@ -360,11 +361,4 @@ pub fn mark_left(paths: &Paths) -> Result<Standing, FileError> {
     };
     files::replace(&paths.database_dir().join(LEFT), reason.as_bytes(), Access::new(FILE_MODE))?;
     Ok(standing)
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
-        Err(failed) => std::panic::resume_unwind(failed.into_panic()),
-    }
 }

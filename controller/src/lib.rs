@@ -7,6 +7,7 @@ pub mod accounts;
 pub mod airgap;
 pub mod api_client;
 pub mod backup;
+mod blocking;
 pub mod cli;
 pub mod cluster;
 pub mod config;

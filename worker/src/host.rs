@@ -2,6 +2,7 @@
 //!
 //! Used by the other modules of this crate and by `controller`. Nothing here starts a component or talks to a cluster.
 
+pub mod accept;
 pub mod accounts;
 pub mod arguments;
 pub mod causes;

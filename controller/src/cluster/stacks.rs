@@ -18,6 +18,7 @@ use super::addons::{self, Addon, Inputs};
 use super::applier::Applier;
 use super::manifests::{self, Changes};
 use super::{Desired, Settings, api, bootstrap_rbac, configuration};
+use crate::blocking::blocking;
 use crate::config::{self, ClusterConfig, Provider};
 
 /// Pause after an error; doubled with each one that follows.
@@ -218,8 +219,4 @@ impl Stacks<'_> {
             None => std::future::pending().await,
         }
     }
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect("it does not panic and is not cancelled")
 }

@@ -24,9 +24,8 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use time::OffsetDateTime;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
+use worker::host::accept;
 use worker::host::join_token::BootstrapToken;
 
 use super::documents::{Authorities, CA_PATH, MEMBERS_PATH, MemberAnswer, MemberRequest};
@@ -48,8 +47,6 @@ const HEADER_WITHIN: Duration = Duration::from_secs(5);
 const BODY_BYTES_MAX: usize = 16 * 1024;
 /// For kube-apiserver to find a token's Secret.
 const TOKEN_WITHIN: Duration = Duration::from_secs(5);
-/// After an accept that failed (no file descriptors): the next one would fail at once, too.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// For another member to accept a connection.
 const PROBE_WITHIN: Duration = Duration::from_secs(2);
 /// A controller that was added but never started blocks others, because only one can join at a time. After this time without a sign
@@ -119,29 +116,18 @@ impl JoinApi {
 
     /// Runs until it is dropped.
     pub async fn run(self) {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        let mut connections = JoinSet::new();
-        loop {
-            let place = Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
-            let (stream, client) = match self.listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::warn!(%error, "the join API cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_RETRY).await;
-                    continue;
-                }
-            };
-            while connections.try_join_next().is_some() {}
-            let Some(counted) = Counted::new(&self.service, client.ip()) else { continue };
-            connections.spawn(async move {
-                let _place = place;
+        let serve = |(stream, client): (TcpStream, SocketAddr)| {
+            let counted = Counted::new(&self.service, client.ip());
+            async move {
+                let Some(counted) = counted else { return };
                 let service = Arc::clone(&counted.service);
                 let served = tokio::time::timeout(SERVED_WITHIN, service.serve(stream, client)).await;
                 if let Err(reason) = served.unwrap_or_else(|_| Err("it took too long".into())) {
                     tracing::debug!(%client, %reason, "a client of the join API went away");
                 }
-            });
-        }
+            }
+        };
+        accept::connections("join API", CONNECTIONS_MAX, || self.listener.accept(), serve).await;
     }
 }
 

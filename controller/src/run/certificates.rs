@@ -6,6 +6,7 @@ use std::sync::Arc;
 use time::OffsetDateTime;
 use tokio::time::Instant;
 
+use crate::blocking::blocking;
 use crate::pki::authorities::Signers;
 use crate::pki::{Authorities, Issued, PkiError, Request, leaves};
 
@@ -60,8 +61,4 @@ impl Certificates {
             }
         }
     }
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect("it does not panic and is not cancelled")
 }

@@ -13,9 +13,10 @@ use std::time::Duration;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl, set_tcp_user_timeout};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::sync::watch;
 use tokio::time::timeout;
+
+use crate::host::accept;
 
 /// Connections at a time. The kubelet and the pods of the host network keep a few each; more wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 1024;
@@ -24,8 +25,6 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 /// Time without an answer after which a connection to a server is given up, so that clients notice a machine that lost power.
 const SILENT_MAX: Duration = Duration::from_secs(15);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
-/// Pause after an accept that failed (no file descriptors): the next one would fail at once, too.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Servers as `host:port`, in the order in which they are tried.
 pub type Servers = Vec<String>;
@@ -65,26 +64,12 @@ impl LoadBalancer {
 
     /// Runs until it is dropped.
     pub async fn run(self) {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        let mut connections = JoinSet::new();
-        loop {
-            let place = Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
-            let client = match self.listener.accept().await {
-                Ok((client, _)) => client,
-                Err(error) => {
-                    tracing::warn!(%error, "the load balancer cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_RETRY).await;
-                    continue;
-                }
-            };
-            while connections.try_join_next().is_some() {}
+        let serve = |(client, _)| {
             let servers = self.servers.borrow().clone();
             let (first, next) = (self.first, Arc::clone(&self.next));
-            connections.spawn(async move {
-                let _place = place;
-                forward(client, &servers, first, &next).await;
-            });
-        }
+            async move { forward(client, &servers, first, &next).await }
+        };
+        accept::connections("load balancer", CONNECTIONS_MAX, || self.listener.accept(), serve).await;
     }
 }
 
@@ -119,6 +104,7 @@ async fn connect(server: &str) -> io::Result<TcpStream> {
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::task::JoinSet;
 
     use super::*;
 

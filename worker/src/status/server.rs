@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::host::accept;
 use crate::supervise::ComponentStatus;
 use bytes::Bytes;
 use http_body_util::Full;
@@ -21,7 +22,6 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use time::OffsetDateTime;
 use tokio::net::UnixListener;
-use tokio::sync::Semaphore;
 
 use super::{Components, ConnectionStatus, Database, Status, connection};
 
@@ -31,8 +31,6 @@ const MODE: u32 = 0o755;
 const CONNECTIONS_MAX: usize = 16;
 /// For a request to arrive: an idle client must not keep a place.
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
-/// After an accept that failed (no file descriptors): the next one would fail at once, too.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Entries for each component where the request names no number, as upstream.
 const ENTRIES_DEFAULT: usize = 1;
 
@@ -105,22 +103,9 @@ impl StatusServer {
     pub async fn run(self, source: StatusSource) {
         let _removed_at_the_end = self.file;
         let source = Arc::new(source);
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        let mut connections = tokio::task::JoinSet::new();
-        loop {
-            let place = Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
-            let stream = match self.listener.accept().await {
-                Ok((stream, _)) => stream,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection on the status socket");
-                    tokio::time::sleep(ACCEPT_RETRY).await;
-                    continue;
-                }
-            };
-            while connections.try_join_next().is_some() {}
+        let serve = |(stream, _)| {
             let source = Arc::clone(&source);
-            connections.spawn(async move {
-                let _place = place;
+            async move {
                 let service = service_fn(|request: Request<Incoming>| {
                     let source = Arc::clone(&source);
                     let (request, _) = request.into_parts();
@@ -134,8 +119,9 @@ impl StatusServer {
                 if let Err(error) = served {
                     tracing::debug!(%error, "a client of the status socket went away");
                 }
-            });
-        }
+            }
+        };
+        accept::connections("status socket", CONNECTIONS_MAX, || self.listener.accept(), serve).await;
     }
 }
 

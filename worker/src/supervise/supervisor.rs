@@ -20,6 +20,7 @@ use super::restart::{Restarts, Run, Verdict};
 use super::spawn::{Launched, SpawnError};
 use super::spec::{ComponentSpec, Probe, Readiness};
 use super::status::{Check, ComponentStatus, Exit, State};
+use crate::host::causes::with_causes;
 
 /// Pause between two questions to the probe of a component that is not ready yet.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
@@ -256,7 +257,7 @@ impl Task {
                     Tended::Over => return,
                 },
                 Err(error) => {
-                    self.publish(|status| status.reason = Some(chain(&error)));
+                    self.publish(|status| status.reason = Some(with_causes(&error)));
                     Run { lasted: Duration::ZERO, was_ready: false }
                 }
             };
@@ -467,15 +468,4 @@ async fn read_to_the_end(mut pumps: JoinSet<()>) {
         tracing::debug!("a descendant holds the output of a component open");
     }
     pumps.shutdown().await;
-}
-
-/// An error with its causes, on one line.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(&format!(": {error}"));
-        cause = error.source();
-    }
-    text
 }
