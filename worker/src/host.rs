@@ -14,5 +14,6 @@ pub mod join_token;
 pub mod kubeconfig;
 pub mod logs;
 pub mod memory;
+pub mod mounts;
 pub mod paths;
 pub mod ports;

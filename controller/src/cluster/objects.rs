@@ -99,7 +99,7 @@ fn strings<'a>(metadata: &'a mut Map<String, Value>, field: &str) -> Option<&'a 
 }
 
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(bytes)
 }
 
 /// Upstream's labels of objects that are a part of k0s.

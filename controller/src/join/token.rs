@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -73,11 +74,9 @@ fn admits(secret: &Secret, token: &BootstrapToken, now: OffsetDateTime) -> bool 
     let is_over = !expiration.is_empty()
         && OffsetDateTime::parse(expiration, &Rfc3339).map_or(true, |expiration| expiration <= now);
     let (known, shown) = (field(secret, SECRET).as_bytes(), token.secret().as_bytes());
-    // Compares every byte, so that the time tells nothing about the secret.
-    let differences = known.iter().zip(shown).fold(0, |differences, (a, b)| differences | (a ^ b));
+    let is_known = verify_slices_are_equal(known, shown).is_ok();
     secret.type_.as_deref() == Some(SECRET_TYPE)
-        && known.len() == shown.len()
-        && differences == 0
+        && is_known
         && !is_over
         && listed(secret).role == Role::Controller
 }

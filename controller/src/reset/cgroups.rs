@@ -4,6 +4,8 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use procfs::process::MountInfo;
+use worker::host::mounts;
 use worker::supervise::cgroup_prefix;
 
 /// Groups that the kubelet makes for pods, by either of its drivers, with everything below them.
@@ -73,12 +75,12 @@ fn remove(group: &Path) -> io::Result<()> {
 
 /// Directories that control groups are mounted at.
 fn hierarchies() -> io::Result<Vec<PathBuf>> {
-    Ok(listed(&fs::read_to_string("/proc/self/mountinfo")?))
+    Ok(listed(mounts::read()?))
 }
 
-fn listed(mountinfo: &str) -> Vec<PathBuf> {
-    let mounts = mountinfo.lines().filter_map(|line| line.split_once(" - cgroup"));
-    mounts.filter_map(|(mount, _)| mount.split(' ').nth(4)).map(PathBuf::from).collect()
+fn listed(mounts: Vec<MountInfo>) -> Vec<PathBuf> {
+    let cgroups = mounts.into_iter().filter(|mount| ["cgroup", "cgroup2"].contains(&mount.fs_type.as_str()));
+    cgroups.map(|mount| mount.mount_point).collect()
 }
 
 #[cfg(test)]
@@ -89,6 +91,9 @@ mod tests {
     fn hierarchies_of_both_versions_are_found() {
         let mountinfo = "1 0 0:1 / /sys/fs/cgroup rw - tmpfs t rw\n2 1 0:2 / /sys/fs/cgroup/cpu rw - cgroup c rw,cpu\n\
                          3 1 0:3 / /sys/fs/cgroup/unified rw shared:3 - cgroup2 c rw\n";
-        assert_eq!(listed(mountinfo), ["/sys/fs/cgroup/cpu", "/sys/fs/cgroup/unified"].map(PathBuf::from));
+        assert_eq!(
+            listed(mounts::parse(mountinfo).unwrap()),
+            ["/sys/fs/cgroup/cpu", "/sys/fs/cgroup/unified"].map(PathBuf::from)
+        );
     }
 }

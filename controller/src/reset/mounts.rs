@@ -1,13 +1,13 @@
 //! Unmounts what a node has mounted: volumes, root file systems of containers, network namespaces.
 
-use std::ffi::OsString;
 use std::fs;
 use std::io;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use procfs::process::MountInfo;
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
+use worker::host::mounts;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
@@ -53,37 +53,15 @@ pub fn remove(path: &Path) -> Result<(), MountError> {
 pub fn below(directories: &[&Path]) -> io::Result<Vec<PathBuf>> {
     // The kernel lists mounts by their real paths, and the way to a directory may have links.
     let real = directories.iter().map(|path| fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf()));
-    let mountinfo = fs::read("/proc/thread-self/mountinfo")?;
-    Ok(listed_below(&String::from_utf8_lossy(&mountinfo), &real.collect::<Vec<_>>()))
+    Ok(listed_below(mounts::read()?, &real.collect::<Vec<_>>()))
 }
 
-fn listed_below(mountinfo: &str, directories: &[PathBuf]) -> Vec<PathBuf> {
-    let mounts = mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(unescaped);
+fn listed_below(mounts: Vec<MountInfo>, directories: &[PathBuf]) -> Vec<PathBuf> {
+    let mounts = mounts.into_iter().map(|mount| mount.mount_point);
     let is_below = |mount: &PathBuf| directories.iter().any(|dir| mount.starts_with(dir) && mount != dir);
     let mut below: Vec<PathBuf> = mounts.filter(is_below).collect();
     below.reverse();
     below
-}
-
-/// The kernel writes blanks and backslashes as a backslash and three octal digits.
-fn unescaped(field: &str) -> PathBuf {
-    let mut bytes = Vec::new();
-    let mut rest = field.as_bytes();
-    while let [first, tail @ ..] = rest {
-        let code =
-            tail.get(..3).and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
-        match code.filter(|_| *first == b'\\') {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &tail[3..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    OsString::from_vec(bytes).into()
 }
 
 #[cfg(test)]
@@ -96,7 +74,7 @@ mod tests {
         let mountinfo = "1 0 8:1 / / rw - ext4 a rw\n2 1 8:2 / /d rw - ext4 b rw\n3 2 0:5 / /d/a\\040b rw - tmpfs t rw\n\
                          4 3 0:6 / /d/a\\040b/c rw - tmpfs t rw\n5 1 0:7 / /data rw - tmpfs t rw\n";
         let expected = [Path::new("/d/a b/c"), Path::new("/d/a b")];
-        assert_eq!(listed_below(mountinfo, &["/d".into()]), expected);
+        assert_eq!(listed_below(mounts::parse(mountinfo).unwrap(), &["/d".into()]), expected);
     }
 
     #[test]

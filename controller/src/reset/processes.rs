@@ -13,6 +13,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use procfs::FromRead;
+use procfs::process::Stat;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use worker::host::paths::{self, Paths};
 use worker::supervise::MANAGED;
@@ -71,13 +73,8 @@ fn of_node(paths: &Paths) -> io::Result<BTreeMap<i32, OwnedFd>> {
 
 /// `None` for a process that has ended, also if it waits to be reaped.
 fn parent(pid: i32) -> Option<i32> {
-    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let stat = String::from_utf8_lossy(&stat).into_owned();
-    // The name may hold parentheses.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    let state = fields.next()?;
-    let parent = fields.next()?.parse().ok()?;
-    (state != "Z" && state != "X").then_some(parent)
+    let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
+    (!matches!(stat.state, 'Z' | 'X')).then_some(stat.ppid)
 }
 
 fn is_of_node(pid: i32, paths: &Paths, containers: &BTreeSet<u64>) -> bool {

@@ -2,8 +2,11 @@
 
 use std::fs;
 
+use procfs::process::MountInfo;
+
 use super::kernel_config::{KernelConfig, Setting};
 use super::{Findings, Outcome};
+use crate::host::mounts;
 
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
 const VERSION_2_MAGIC: u64 = 0x6367_7270;
@@ -18,7 +21,7 @@ pub(super) fn check(findings: &mut Findings, config: Option<&KernelConfig>) {
         rustix::fs::statfs(MOUNT_POINT).is_ok_and(|found| found.f_type as u64 == VERSION_2_MAGIC);
     let available = match is_version_2 {
         true => version_2_controllers(&read("/sys/fs/cgroup/cgroup.controllers"), config),
-        false => version_1_controllers(&read("/proc/self/mountinfo")),
+        false => version_1_controllers(mounts::read().unwrap_or_default()),
     };
     let version = match is_version_2 {
         true => Outcome::pass("version 2"),
@@ -60,9 +63,9 @@ fn version_2_controllers(listed: &str, config: Option<&KernelConfig>) -> Vec<Str
 }
 
 /// Reads the mounts of this machine. Those of version 1 have the names of their controllers among their options.
-fn version_1_controllers(mountinfo: &str) -> Vec<String> {
-    let mounts = mountinfo.lines().filter_map(|line| line.split_once(" - cgroup ")?.1.split(' ').next_back());
-    mounts.flat_map(|options| options.split(',')).map(str::to_owned).collect()
+fn version_1_controllers(mounts: Vec<MountInfo>) -> Vec<String> {
+    let cgroups = mounts.into_iter().filter(|mount| mount.fs_type == "cgroup");
+    cgroups.flat_map(|mount| mount.super_options.into_keys()).collect()
 }
 
 #[cfg(test)]
@@ -77,7 +80,10 @@ mod tests {
         let sysfs = "24 1 0:22 / /sys rw - sysfs sysfs rw\n";
         let mounts = "30 24 0:26 / /sys/fs/cgroup/cpu rw shared:9 - cgroup cgroup rw,cpu,cpuacct\n\
                       31 24 0:27 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw,memory\n";
-        assert_eq!(version_1_controllers(&format!("{sysfs}{mounts}")), ["rw", "cpu", "cpuacct"]);
-        assert!(version_1_controllers(sysfs).is_empty(), "as on Alpine without its service cgroups");
+        let controllers = |mountinfo: &str| version_1_controllers(mounts::parse(mountinfo).unwrap());
+        let mut found = controllers(&format!("{sysfs}{mounts}"));
+        found.sort();
+        assert_eq!(found, ["cpu", "cpuacct", "rw"]);
+        assert!(controllers(sysfs).is_empty(), "as on Alpine without its service cgroups");
     }
 }

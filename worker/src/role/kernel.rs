@@ -8,6 +8,10 @@ use std::io;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use procfs::process::{MountInfo, MountOptFields};
+
+use crate::host::mounts;
+
 /// Modules, and a path that exists when the kernel has their function.
 const MODULES: [(&str, &str); 4] = [
     ("overlay", "/sys/module/overlay"),
@@ -72,7 +76,7 @@ fn enable(file: &Path) -> io::Result<()> {
 
 /// Pods that mount volumes for others need the root mount to be shared. systemd does this at boot, other init systems do not.
 fn share_mounts() -> io::Result<()> {
-    if root_mount_is_shared(&fs::read_to_string("/proc/self/mountinfo")?) {
+    if root_mount_is_shared(&mounts::read()?) {
         return Ok(());
     }
     let none = std::ptr::null();
@@ -110,10 +114,9 @@ fn leave_root_cgroup() -> io::Result<()> {
     Ok(())
 }
 
-fn root_mount_is_shared(mountinfo: &str) -> bool {
-    // "28 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw": of several mounts on one path the last is the visible one.
-    let root = mountinfo.lines().rfind(|line| line.split(' ').nth(4) == Some("/"));
-    root.and_then(|line| line.split(" - ").next()).is_some_and(|mount| mount.contains(" shared:"))
+fn root_mount_is_shared(mounts: &[MountInfo]) -> bool {
+    let visible = mounts.iter().rfind(|mount| mount.mount_point.as_os_str() == "/");
+    visible.is_some_and(|root| root.opt_fields.iter().any(|field| matches!(field, MountOptFields::Shared(_))))
 }
 
 #[cfg(test)]
@@ -122,11 +125,12 @@ mod tests {
 
     #[test]
     fn propagation_of_the_visible_root_mount_counts() {
+        let is_shared = |mountinfo: &str| root_mount_is_shared(&mounts::parse(mountinfo).unwrap());
         let private = "28 1 254:0 / / rw,relatime - ext4 /dev/vda rw\n";
         let shared =
             "29 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n30 29 0:5 / /dev rw - devtmpfs d rw\n";
-        assert!(!root_mount_is_shared(private));
-        assert!(root_mount_is_shared(&format!("{private}{shared}")));
-        assert!(!root_mount_is_shared(&format!("{shared}{private}")));
+        assert!(!is_shared(private));
+        assert!(is_shared(&format!("{private}{shared}")));
+        assert!(!is_shared(&format!("{shared}{private}")));
     }
 }

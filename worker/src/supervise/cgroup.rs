@@ -9,9 +9,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use procfs::process::MountInfo;
 use rustix::process::Pid;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
+
+use crate::host::mounts;
 
 /// Pause between two looks at a killed group that is not empty yet.
 const POLL: Duration = Duration::from_millis(2);
@@ -30,9 +33,10 @@ impl Cgroups {
     /// # Errors
     /// Reason why cgroups cannot be used here, in words.
     pub fn find(state_dir: &Path) -> Result<Cgroups, String> {
-        let read = |file: &str| fs::read_to_string(file).map_err(|error| format!("{file}: {error}"));
-        let parent = own_cgroup(&read("/proc/self/cgroup")?, &read("/proc/self/mountinfo")?)
-            .ok_or("no cgroup v2 hierarchy is mounted")?;
+        let own =
+            fs::read_to_string("/proc/self/cgroup").map_err(|error| format!("/proc/self/cgroup: {error}"))?;
+        let mounts = mounts::read().map_err(|error| format!("{}: {error}", mounts::MOUNTINFO))?;
+        let parent = own_cgroup(&own, &mounts).ok_or("no cgroup v2 hierarchy is mounted")?;
         let cgroups = Cgroups { parent, prefix: cgroup_prefix(state_dir) };
         cgroups.probe()?;
         Ok(cgroups)
@@ -58,23 +62,15 @@ impl Cgroups {
 /// First part of the names of a node's cgroups, derived from its state directory.
 pub fn cgroup_prefix(state_dir: &Path) -> String {
     let digest = Sha256::digest(state_dir.as_os_str().as_encoded_bytes());
-    let digest = digest.iter().take(NAME_DIGEST_BYTES).map(|byte| format!("{byte:02x}"));
-    format!("k0s-{}", digest.collect::<String>())
+    format!("k0s-{}", hex::encode(&digest[..NAME_DIGEST_BYTES]))
 }
 
 /// Finds the directory of this process's own version 2 cgroup.
-fn own_cgroup(proc_cgroup: &str, mountinfo: &str) -> Option<PathBuf> {
+fn own_cgroup(proc_cgroup: &str, mounts: &[MountInfo]) -> Option<PathBuf> {
     let path = proc_cgroup.lines().find_map(|line| line.strip_prefix("0::"))?;
-    mountinfo.lines().find_map(|line| {
-        // "36 35 98:0 /root /mount/point rw,noatime optional... - cgroup2 source options"
-        let (mount, kind) = line.split_once(" - ")?;
-        if !kind.starts_with("cgroup2 ") {
-            return None;
-        }
-        let mut fields = mount.split(' ').skip(3);
-        let (root, mount_point) = (fields.next()?, fields.next()?);
-        let below = Path::new(path).strip_prefix(root).ok()?;
-        Some(Path::new(mount_point).join(below))
+    mounts.iter().filter(|mount| mount.fs_type == "cgroup2").find_map(|mount| {
+        let below = Path::new(path).strip_prefix(&mount.root).ok()?;
+        Some(mount.mount_point.join(below))
     })
 }
 
@@ -160,6 +156,10 @@ mod tests {
         24 1 0:22 / /sys rw - sysfs sysfs rw\n\
         30 24 0:26 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
         31 24 0:27 /lxc/a /sys/fs/cgroup rw,nosuid shared:9 - cgroup2 cgroup2 rw\n";
+
+    fn own_cgroup(proc_cgroup: &str, mountinfo: &str) -> Option<PathBuf> {
+        super::own_cgroup(proc_cgroup, &mounts::parse(mountinfo).unwrap())
+    }
 
     #[test]
     fn own_cgroup_is_found_below_the_mounted_root() {

@@ -4,6 +4,7 @@
 
 use std::{fs, io};
 
+use procfs::FromRead;
 use rustix::io::Errno;
 use rustix::process::Pid;
 
@@ -25,13 +26,12 @@ impl Stat {
     }
 
     fn parse(stat: &str) -> Option<Stat> {
-        // The second field is the program's own choice and may hold spaces and parentheses: start after the last one.
-        let (_, after_name) = stat.rsplit_once(')')?;
-        let mut fields = after_name.split_whitespace();
-        let is_zombie = ["Z", "X"].contains(&fields.next()?); // field 3
-        let group = fields.nth(1)?.parse().ok()?; // field 5
-        let start_ticks = fields.nth(16)?.parse().ok()?; // field 22
-        Some(Stat { is_zombie, group, start_ticks })
+        let stat = procfs::process::Stat::from_read(stat.as_bytes()).ok()?;
+        Some(Stat {
+            is_zombie: matches!(stat.state, 'Z' | 'X'),
+            group: stat.pgrp,
+            start_ticks: stat.starttime,
+        })
     }
 }
 
@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn stat_is_read_past_a_hostile_program_name() {
-        let stat = "71 (a) S 1 2 (b) R) Z 1 71 70 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 987654 1000 10\n";
+        let stat = "71 (a) S 1 2 (b) R) Z 1 71 70 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 987654 1000 10 \
+                    0 0 0 0 0 0 0 0 0 0 0 0 0\n";
         assert_eq!(Stat::parse(stat), Some(Stat { is_zombie: true, group: 71, start_ticks: 987_654 }));
         assert_eq!(Stat::parse("71 (a) S 1"), None);
         assert_eq!(Stat::parse(""), None);
