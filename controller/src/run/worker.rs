@@ -12,7 +12,10 @@ use worker::status::server::{StatusServer, StatusSource};
 use worker::status::{ConnectionStatus, Status};
 use worker::supervise::{CgroupUse, Launcher, LauncherConfig};
 
+use super::prepare::claim_directories;
 use super::signals::Signals;
+use super::status::{invocation_id, shown};
+use super::systemd::{feed_watchdog, notify};
 use super::tasks::Tasks;
 use super::{RunError, STOP_WITHIN, Serves};
 use crate::join::entry::TokenSource;
@@ -37,8 +40,8 @@ struct Alone<'a> {
 pub async fn run(options: &Options) -> Result<(), RunError> {
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
     let paths = &options.role.paths;
-    let lock = super::claim_directories(paths, !matches!(options.token, Some(TokenSource::Stdin)))?;
-    let mut k0s_vars = K0sVars::new(paths, super::invocation_id(), None);
+    let lock = claim_directories(paths, !matches!(options.token, Some(TokenSource::Stdin)))?;
+    let mut k0s_vars = K0sVars::new(paths, invocation_id(), None);
     k0s_vars.kubelet_root_dir = options.role.kubelet.root_dir.clone();
     let node_config = serde_json::Value::Null;
     lock.publish(RuntimeConfigSpec { node_config, k0s_vars: k0s_vars.clone() })?;
@@ -49,7 +52,7 @@ pub async fn run(options: &Options) -> Result<(), RunError> {
     let status = StatusServer::bind(&paths.status_socket)?;
     tasks.spawn("status socket", status.run(status_source(options, k0s_vars, &worker)));
     if let Some(timeout) = sd_notify::watchdog_enabled() {
-        tasks.spawn("watchdog", super::feed_watchdog(timeout));
+        tasks.spawn("watchdog", feed_watchdog(timeout));
     }
     let ended = super::serve(Alone { worker, tasks, options }, &mut signals).await;
     lock.retire()?;
@@ -60,7 +63,7 @@ impl Serves for Alone<'_> {
     async fn run(&mut self) -> Result<Infallible, RunError> {
         let Alone { worker, tasks, options } = self;
         let ready = async || {
-            super::notify(NotifyState::Ready).await;
+            notify(NotifyState::Ready).await;
             tracing::info!("all components are ready after {:.1} s", options.started.elapsed().as_secs_f64());
         };
         tokio::select! {
@@ -88,7 +91,7 @@ fn status_source(options: &Options, k0s_vars: K0sVars, worker: &Worker) -> Statu
         output: String::new(),
         workloads: true,
         single_node: false,
-        args: std::env::args_os().map(|arg| super::shown(options.token.as_ref(), arg)).collect(),
+        args: std::env::args_os().map(|arg| shown(options.token.as_ref(), arg)).collect(),
         worker_to_api: ConnectionStatus::default(),
         cluster_config: serde_json::Value::Null,
         k0s_vars,

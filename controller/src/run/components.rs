@@ -1,0 +1,101 @@
+//! Starts the components of the control plane, and restarts them when their configuration or their certificates change.
+//!
+//! Invariant: a component that fails to start with new settings runs with its previous ones again. Called by `node` once the datastore
+//! accepts writes.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use sd_notify::NotifyState;
+use worker::host::executables::MissingExecutable;
+use worker::supervise::{ComponentSpec, Group, StartError};
+
+use super::prepare::{Prepared, planned};
+use super::systemd::notify;
+use super::{Options, RunError};
+use crate::cluster;
+use crate::config::ClusterConfig;
+use crate::plan::Facts;
+
+/// Starts kube-apiserver, then its clients with the cluster's configuration, and applies every change from then on.
+pub(super) async fn run(
+    group: &mut Group,
+    cluster: &mut cluster::Handle,
+    options: &Options,
+    prepared: Prepared,
+) -> Result<Infallible, RunError> {
+    let Prepared { mut certificates, plan, mut facts, search } = prepared;
+    let mut config = Arc::new(options.config.clone());
+    start_api_server(group, &plan.stages, options).await?;
+    cluster.use_new_credentials();
+    let stages = |config: &ClusterConfig, facts: &Facts| {
+        let mut stages = planned(config, facts, &search)?.stages;
+        // A mistake in the cluster-wide configuration must not take away the API that is needed to correct it.
+        stages[0] = planned(&options.config, facts, &search)?.stages.swap_remove(0);
+        Ok::<_, MissingExecutable>(stages)
+    };
+    // The cluster may have another configuration than this controller's file, and no component shall start twice.
+    let first = cluster.first().await;
+    if let Some(konnectivity) = &mut facts.konnectivity {
+        konnectivity.servers = first.controllers;
+    }
+    let own = match first.config != config {
+        true => Some(stages(&config, &facts)?),
+        false => None,
+    };
+    if change(group, cluster, stages(&first.config, &facts)?, own).await? {
+        config = first.config;
+    }
+    notify(NotifyState::Ready).await;
+    tracing::info!("all components are ready");
+    loop {
+        let mut wanted = config.clone();
+        tokio::select! {
+            () = certificates.renewed() => {
+                facts.renewals += 1;
+                cluster.use_new_credentials();
+            }
+            desired = cluster.changed() => {
+                wanted = desired.config;
+                if let Some(konnectivity) = &mut facts.konnectivity {
+                    konnectivity.servers = desired.controllers;
+                }
+            }
+        }
+        let last = Some(stages(&config, &facts)?);
+        match change(group, cluster, stages(&wanted, &facts)?, last).await {
+            Ok(true) => config = wanted,
+            Ok(false) => {}
+            Err(error) => {
+                tracing::error!("cannot restart a component with its last settings: {error}")
+            }
+        }
+    }
+}
+
+async fn start_api_server(
+    group: &mut Group,
+    stages: &[Vec<ComponentSpec>],
+    options: &Options,
+) -> Result<(), StartError> {
+    group.apply(stages[..1].to_vec()).await?;
+    let seconds = options.started.elapsed().as_secs_f64();
+    tracing::info!("the Kubernetes API is ready after {seconds:.1} s; type: {}", options.next_command);
+    Ok(())
+}
+
+/// Runs the components as `wanted`. If one of them does not start that way, reports it, and runs them with their last settings, or with
+/// those of this controller's file if there are none. Returns true if they run as wanted.
+async fn change(
+    group: &mut Group,
+    cluster: &cluster::Handle,
+    wanted: Vec<Vec<ComponentSpec>>,
+    last: Option<Vec<Vec<ComponentSpec>>>,
+) -> Result<bool, StartError> {
+    let Err(refused) = group.apply(wanted).await else { return Ok(true) };
+    let Some(last) = last else { return Err(refused) };
+    tracing::error!("a component does not start with its new settings, so the last ones stay: {refused}");
+    cluster.refuse(refused.to_string());
+    group.apply(last).await?;
+    Ok(false)
+}

@@ -1,0 +1,80 @@
+//! Reasons why a controller or a worker exits with an error.
+
+use std::io;
+use std::path::PathBuf;
+
+use worker::host::accounts::LookupError;
+use worker::host::executables::{MissingExecutable, StageError};
+use worker::host::files::FileError;
+use worker::host::instance::RuntimeConfigError;
+use worker::host::paths::PathsError;
+use worker::host::ports::PortInUse;
+use worker::role::WorkerError;
+use worker::status::server::StatusServerError;
+use worker::supervise::{LauncherError, OrphanError, StartError};
+
+use crate::accounts::ClosedDirectory;
+use crate::backup;
+use crate::datastore::DatastoreError;
+use crate::join::api::ListenError;
+use crate::join::entry::EntryError;
+use crate::pki::PkiError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    #[error("cannot use {path}: choose another directory with {flag}")]
+    Directory { path: PathBuf, flag: &'static str, source: FileError },
+    #[error(transparent)]
+    Paths(#[from] PathsError),
+    #[error(transparent)]
+    RuntimeConfig(#[from] RuntimeConfigError),
+    #[error(transparent)]
+    Restore(#[from] backup::Interrupted),
+    #[error(transparent)]
+    Accounts(#[from] LookupError),
+    #[error(transparent)]
+    ClosedDirectory(#[from] ClosedDirectory),
+    #[error(transparent)]
+    Executable(#[from] MissingExecutable),
+    #[error(transparent)]
+    Stage(#[from] StageError),
+    #[error(transparent)]
+    Pki(#[from] PkiError),
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    Status(#[from] StatusServerError),
+    #[error("cannot listen for signals")]
+    Signals(#[source] io::Error),
+    #[error(transparent)]
+    Launcher(#[from] LauncherError),
+    #[error(transparent)]
+    Orphan(#[from] OrphanError),
+    #[error(transparent)]
+    Port(#[from] PortInUse),
+    #[error(transparent)]
+    Datastore(#[from] DatastoreError),
+    #[error(transparent)]
+    Entry(#[from] EntryError),
+    #[error(transparent)]
+    JoinApi(#[from] ListenError),
+    #[error(
+        "this controller was removed from the datastore of its cluster, so everything was stopped; to use the machine again, empty {0}"
+    )]
+    Removed(PathBuf),
+    #[error(
+        "the other controllers have removed this one before it had finished joining, so everything was stopped; to try again, start it \
+         with a join token"
+    )]
+    NeverJoined,
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error(transparent)]
+    Worker(#[from] WorkerError),
+    #[error("the {0} ended by itself, so everything was stopped")]
+    TaskEnded(&'static str),
+    #[error("stopped by a second signal before everything had ended")]
+    Killed,
+    #[error("not everything could be stopped: {0}")]
+    Stop(String),
+}

@@ -1,0 +1,202 @@
+//! A running controller: the order in which its parts start, and the order in which they stop.
+//!
+//! Owns the datastore, the join API, the reconciler of the cluster, the components and the worker role. `prepare` has the steps before
+//! them, and `components` the control plane's processes.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kine_rs::backend::SqlHealth;
+use tokio::sync::oneshot;
+use worker::host::causes::with_causes;
+use worker::host::instance::{K0sVars, RuntimeConfigSpec, RuntimeLock};
+use worker::host::ports;
+use worker::role::{self, Worker};
+use worker::status::server::{StatusServer, StatusSource};
+use worker::supervise::{CgroupUse, Group, Launcher, LauncherConfig};
+
+use super::prepare::{Prepared, authorities, prepare};
+use super::status::{invocation_id, status_source};
+use super::systemd::feed_watchdog;
+use super::tasks::Tasks;
+use super::{Options, RunError, STOP_WITHIN, components, facts, stopped};
+use crate::config::{self, DatastoreKind};
+use crate::datastore::members::Members;
+use crate::datastore::{self, Datastore, Standing, Surroundings};
+use crate::join::api::JoinApi;
+use crate::join::entry::Wanted;
+use crate::plan::Plan;
+use crate::{api_client, cluster, join};
+
+/// The datastore's part of [`STOP_WITHIN`], to finish requests under way. Everything acknowledged is durable already.
+const DATASTORE_STOP_WITHIN: Duration = Duration::from_secs(4);
+/// The part of containerd and the kubelet, which stop first.
+const WORKER_STOP_WITHIN: Duration = Duration::from_secs(8);
+/// The part of kube-apiserver's clients, which stop before it.
+const CLIENTS_STOP_WITHIN: Duration = Duration::from_secs(6);
+
+/// Pause before a controller that cannot run pods tries it again.
+const PODS_AGAIN_AFTER: Duration = Duration::from_secs(10);
+
+const DATASTORE: &str = "datastore";
+const CLUSTER: &str = "reconciler of the cluster";
+
+/// A running controller. Dropping it kills its components.
+pub(super) struct Node {
+    launcher: Launcher,
+    group: Group,
+    worker: Worker,
+    tasks: Tasks,
+    /// Of the connection to the database, if the datastore has one.
+    health: SqlHealth,
+    stop_datastore: Option<oneshot::Sender<Duration>>,
+    cluster: Option<cluster::Handle>,
+    stop_within: Duration,
+}
+
+impl Node {
+    /// From here on `k0s status` and `k0s stop` are answered, however long the start takes.
+    pub(super) fn open(options: &Options, lock: &RuntimeLock) -> Result<Node, RunError> {
+        let mut vars = K0sVars::new(&options.paths, invocation_id(), options.config_file.as_deref());
+        if let Some(worker) = &options.worker {
+            vars.kubelet_root_dir = worker.kubelet.root_dir.clone();
+        }
+        let node_config = options.config.to_document();
+        lock.publish(RuntimeConfigSpec { node_config, k0s_vars: vars.clone() })?;
+        let state_dir = options.paths.processes_dir();
+        let launcher = Launcher::open(LauncherConfig { state_dir, cgroups: CgroupUse::WherePossible })?;
+        let group = Group::new(launcher.clone());
+        let worker = Worker::new(launcher.clone());
+        let mut tasks = Tasks::default();
+        let status = StatusServer::bind(&options.paths.status_socket)?;
+        let health = SqlHealth::default();
+        let database = datastore::database(&options.datastore, health.clone());
+        let source = StatusSource { database, ..status_source(options, vars, &group, &worker) };
+        tasks.spawn("status socket", status.run(source));
+        if let Some(timeout) = sd_notify::watchdog_enabled() {
+            tasks.spawn("watchdog", feed_watchdog(timeout));
+        }
+        let (stop_datastore, cluster) = (None, None);
+        let stop_within = STOP_WITHIN;
+        Ok(Node { launcher, group, worker, tasks, health, stop_datastore, cluster, stop_within })
+    }
+
+    /// Starts everything and keeps it running. When this is dropped, the next start completes what it has left.
+    pub(super) async fn run(&mut self, options: &Options) -> Result<Infallible, RunError> {
+        let (authorities, place) = authorities(options, Wanted::Place).await?;
+        let prepared = prepare(options, authorities).await?;
+        let Prepared { plan, facts, .. } = &prepared;
+        for overridden in &plan.overridden {
+            tracing::warn!("{overridden}");
+        }
+        self.stop_within = stop_within(plan);
+        // Processes that an earlier k0s left running hold ports, so they are ended first.
+        for spec in plan.stages.iter().flatten() {
+            self.launcher.reclaim(spec).await?;
+        }
+        ports::check(&plan.ports)?;
+        let surroundings = Surroundings {
+            paths: &options.paths,
+            accounts: &facts.accounts,
+            place,
+            health: self.health.clone(),
+            is_single: options.single,
+        };
+        let datastore = Datastore::start(&options.datastore, surroundings).await?;
+        let removal = datastore.removal();
+        let (stop, stopped) = oneshot::channel();
+        self.stop_datastore = Some(stop);
+        self.tasks.spawn(DATASTORE, datastore.run(stopped));
+        if options.serves_join_api() {
+            self.tasks.spawn("join API", join_api(options).await?.run());
+        }
+
+        let config = Arc::new(options.config.clone());
+        let (handle, reconciler) = cluster::new(config, facts::of_cluster(options, facts));
+        self.tasks.spawn(CLUSTER, reconciler);
+
+        let Node { group, worker, tasks, cluster, .. } = self;
+        let cluster = cluster.insert(handle);
+        let pods = async {
+            match &options.worker {
+                Some(role) => run_pods(worker, role, options.started).await,
+                None => std::future::pending().await,
+            }
+        };
+        let components = async {
+            if let config::Datastore::Raft { peer_address, .. } = &options.datastore {
+                let members = Members::of(&options.paths.datastore_socket());
+                members.wait_until_voter(&config::peer_url(peer_address)).await;
+            }
+            datastore::existing::remember(&options.datastore, &options.paths)?;
+            components::run(group, cluster, options, prepared).await
+        };
+        tokio::select! {
+            ended = components => ended,
+            never = pods => match never {},
+            name = tasks.next_end() => Err(RunError::TaskEnded(name)),
+            () = removal.happened() => {
+                match datastore::mark_left(&options.paths)? {
+                    Standing::NeverJoined => Err(RunError::NeverJoined),
+                    _ => Err(RunError::Removed(options.paths.data_dir.clone())),
+                }
+            }
+        }
+    }
+
+    /// Stops the worker, the other clients of kube-apiserver, kube-apiserver, and the datastore, each when the one before has ended.
+    pub(super) async fn stop(&mut self) -> Result<(), RunError> {
+        let mut errors = self.worker.stop(WORKER_STOP_WITHIN).await;
+        if let Some(cluster) = &mut self.cluster {
+            cluster.stop();
+            self.tasks.end_of(CLUSTER).await;
+        }
+        errors.extend(self.group.stop(self.stop_within).await);
+        if let Some(stop) = self.stop_datastore.take()
+            && stop.send(DATASTORE_STOP_WITHIN).is_ok()
+        {
+            self.tasks.end_of(DATASTORE).await;
+        }
+        self.tasks.shutdown().await;
+        stopped(&errors)
+    }
+}
+
+/// The API through which other controllers join this one's cluster.
+async fn join_api(options: &Options) -> Result<JoinApi, RunError> {
+    let (paths, api) = (options.paths.clone(), options.config.spec.api.clone());
+    let storage = options.datastore.kind();
+    let settings = join::api::Settings {
+        address: api.only_bind_to_address.then_some(api.address),
+        port: api.k0s_api_port.get(),
+        pki_dir: paths.pki_dir(),
+        storage,
+        members: (storage == DatastoreKind::Raft).then(|| Members::of(&paths.datastore_socket())),
+        client: Box::new(move || api_client::admin(&paths, &api)),
+    };
+    Ok(JoinApi::bind(settings).await?)
+}
+
+/// Runs the worker role beside the control plane, which stays when this fails: a mistake in a worker profile is corrected through its API.
+async fn run_pods(worker: &mut Worker, role: &role::Options, started: Instant) -> Infallible {
+    loop {
+        let ready = async || {
+            tracing::info!("this machine takes pods after {:.1} s", started.elapsed().as_secs_f64());
+        };
+        let Err(error) = worker.run(role, ready).await;
+        let pause = PODS_AGAIN_AFTER.as_secs();
+        tracing::error!("this machine takes no pods, next attempt in {pause} s: {}", with_causes(&error));
+        // Until then, the status shows the component that has failed.
+        tokio::time::sleep(PODS_AGAIN_AFTER).await;
+        for error in worker.stop(WORKER_STOP_WITHIN).await {
+            tracing::error!("{error}");
+        }
+    }
+}
+
+/// Time for the components to stop: kube-apiserver may be given more than usual.
+fn stop_within(plan: &Plan) -> Duration {
+    let longest = plan.stages.iter().flatten().map(|spec| spec.stop.grace).max().unwrap_or_default();
+    (STOP_WITHIN - DATASTORE_STOP_WITHIN).max(longest + CLIENTS_STOP_WITHIN)
+}

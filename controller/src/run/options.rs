@@ -1,0 +1,52 @@
+//! Options of `k0s controller`: plain data, put together by `cli` from flags and the configuration file.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use worker::host::paths::Paths;
+use worker::role;
+
+use crate::config::{self, ClusterConfig};
+use crate::join::entry::TokenSource;
+use crate::plan::Disableable;
+use crate::plan::log_levels::LogLevels;
+
+/// Options of `k0s controller`.
+#[derive(Debug)]
+pub struct Options {
+    pub paths: Paths,
+    pub config: ClusterConfig,
+    /// The datastore that `config.spec.storage` describes.
+    pub datastore: config::Datastore,
+    /// The file that the configuration was read from, if there was one.
+    pub config_file: Option<PathBuf>,
+    pub host: config::HostAddresses,
+    pub log_levels: LogLevels,
+    pub disabled: BTreeSet<Disableable>,
+    pub controller_manager_extra_args: BTreeMap<String, String>,
+    pub api_server_stop_timeout: Option<Duration>,
+    /// True if no other node can join.
+    pub single: bool,
+    /// `None` runs no pods on this machine.
+    pub worker: Option<role::Options>,
+    /// `--enable-dynamic-config`.
+    pub has_dynamic_config: bool,
+    /// When the process began, to log how long the start took.
+    pub started: Instant,
+    /// The command that lists the new cluster's namespaces, for the log.
+    pub next_command: String,
+    /// The token of a cluster to join.
+    pub token: Option<TokenSource>,
+    /// False if standard input had the configuration or has the token: it can be read once.
+    pub is_repeatable: bool,
+}
+
+impl Options {
+    /// True if other controllers can join this one.
+    pub(super) fn serves_join_api(&self) -> bool {
+        !self.single
+            && self.datastore.kind().is_shared()
+            && !self.disabled.iter().any(|disabled| disabled.name() == "control-api")
+    }
+}

@@ -1,0 +1,105 @@
+//! The steps of a start before its first process: directories, locks, joining, certificates and the plan.
+//!
+//! Invariant: every step can be repeated, so the next start completes one that was interrupted. `--init-only` runs these steps alone.
+
+use std::path::Path;
+
+use worker::host::executables::{self, MissingExecutable, SearchPath};
+use worker::host::files::{self, Access, FileError};
+use worker::host::instance::RuntimeLock;
+use worker::host::paths::Paths;
+
+use super::certificates::Certificates;
+use super::{Options, RunError, facts};
+use crate::accounts::{Account, Accounts};
+use crate::backup;
+use crate::config::ClusterConfig;
+use crate::datastore::members::Place;
+use crate::join::client::Joined;
+use crate::join::entry::{self, Wanted};
+use crate::pki::Authorities;
+use crate::plan::{self, Facts, Plan};
+
+const DIRECTORY_MODE: u32 = 0o755;
+const CONFIGURATION_MODE: u32 = 0o644;
+
+/// Makes the directories and locks them, so that no other k0s uses them, and unpacks the programs inside k0s (see
+/// [`executables::stage`]). Existing directories keep their mode.
+pub(super) fn claim_directories(paths: &Paths, is_repeatable: bool) -> Result<RuntimeLock, RunError> {
+    paths.check()?;
+    let create = |path: &Path, flag| {
+        let created = match path.is_dir() {
+            true => files::check_writable(path),
+            false => files::ensure_directory(path, Access::new(DIRECTORY_MODE)),
+        };
+        created.map_err(|source| RunError::Directory { path: path.to_owned(), flag, source })
+    };
+    create(&paths.data_dir, "--data-dir")?;
+    create(&paths.staged_bin_dir(), "--data-dir")?;
+    create(&paths.manifests_dir(), "--data-dir")?;
+    create(&paths.run_dir, "--run-dir")?;
+    let lock = RuntimeLock::take(paths)?;
+    backup::check_complete(paths)?;
+    executables::stage(paths, is_repeatable)?;
+    Ok(lock)
+}
+
+/// Everything that a start needs before its first process.
+pub(super) struct Prepared {
+    pub certificates: Certificates,
+    pub plan: Plan,
+    pub facts: Facts,
+    pub search: SearchPath,
+}
+
+/// Origin of the authorities, and the place in the datastore of a controller that has just joined.
+pub(super) async fn authorities(
+    options: &Options,
+    wanted: Wanted,
+) -> Result<(Authorities, Option<Place>), RunError> {
+    Ok(match entry::enter(options.token.as_ref(), &options.datastore, &options.paths, wanted).await? {
+        Some(Joined { authorities, place }) => (Authorities::Import(Box::new(authorities)), place),
+        None => (Authorities::Create, None),
+    })
+}
+
+pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Result<Prepared, RunError> {
+    let accounts = Accounts::of_this_process(&options.config.spec.install_config.users)?;
+    accounts.announce(&options.paths.data_dir);
+    let search = SearchPath::of(&options.paths);
+    let konnectivity = facts::konnectivity(options, &search)?;
+    let facts = Facts { konnectivity, ..facts::of_plan(options, accounts.clone()) };
+    let plan = planned(&options.config, &facts, &search)?;
+    let mut request = facts::of_pki(options, accounts);
+    if matches!(&authorities, Authorities::Import(bundle) if bundle.datastore_ca.is_none()) {
+        // Members of the datastore get their certificate with their place.
+        request.peer = None;
+    }
+    let certificates = Certificates::issue(authorities, options.paths.pki_dir(), request).await?;
+    facts.accounts.check_access(&options.paths.pki_dir())?;
+    if facts.konnectivity.is_some() {
+        prepare_konnectivity(&options.paths, &facts.accounts)?;
+    }
+    Ok(Prepared { certificates, plan, facts, search })
+}
+
+/// Makes the directory of konnectivity-server's socket, and the file that leads kube-apiserver there.
+fn prepare_konnectivity(paths: &Paths, accounts: &Accounts) -> Result<(), FileError> {
+    let access = Access::owned_by(DIRECTORY_MODE, accounts.owner(Account::Konnectivity));
+    files::ensure_directory(&paths.konnectivity_socket_dir(), access)?;
+    let configuration = plan::egress_configuration(paths).to_string();
+    files::ensure(&paths.konnectivity_config(), configuration.as_bytes(), Access::new(CONFIGURATION_MODE))
+}
+
+/// The plan with the paths of its executables.
+pub(super) fn planned(
+    config: &ClusterConfig,
+    facts: &Facts,
+    search: &SearchPath,
+) -> Result<Plan, MissingExecutable> {
+    let mut plan = plan::control_plane(config, facts);
+    for spec in plan.stages.iter_mut().flatten() {
+        spec.executable = search.find(&spec.name)?;
+    }
+    Ok(plan)
+}

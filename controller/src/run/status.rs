@@ -1,0 +1,56 @@
+//! What the status socket of a controller reports about this process.
+//!
+//! Invariant: a join token among the arguments is hidden.
+
+use std::ffi::OsString;
+
+use worker::host::instance::K0sVars;
+use worker::role::Worker;
+use worker::status::server::StatusSource;
+use worker::status::{ConnectionStatus, Status};
+use worker::supervise::Group;
+
+use super::Options;
+use crate::join::entry::TokenSource;
+use crate::{config, release};
+
+pub(super) fn status_source(
+    options: &Options,
+    vars: K0sVars,
+    group: &Group,
+    worker: &Worker,
+) -> StatusSource {
+    let (board, workers) = (group.board(), worker.board());
+    let status = Status {
+        version: release::K0S.to_owned(),
+        pid: std::process::id(),
+        parent_pid: std::os::unix::process::parent_id(),
+        role: "controller".to_owned(),
+        sys_init: String::new(),
+        stub_file: String::new(),
+        output: String::new(),
+        workloads: options.worker.is_some(),
+        single_node: options.single,
+        args: std::env::args_os().map(|arg| shown(options.token.as_ref(), arg)).collect(),
+        worker_to_api: ConnectionStatus::default(),
+        cluster_config: options.config.to_shown_document(),
+        k0s_vars: vars,
+        database: None,
+    };
+    let components = Box::new(move || [board.snapshot(), workers.snapshot()].concat());
+    let kubeconfig = options.worker.as_ref().map(|worker| worker.paths.kubelet_kubeconfig_in_use());
+    StatusSource { status, kubeconfig, database: Box::new(|| None), components }
+}
+
+/// An argument for the status, which does not show a join token.
+pub(super) fn shown(token: Option<&TokenSource>, argument: OsString) -> String {
+    match token {
+        Some(TokenSource::Text(token)) if token.reveal() == argument => config::HIDDEN.to_owned(),
+        _ => argument.to_string_lossy().into_owned(),
+    }
+}
+
+/// Names this run of k0s in the cluster.
+pub(super) fn invocation_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}

@@ -1,0 +1,29 @@
+//! Notifications to systemd: ready, stopping, and the watchdog.
+//!
+//! Invariant: a service manager that reads nothing delays the caller by at most [`NOTIFIED_WITHIN`].
+
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+
+/// Time for the service manager to take a notification.
+const NOTIFIED_WITHIN: Duration = Duration::from_secs(2);
+
+/// Tells systemd at half of its timeout that this process still works.
+pub(super) async fn feed_watchdog(timeout: Duration) {
+    loop {
+        notify(NotifyState::Watchdog).await;
+        tokio::time::sleep(timeout / 2).await;
+    }
+}
+
+/// Sends a notification to systemd, if it started this process and asked for notifications. Sending blocks while systemd reads
+/// none, so it has a thread of its own and a time limit.
+pub(super) async fn notify(state: NotifyState<'static>) {
+    let sending = tokio::task::spawn_blocking(move || sd_notify::notify(&[state]));
+    match tokio::time::timeout(NOTIFIED_WITHIN, sending).await {
+        Ok(Ok(Ok(()))) => {}
+        Ok(Ok(Err(error))) => tracing::warn!(%error, "cannot notify the service manager"),
+        Ok(Err(_)) | Err(_) => tracing::warn!("the service manager does not read notifications"),
+    }
+}
