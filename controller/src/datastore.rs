@@ -59,8 +59,11 @@ pub struct Datastore {
     removal: Removal,
 }
 
-/// The controller around a datastore.
-pub struct Surroundings<'a> {
+/// Earlier name of [`StartOptions`].
+pub type Surroundings<'a> = StartOptions<'a>;
+
+/// What a datastore needs from its controller to start.
+pub struct StartOptions<'a> {
     pub paths: &'a Paths,
     pub accounts: &'a Accounts,
     /// Given to a controller that has just joined.
@@ -109,7 +112,7 @@ impl Datastore {
     /// When this returns, kube-apiserver can connect.
     pub async fn start(
         datastore: &config::Datastore,
-        Surroundings { paths, accounts, place, health, is_single }: Surroundings<'_>,
+        StartOptions { paths, accounts, place, health, is_single }: StartOptions<'_>,
     ) -> Result<Datastore, DatastoreError> {
         // A controller that joins gets its data from the others.
         if place.is_none() {

@@ -36,8 +36,11 @@ pub enum Start {
 /// Time for another founder to say whom it knows, besides the election timeout, which is longer where connections are slow.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
+/// Earlier name of [`PeerNetwork`].
+pub type Surroundings<'a> = PeerNetwork<'a>;
+
 /// The members' network as a member needs it before it has started.
-pub struct Surroundings<'a> {
+pub struct PeerNetwork<'a> {
     pub tls: Option<&'a Tls>,
     pub listeners: &'a [Listener],
     pub election: Duration,
@@ -92,7 +95,7 @@ pub fn mark_joining(vfs: &impl Vfs) -> io::Result<()> {
 impl Start {
     /// Asks the other members for what this one has to know before it can join them, or found a cluster with them. Refuses to start without
     /// its log if it has taken part before: it would break the promises that it made, and writes could get lost.
-    pub async fn resolve(self, vfs: &impl Vfs, network: &Surroundings<'_>) -> Result<Start, PrepareError> {
+    pub async fn resolve(self, vfs: &impl Vfs, network: &PeerNetwork<'_>) -> Result<Start, PrepareError> {
         let identity = Identity::read(vfs)?;
         if let Start::Found { id, members } = &self
             && identity.is_none()
@@ -118,13 +121,13 @@ impl Start {
 async fn check_unknown(
     id: u64,
     members: &[Member],
-    Surroundings { tls, listeners, election }: &Surroundings<'_>,
+    PeerNetwork { tls, listeners, election }: &PeerNetwork<'_>,
 ) -> Result<(), PrepareError> {
     let others = members.iter().filter(|member| member.id != id);
     let knows = |Roster { membership, .. }: &Roster| membership.member(id).is_some_and(Member::has_started);
     let answers = tokio::select! {
         answers = rosters(others, *tls, *election) => answers,
-        never = roster::excuse(listeners, *tls) => match never {},
+        never = roster::refuse_while_starting(listeners, *tls) => match never {},
     };
     if answers.iter().any(knows) { Err(PrepareError::Bootstrapped(id)) } else { Ok(()) }
 }

@@ -15,7 +15,7 @@ use crate::network::tls::{Tls, TlsError, TlsFiles};
 use crate::request::{Question, RequestError};
 use crate::socket::Listener;
 use crate::start::{
-    PrepareError, Prepared, Start, Surroundings, begin_anew, force_new_cluster, prepare, repair,
+    PeerNetwork, PrepareError, Prepared, Start, begin_anew, force_new_cluster, prepare, repair,
 };
 use crate::state_machine::StateMachine;
 use crate::vfs::Disk;
@@ -304,7 +304,7 @@ pub fn open_with_segments(config: Config, segment_bytes: usize) -> Result<Stoppe
         Disk::open(&config.dir).map_err(|error| OpenStoreError::Dir { path: config.dir.clone(), error })?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(OpenStoreError::Thread)?;
-    let network = Surroundings { tls: tls.as_ref(), listeners: &config.listeners, election: config.election };
+    let network = PeerNetwork { tls: tls.as_ref(), listeners: &config.listeners, election: config.election };
     let start = runtime.block_on(config.start.clone().resolve(&disk, &network))?;
     let prepared = prepare(disk.clone(), &start, segment_bytes)?;
     Ok(Stopped { config, ticks: ticks as usize, tls, runtime, disk, prepared })

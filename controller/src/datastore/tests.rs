@@ -107,14 +107,14 @@ impl Machine {
     }
 
     pub async fn start(&self, datastore: &config::Datastore) -> Result<Running, DatastoreError> {
-        let surroundings = Surroundings {
+        let start_options = StartOptions {
             paths: &self.paths,
             accounts: &Accounts::default(),
             place: None,
             health: SqlHealth::default(),
             is_single: self.is_single,
         };
-        let running = Datastore::start(datastore, surroundings).await?.running.expect("it runs here");
+        let running = Datastore::start(datastore, start_options).await?.running.expect("it runs here");
         Ok(Running { running, socket: self.paths.datastore_socket() })
     }
 

@@ -23,7 +23,7 @@ use super::tasks::Tasks;
 use super::{Options, RunError, STOP_WITHIN, components, facts, stopped};
 use crate::config::{self, DatastoreKind};
 use crate::datastore::members::Members;
-use crate::datastore::{self, Datastore, Standing, Surroundings};
+use crate::datastore::{self, Datastore, Standing, StartOptions};
 use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
 use crate::plan::Plan;
@@ -96,14 +96,14 @@ impl Node {
             self.launcher.reclaim(spec).await?;
         }
         ports::check(&plan.ports)?;
-        let surroundings = Surroundings {
+        let start_options = StartOptions {
             paths: &options.paths,
             accounts: &facts.accounts,
             place,
             health: self.health.clone(),
             is_single: options.single,
         };
-        let datastore = Datastore::start(&options.datastore, surroundings).await?;
+        let datastore = Datastore::start(&options.datastore, start_options).await?;
         let removal = datastore.removal();
         let (stop, stopped) = oneshot::channel();
         self.stop_datastore = Some(stop);

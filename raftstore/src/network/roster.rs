@@ -68,7 +68,7 @@ async fn read(connection: Connection) -> io::Result<Roster> {
 }
 
 /// Tells callers on these sockets that this member is only being started, so that other founders don't wait for its roster. Never returns.
-pub async fn excuse(listeners: &[Listener], tls: Option<&Tls>) -> Infallible {
+pub async fn refuse_while_starting(listeners: &[Listener], tls: Option<&Tls>) -> Infallible {
     let answer = async |listener: &Listener| -> io::Result<Infallible> {
         let listener = Accepting::new(listener.try_clone()?)?;
         loop {
