@@ -169,7 +169,7 @@ impl Readyz {
         let deadline = Instant::now() + READY_MAX;
         while !self.is_ok()? {
             if let Some(status) = running.child.try_wait()? {
-                bail!("ended before the API was ready ({status}), see {}", running.log.display());
+                bail!("exited before the API was ready ({status}), see {}", running.log.display());
             }
             if Instant::now() > deadline {
                 bail!("the API is not ready after {READY_MAX:?}, see {}", running.log.display());

@@ -38,7 +38,7 @@ impl Running {
                 return Ok(status);
             }
             if Instant::now() > deadline {
-                bail!("no end within {STOP_MAX:?} of SIGTERM, see {}", self.log.display());
+                bail!("the process did not exit within {STOP_MAX:?} of SIGTERM, see {}", self.log.display());
             }
             sleep(POLL).await;
         }

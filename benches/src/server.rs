@@ -194,7 +194,7 @@ impl Server {
         while !answers(&self.endpoint).await {
             let log = self.dir().join(LOG);
             if let Some(status) = self.child.try_wait()? {
-                bail!("the server ended at once ({status}), see {}", log.display());
+                bail!("the server exited at once ({status}), see {}", log.display());
             }
             if self.exec.elapsed() > START_MAX {
                 bail!("the server does not answer after {START_MAX:?}, see {}", log.display());
@@ -231,7 +231,7 @@ impl Server {
         let deadline = Instant::now() + STOP_MAX;
         while self.child.try_wait()?.is_none() {
             if Instant::now() > deadline {
-                bail!("process {} did not end within {STOP_MAX:?} of SIGTERM", self.child.id());
+                bail!("process {} did not exit within {STOP_MAX:?} of SIGTERM", self.child.id());
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -256,7 +256,7 @@ pub async fn take_leader(members: &mut Vec<Server>) -> Result<Server> {
             return Ok(members.swap_remove(number));
         }
     }
-    bail!("no member leads")
+    bail!("no member is the leader")
 }
 
 pub(crate) fn log_file(path: &Path) -> Result<File> {

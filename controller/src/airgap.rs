@@ -43,7 +43,7 @@ pub struct Download {
 pub enum AirgapError {
     #[error(transparent)]
     Missing(#[from] MissingExecutable),
-    #[error("cannot make a temporary directory")]
+    #[error("cannot create a temporary directory")]
     Directory(#[source] io::Error),
     #[error("cannot run {program}")]
     Run { program: PathBuf, source: io::Error },

@@ -113,20 +113,20 @@ enum Command {
     /// Collect the images of a cluster for nodes without a registry
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Airgap(airgap::Airgap),
-    /// Make k0s a service of this machine
+    /// Install k0s as a service of this machine
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Install(install::Install),
-    /// Start the service that `k0s install` has made
+    /// Start the service that `k0s install` has created
     Start(start::Start),
     /// Stop the k0s that runs on this machine
     Stop(stop::Stop),
     /// Save the cluster's data, keys and configuration to one archive while the controller runs
     Backup(backup::Backup),
-    /// Put a backup into an empty data directory
+    /// Restore a backup into an empty data directory
     Restore(restore::Restore),
     /// Remove k0s from this machine, with its cluster's data
     Reset(reset::Reset),
-    /// Show whether this machine meets what k0s needs
+    /// Show whether this machine meets the requirements of k0s
     Sysinfo(sysinfo::Sysinfo),
     /// Print the version
     Version(version::Version),

@@ -90,7 +90,7 @@ pub enum PkiError {
     OtherAuthority { path: PathBuf },
     #[error("the name {name:?} cannot be used for a client certificate: {reason}")]
     UserName { name: String, reason: &'static str },
-    #[error("cannot make certificates")]
+    #[error("cannot create certificates")]
     Generate(#[from] CertificateError),
 }
 

@@ -70,7 +70,7 @@ pub enum ResetError {
     ServiceRuns(&'static str),
     #[error("{0}: stop it with `k0s stop` before reset")]
     Running(#[from] RuntimeConfigError),
-    #[error("{0} has files but is no data directory of k0s, so it is not deleted: check --data-dir")]
+    #[error("{0} contains files but is not a data directory of k0s, so it is not deleted: check --data-dir")]
     ForeignDirectory(PathBuf),
     #[error(transparent)]
     Service(#[from] ServiceError),

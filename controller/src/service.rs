@@ -59,7 +59,7 @@ pub enum ServiceError {
     Exists { file: PathBuf },
     #[error("{other} is installed on this machine, and one k0s can run here: remove it with `k0s reset`")]
     OtherRole { other: &'static str },
-    #[error("{text:?} has a line break, which a service definition cannot have")]
+    #[error("{text:?} contains a line break, which is not allowed in a service definition")]
     LineBreak { text: String },
     #[error("cannot find the command that {file} runs: remove this service with its manager first")]
     NoCommand { file: PathBuf },

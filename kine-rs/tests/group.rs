@@ -200,7 +200,7 @@ async fn members_that_join_right_after_a_compaction_are_given_nothing_twice_and_
     for member in 0..3 {
         group.ready(member).await;
         let log = std::fs::read_to_string(group.dir().join(format!("m{member}.log"))).unwrap();
-        assert!(!log.contains("getting all data anew"), "{log}");
+        assert!(!log.contains("fetching all data again"), "{log}");
     }
     group.assert_equal().await;
 }
@@ -555,7 +555,7 @@ async fn damaged_data_of_a_member_is_replaced_by_that_of_the_others() {
         group.start_again(member);
         group.ready(member).await;
         let log = std::fs::read_to_string(group.dir().join(format!("m{member}.log"))).unwrap();
-        assert_eq!(log.matches("getting all data anew").count(), 2, "{log}");
+        assert_eq!(log.matches("fetching all data again").count(), 2, "{log}");
         assert!(!rows.with_extension("rows.damaged").exists());
     }
     group.assert_equal().await;

@@ -31,7 +31,7 @@ pub enum PayloadError {
     Damaged { path: PathBuf, problem: String },
     #[error("cannot unpack {path}; the directory needs {bytes} free bytes for all files")]
     Write { path: PathBuf, bytes: u64, source: io::Error },
-    #[error("cannot make the link {path}")]
+    #[error("cannot create the link {path}")]
     Link { path: PathBuf, source: io::Error },
     #[error("cannot unpack {name} into memory")]
     Memory { name: &'static str, source: io::Error },
@@ -76,7 +76,7 @@ impl Payload {
         let mut index = vec![0; length as usize];
         file.read_exact_at(&mut index, offset).map_err(read)?;
         if Sha256::digest(&index).as_slice() != digest {
-            return Err(damaged("the index has another checksum".into()));
+            return Err(damaged("checksum mismatch in the index".into()));
         }
         let Index { files } = serde_json::from_slice(&index).map_err(|error| damaged(error.to_string()))?;
         Ok(Some(Self { path: executable.to_owned(), executable: file, identity: hex::encode(digest), files }))
@@ -173,7 +173,7 @@ impl Payload {
         if digest == file.sha256 {
             return Ok(());
         }
-        let problem = format!("{} has another checksum", file.name.display());
+        let problem = format!("checksum mismatch in {}", file.name.display());
         Err(PayloadError::Damaged { path: self.path.clone(), problem })
     }
 
@@ -181,7 +181,7 @@ impl Payload {
         if name.components().all(|part| matches!(part, Component::Normal(_))) {
             return Ok(());
         }
-        let problem = format!("it has a file named {}", name.display());
+        let problem = format!("it contains a file named {}", name.display());
         Err(PayloadError::Damaged { path: self.path.clone(), problem })
     }
 }

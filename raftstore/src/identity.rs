@@ -69,7 +69,7 @@ impl Identity {
             return Ok(Some(identity));
         }
         let identity = Identity::Member(log::owner(vfs)?.ok_or_else(invalid)?);
-        tracing::warn!("{} was damaged, and is written again", vfs.describe(FILE));
+        tracing::warn!("{} was damaged; rewriting it", vfs.describe(FILE));
         identity.write(vfs)?;
         Ok(Some(identity))
     }

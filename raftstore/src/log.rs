@@ -61,8 +61,10 @@ impl<F: VfsFile> Place<F> {
                 Ok(Bytes::from(bytes).slice(payload))
             }
             None => {
-                let text =
-                    format!("the raft log is damaged: the record at offset {} does not verify", self.offset);
+                let text = format!(
+                    "the raft log is damaged: the record at offset {} fails verification",
+                    self.offset
+                );
                 Err(io::Error::new(io::ErrorKind::InvalidData, text))
             }
         }

@@ -106,9 +106,9 @@ pub enum StartError {
         "the state contains entries up to {state}, but the log ends at {log}: they do not belong together"
     )]
     StateAhead { log: u64, state: u64 },
-    #[error("a membership change in the log can't be read: {0}")]
+    #[error("cannot read a membership change in the log: {0}")]
     Log(#[from] io::Error),
-    #[error("raft refused its state: {0}")]
+    #[error("cannot start raft from the stored log: {0}")]
     Raft(#[from] raft::Error),
 }
 
@@ -638,7 +638,7 @@ impl<F: VfsFile> Machine<F> {
     fn deliver_other(&mut self, index: u64, term: u64) -> (Kind, usize) {
         let (kind, _, payload) = match self.node.store().read(index) {
             Ok(entry) => entry,
-            Err(error) => panic!("entry {index} of the raft log can't be read: {error}"),
+            Err(error) => panic!("cannot read entry {index} of the raft log: {error}"),
         };
         let bytes = payload.len();
         match kind {

@@ -73,7 +73,7 @@ pub enum Change {
 pub enum ChangeError {
     #[error("member {0:x} exists already")]
     IdExists(u64),
-    #[error("member {0:x} has been removed, and its id can't be used again")]
+    #[error("member {0:x} has been removed, and its id cannot be used again")]
     Removed(u64),
     #[error("another member uses the peer URL {0}")]
     UrlExists(String),
@@ -81,9 +81,9 @@ pub enum ChangeError {
     NotFound(u64),
     #[error("member {0:x} is not a learner")]
     NotLearner(u64),
-    #[error("a newer release made this change, and this one doesn't know it")]
+    #[error("a newer release made this change, and this release does not support it")]
     Unknown,
-    #[error("the last voting member can't be removed")]
+    #[error("the last voting member cannot be removed")]
     LastVoter,
 }
 

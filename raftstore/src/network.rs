@@ -346,7 +346,7 @@ async fn feed(remote: Remote, channel: Channel, mut queue: mpsc::Receiver<wire::
         match refused {
             None => (pause, silent) = (FIRST_PAUSE, false),
             Some(error) if !silent && channel == Channel::Urgent => {
-                tracing::warn!(member = format_args!("{:x}", remote.id), %error, "can't reach another member");
+                tracing::warn!(member = format_args!("{:x}", remote.id), %error, "cannot reach another member");
                 silent = true;
             }
             Some(_) => {}
@@ -412,7 +412,7 @@ async fn listen(listener: Accepting, local: Arc<Local>) {
                 }
                 Err(error) => {
                     // Mostly a lack of file descriptors.
-                    tracing::warn!(%error, "can't accept a connection from another member");
+                    tracing::warn!(%error, "cannot accept a connection from another member");
                     tokio::time::sleep(FIRST_PAUSE).await;
                 }
             },
@@ -496,7 +496,7 @@ async fn serve(local: Arc<Local>, greeting: Greeting, connection: Connection) {
             Channel::Snapshots => local.state_machine.observe(Measured::SnapshotNotReceived { from }),
             _ => {}
         }
-        tracing::debug!(member = format_args!("{from:x}"), channel = ?greeting.channel, %error, "a connection has ended");
+        tracing::debug!(member = format_args!("{from:x}"), channel = ?greeting.channel, %error, "a peer connection was closed");
     }
     if is_urgent {
         local.state_machine.observe(Measured::Disconnected { here: local.member, from });

@@ -56,14 +56,14 @@ pub enum PrepareError {
         "{damage}: if there are other members, remove this one there (`etcdctl member remove {member:x}`, or `k0s etcd leave --peer-address ADDRESS`) and join again with an empty data directory; otherwise restore a backup"
     )]
     Unrepairable { damage: Damage, member: u64 },
-    #[error("{dir} holds no raft log: found a cluster or join one")]
+    #[error("{dir} contains no raft log: create a cluster or join one")]
     Empty { dir: String },
     #[error(
         "the raft log in {dir} is gone, but the member has taken part in a cluster: remove it there, empty the directory, and join again"
     )]
     Lost { dir: String },
     #[error(
-        "{dir} was prepared to join a cluster, so it can't found one: join with a new token, or empty the directory"
+        "{dir} was prepared to join a cluster, so it cannot create one: join with a new token, or empty the directory"
     )]
     Joining { dir: String },
     #[error("the data of this member is lost, and no other member has it: restore a backup")]

@@ -76,9 +76,9 @@ pub enum OpenStoreError {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
-    #[error("{APPENDS_IN_FLIGHT_MAX} appends are on their way: append again after the next event")]
+    #[error("{APPENDS_IN_FLIGHT_MAX} appends are in flight: append again after the next event")]
     Full,
-    #[error("an entry can't be larger than {ENTRY_BYTES_MAX} bytes")]
+    #[error("an entry cannot be larger than {ENTRY_BYTES_MAX} bytes")]
     TooLarge,
 }
 

@@ -55,7 +55,7 @@ pub enum Category {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "pre-flight checks failed, check out `k0s sysinfo`: {}; --ignore-pre-flight-checks starts k0s all the same",
+    "pre-flight checks failed, check out `k0s sysinfo`: {}; --ignore-pre-flight-checks starts k0s anyway",
     .0.join("; ")
 )]
 pub struct PreflightError(Vec<String>);

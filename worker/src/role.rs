@@ -345,7 +345,7 @@ async fn follow_configuration(
             }
             Err(reason) => {
                 tracing::error!(
-                    "containerd's configuration has changed and is not used, because it is wrong: {reason}"
+                    "containerd's configuration has changed and is not used, because it is invalid: {reason}"
                 );
                 continue;
             }

@@ -78,7 +78,7 @@ enum Task {
     Failovers(failovers::Options),
     /// Run a control plane with 500 simulated nodes and 5,000 pods, and replace all pods three times
     Scale(scale::Options),
-    /// Run simulated raft clusters under every kind of trouble, on all cores
+    /// Run simulated raft clusters with every kind of fault, on all cores
     Simulate(simulate::Options),
     /// Run the test suites of Kubernetes' storage and of etcd on our datastore
     #[command(disable_help_flag = true)]

@@ -38,7 +38,8 @@ impl Patched {
         copy_dir(&module_dir(group, &group.module)?, &sources)?;
         for (name, ours) in &group.patches {
             let path = sources.join(name);
-            fs::remove_file(&path).with_context(|| format!("{} has no {name} to replace", group.module))?;
+            fs::remove_file(&path)
+                .with_context(|| format!("{} contains no {name} to replace", group.module))?;
             if !ours.is_empty() {
                 files::write(&path, read(&group.dir.join(ours))?)?;
             }
@@ -81,7 +82,7 @@ fn edit(group: &Group, sources: &Path) -> Result<()> {
         files::write(path, text)?;
     }
     match missing.first() {
-        Some(old) => bail!("{} has no {old:?} to replace", group.module),
+        Some(old) => bail!("{} contains no {old:?} to replace", group.module),
         None => Ok(()),
     }
 }

@@ -56,7 +56,7 @@ impl Tree {
         for (path, entry) in &self.entries {
             entry.append(&mut archive, path).with_context(|| format!("cannot archive {}", path.display()))?;
         }
-        archive.into_inner().context("cannot end the archive")
+        archive.into_inner().context("cannot finish the archive")
     }
 }
 

@@ -124,7 +124,7 @@ impl Cluster {
         command.args(["status", "components", "--out=json"]).args(directory_flags(&self.dir));
         command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
         let output = timeout(STATUS_MAX, command.output()).await;
-        let output = output.with_context(|| format!("k0s status did not end within {STATUS_MAX:?}"))?;
+        let output = output.with_context(|| format!("k0s status did not exit within {STATUS_MAX:?}"))?;
         let output = output.context("cannot run k0s status")?;
         ensure!(output.status.success(), "k0s status: {}", String::from_utf8_lossy(&output.stderr).trim());
         let status: Status = serde_json::from_slice(&output.stdout).context("cannot parse k0s status")?;

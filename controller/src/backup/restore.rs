@@ -38,12 +38,12 @@ pub enum RestoreError {
     #[error("{0}: k0s must be down during the restore operation, stop it with `k0s stop`")]
     Running(#[from] RuntimeConfigError),
     #[error(
-        "{0} has a cluster already: remove that with `k0s reset`, move the directory away, or name another one with --data-dir"
+        "{0} already contains a cluster: remove that with `k0s reset`, move the directory away, or name another one with --data-dir"
     )]
     Occupied(PathBuf),
     #[error(transparent)]
     Unpack(#[from] UnpackError),
-    #[error("the archive has no {0}: it is no backup of a k0s controller")]
+    #[error("the archive contains no {0}: it is not a backup of a k0s controller")]
     Missing(&'static str),
     #[error("the snapshot of the datastore cannot be restored")]
     Snapshot(#[source] Box<snapshot::RestoreError>),
@@ -177,7 +177,7 @@ fn restore_snapshot(file: &Path, database: &Endpoint) -> Result<(), RestoreError
     let restored =
         snapshot::restore(source, database, how).map_err(|error| RestoreError::Snapshot(Box::new(error)))?;
     for name in &restored.unknown {
-        tracing::warn!("left out of the datastore, because this release does not know it: {name}");
+        tracing::warn!("{name} was not restored to the datastore, because this release does not support it");
     }
     tracing::info!("restored {} versions of keys; the revision is {} now", restored.rows, restored.revision);
     Ok(())

@@ -18,9 +18,9 @@ const COPY_BYTES: usize = 256 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
-    #[error("the archive is damaged or incomplete, or it is no backup of k0s")]
+    #[error("the archive is damaged or incomplete, or it is not a backup of k0s")]
     Damaged(#[from] io::Error),
-    #[error("the archive has {path:?}, which is {problem}: it is no backup of k0s")]
+    #[error("the archive contains {path:?}, which is {problem}: it is not a backup of k0s")]
     Refused { path: PathBuf, problem: &'static str },
     #[error(transparent)]
     File(#[from] FileError),

@@ -26,7 +26,7 @@ pub struct Airgap {
 enum AirgapCommand {
     /// Print the images that a cluster runs
     ListImages {
-        /// Also those of parts that the configuration turns off
+        /// Include the images of components that the configuration disables
         #[arg(long)]
         all: bool,
         /// Configuration file; - is standard input [default: that of the running k0s, else /etc/k0s/k0s.yaml if it exists]
@@ -53,7 +53,7 @@ struct Bundle {
     /// Images to download at a time
     #[arg(long, value_name = "N", default_value_t = 3)]
     concurrency: u8,
-    /// Registries without a certificate that can be checked
+    /// Registries whose TLS certificate cannot be verified
     #[arg(long, value_name = "HOW", default_value = "no")]
     insecure_registries: Insecure,
     /// Directory with containerd, searched before PATH

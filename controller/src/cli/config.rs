@@ -25,7 +25,7 @@ pub enum Config {
         #[arg(long)]
         include_images: bool,
     },
-    /// Check a configuration file; prints nothing when it is good
+    /// Check a configuration file; prints nothing when it is valid
     Validate {
         /// Configuration file; - is standard input
         #[arg(short, long, value_name = "FILE")]
@@ -33,7 +33,7 @@ pub enum Config {
     },
     /// Edit the cluster-wide configuration of a cluster with dynamic configuration
     Edit,
-    /// Show whether the controllers have taken the configuration
+    /// Show whether the controllers have applied the configuration
     Status {
         /// Output format of kubectl, such as json or yaml
         #[arg(short, long, value_name = "FORMAT")]

@@ -31,7 +31,7 @@ pub struct Controller {
     /// Token of the cluster to join; - is standard input. Other users of this machine can see arguments: prefer --token-file
     #[arg(value_name = "join-token")]
     join_token: Option<String>,
-    /// File with the token of the cluster to join; - is standard input [environment variable: K0S_TOKEN has the token itself]
+    /// File with the token of the cluster to join; - is standard input [environment variable: K0S_TOKEN contains the token itself]
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Configuration file; - is standard input [default: /etc/k0s/k0s.yaml if it exists]
@@ -52,7 +52,7 @@ pub struct Controller {
     /// Arguments for kube-controller-manager, in one string
     #[arg(long, value_name = "ARGS", default_value = "", hide_default_value = true)]
     kube_controller_manager_extra_args: String,
-    /// Start even if `k0s sysinfo` finds that this machine does not meet what k0s needs
+    /// Start even if `k0s sysinfo` finds that this machine does not meet the requirements
     #[arg(long)]
     ignore_pre_flight_checks: bool,
     /// Run pods on this machine, too
@@ -69,7 +69,7 @@ pub struct Controller {
     /// Read the cluster-wide configuration from the ClusterConfig object in the API
     #[arg(long)]
     enable_dynamic_config: bool,
-    /// Make directories, certificates and kubeconfigs, then exit
+    /// Create directories, certificates and kubeconfigs, then exit
     #[arg(long)]
     init_only: bool,
     /// Time for kube-apiserver to stop
@@ -109,7 +109,7 @@ impl Controller {
         let is_stdin = |path: &PathBuf| path.as_os_str() == STDIN;
         if matches!(token, Some(TokenSource::Stdin)) && self.config.as_ref().is_some_and(is_stdin) {
             bail!(
-                "standard input can have the configuration or the join token, not both: use a file for one of them"
+                "standard input can provide the configuration or the join token, not both: use a file for one of them"
             );
         }
         let choices = PathChoices { bin_dir: self.bin_dir, ..self.paths.choices() };

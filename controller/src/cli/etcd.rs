@@ -53,12 +53,12 @@ enum EtcdCommand {
         #[arg(long, value_name = "ADDRESS")]
         peer_address: Option<String>,
     },
-    /// Show the state of this controller's part of the datastore
+    /// Show the state of this controller's member of the datastore
     Status {
         #[arg(short, long, value_name = "FORMAT", default_value = "yaml")]
         output: Document,
     },
-    /// Check every member; fails if one does not work or has raised an alarm
+    /// Check every member; fails if one is unhealthy or has raised an alarm
     Health,
 }
 
@@ -261,7 +261,7 @@ async fn hand_over(members: &Members, group: &Group, own: u64) -> anyhow::Result
     let others = progress.members.iter().filter(|other| other.id != own && other.active && votes(other.id));
     let successor = others.max_by_key(|other| other.matched);
     let successor =
-        successor.context("no other controller works, so the cluster would stop: repair one first")?;
+        successor.context("no other controller is healthy, so the cluster would stop: repair one first")?;
     members.move_leader(successor.id).await?;
     let moved = async {
         while members.status().await.is_ok_and(|status| status.leader == own || status.leader == 0) {
@@ -295,8 +295,10 @@ async fn status(members: &Members, output: Document) -> anyhow::Result<()> {
 }
 
 async fn health(members: &Members) -> anyhow::Result<()> {
-    let group =
-        members.list().await.context("the datastore cannot be written: most of its members do not work")?;
+    let group = members
+        .list()
+        .await
+        .context("the datastore cannot be written: most of its members are unreachable")?;
     let alarms = members.alarms().await?;
     let described = described(&group, &members.progress().await?, &alarms);
     let mut text = String::new();
@@ -310,7 +312,7 @@ async fn health(members: &Members) -> anyhow::Result<()> {
     }
     let unhealthy = described.iter().filter(|member| !member.healthy).count();
     if unhealthy > 0 {
-        bail!("{unhealthy} of {} members do not work", described.len());
+        bail!("{unhealthy} of {} members are unhealthy", described.len());
     }
     Ok(())
 }

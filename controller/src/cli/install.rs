@@ -90,7 +90,7 @@ fn variable(given: &str) -> anyhow::Result<(String, String)> {
         },
     };
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    ensure!(!name.is_empty() && name.chars().all(is_name), "--env: {name:?} is no name of a variable");
+    ensure!(!name.is_empty() && name.chars().all(is_name), "--env: {name:?} is not a valid variable name");
     Ok((name.to_owned(), value))
 }
 

@@ -98,10 +98,7 @@ fn system_users(file: Option<&Path>, data_dir: &Path) -> SystemUsers {
     match loaded {
         Ok(config) => config.spec.install_config.users,
         Err(error) => {
-            tracing::warn!(
-                "system users with other names than the usual ones stay: {}",
-                super::chain(&error)
-            );
+            tracing::warn!("system users with non-default names are not removed: {}", super::chain(&error));
             SystemUsers::default()
         }
     }

@@ -47,7 +47,9 @@ impl Restore {
         if let Some(configuration) = &restore.configuration {
             let file = self.config_out.unwrap_or_else(|| configuration_file(&self.archive));
             if file.as_os_str() == STDIN {
-                super::print(std::str::from_utf8(configuration).context("the configuration is no text")?)?;
+                super::print(
+                    std::str::from_utf8(configuration).context("the configuration is not UTF-8 text")?,
+                )?;
             } else {
                 let file = std::path::absolute(&file).context("cannot find the working directory")?;
                 files::replace(&file, configuration, Access::new(MODE))?;

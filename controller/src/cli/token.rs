@@ -44,22 +44,22 @@ enum TokenCommand {
         #[arg(long, default_value = "", hide_default_value = true)]
         role: String,
     },
-    /// Make tokens invalid
+    /// Invalidate tokens
     Invalidate {
         /// IDs as `k0s token list` prints them
         #[arg(required = true, value_name = "ID")]
         ids: Vec<String>,
     },
-    /// Make a token without a running cluster: a manifest of its Secret, and the token, as files
+    /// Create a token without a running cluster: a manifest of its Secret, and the token, as files
     PreShared(PreShared),
 }
 
 #[derive(Debug, Args)]
 struct Create {
-    /// What the machine becomes: worker or controller
+    /// Role of the joining machine: worker or controller
     #[arg(long, default_value = "worker")]
     role: Role,
-    /// Lifetime of the token, such as 100h; 0s is without an end
+    /// Lifetime of the token, such as 100h; 0s means that it never expires
     #[arg(long, value_name = "DURATION", default_value = "0s")]
     expiry: GoDuration,
     /// Wait up to two minutes for the Kubernetes API
@@ -75,13 +75,13 @@ struct PreShared {
     /// URL to join: of the Kubernetes API for a worker, of the join API (port 9443) for a controller
     #[arg(long)]
     url: String,
-    /// What the machine becomes: worker or controller
+    /// Role of the joining machine: worker or controller
     #[arg(long, default_value = "worker")]
     role: Role,
     /// Directory for the files
     #[arg(long, value_name = "DIR", default_value = ".")]
     out: PathBuf,
-    /// Lifetime of the token; 0s is without an end
+    /// Lifetime of the token; 0s means that it never expires
     #[arg(long, value_name = "DURATION", default_value = "0s")]
     valid: GoDuration,
 }

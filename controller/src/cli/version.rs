@@ -6,10 +6,10 @@ use crate::release::{VERSIONS, Versions};
 
 #[derive(Debug, Args)]
 pub struct Version {
-    /// The versions of all parts
+    /// Print the versions of all components
     #[arg(short, long)]
     all: bool,
-    /// As JSON
+    /// Print JSON
     #[arg(short, long)]
     json: bool,
 }

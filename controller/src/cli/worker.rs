@@ -32,7 +32,7 @@ pub struct Worker {
     /// Token of the cluster to join; - is standard input. Other users of this machine can see arguments: prefer --token-file
     #[arg(value_name = "join-token")]
     join_token: Option<String>,
-    /// File with the token of the cluster to join; - is standard input [environment variable: K0S_TOKEN has the token itself]
+    /// File with the token of the cluster to join; - is standard input [environment variable: K0S_TOKEN contains the token itself]
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     #[command(flatten)]
@@ -45,7 +45,7 @@ pub struct Worker {
     /// Log levels of the components, such as kubelet=2
     #[arg(short = 'l', long, value_name = "COMPONENT=LEVEL,…", value_delimiter = ',')]
     logging: Vec<ComponentLevel>,
-    /// Start even if `k0s sysinfo` finds that this machine does not meet what k0s needs
+    /// Start even if `k0s sysinfo` finds that this machine does not meet the requirements
     #[arg(long)]
     ignore_pre_flight_checks: bool,
     #[command(flatten)]

@@ -32,7 +32,7 @@ pub async fn run(client: &Client, identity: &str, desired: &watch::Sender<Desire
                     std::mem::replace(&mut desired.controllers, number) != number
                 });
                 if changed {
-                    tracing::info!("{number} controllers run");
+                    tracing::info!("{number} controllers are running");
                 }
             }
             Ok(Err(error)) => tracing::warn!("cannot renew this controller's lease: {}", api::reason(&error)),

@@ -96,7 +96,7 @@ async fn reconcile(
         "ports": [{"name": "https", "port": port, "protocol": "TCP"}],
     });
     slices.patch(NAME, &parameters, &Patch::Apply(slice)).await?;
-    tracing::info!("the service kubernetes leads to {} (port {port})", ips.join(", "));
+    tracing::info!("the service kubernetes points to {} (port {port})", ips.join(", "));
     *written = addresses;
     Ok(())
 }

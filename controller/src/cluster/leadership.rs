@@ -42,10 +42,10 @@ impl Leadership {
     pub async fn work<F: Future<Output = Infallible>>(&self, work: impl Fn() -> F) -> Infallible {
         loop {
             if self.hold().await {
-                tracing::info!("holds the lease {}", self.name);
+                tracing::info!("this controller holds the lease {}", self.name);
                 tokio::select! {
                     never = work() => match never {},
-                    () = self.keep() => tracing::warn!("has lost the lease {}", self.name),
+                    () = self.keep() => tracing::warn!("this controller has lost the lease {}", self.name),
                 }
             }
             sleep(RETRY_EVERY).await;

@@ -130,7 +130,7 @@ impl Changes {
             Ok(inotify) => Changes(Some(inotify)),
             Err(error) => {
                 tracing::warn!(
-                    "looks for changed manifests every {LOOK_EVERY:?}: no inotify instance: {error}"
+                    "polling for changed manifests every {LOOK_EVERY:?}: no inotify instance: {error}"
                 );
                 Changes(None)
             }
@@ -153,7 +153,7 @@ impl Changes {
                 Ok(_) | Err(Errno::NOENT) => {}
                 Err(error) => {
                     tracing::warn!(
-                        "looks for changed manifests every {LOOK_EVERY:?}: cannot watch {}: {error}",
+                        "polling for changed manifests every {LOOK_EVERY:?}: cannot watch {}: {error}",
                         path.display()
                     );
                     self.0 = None;

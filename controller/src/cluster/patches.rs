@@ -27,7 +27,7 @@ const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 
 #[derive(Debug, thiserror::Error)]
-#[error("the patch of {kind} {name} fails: {reason}")]
+#[error("the patch of {kind} {name} failed: {reason}")]
 pub struct PatchError {
     kind: String,
     name: String,
@@ -178,7 +178,7 @@ spec:
         let expected = json!({"containers": [{"name": "only"}]});
         assert_eq!(patched(PatchType::StrategicMerge, content), Ok(expected));
         let error = patched(PatchType::StrategicMerge, "spec: {containers: [{image: x}]}").unwrap_err();
-        assert_eq!(error, "the patch of Deployment d fails: an item of containers has no name");
+        assert_eq!(error, "the patch of Deployment d failed: an item of containers has no name");
     }
 
     #[test]

@@ -20,7 +20,7 @@ impl Port {
     /// # Panics
     /// If `port` is 0; meant for constants.
     pub const fn of(port: u16) -> Self {
-        assert!(port != 0, "0 is no port");
+        assert!(port != 0, "0 is not a valid port");
         Self(port)
     }
 

@@ -40,7 +40,7 @@ pub enum DocumentError {
     #[error("is not UTF-8 at byte {0}")]
     NotUtf8(usize),
     #[error(
-        "is nested or repeats itself too much: at most {levels} levels, {values} values and {ALIASES_MAX} aliases",
+        "is too complex: the limits are {levels} levels, {values} values and {ALIASES_MAX} YAML aliases",
         levels = .0.levels, values = .0.values
     )]
     TooComplex(Size),

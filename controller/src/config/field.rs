@@ -251,7 +251,7 @@ const REMOVED_FIELDS: &[&str] = &["spec.podSecurityPolicy", "spec.telemetry.inte
 fn unknown_field(at: &FieldPath, key: &str, known: &[&str], report: &mut Report) {
     let path = at.child(key);
     if REMOVED_FIELDS.contains(&path.as_str()) {
-        report.warn(format!("{path} has no meaning any more and was not used: remove it"));
+        report.warn(format!("{path} is obsolete and was ignored: remove it"));
         return;
     }
     report.add(FieldError::Unknown { path, suggestion: nearest(key, known).map(str::to_owned) });

@@ -62,7 +62,7 @@ impl PatchSpec {
         let root = document::parse(self.content.as_bytes()).map_err(|error| error.to_string())?.root;
         match self.kind {
             Some(PatchType::Json) => serde_json::from_value(root).map(PatchContent::Json).map_err(|error| {
-                format!("is no list of operations (op, path, value) as in RFC 6902: {error}")
+                format!("is not a list of operations (op, path, value) as in RFC 6902: {error}")
             }),
             _ if !root.is_object() => Err("must be a mapping".to_owned()),
             Some(PatchType::StrategicMerge) => Ok(PatchContent::StrategicMerge(root)),

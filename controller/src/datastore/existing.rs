@@ -49,12 +49,12 @@ pub enum ExistingError {
     #[error(transparent)]
     Takeover(#[from] TakeoverError),
     #[error(
-        "the data of this cluster is in {held}, and {configured} would begin without it: configure the old datastore again, or, to go on \
-         with what {configured} has, move {held} away"
+        "the data of this cluster is in {held}, and {configured} would begin without it: configure the old datastore again, or, to \
+         continue with the data in {configured}, move {held} away"
     )]
     Beside { held: PathBuf, configured: String },
     #[error(
-        "{configured} has no data, but this controller's cluster has had its data in {place}: bring that back (is the disk mounted?), \
+        "{configured} contains no data, but this controller's cluster kept its data in {place}: bring that back (is the disk mounted?), \
          restore a backup, or start with a join token of another controller; to begin with an empty cluster, remove {mark}"
     )]
     Lost { configured: String, place: String, mark: PathBuf },
@@ -66,8 +66,8 @@ pub enum ExistingError {
     #[error("cannot convert the datastore to SQLite")]
     Conversion(#[source] Box<ConversionError>),
     #[error(
-        "both {held} and {configured} have data of a cluster: to go on with the former, configure a new or empty database; to go on with \
-         the latter, move {held} away"
+        "both {held} and {configured} contain data of a cluster: to continue with the former, configure a new or empty database; to \
+         continue with the latter, move {held} away"
     )]
     Both { held: PathBuf, configured: String },
     #[error("cannot move the data of this cluster from {held} to {configured}")]
@@ -138,7 +138,10 @@ pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError>
         Conversion::FromEtcd => Ok(upstream_etcd::take_over(&paths.etcd_dir(), &paths.database())?),
         Conversion::ToServer(address) => {
             let (held, configured) = (paths.database_dir(), place(datastore, paths));
-            tracing::info!("moving the data in {} to {configured}, if that has none", held.display());
+            tracing::info!(
+                "moving the data in {} to {configured}, unless that contains data already",
+                held.display()
+            );
             conversion::to_server(&paths.database(), address.clone().into()).map_err(|error| match error {
                 ConversionError::Open(OpenError::Occupied(_)) => ExistingError::Both { held, configured },
                 error => ExistingError::Move { held, configured, source: Box::new(error) },

@@ -243,7 +243,7 @@ impl Members {
         let mut is_logged = false;
         while let Err(error) = self.become_voter(peer_url).await {
             if !is_logged && begun.elapsed() >= LOGGED_AFTER {
-                tracing::warn!("waiting for the other controllers' part of the datastore: {error}");
+                tracing::warn!("waiting for the other members of the datastore: {error}");
                 is_logged = true;
             }
             tokio::time::sleep(ASK_AGAIN).await;
@@ -257,7 +257,7 @@ impl Members {
         if own.is_learner {
             let request = MemberPromoteRequest { id };
             self.call(|channel| async { ClusterClient::new(channel).member_promote(request).await }).await?;
-            tracing::info!("this controller's part of the datastore has caught up and votes now");
+            tracing::info!("this controller's member of the datastore has caught up and is now a voter");
         }
         if own.peer_urls != [peer_url] {
             tracing::info!("the other controllers reach this one at {peer_url} from now on");

@@ -280,7 +280,7 @@ async fn a_founder_that_has_lost_its_data_does_not_come_back_without_it() {
     fs::remove_dir_all(machine.paths.database_dir()).unwrap();
     for datastore in [raft(), machine.sqlite()] {
         let error = machine.start(&datastore).await.err().unwrap().to_string();
-        assert!(error.contains("has no data") && error.contains("join token"), "{error}");
+        assert!(error.contains("contains no data") && error.contains("join token"), "{error}");
     }
     // The way out for a user who wants an empty cluster.
     fs::remove_file(machine.paths.data_dir.join("datastore")).unwrap();

@@ -20,7 +20,7 @@ pub enum TakeoverError {
     )]
     Members { dir: PathBuf, members: usize },
     #[error(
-        "the other controllers have removed the etcd in {dir}, so its data are old: empty the data directory to use this machine again, \
+        "the other controllers have removed the etcd in {dir}, so its data is outdated: empty the data directory to use this machine again, \
          alone or with a join token"
     )]
     Left { dir: PathBuf },

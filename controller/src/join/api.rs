@@ -122,8 +122,8 @@ impl JoinApi {
                 let Some(counted) = counted else { return };
                 let service = Arc::clone(&counted.service);
                 let served = tokio::time::timeout(SERVED_WITHIN, service.serve(stream, client)).await;
-                if let Err(reason) = served.unwrap_or_else(|_| Err("it took too long".into())) {
-                    tracing::debug!(%client, %reason, "a client of the join API went away");
+                if let Err(reason) = served.unwrap_or_else(|_| Err("the request timed out".into())) {
+                    tracing::debug!(%client, %reason, "a client of the join API disconnected");
                 }
             }
         };
@@ -233,12 +233,12 @@ impl Service {
     fn authorities(&self, token: &BootstrapToken, client: SocketAddr) -> Response<Full<Bytes>> {
         match Bundle::read(&self.settings.pki_dir) {
             Ok(bundle) => {
-                tracing::info!(%client, token = token.id(), "a controller that joins takes over the authorities");
+                tracing::info!(%client, token = token.id(), "sending the CAs to a joining controller");
                 let now = OffsetDateTime::now_utc().unix_timestamp();
                 json(&Authorities::new(bundle, self.settings.storage, now))
             }
             Err(error) => {
-                tracing::error!(%error, "the join API cannot read the authorities");
+                tracing::error!(%error, "the join API cannot read the CAs");
                 plain(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string())
             }
         }
@@ -263,7 +263,7 @@ impl Service {
                 json(&answer)
             }
             Err(Refusal { status, text }) => {
-                tracing::warn!(%client, node = request.node, "did not add a controller to the datastore: {text}");
+                tracing::warn!(%client, node = request.node, "cannot add a controller to the datastore: {text}");
                 plain(status, &text)
             }
         }
@@ -300,7 +300,7 @@ impl Service {
                 ));
             }
             // The machine that has this address starts anew, so its old part of the datastore is gone.
-            tracing::info!(member = format!("{:x}", same.id), %url, "removing the member whose place the new one takes");
+            tracing::info!(member = format!("{:x}", same.id), %url, "removing the member that the new one replaces");
             members.remove(same.id).await?;
         } else if let Some(other) = group.members.iter().find(|member| member.is_learner) {
             let first_seen = match *unstarted {

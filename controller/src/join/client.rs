@@ -69,7 +69,7 @@ pub enum JoinError {
     )]
     Unauthorised { server: String },
     #[error(
-        "{server} has a certificate of another cluster than the join token: was the token made on this cluster?"
+        "the certificate of {server} is not signed by the CA in the join token: was the token made on this cluster?"
     )]
     OtherCluster { server: String },
     #[error(

@@ -61,22 +61,22 @@ pub enum EntryError {
     #[error(transparent)]
     Datastore(#[from] DatastoreError),
     #[error(
-        "{data_dir} was prepared to join a cluster, so this controller cannot found one: start it with a join token, or empty the \
+        "{data_dir} was prepared to join a cluster, so this controller cannot create one: start it with a join token, or empty the \
          directory"
     )]
     TokenMissing { data_dir: PathBuf },
     #[error(
-        "this controller has left its cluster, and {data_dir} has what it knew at that time: empty the directory to use this machine \
+        "this controller has left its cluster, and {data_dir} contains outdated data: empty the directory to use this machine \
          again, alone or with a new join token"
     )]
     HasLeft { data_dir: PathBuf },
     #[error(
-        "{data_dir} has a cluster of its own, so this controller cannot join the one of the join token: empty the directory, or start \
+        "{data_dir} contains a cluster of its own, so this controller cannot join the one of the join token: empty the directory, or start \
          without a token"
     )]
     OwnCluster { data_dir: PathBuf },
     #[error(
-        "a controller on SQLite cannot join others, because nobody else can use its file: leave out --storage and spec.storage, or \
+        "a controller on SQLite cannot join others, because no other controller can use its file: leave out --storage and spec.storage, or \
          configure them as on the other controllers"
     )]
     NotShared,

@@ -56,7 +56,7 @@ pub struct Authority {
 
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    #[error("cannot make a key or certificate")]
+    #[error("cannot create a key or certificate")]
     Generate(#[from] rcgen::Error),
     #[error("it is not a PEM certificate")]
     NotACertificate,

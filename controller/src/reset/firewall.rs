@@ -26,7 +26,7 @@ const OF_KUBE_ROUTER: &str = "allow outbound node port traffic on node interface
 pub enum FirewallError {
     #[error("cannot run {program}")]
     Run { program: String, source: io::Error },
-    #[error("{program} does not remove the rules of Kubernetes: {reason}")]
+    #[error("{program} cannot remove the rules of Kubernetes: {reason}")]
     Failed { program: String, reason: String },
 }
 

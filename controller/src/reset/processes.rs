@@ -27,7 +27,7 @@ const POLL: Duration = Duration::from_millis(50);
 pub enum ProcessError {
     #[error("cannot list the processes of this machine")]
     List(#[source] io::Error),
-    #[error("processes do not end although they were killed: {}", .0.join(", "))]
+    #[error("processes did not exit after SIGKILL: {}", .0.join(", "))]
     Unkillable(Vec<String>),
 }
 

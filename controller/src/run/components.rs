@@ -67,7 +67,7 @@ pub(super) async fn run(
             Ok(true) => config = wanted,
             Ok(false) => {}
             Err(error) => {
-                tracing::error!("cannot restart a component with its last settings: {error}")
+                tracing::error!("cannot restart a component with its previous settings: {error}")
             }
         }
     }
@@ -94,7 +94,9 @@ async fn change(
 ) -> Result<bool, StartError> {
     let Err(refused) = group.apply(wanted).await else { return Ok(true) };
     let Some(last) = last else { return Err(refused) };
-    tracing::error!("a component does not start with its new settings, so the last ones stay: {refused}");
+    tracing::error!(
+        "a component failed to start with the new settings; keeping the previous settings: {refused}"
+    );
     cluster.refuse(refused.to_string());
     group.apply(last).await?;
     Ok(false)

@@ -71,9 +71,9 @@ pub enum RunError {
     Start(#[from] StartError),
     #[error(transparent)]
     Worker(#[from] WorkerError),
-    #[error("the {0} ended by itself, so everything was stopped")]
+    #[error("the {0} stopped unexpectedly, so everything was stopped")]
     TaskEnded(&'static str),
-    #[error("stopped by a second signal before everything had ended")]
+    #[error("stopped by a second signal before everything had stopped")]
     Killed,
     #[error("not everything could be stopped: {0}")]
     Stop(String),

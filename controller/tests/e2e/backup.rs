@@ -80,6 +80,6 @@ impl Backup {
         assert!(revision(&cluster.kubectl_json(&["get", "configmap", "new"])) > last);
         cluster.kill();
         let error = error_of(restore(&cluster, &archive));
-        assert!(error.contains("has a cluster already"), "{error}");
+        assert!(error.contains("already contains a cluster"), "{error}");
     }
 }

@@ -32,7 +32,7 @@ fn controllers_on_one_database_survive_each_other_and_its_crash() {
     join(&mut machines, 2, &token);
     machines.get_mut(&2).unwrap().wait_until_up();
     until("both controllers to be counted", || {
-        machines[&2].log().contains("2 controllers run").then_some(())
+        machines[&2].log().contains("2 controllers are running").then_some(())
     });
     operators_see_the_database(&machines[&2], &format!("PostgreSQL database k0s at {directory}"));
 

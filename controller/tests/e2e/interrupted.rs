@@ -92,7 +92,7 @@ fn a_k0s_that_outlives_its_terminal_does_not_stop_with_it() {
 fn start_until_it_waits(cluster: &mut Cluster) {
     cluster.start();
     until("k0s to find what was left", || {
-        cluster.log().contains("found running from an earlier k0s").then_some(())
+        cluster.log().contains("an earlier k0s that was killed is still running").then_some(())
     });
     assert!(cluster.k0s(&["status"]).contains(&format!("Process ID: {}", cluster.pid())));
 }

@@ -181,7 +181,7 @@ fn a_controller_has_system_users_until_the_reset(machine: &Machine) {
     let group = component_group(machine);
     machine.run(&format!("mkdir {group}; echo 'spec: {{api: {{port: x}}}}' >/etc/k0s/k0s.yaml"));
     let said = machine.k0s("reset");
-    assert!(said.contains("system users with other names than the usual ones stay"), "{said}");
+    assert!(said.contains("system users with non-default names are not removed"), "{said}");
     assert_eq!(accounts(), before);
     machine.run(&format!("[ ! -e {group} ]"));
 }

@@ -41,7 +41,7 @@ fn print_segment(
             Kind::Change => "membership change",
             Kind::Vote => "vote, with the commit index",
             Kind::Start => "log starts after",
-            Kind::Reset => "log begins anew after",
+            Kind::Reset => "log is reset after",
             Kind::Incoming => "snapshot received",
             Kind::Quarantine => "no vote before",
         };

@@ -104,7 +104,7 @@ pub const UNKNOWN: u64 = u64::MAX;
 
 /// Bytes that had been durable and can't be read back.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the raft log is damaged: {file} does not verify at offset {offset}")]
+#[error("the raft log is damaged: {file} fails verification at offset {offset}")]
 pub struct Damage {
     pub file: String,
     pub offset: u64,
@@ -191,7 +191,7 @@ impl<V: Vfs> Log<V> {
                 file.write_at(0, &segment::header(owner, sequence))
                     .and_then(|()| file.sync())
                     .map_err(io(&name))?;
-                tracing::warn!("the header of {} was damaged, and is written again", vfs.describe(&name));
+                tracing::warn!("the header of {} was damaged; rewriting it", vfs.describe(&name));
             }
             if let Some(before) = log.segments.back() {
                 // A segment begins after the one before it was synced to its end.

@@ -204,19 +204,19 @@ pub struct Changing {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeChangeError {
-    #[error("this member does not lead")]
+    #[error("this member is not the leader")]
     NotLeader,
     #[error("the outcome of the change is unknown: look at the list of members")]
     Unknown,
-    #[error("another leader took over before the change was final: it is not in force")]
+    #[error("another leader took over before the change was final: it was not applied")]
     Lost,
-    #[error("another membership change is under way")]
+    #[error("another membership change is in progress")]
     Pending,
     #[error("not enough members have started: the change could cost the cluster its quorum")]
     NotStarted,
     #[error("not enough members are connected: the change could cost the cluster its quorum")]
     Unhealthy,
-    #[error("the cluster has as many learners as it may have")]
+    #[error("the cluster has the maximum number of learners")]
     TooManyLearners,
     #[error("the learner has not caught up with the leader")]
     NotCaughtUp,

@@ -76,9 +76,9 @@ pub enum Refusal {
     OtherMember = 2,
     #[error("this member has been removed from the cluster")]
     Removed = 3,
-    #[error("one of the two uses TLS and the other doesn't")]
+    #[error("TLS mismatch: use https in all peer URLs, or in none")]
     Tls = 4,
-    #[error("it is only being started")]
+    #[error("it is still starting")]
     Starting = 5,
 }
 
@@ -96,7 +96,9 @@ pub enum ConnectError {
     NoTls(String),
     #[error("its certificate belongs to another member")]
     Certificate,
-    #[error("client certificate authentication failed: it has none of the names that members may have")]
+    #[error(
+        "client certificate authentication failed: it has none of the names that are allowed for members"
+    )]
     Name,
     #[error("it refuses this member's certificate (remote error: tls: {0})")]
     Alert(String),
@@ -336,7 +338,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         self.buffer.advance(8);
         let frame = self.buffer.split_to(length).freeze();
         if crc32c::crc32c(&frame) != checksum {
-            return Err(io::Error::new(ErrorKind::InvalidData, "a frame was damaged on its way"));
+            return Err(io::Error::new(ErrorKind::InvalidData, "a frame was damaged in transit"));
         }
         Ok(Some(frame))
     }

@@ -68,11 +68,11 @@ impl AllowedNames {
 pub enum TlsError {
     #[error("{path}: {error}")]
     Pem { path: PathBuf, error: pem::Error },
-    #[error("{path} holds no certificate")]
+    #[error("{path} contains no certificate")]
     Empty { path: PathBuf },
     #[error("certificate {certificate}: {error}")]
     Config { certificate: PathBuf, error: rustls::Error },
-    #[error("{path} holds no list of revoked certificates")]
+    #[error("{path} contains no certificate revocation list")]
     Revocations { path: PathBuf },
     #[error("authority {authority}: {error}")]
     Authority { authority: PathBuf, error: rustls::client::VerifierBuilderError },

@@ -244,7 +244,7 @@ pub async fn receive(local: &Arc<Local>, from: u64, connection: Connection) -> i
         };
         let next = tokio::select! {
             next = next => next,
-            _ = replaced.changed() => Err(io::Error::other("a newer connection brings a snapshot")),
+            _ = replaced.changed() => Err(io::Error::other("a newer connection is sending a snapshot")),
         };
         let mut frame = match next {
             Ok(frame) if !frame.is_empty() => frame,
@@ -258,7 +258,7 @@ pub async fn receive(local: &Arc<Local>, from: u64, connection: Connection) -> i
             continue;
         }
         if frame.len() != 4 || frame.get_u32() != partial.checksum {
-            return Err(io::Error::new(ErrorKind::InvalidData, "the snapshot was damaged on its way"));
+            return Err(io::Error::new(ErrorKind::InvalidData, "the snapshot was damaged in transit"));
         }
         break;
     }

@@ -104,7 +104,7 @@ impl Task {
     pub async fn run(mut self, heartbeat: Duration, listeners: Vec<Listener>) {
         for listener in listeners {
             if let Err(error) = self.network.listen(listener) {
-                stop_process(&format!("the peer address failed: {error}"));
+                stop_process(&format!("the peer listener failed: {error}"));
             }
         }
         let mut ticks = tokio::time::interval_at(Instant::now() + heartbeat, heartbeat);
@@ -154,7 +154,8 @@ impl Task {
             let members: Vec<String> = awaited.iter().map(describe).collect();
             tracing::warn!(
                 members = members.join(", "),
-                "damage to the raft log can have taken this member's newest vote: it takes no part before these members have answered. Start them; or remove one that is lost for good (`etcdctl member remove ID`)"
+                "damage to the raft log may have erased this member's latest vote: it stays inactive until these members have \
+                 answered. Start them; or remove one that is lost for good (`etcdctl member remove ID`)"
             );
         }
     }
@@ -238,7 +239,7 @@ impl Task {
         if let Some(damage) = damage
             && self.machine.renew_state()
         {
-            tracing::error!(%damage, "getting all data anew from another member");
+            tracing::error!(%damage, "fetching all data again from another member");
         }
         for question in questions {
             match self.machine.status().leader {
@@ -371,8 +372,10 @@ impl Task {
             return;
         }
         match reason {
-            Some(error) => tracing::error!(%error, "the raft log can't grow; this member waits until it can"),
-            None => tracing::warn!("the raft log is written again"),
+            Some(error) => {
+                tracing::error!(%error, "the raft log cannot grow; this member waits until it can")
+            }
+            None => tracing::warn!("the raft log is writable again"),
         }
         // Wakes the state machine.
         self.state_machine.deliver(Vec::new());
@@ -428,7 +431,7 @@ impl Task {
                 self.sources.insert(to, source);
             }
             Err(error) => {
-                tracing::warn!(%error, "can't open a snapshot for another member");
+                tracing::warn!(%error, "cannot open a snapshot for another member");
                 self.machine.offer_snapshot(to, None);
             }
         }
@@ -462,5 +465,5 @@ fn or_stop<T>(result: io::Result<T>) -> T {
 
 /// Ends the process: it is unknown what is on disk, and only a restart reads it anew.
 fn stop_process(reason: &str) -> ! {
-    console::stop_process("stopping: the raft store can't promise durability any more", reason)
+    console::stop_process("stopping: the raft store can no longer guarantee durability", reason)
 }

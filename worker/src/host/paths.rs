@@ -29,10 +29,12 @@ pub enum PathsError {
     #[error("cannot make {path} absolute")]
     NotAbsolute { path: PathBuf, source: std::io::Error },
     #[error(
-        "{path} is {bytes} bytes long, a Unix socket's path can have {SOCKET_PATH_BYTES_MAX}: choose a shorter {flag}"
+        "{path} is {bytes} bytes long, but the limit for a Unix socket's path is {SOCKET_PATH_BYTES_MAX}: choose a shorter {flag}"
     )]
     SocketPathTooLong { path: PathBuf, bytes: usize, flag: &'static str },
-    #[error("{path} is not UTF-8, and arguments of Kubernetes' components are: choose another {flag}")]
+    #[error(
+        "{path} is not UTF-8, which the arguments of Kubernetes' components must be: choose another {flag}"
+    )]
     NotUtf8 { path: PathBuf, flag: &'static str },
 }
 

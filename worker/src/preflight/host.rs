@@ -141,7 +141,7 @@ fn localhost() -> Outcome {
         Err(error) => return Outcome::error(format!("{error}; add \"127.0.0.1 localhost\" to /etc/hosts")),
     };
     match found.iter().find(|address| !address.is_loopback()) {
-        Some(other) => Outcome::error(format!("localhost is {other}, which is no loopback address")),
+        Some(other) => Outcome::error(format!("localhost is {other}, which is not a loopback address")),
         None => Outcome::pass(format!("{found:?}")),
     }
 }

@@ -133,7 +133,7 @@ impl ApiAccess {
         if !joined.exists() || is_of_this_cluster(&read(joined)?) {
             return Ok(());
         }
-        tracing::warn!("the cluster has another CA than before: this node requests a new certificate");
+        tracing::warn!("the cluster's CA has changed: this node requests a new certificate");
         remove(&self.certificate)?;
         Ok(remove(joined)?)
     }

@@ -42,7 +42,7 @@ pub enum ImportError {
     Read { path: PathBuf, source: io::Error },
     #[error("cannot run {ctr}")]
     Ctr { ctr: PathBuf, source: io::Error },
-    #[error("containerd does not import {path}: {reason}")]
+    #[error("containerd cannot import {path}: {reason}")]
     Refused { path: PathBuf, reason: String },
     #[error("containerd does not answer: {0}")]
     Containerd(String),

@@ -81,7 +81,7 @@ pub fn provide(choice: ModeChoice, search: &SearchPath, bin_dir: &Path) -> Resul
     };
     let Some(target) = target else {
         tracing::warn!(
-            "found no iptables: host ports of pods and network policies will not work; install the package iptables"
+            "iptables was not found: host ports of pods and network policies will not work; install the package iptables"
         );
         return Ok(());
     };

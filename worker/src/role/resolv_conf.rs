@@ -28,7 +28,7 @@ pub fn for_pods(candidates: &[impl AsRef<Path>], run_dir: &Path) -> Result<PathB
         return Ok(file.to_owned());
     }
     tracing::warn!(
-        "/etc/resolv.conf has no name server that pods can reach: they resolve only the names of the cluster"
+        "/etc/resolv.conf contains no name server that pods can reach: they resolve only the names of the cluster"
     );
     let file = run_dir.join("resolv.conf");
     files::ensure(&file, PLACEHOLDER.as_bytes(), Access::new(MODE))?;

@@ -23,7 +23,7 @@ pub enum AskError {
     /// No process listens on the socket, the usual reason for an error.
     #[error("k0s is not running (nothing answers on {socket})")]
     NotRunning { socket: PathBuf },
-    #[error("cannot ask k0s over {socket}")]
+    #[error("cannot connect to k0s on {socket}")]
     Connect { socket: PathBuf, source: io::Error },
     #[error("k0s did not answer on {socket} within {ANSWER_WITHIN:?}")]
     Timeout { socket: PathBuf },

@@ -117,7 +117,7 @@ impl StatusServer {
                     .serve_connection(TokioIo::new(stream), service)
                     .await;
                 if let Err(error) = served {
-                    tracing::debug!(%error, "a client of the status socket went away");
+                    tracing::debug!(%error, "a client of the status socket disconnected");
                 }
             }
         };
@@ -127,7 +127,7 @@ impl StatusServer {
 
 async fn answer(request: &Parts, source: &StatusSource) -> Response<Full<Bytes>> {
     if request.method != Method::GET {
-        return plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is answered here\n");
+        return plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n");
     }
     match request.uri.path() {
         "/status" => {
@@ -143,7 +143,7 @@ async fn answer(request: &Parts, source: &StatusSource) -> Response<Full<Bytes>>
             };
             json(&Components::new((source.components)(), OffsetDateTime::now_utc(), entries))
         }
-        _ => plain(StatusCode::NOT_FOUND, "known are /status and /components\n"),
+        _ => plain(StatusCode::NOT_FOUND, "the known paths are /status and /components\n"),
     }
 }
 

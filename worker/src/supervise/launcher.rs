@@ -28,7 +28,7 @@ pub enum CgroupUse {
 
 #[derive(Debug, thiserror::Error)]
 pub enum LauncherError {
-    #[error("cannot make the state directory {dir} (or give it mode 0700)")]
+    #[error("cannot create the state directory {dir} (or give it mode 0700)")]
     StateDir {
         dir: PathBuf,
         #[source]

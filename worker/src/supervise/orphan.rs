@@ -22,16 +22,16 @@ use super::state_file::{Identity, StateFile, boot_id};
 #[derive(Debug, thiserror::Error)]
 pub enum OrphanError {
     #[error(
-        "{name}: process {pid} of an earlier k0s does not end although it was killed; \
-         a restart of the machine will end it"
+        "{name}: process {pid} of an earlier k0s did not exit after SIGKILL; reboot \
+         the machine to stop it"
     )]
     Unkillable { name: String, pid: i32 },
     #[error(
-        "{name}: processes of an earlier k0s in {cgroup} do not end although they were killed; \
-         a restart of the machine will end them"
+        "{name}: processes of an earlier k0s in {cgroup} did not exit after SIGKILL; reboot the \
+         machine to stop them"
     )]
     Descendants { name: String, cgroup: PathBuf },
-    #[error("{name}: cannot find out whether process {pid} is of an earlier k0s, by {file}")]
+    #[error("{name}: cannot check whether process {pid}, named in {file}, belongs to an earlier k0s")]
     Inspect {
         name: String,
         pid: i32,
@@ -65,17 +65,21 @@ pub(super) async fn reclaim(name: &str, state_file: &StateFile, stop: StopPolicy
                 match find(name, &identity).map_err(inspect)? {
                     Some(orphan) => orphan.end(name, stop).await?,
                     None => {
-                        tracing::debug!(component = name, pid = identity.pid, "an earlier process has ended")
+                        tracing::debug!(
+                            component = name,
+                            pid = identity.pid,
+                            "a process of an earlier k0s has exited"
+                        )
                     }
                 }
                 clear_cgroup(name, &identity, stop.descendants).await?;
             }
         }
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            tracing::warn!(component = name, file = %file().display(), %error, "a state file makes no sense: ignored");
+            tracing::warn!(component = name, file = %file().display(), %error, "ignoring an invalid state file");
         }
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            tracing::warn!(component = name, file = %file().display(), %error, "a state file is cut off: ignored");
+            tracing::warn!(component = name, file = %file().display(), %error, "ignoring a truncated state file");
         }
         Err(error) => return Err(of_file(error)),
     }
@@ -106,7 +110,7 @@ fn find(name: &str, identity: &Identity) -> io::Result<Option<Orphan>> {
             tracing::info!(
                 component = name,
                 pid = identity.pid,
-                "the pid has a new owner, which is left alone"
+                "the pid now belongs to another process, which keeps running"
             );
             return Ok(None);
         }
@@ -132,10 +136,19 @@ fn group_of(leader: Pid) -> io::Result<Vec<PidFd>> {
 impl Orphan {
     async fn end(self, name: &str, stop: StopPolicy) -> Result<(), OrphanError> {
         let pid = self.pid.as_raw_pid();
-        tracing::warn!(component = name, pid, "found running from an earlier k0s that was killed; ending it");
+        tracing::warn!(
+            component = name,
+            pid,
+            "a process of an earlier k0s that was killed is still running; stopping it"
+        );
         self.signal(name, stop.signal);
         if !self.ended_by(Instant::now() + stop.grace).await {
-            tracing::warn!(component = name, pid, "it did not stop within {:?}: killing it", stop.grace);
+            tracing::warn!(
+                component = name,
+                pid,
+                "the process did not stop within {:?}: killing it",
+                stop.grace
+            );
             self.signal(name, Signal::KILL);
             if !self.ended_by(Instant::now() + KILLED_WITHIN).await {
                 return Err(OrphanError::Unkillable { name: name.to_owned(), pid });

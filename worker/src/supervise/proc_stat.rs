@@ -21,8 +21,9 @@ impl Stat {
     pub fn read(pid: Pid) -> io::Result<Stat> {
         let path = format!("/proc/{}/stat", pid.as_raw_pid());
         let text = fs::read(&path)?;
-        Stat::parse(&String::from_utf8_lossy(&text))
-            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("{path} has an unknown form")))
+        Stat::parse(&String::from_utf8_lossy(&text)).ok_or_else(|| {
+            io::Error::new(io::ErrorKind::InvalidData, format!("{path} has an unknown format"))
+        })
     }
 
     fn parse(stat: &str) -> Option<Stat> {

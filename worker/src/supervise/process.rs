@@ -32,9 +32,7 @@ pub(super) struct Process {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "process {pid} does not end although it was killed; it hangs in the kernel (device or network file system?)"
-)]
+#[error("process {pid} did not exit after SIGKILL; it hangs in the kernel (device or network file system?)")]
 pub(super) struct Unkillable {
     pub pid: u32,
 }
@@ -98,10 +96,7 @@ impl Process {
         }
         let Some(exit) = self.reap() else { return Err(unkillable) };
         if self.descendants == Descendants::Kill && !self.descendants_gone(deadline).await {
-            tracing::error!(
-                pid = self.pid(),
-                "descendants of a component do not end although they were killed"
-            );
+            tracing::error!(pid = self.pid(), "descendants of a component did not exit after SIGKILL");
         }
         self.cgroup.iter().for_each(Cgroup::discard);
         Ok(exit)
@@ -123,7 +118,7 @@ impl Process {
             None => self.followers_gone(deadline).await,
         };
         gone.unwrap_or_else(|error| {
-            tracing::error!(pid = self.pid(), %error, "cannot find out whether descendants of a component have ended");
+            tracing::error!(pid = self.pid(), %error, "cannot check whether descendants of a component have exited");
             false
         })
     }

@@ -211,7 +211,7 @@ fn enter(cgroup: Option<Cgroup>) -> (Option<Cgroup>, Option<File>) {
         Ok(procs) => (Some(cgroup), Some(procs)),
         Err(error) => {
             let cgroup = cgroup.dir().display();
-            tracing::warn!(%cgroup, %error, "cannot make a cgroup: the component gets a process group only");
+            tracing::warn!(%cgroup, %error, "cannot create a cgroup: the component gets a process group only");
             (None, None)
         }
     }
@@ -307,7 +307,7 @@ fn is_inside(cgroup: &Cgroup, pid: Pid) -> bool {
         Ok(true) => true,
         outside => {
             let cgroup = cgroup.dir().display();
-            tracing::warn!(%cgroup, ?outside, "the component did not get into its cgroup: it has a process group only");
+            tracing::warn!(%cgroup, ?outside, "the component could not be moved to its cgroup: it has a process group only");
             false
         }
     }
@@ -322,7 +322,7 @@ fn record(state_file: &StateFile, pid: Pid, cgroup: Option<PathBuf>) {
         Err(error) => Err(error),
     };
     if let Err(error) = written {
-        tracing::warn!(file = %state_file.path().display(), %error, "cannot note the process of a component");
+        tracing::warn!(file = %state_file.path().display(), %error, "cannot record the process of a component");
     }
 }
 

@@ -192,7 +192,7 @@ impl Supervisor {
             // The process was killed when the task was dropped.
             return Err(StopError {
                 name: self.name().to_owned(),
-                reason: format!("its supervisor ended: {panicked}"),
+                reason: format!("its supervisor stopped: {panicked}"),
             });
         }
         let status = self.watched.status.borrow();
@@ -408,7 +408,7 @@ impl Task {
             tracing::warn!(
                 component = self.spec.name,
                 pid = process.pid(),
-                "does not stop in time: killing it"
+                "the component did not stop in time: killing it"
             );
             process.kill();
         }

@@ -119,7 +119,7 @@ async fn old_plan_starts_everything_again_after_a_failed_stop() {
     let mut new = old.clone();
     new[0].iter_mut().for_each(|spec| spec.files_generation += 1);
     let error = group.apply(new).await.unwrap_err().to_string();
-    assert!(error.contains("manager: its supervisor ended"), "{error}");
+    assert!(error.contains("manager: its supervisor stopped"), "{error}");
     group.apply(old).await.unwrap();
     let running = group.board().snapshot();
     assert_eq!(running.len(), 2);

@@ -135,7 +135,7 @@ impl Client {
         match conditions.into_iter().find(|condition| condition.kind == "RuntimeReady") {
             Some(RuntimeCondition { status: true, .. }) => Ok(()),
             Some(condition) => Err(condition.message),
-            None => Err("it does not say whether the runtime is ready".to_owned()),
+            None => Err("containerd does not report whether the runtime is ready".to_owned()),
         }
     }
 
