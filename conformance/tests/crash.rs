@@ -1,4 +1,4 @@
-//! A hundred times kill -9 under load, and ten times a power cut: no acknowledged write is lost or half visible, no revision is
+//! Kills and power cuts under load: no acknowledged write is lost or half visible, no revision is
 //! used twice, and a watch that resumes where it was cut off misses nothing and sees nothing twice.
 //!
 //! Every write is one transaction of two puts by one of several writers, so every revision has exactly two events and says
@@ -20,6 +20,7 @@ use proto::etcdserverpb::{
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use testkit::disk;
+use testkit::effort;
 use testkit::server::{Flavor, Options, Server, connect};
 use tokio::sync::{Notify, mpsc};
 use tonic::transport::Channel;
@@ -175,28 +176,28 @@ async fn check(server: &Server, known: &mut Known) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hundred_kills_lose_nothing() {
-    kills_lose_nothing(Flavor::KineSqlite, 100).await;
+async fn kills_on_sqlite_lose_nothing() {
+    kills_lose_nothing(Flavor::KineSqlite, effort::choose(25, 100)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_alone_loses_nothing() {
-    kills_lose_nothing(Flavor::KineAsEtcd, 50).await;
+    kills_lose_nothing(Flavor::KineAsEtcd, effort::choose(15, 50)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_three_members_loses_nothing() {
-    kills_lose_nothing(Flavor::KineGroup, 25).await;
+    kills_lose_nothing(Flavor::KineGroup, effort::choose(8, 25)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_on_postgres_loses_nothing() {
-    kills_lose_nothing(Flavor::KinePostgres, 25).await;
+    kills_lose_nothing(Flavor::KinePostgres, effort::choose(8, 25)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_on_mariadb_loses_nothing() {
-    kills_lose_nothing(Flavor::KineMariadb, 25).await;
+    kills_lose_nothing(Flavor::KineMariadb, effort::choose(8, 25)).await;
 }
 
 /// If there are several members, all of them lose power at once.
@@ -220,7 +221,7 @@ async fn kills_lose_nothing(flavor: Flavor, rounds: u64) {
 }
 
 async fn accidents_lose_nothing(flavor: Flavor, rounds: u64, options: Options, accident: fn(&mut Server)) {
-    let seed = 20_261_121;
+    let seed = effort::seed(20_261_121);
     let mut random = StdRng::seed_from_u64(seed);
     let mut known = Known::default();
     let options = Options { durable: true, ..options };

@@ -1,4 +1,4 @@
-//! A hundred kill -9 under writes, deletions and compactions: the stored keys are those that a resumed watch has reported, with all
+//! Kills under writes, deletions and compactions: the stored keys are those that a resumed watch has reported, with all
 //! revisions and versions, and every previous value is right.
 //!
 //! Every write is a transaction of its writer that moves a pair of keys and many of a ring from `n` to `n + 1`, or deletes
@@ -22,8 +22,11 @@ use proto::etcdserverpb::{
 };
 use proto::mvccpb::event::EventType;
 use proto::mvccpb::{Event, KeyValue};
-use rand::Rng;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use testkit::effort;
 use testkit::server::{self, Flavor, Options, Server};
+use testkit::wait::until_async;
 use tokio::task::JoinSet;
 use tonic::Streaming;
 use tonic::transport::Channel;
@@ -32,8 +35,8 @@ const WRITERS: usize = 6;
 /// Keys of a ring that a write puts, of so many in all: rows enough for an image of the index every few rounds.
 const RING: u64 = 20;
 const RING_KEYS: u64 = 30;
-/// Load before a kill: from a server that has just begun to one in full swing.
-const LOAD_MS: std::ops::Range<u64> = 5..250;
+/// Revisions that the watch sees before a kill, chosen by the seed: from a server that has just begun to one in full swing.
+const LOAD_REVISIONS: std::ops::Range<i64> = 1..300;
 /// Distance in revisions that the compaction keeps behind the watch, so that a resumed watch is never compacted away.
 const COMPACTION_DISTANCE: i64 = 50;
 const COMPACTION_EVERY: Duration = Duration::from_millis(20);
@@ -59,13 +62,13 @@ struct Model {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hundred_kills_while_compacting_leave_what_was_watched() {
-    kills_leave_what_was_watched(Flavor::KineSqlite, 100).await;
+async fn kills_on_sqlite_while_compacting_leave_what_was_watched() {
+    kills_leave_what_was_watched(Flavor::KineSqlite, effort::choose(25, 100)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_of_a_member_while_compacting_leave_what_was_watched() {
-    kills_leave_what_was_watched(Flavor::KineAsEtcd, 50).await;
+    kills_leave_what_was_watched(Flavor::KineAsEtcd, effort::choose(15, 50)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,6 +77,7 @@ async fn kills_of_one_of_three_members_while_compacting_leave_what_was_watched()
 }
 
 async fn kills_leave_what_was_watched(flavor: Flavor, rounds: usize) {
+    let mut random = StdRng::seed_from_u64(effort::seed(20_261_122));
     let mut server = start(flavor).await;
     let mut writers: Vec<Writer> = (0..WRITERS).map(|id| Writer { id, ..Writer::default() }).collect();
     let mut model = Model { revision: 1, ..Model::default() };
@@ -84,14 +88,18 @@ async fn kills_leave_what_was_watched(flavor: Flavor, rounds: usize) {
         check(&channel, &mut model, &mut events, &mut writers).await;
         let before: u64 = writers.iter().map(|writer| writer.done).sum();
 
+        let kill_at = model.revision + random.random_range(LOAD_REVISIONS);
         let seen = Arc::new(AtomicI64::new(model.revision));
         let watching = tokio::spawn(follow(model, events, seen.clone()));
-        let compacting = tokio::spawn(compact(channel.clone(), seen));
+        let compacting = tokio::spawn(compact(channel.clone(), seen.clone()));
         let mut writing = JoinSet::new();
         for writer in writers.drain(..) {
             writing.spawn(write(channel.clone(), writer));
         }
-        tokio::time::sleep(Duration::from_millis(rand::rng().random_range(LOAD_MS))).await;
+        until_async("the load before a kill", async || {
+            (seen.load(Ordering::Relaxed) >= kill_at).then_some(())
+        })
+        .await;
         server.kill().unwrap();
 
         writers = writing.join_all().await;

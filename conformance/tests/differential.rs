@@ -3,6 +3,7 @@
 
 use conformance::differential;
 use conformance::generate::{Generator, Weights};
+use testkit::effort;
 use testkit::server::Flavor;
 
 /// Every program starts on fresh servers, so its seed alone repeats a failure.
@@ -22,8 +23,8 @@ fn check(flavor: Flavor, name: &str, seeds: std::ops::Range<u64>, length: usize,
 }
 
 #[test]
-fn fifty_thousand_commands_on_sqlite_are_answered_as_by_etcd() {
-    check(Flavor::KineSqlite, "sqlite", 1..11, 5_000, &Weights::default());
+fn long_programs_on_sqlite_are_answered_as_by_etcd() {
+    check(Flavor::KineSqlite, "sqlite", effort::choose(1..3, 1..11), 5_000, &Weights::default());
 }
 
 #[test]

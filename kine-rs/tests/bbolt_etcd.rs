@@ -220,20 +220,44 @@ fn damage_on_any_page_of_etcds_file_is_an_error_or_harmless() {
     let (etcd, real) = populated(&dir);
     etcd.stop();
     let good = std::fs::read(real).expect("the snapshot");
+    let expected = try_read(&good, TrailerPolicy::Required).expect("the file is not damaged yet");
     let mut bad = good.clone();
+    let (mut refused, mut harmless) = (0, 0);
     // The fields of a page's header and of its first elements, in turn: every page has other ones.
     let fields = [0, 8, 10, 12, 16, 20, 24, 28, 33, 48, 56, 64, 100, 2000];
     for page in 0..good.len() / 4096 {
         for byte in [fields[page % fields.len()], fields[(page * 5 + 3) % fields.len()]] {
             let at = page * 4096 + byte;
             bad[at] ^= 1 << (page % 8);
-            if let Ok(reader) = SnapshotReader::open(&bad[..], TrailerPolicy::Skipped) {
-                let mut records = reader.records();
-                while let Ok(Some(_)) = records.next() {}
+            // The digest takes a pass over the whole file, and treats all pages alike.
+            if page % 32 == 0
+                && let Some(read) = try_read(&bad, TrailerPolicy::Required)
+            {
+                assert!(read == expected, "damage at byte {at} was read as other content");
+            }
+            // A data directory's file has no digest, and bbolt no checksums of data: there, only damage to the structure shows.
+            match try_read(&bad, TrailerPolicy::Skipped) {
+                None => refused += 1,
+                Some(read) if read == expected => harmless += 1,
+                Some((_, records)) => {
+                    let ascend = records.is_sorted_by(|(a, _), (b, _)| (a.main, a.sub) <= (b.main, b.sub));
+                    assert!(ascend, "damage at byte {at} put records out of order");
+                }
             }
             bad[at] = good[at];
         }
     }
+    assert!(refused > 0 && harmless > 0, "{refused} were refused, {harmless} were harmless");
+}
+
+/// The whole content of a snapshot; `None` if any part of it is refused.
+fn try_read(file: &[u8], trailer: TrailerPolicy) -> Option<(Image, Records)> {
+    let reader = SnapshotReader::open(file, trailer).ok()?;
+    let (mut found, mut records) = (Vec::new(), reader.records());
+    while let Some(record) = records.next().ok()? {
+        found.push((record.key, record.value.to_vec()));
+    }
+    Some((reader.image().clone(), found))
 }
 
 /// A store of `keys` keys with `versions` versions each, the last ones deleted here and there.

@@ -2,9 +2,11 @@
 
 use crate::process::{Ended, Ports, Program, READY, Running, etcdctl, etcds, post, same};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use std::net::TcpListener;
-use testkit::http::{ask, get};
+use testkit::http::get;
+use testkit::process::memory_bytes;
+use testkit::requirement;
+use testkit::wait::until;
 
 /// A flag in a help text: the heading it is under, its name, its default if it shows one.
 #[derive(Debug, PartialEq, Eq)]
@@ -442,13 +444,6 @@ fn an_interval_of_progress_that_is_too_short_is_reported() {
     assert!(same(&etcds(), told));
 }
 
-/// `VmLck` of a process, in kB.
-fn locked(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let fields: BTreeMap<_, _> = status.lines().filter_map(|line| line.split_once(':')).collect();
-    fields["VmLck"].trim().trim_end_matches(" kB").parse().expect("a number")
-}
-
 #[test]
 fn memory_is_locked_or_the_start_refused() {
     let (ports, programs) = (Ports::new(), etcds());
@@ -457,29 +452,52 @@ fn memory_is_locked_or_the_start_refused() {
         "--listen-client-urls=http://127.0.0.1:0",
         "--advertise-client-urls=http://x:1",
     ]);
-    if status.is_some() && stderr.contains("RLIMIT_MEMLOCK") {
+    let is_refused = status.is_some() && stderr.contains("RLIMIT_MEMLOCK");
+    if !requirement::is_met(!is_refused, "the right to lock memory", "memory_is_locked_or_the_start_refused")
+    {
         return;
     }
     let running = programs[1].start(ports, &["--memory-mlock", "--data-dir=locked"]);
-    assert!(locked(running.pid()) > 0);
+    assert!(memory_bytes(running.pid(), "VmLck") > 0);
     drop(running);
     let running = programs[1].start(ports, &["--data-dir=not-locked"]);
-    assert_eq!(locked(running.pid()), 0);
+    assert_eq!(memory_bytes(running.pid(), "VmLck"), 0);
 }
 
 #[test]
 fn unused_space_is_given_back_before_serving() {
     let (ports, programs) = (Ports::new(), etcds());
     let ours = &programs[1];
-    let said = |flag: &str| {
-        let running = ours.start(ports, &[flag]);
-        let logged = running.log();
-        let kept = logged.contains("Skipping defragmentation");
-        let given = logged.contains("unused space of the database was given back");
-        ask(ports.client(), "GET /health HTTP/1.1\r\nHost: localhost\r\n", "");
-        running.end();
-        (kept, given)
+    let call = |path: &str, body: Value| post(ports.client(), path, &body.to_string());
+    let bytes = |field: &str| -> u64 {
+        call("/v3/maintenance/status", json!({}))[field].as_str().expect(field).parse().expect("a number")
     };
-    assert_eq!(said("--bootstrap-defrag-threshold-megabytes=1"), (true, false));
-    assert_eq!(said("--bootstrap-defrag-threshold-megabytes=0"), (false, false));
+    let unused_bytes = || bytes("dbSize").saturating_sub(bytes("dbSizeInUse"));
+    // An eighth of 16 MiB is deleted: too little for the server to rewrite its files by itself. Keys and values are valid Base64.
+    let running = ours.start(ports, &[]);
+    for number in 0..32 {
+        call("/v3/kv/put", json!({"key": format!("k{number:03}"), "value": "AAAA".repeat((512 << 10) / 3)}));
+    }
+    for number in (0..32).step_by(8) {
+        call("/v3/kv/deleterange", json!({"key": format!("k{number:03}")}));
+    }
+    let last = call("/v3/kv/put", json!({"key": "last"}));
+    call("/v3/kv/compaction", json!({"revision": last["header"]["revision"], "physical": true}));
+    running.end();
+
+    let start =
+        |megabytes: u32| ours.start(ports, &[&format!("--bootstrap-defrag-threshold-megabytes={megabytes}")]);
+    let has_skipped = |running: &Running| running.log().contains("Skipping defragmentation");
+    // 0 turns it off, and 100 is more than is unused.
+    for megabytes in [0, 100] {
+        let running = start(megabytes);
+        assert_eq!(has_skipped(&running), megabytes > 0);
+        until("the unused space to be counted", || (unused_bytes() > 1 << 20).then_some(()));
+        running.end();
+    }
+    let running = start(1);
+    assert!(!has_skipped(&running), "{}", running.log());
+    assert!(bytes("dbSize") < 15 << 20 && unused_bytes() < 1 << 20, "{}", running.log());
+    running.end();
+    assert!(has_skipped(&start(1)), "no unused space is left");
 }

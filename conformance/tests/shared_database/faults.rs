@@ -11,7 +11,7 @@ use tonic::Code;
 
 use crate::proxy::Proxy;
 use crate::refusals::refusal;
-use crate::{WITHIN, flavor, increment, kv, on, processes, send, writers_on_all};
+use crate::{WITHIN, flavor, increment, kv, more_writes, on, processes, send, writers_on_all};
 
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
@@ -39,15 +39,15 @@ async fn a_crash_of_mariadb_costs_time_but_no_write() {
 
 async fn crashes(engine: Engine) {
     let database = Database::start(engine, Durable::Yes).unwrap();
-    writers_on_all(engine, &database.endpoint(), async |_| {
+    writers_on_all(engine, &database.endpoint(), async |servers| {
         for end in ["crash", "stop", "crash"] {
-            sleep(Duration::from_millis(500)).await;
+            more_writes(servers, 200).await;
             // A MariaDB that gets the signal to stop while it starts neither stops nor starts.
             database.wait_until_ready().unwrap();
             database.command(end).unwrap();
             database.command("start").unwrap();
         }
-        sleep(Duration::from_secs(1)).await;
+        more_writes(servers, 200).await;
     })
     .await;
 }
@@ -55,13 +55,18 @@ async fn crashes(engine: Engine) {
 /// The database commits, and the process does not learn of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_that_is_cut_in_the_middle_of_a_commit_costs_no_write() {
+    const CUTS_MAX: usize = 200;
     for engine in [Engine::Postgres, Engine::Mariadb] {
         let database = Database::shared(engine);
         let proxy = Proxy::before(database.port()).await;
         let endpoint = database.endpoint().replace(&database.port().to_string(), &proxy.port.to_string());
-        writers_on_all(engine, &endpoint, async |_| {
-            for _ in 0..20 {
-                sleep(Duration::from_millis(150)).await;
+        writers_on_all(engine, &endpoint, async |servers| {
+            // A cut loses no answer on a connection that is idle or just being made.
+            for cuts in 0..CUTS_MAX {
+                more_writes(servers, 20).await;
+                if cuts >= 20 && proxy.lost() > 20 {
+                    break;
+                }
                 proxy.cut();
             }
         })
@@ -140,7 +145,7 @@ async fn processes_share_postgres_behind_a_pooler() {
     database.administer(settings).unwrap();
     let pooled = direct.replace(&database.port().to_string(), &port.to_string());
     let endpoint = pooled + "&default_query_exec_mode=simple_protocol";
-    writers_on_all(Engine::Postgres, &endpoint, async |_| sleep(Duration::from_secs(2)).await).await;
+    writers_on_all(Engine::Postgres, &endpoint, async |servers| more_writes(servers, 1000).await).await;
 }
 
 /// Makes the first batches fail that are inserted, each with another error that goes away by itself.

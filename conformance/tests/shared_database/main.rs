@@ -28,6 +28,7 @@ use proto::etcdserverpb::{
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::database::{Database, Engine};
 use testkit::server::{Flavor, Options, Server, connect};
+use testkit::wait::until_async;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
@@ -140,6 +141,13 @@ async fn writers_on_all(engine: Engine, endpoint: &str, disturb: impl AsyncFnOnc
             }));
         }
     }
+    let reader = kv(&servers[0]).await;
+    let own_keys = RangeRequest { key: "c/0".into(), range_end: "c/9".into(), ..Default::default() };
+    until_async("every client to write", async || {
+        let count = reader.clone().range(own_keys.clone()).await.unwrap().into_inner().count;
+        (count as usize == PROCESSES * CLIENTS).then_some(())
+    })
+    .await;
     disturb(&servers).await;
     stop.store(true, Ordering::Relaxed);
     let mut acknowledged = BTreeMap::new();
@@ -163,6 +171,17 @@ async fn writers_on_all(engine: Engine, endpoint: &str, disturb: impl AsyncFnOnc
     }
 }
 
+/// Waits until the clients of [`writers_on_all`] have made this many more revisions.
+async fn more_writes(servers: &[Server], revisions: i64) {
+    let kv = kv(&servers[0]).await;
+    let revision = async || {
+        let read = kv.clone().range(RangeRequest { key: "c/all".into(), ..Default::default() }).await;
+        Some(read.ok()?.into_inner().header?.revision)
+    };
+    let wanted = until_async("a read", &revision).await + revisions;
+    until_async("the clients to write", async || revision().await.filter(|now| *now >= wanted)).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writers_on_all_processes_share_one_order_in_postgres() {
     writers_on_all(Engine::Postgres, &Database::shared(Engine::Postgres).endpoint(), pause_each).await;
@@ -171,7 +190,7 @@ async fn writers_on_all_processes_share_one_order_in_postgres() {
 /// A process that is paused may hold the lock on the order. The others get it after five seconds.
 async fn pause_each(servers: &[Server]) {
     for server in servers {
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        more_writes(servers, 200).await;
         send(server, Signal::STOP);
         let other = servers.iter().find(|other| other.pid() != server.pid()).unwrap();
         let mut kv = kv(other).await;

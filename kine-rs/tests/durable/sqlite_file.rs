@@ -463,10 +463,12 @@ fn writes_wait_for_another_program_that_holds_the_write_lock() {
     interrupted.wait().expect("our child");
     std::thread::scope(|scope| {
         let times = log_of(&database).matches(HELD).count();
-        let server = scope.spawn(|| Server::kine(&database));
-        waits(HELD, times + 1);
-        operator.execute_batch("ROLLBACK").expect("the end of the transaction");
-        let server = server.join().expect("it starts");
+        // A server is killed with the thread that starts it, so the other thread has the lock.
+        scope.spawn(move || {
+            waits(HELD, times + 1);
+            operator.execute_batch("ROLLBACK").expect("the end of the transaction");
+        });
+        let server = Server::kine(&database);
         assert_eq!(server.ctl(&["get", "k", "--print-value-only"]), "w\n");
         server.stop();
     });

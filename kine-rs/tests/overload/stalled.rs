@@ -15,6 +15,7 @@ use std::collections::HashSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
+use testkit::wait::until_async;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -261,18 +262,20 @@ async fn requests_that_do_not_fit_in_memory_are_refused() {
     put(kv.clone(), 300 << 10).await.expect("there is memory for others");
     // The halves arrive beside this connection, and one that meets a put may be refused itself.
     let mut others = Vec::new();
-    let refusal = loop {
+    let refusal = until_async("a put to be refused", async || {
         if let Err(status) = put(kv.clone(), 300 << 10).await {
-            break status;
+            return Some(status);
         }
         let mut other = Client::sending(server.address());
         half_a_put(&mut other, 500 << 10);
         others.push(other);
-    };
+        None
+    })
+    .await;
     assert_eq!((refusal.code(), refusal.message()), (Code::ResourceExhausted, TOO_MANY));
     put(kv.clone(), 1 << 10).await.expect("small ones are not counted");
     drop((half, others));
-    while put(kv.clone(), 300 << 10).await.is_err() {}
+    until_async("the memory to be released", async || put(kv.clone(), 300 << 10).await.ok()).await;
     server.stop();
 }
 

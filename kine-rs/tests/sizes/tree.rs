@@ -40,7 +40,7 @@ impl LeafValue for Number {
 fn key(number: u64) -> Vec<u8> {
     let mut key = format!("/{:02}/{:04}", number / 500, number / 2).into_bytes();
     if number % 2 == 1 {
-        key.resize(key.len() + if number % 101 == 0 { 700 } else { 1 }, 0);
+        key.resize(key.len() + if number.is_multiple_of(101) { 700 } else { 1 }, 0);
     }
     key
 }

@@ -1,5 +1,5 @@
 //! A killed k0s: its components die with it, and the next k0s ends those that survive, by their
-//! identity. k0s is played by this test binary, started once more as [`another_process`].
+//! identity. k0s is played by this test binary, started once more with a role in [`ROLE`].
 
 use std::env;
 use std::fs;
@@ -18,19 +18,17 @@ use worker::supervise::{CgroupUse, ComponentSpec, Launcher, LauncherConfig, Supe
 use crate::fixture::{Fixture, PATIENCE, is_alive, sh, soon, state_dir, until};
 
 const ROLE: &str = "SUPERVISE_TEST_ROLE";
-const ROLE_ARGS: [&str; 2] = ["--exact", "survivors::another_process"];
+/// The test that plays a role instead of testing, if one is set.
+const ROLE_ARGS: [&str; 2] = ["--exact", "survivors::component_dies_with_a_killed_k0s"];
 const DIR: &str = "SUPERVISE_TEST_DIR";
 const COMPONENT: &str = "component";
 const NOBODY: u32 = 65534;
 
-/// Not a test of its own: the other processes of the tests below run it, each in a role.
-#[test]
-fn another_process() {
-    match env::var(ROLE).as_deref() {
-        Err(_) => {}
-        Ok("component that grows deaf") => grow_deaf(),
-        Ok("deaf component") => deaf_component(),
-        Ok(role) => k0s(role),
+fn play(role: &str) {
+    match role {
+        "component that grows deaf" => grow_deaf(),
+        "deaf component" => deaf_component(),
+        _ => k0s(role),
     }
 }
 
@@ -117,8 +115,16 @@ fn pid_of(noted: &Value) -> u32 {
     noted["pid"].as_u64().unwrap() as u32
 }
 
-#[tokio::test]
-async fn component_dies_with_a_killed_k0s() {
+#[test]
+fn component_dies_with_a_killed_k0s() {
+    match env::var(ROLE) {
+        Ok(role) => play(&role),
+        Err(_) => kill_k0s_and_wait_for_its_component(),
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn kill_k0s_and_wait_for_its_component() {
     let mut roles = vec!["plain"];
     if requirement::is_root("component_dies_with_a_killed_k0s (as another user)") {
         // A change of user resets the death signal, unless the order is right.
@@ -180,6 +186,8 @@ async fn child_left_in_the_cgroup_is_ended_even_if_its_parent_is_gone() {
         // Without a cgroup the next k0s cannot know that this process was started by k0s, so the test ends it.
         rustix::process::kill_process(rustix::process::Pid::from_raw(child as i32).unwrap(), Signal::KILL)
             .unwrap();
+        let test = "child_left_in_the_cgroup_is_ended_even_if_its_parent_is_gone";
+        requirement::is_met(false, "a writable cgroup v2 hierarchy", test);
         return;
     }
     let mut next = fixture.start(sh(COMPONENT, "exec sleep 1000")).await;
