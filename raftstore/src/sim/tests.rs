@@ -4,8 +4,9 @@ use super::*;
 
 mod scenarios;
 
-/// Number of seeds in one test run.
-const SEEDS: u64 = 2_000;
+/// Number of seeds in `make test`, and in `make test-long`.
+const SEEDS: u64 = 500;
+const SEEDS_LONG: u64 = 2_000;
 
 fn fail(plan: &Plan, broken: Option<Rule>, violation: &Violation) -> ! {
     let smallest = shrink(plan, broken);
@@ -18,7 +19,8 @@ fn fail(plan: &Plan, broken: Option<Rule>, violation: &Violation) -> ! {
 #[test]
 fn clusters_keep_their_promises_under_trouble() {
     let first = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
-    for seed in first..first + SEEDS {
+    let seeds = if std::env::var_os("K0S_TEST_LONG").is_some() { SEEDS_LONG } else { SEEDS };
+    for seed in first..first + seeds {
         let plan = Plan::new(seed);
         if let Err(violation) = run(&plan, None) {
             fail(&plan, None, &violation);
