@@ -22,7 +22,16 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
     let upstream = upstream::build(cache, versions, &["kubernetes"])?;
     let release = cargo::build_release(root, &["controller"])?;
     let mut test = Command::new("cargo");
-    test.current_dir(root).args(["test", "--quiet", "--locked", "--package", "controller", "--test", "e2e"]);
+    test.current_dir(root).args([
+        "test",
+        "--quiet",
+        "--locked",
+        "--workspace",
+        "--profile",
+        "testing",
+        "--test",
+        "e2e",
+    ]);
     test.args(["controllers_join", "--", "--nocapture"]);
     test.env("K0S_TEST_BIN_DIR", upstream).env("K0S_TEST_K0S", release.join("k0s"));
     cargo::run(test.env("K0S_TEST_FAILOVERS", options.rounds.to_string()))

@@ -1,0 +1,59 @@
+#!/usr/bin/env bash
+# The check before a release: what takes too long for `make test`. Runs the named parts, or all, and goes on after one has failed.
+#
+# Usage, as root: make test-long [PART='PART...']
+#
+#   full         all tests on the release programs, with the full numbers of kills and seeds
+#   fuzz         every fuzz target with coverage instrumentation, FUZZ_SECONDS each (600)
+#   soak         the soak test on every storage and on three members, SOAK_DURATION each (10m)
+#   suites       the test suites of etcd and of Kubernetes' storage
+#   scale        a control plane with 500 simulated nodes and 5,000 pods
+#   conformance  Kubernetes' conformance tests
+#   vm           the bundle in a virtual machine, with systemd and with OpenRC
+#
+# Each run has a new seed, which it prints. K0S_TEST_SEED repeats it.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+readonly ALL_PARTS=(full fuzz soak suites scale conformance vm)
+export K0S_TEST_SEED=${K0S_TEST_SEED:-$((RANDOM * 32768 + RANDOM))}
+
+run_part() {
+    local release=$CARGO_TARGET_DIR/release bundle
+    case $1 in
+        full)
+            cargo build --locked --release --package controller --package kine-rs &&
+                K0S_TEST_LONG=1 K0S_TEST_ALL=1 K0S_TEST_K0S=$release/k0s K0S_TEST_KINE=$release/kine \
+                    xtask/test.sh build upstream tests -- --profile long
+            ;;
+        fuzz) fuzz/run.sh "${FUZZ_SECONDS:-600}" ;;
+        soak) soak ;;
+        suites | scale | conformance) cargo xtask "$1" ;;
+        vm) bundle=$(cargo xtask bundle) && xtask/vm.sh systemd "$bundle" && xtask/vm.sh openrc "$bundle" ;;
+    esac
+}
+
+soak() {
+    local run status=0
+    for run in sqlite/1 raft/1 raft/3 postgres/1 mysql/1; do
+        cargo xtask soak --storage "${run%/*}" --members "${run#*/}" --seed "$K0S_TEST_SEED" --duration "${SOAK_DURATION:-10m}" ||
+            status=1
+    done
+    return "$status"
+}
+
+[ $# -gt 0 ] || set -- "${ALL_PARTS[@]}"
+for part in "$@"; do
+    [[ " ${ALL_PARTS[*]} " == *" $part "* ]] || { echo "No part is called $part. The parts: ${ALL_PARTS[*]}" >&2 && exit 2; }
+done
+
+status=0 summary=()
+for part in "$@"; do
+    echo "== $part (K0S_TEST_SEED=$K0S_TEST_SEED)"
+    started=$SECONDS result=ok
+    run_part "$part" || result=FAILED status=1
+    summary+=("$(printf '%8d  %-12s %s' $((SECONDS - started)) "$part" "$result")")
+done
+printf '\nSeconds of each part, with K0S_TEST_SEED=%s:\n' "$K0S_TEST_SEED"
+printf '%s\n' "${summary[@]}"
+exit "$status"
