@@ -341,7 +341,7 @@ async fn catch_up(store: &Store, mut closed: watch::Receiver<bool>) {
 
 /// Gives unused space back before anything is served, if there is so much of it.
 async fn give_back(store: &Store, above: u64) {
-    let Ok(size) = store.size().await else { return };
+    let Ok(size) = store.swept_size().await else { return };
     let unused = size.allocated.saturating_sub(size.in_use);
     if unused < above {
         tracing::info!(

@@ -621,6 +621,11 @@ impl Store {
         self.ask(|reply| Request::Size { reply }).await
     }
 
+    /// The size once compacted rows are removed. After a start, row files count them as used until then.
+    pub async fn swept_size(&self) -> Result<Size, ProposeError> {
+        self.ask(|reply| Request::SweptSize { reply }).await
+    }
+
     pub async fn defragment(&self) -> Result<(), ProposeError> {
         self.ask(|reply| Request::Defragment { reply }).await
     }

@@ -74,6 +74,7 @@ enum Load {
 pub enum Request {
     Defragment { reply: oneshot::Sender<()> },
     Size { reply: oneshot::Sender<Size> },
+    SweptSize { reply: oneshot::Sender<Size> },
 }
 
 pub struct Driver {
@@ -121,6 +122,8 @@ pub struct Work {
     waiting: Vec<(oneshot::Sender<Outcome>, WriteReply)>,
     /// Defragmentations that wait until no garbage is left.
     defragmentations: Vec<oneshot::Sender<()>>,
+    /// Questions for the size that wait until no garbage is left.
+    swept_sizes: Vec<oneshot::Sender<Size>>,
     /// When the compaction came that is being swept.
     compacted_at: Option<Instant>,
     /// Locations of the next row at the last two compactions, the older one first. Until there were two, the location at the start of the
@@ -146,6 +149,7 @@ impl Default for Work {
             has_space: false,
             waiting: Vec::new(),
             defragmentations: Vec::new(),
+            swept_sizes: Vec::new(),
             compacted_at: None,
             compactions: [0; 2],
             quiet_at: Instant::now(),
@@ -229,6 +233,7 @@ impl Driver {
         while let Ok(request) = self.requests.try_recv() {
             match request {
                 Request::Size { reply } => drop(reply.send(self.storage.size())),
+                Request::SweptSize { reply } => self.work.swept_sizes.push(reply),
                 Request::Defragment { reply } => self.work.defragmentations.push(reply),
             }
         }

@@ -169,6 +169,9 @@ impl Driver {
     }
 
     fn defragment(&mut self) {
+        for reply in self.work.swept_sizes.drain(..) {
+            reply.send(self.storage.size()).ok();
+        }
         let waiting = std::mem::take(&mut self.work.defragmentations);
         if !waiting.is_empty() {
             self.settle(|storage| storage.defragment().map(|()| false));
