@@ -13,7 +13,6 @@ pub mod auth;
 pub mod auto_compaction;
 pub mod backend;
 pub mod batch;
-pub mod bbolt;
 pub mod budget;
 pub mod config;
 pub mod conversion;
@@ -40,3 +39,5 @@ mod pin;
 mod priority;
 mod tcp_socket;
 mod unix_socket;
+
+pub use kine_bbolt as bbolt;

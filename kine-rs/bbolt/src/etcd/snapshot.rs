@@ -13,7 +13,7 @@ use std::io::Write;
 use super::image::Bucket as ImageBucket;
 use super::record::MARKED_LEN;
 use super::{BUCKETS, Image, KEY, META, RecordFault, RecordKey};
-use crate::bbolt::{
+use crate::{
     Bucket, Plan, Planner, ReadAt, ReadError, Reader, Records, TrailerError, WriteError, Writer,
     verify_trailer,
 };
@@ -253,7 +253,7 @@ mod tests {
 
     use super::super::{Auth, ClusterSettings, ConfState, Downgrade, LeaseRecord, Member, Meta};
     use super::*;
-    use crate::bbolt::Hasher;
+    use crate::Hasher;
 
     fn full_image() -> Image {
         let permission = Permission { perm_type: 2, key: "a".into(), range_end: "b".into() };
