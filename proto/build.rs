@@ -22,6 +22,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     // `Bytes` for every bytes field: a decoded request shares its buffer until a value is stored, and a stored value
     // is shared by every reply and event that carries it.
-    tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+    let has_grpc = std::env::var_os("CARGO_FEATURE_GRPC").is_some();
+    tonic_prost_build::configure()
+        .build_client(has_grpc)
+        .build_server(has_grpc)
+        .bytes(".")
+        .compile_fds(descriptors)?;
     Ok(())
 }

@@ -1,87 +1,9 @@
-//! Users, roles and permissions as etcd has them: who is asking, and what they may do.
-//!
-//! `Accounts` (users, roles, whether they are enforced) is part of the state machine: changed only by ordered commands,
-//! read through a view like everything else. A write is checked where it is applied, a read on the view it reads from, so
-//! no permission is used after it was taken away. Passwords are hashed and tokens are made before anything is ordered:
-//! nothing here is random. While auth is off nothing is checked.
-//!
-//! Called by `apply` (changes), `permit` (permissions) and `api` (tokens). Texts and codes are `api`'s.
+//! Logins: passwords, tokens and sessions. Users, roles and permissions are part of the state, and come from `kine_state`.
 
-mod accounts;
-mod change;
-mod intervals;
 pub mod jwt;
 mod options;
 pub mod password;
 pub mod sessions;
 
-pub use accounts::Accounts;
-pub use change::{AccountChange, Touched};
+pub use kine_state::auth::*;
 pub use options::{AuthOptions, OptionsError, Tokens};
-
-use std::sync::Arc;
-
-/// The user and the role that may do everything.
-pub const ROOT: &str = "root";
-
-/// The caller for whom a request or a command is carried out.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Caller {
-    /// The server itself, such as when a lease expires. May do everything.
-    Server,
-    /// A caller without a user name. It may do everything while authentication is off.
-    Nobody,
-    User {
-        name: Arc<str>,
-        /// Revision of the accounts at the login.
-        auth_revision: u64,
-    },
-}
-
-/// Kind of access to a range of keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
-    Read,
-    Write,
-}
-
-/// Reason why a caller or a change of the accounts is refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    #[error("auth can't be enabled without a user root")]
-    NoRootUser,
-    #[error("auth can't be enabled while the user root does not have the role root")]
-    NoRootRole,
-    #[error("the user exists")]
-    UserExists,
-    #[error("no user is named")]
-    NoUserName,
-    #[error("the user does not exist")]
-    UserNotFound,
-    #[error("the role exists")]
-    RoleExists,
-    #[error("no role is named")]
-    NoRoleName,
-    #[error("the role does not exist")]
-    RoleNotFound,
-    #[error("no permission is given")]
-    NoPermission,
-    #[error("wrong user or password")]
-    WrongPassword,
-    #[error("the user can't log in with a password")]
-    PasswordOfNoPasswordUser,
-    #[error("permission denied")]
-    Denied,
-    #[error("the user does not have the role")]
-    RoleNotGranted,
-    #[error("the role does not have the permission")]
-    PermissionNotGranted,
-    #[error("auth is not enabled")]
-    NotEnabled,
-    #[error("the login is older than the last change of users and roles")]
-    OldRevision,
-    #[error("the token is not valid")]
-    InvalidToken,
-    #[error("the range is empty, or root would lose its power")]
-    InvalidManagement,
-}

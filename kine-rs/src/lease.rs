@@ -5,6 +5,8 @@
 //! means. After a restart, and with a new leader, every lease starts with its full time to live, or with what it had left at its
 //! last checkpoint, if checkpoints are switched on. No I/O; the clock comes in as an argument.
 
+pub use crate::apply::Checkpoint;
+
 use crate::invariant::{Broken, enforce_in_tests, ensure};
 use crate::mvcc::Granted;
 use crate::threshold::Threshold;
@@ -52,14 +54,6 @@ struct Checkpoints {
 pub enum Task {
     Expire(Vec<Due>),
     Checkpoint(Vec<Checkpoint>),
-}
-
-/// Time that a lease has left, to be stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checkpoint {
-    pub id: i64,
-    pub grant: u64,
-    pub left_seconds: i64,
 }
 
 struct Deadline {

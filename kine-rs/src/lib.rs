@@ -8,17 +8,14 @@
 
 pub mod about;
 pub mod api;
-pub mod apply;
 pub mod auth;
 pub mod auto_compaction;
 pub mod backend;
-pub mod batch;
 pub mod budget;
 pub mod config;
 pub mod conversion;
 pub mod embed;
 pub mod flags;
-pub mod invariant;
 pub mod lease;
 pub mod logs;
 pub mod metrics;
@@ -27,17 +24,17 @@ pub mod rows;
 pub mod server;
 pub mod snapshot;
 pub mod store;
-pub mod threshold;
-pub mod txn;
 pub mod watch;
 
 mod cache;
 mod describe;
 mod fatal;
-mod permit;
 mod pin;
 mod priority;
 mod tcp_socket;
 mod unix_socket;
 
 pub use kine_bbolt as bbolt;
+pub use kine_state::{apply, batch, invariant, threshold, txn};
+
+use kine_state::permit;

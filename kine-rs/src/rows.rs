@@ -3,11 +3,12 @@
 //! A backend knows batches, rows and records, but not what a key, a lease or an alarm means. It implements `Log` and `Rows` for
 //! the driver's thread, which owns it, and `RowReader` for all other threads.
 
+pub use crate::apply::NotNow;
 pub use crate::batch::{Changeset, KeyChange, Row, RowRef};
+pub use kine_state::values::{ReadError, Recent, load_before};
 
 use crate::batch::{Batch, LEVEL, Location, Version};
 use crate::mvcc::image::ImageId;
-use crate::mvcc::range::Values;
 use crate::mvcc::{ReadView, State};
 use crate::pin::Pin;
 use crate::threshold::Threshold;
@@ -125,15 +126,6 @@ pub enum Appended {
     Pending(Ticket),
 }
 
-/// Reason why this process can't append at the moment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotNow {
-    #[error("member {0:x} leads")]
-    Leader(u64),
-    #[error("no member leads")]
-    NoLeader,
-}
-
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
     /// Nothing of the batch was stored; the store is as before.
@@ -148,17 +140,6 @@ pub enum CommitError {
     /// Content of the disk is unknown after a failed write or fsync: the process must stop.
     #[error("the database could not be written: {0}")]
     Fatal(String),
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum ReadError {
-    /// Compaction dropped the row while a reader still held a view that refers to it.
-    #[error("row {0} is gone")]
-    Gone(Location),
-    #[error("the database could not be read: {0}")]
-    Io(String),
-    #[error("the database could not be read: {0}")]
-    Damaged(String),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -265,41 +246,4 @@ pub(crate) fn check_copied(view: &State, rows: u64) -> Result<(), ReadError> {
         kept if kept == rows => Ok(()),
         kept => Err(ReadError::Damaged(format!("it has {rows} rows where the index has {kept}"))),
     }
-}
-
-/// Values of rows that are not stored yet, then of stored ones. `rows` have consecutive locations, above all stored.
-pub struct Recent<'a, V> {
-    pub rows: &'a [Row],
-    pub stored: &'a mut V,
-}
-
-impl<V: Values> Values for Recent<'_, V> {
-    type Error = V::Error;
-
-    fn load(&mut self, versions: &[Version]) -> Result<Vec<Bytes>, V::Error> {
-        let Recent { rows, stored } = self;
-        let first = rows.first().map_or(Location::MAX, |row| row.version.location);
-        let recent = |location: Location| rows[(location - first) as usize].value.clone();
-        load_before(first, versions, recent, |versions| stored.load(versions))
-    }
-}
-
-/// Values in the order of their versions: `load` has those before location `first`, all together, and `recent` each later one.
-pub fn load_before<E>(
-    first: Location,
-    versions: &[Version],
-    recent: impl Fn(Location) -> Bytes,
-    load: impl FnOnce(&[Version]) -> Result<Vec<Bytes>, E>,
-) -> Result<Vec<Bytes>, E> {
-    let is_stored = |version: &Version| version.location < first;
-    if versions.iter().all(is_stored) {
-        return load(versions);
-    }
-    let stored: Vec<Version> = versions.iter().copied().filter(is_stored).collect();
-    let mut loaded = load(&stored)?.into_iter();
-    let value = |version: &Version| match is_stored(version) {
-        true => loaded.next().expect("one value for one version"),
-        false => recent(version.location),
-    };
-    Ok(versions.iter().map(value).collect())
 }

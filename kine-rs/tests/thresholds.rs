@@ -27,7 +27,9 @@ fn every_threshold_is_crossed_and_all_answers_are_right() {
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut unreached = Vec::new();
-    find_thresholds(root, Path::new("kine-rs/src"), &mut unreached);
+    for dir in ["kine-rs/src", "kine-rs/state/src"] {
+        find_thresholds(root, Path::new(dir), &mut unreached);
+    }
     assert!(unreached.len() > 30, "{unreached:#?}");
     for pass in 0..PASSES_MAX {
         soak_all_storages(10 * pass + 1);

@@ -7,12 +7,11 @@ use crate::auth::{Access, AccountChange, Accounts, Caller, Refusal};
 use crate::batch::{
     Answered, Batch, Changesets, Record, Release, RequestId, Row, SessionChange, TTL_MAX_SECONDS,
 };
-use crate::lease::Checkpoint;
 use crate::mvcc::State;
 use crate::mvcc::range::Values;
 use crate::permit;
-use crate::rows::{NotNow, ReadError, Recent};
 use crate::txn::{COMPARED_BYTES_MAX, EvaluateError, KEYS_READ_MAX, REPLY_BYTES_MAX, Transaction};
+use crate::values::{ReadError, Recent};
 use bytes::Bytes;
 use prost::Message;
 use proto::etcdserverpb::{
@@ -190,6 +189,23 @@ pub fn txn_bytes(response: &TxnResponse) -> usize {
         None => 0,
     };
     response.responses.iter().map(bytes).sum()
+}
+
+/// Time that a lease has left, to be stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Checkpoint {
+    pub id: i64,
+    pub grant: u64,
+    pub left_seconds: i64,
+}
+
+/// Reason why this process can't append at the moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotNow {
+    #[error("member {0:x} leads")]
+    Leader(u64),
+    #[error("no member leads")]
+    NoLeader,
 }
 
 #[derive(Debug, thiserror::Error)]

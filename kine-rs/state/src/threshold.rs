@@ -22,11 +22,11 @@ pub fn shrink(observer: impl Fn(&'static Location<'static>) + Send + Sync + 'sta
 
 /// True after `shrink`.
 #[inline]
-pub(crate) fn are_small() -> bool {
+pub fn are_small() -> bool {
     cfg!(debug_assertions) && OBSERVER.get().is_some()
 }
 
-pub(crate) struct Threshold {
+pub struct Threshold {
     real: usize,
     small: usize,
     defined_at: &'static Location<'static>,

@@ -5,7 +5,7 @@ use crate::batch::{Changeset, Row};
 use crate::mvcc::range::{KeyRange, Plan, RangeError, Values, is_by_value, is_in_key_order, plan, range};
 use crate::mvcc::tree::Span;
 use crate::mvcc::{State, Version};
-use crate::rows::Recent;
+use crate::values::Recent;
 use bytes::Bytes;
 use proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RequestOp,

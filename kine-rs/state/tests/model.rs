@@ -5,13 +5,13 @@
 //! the command returned and on what can be read.
 
 use bytes::Bytes;
-use kine_rs::apply::{ApplyError, Command, Machine, Reply};
-use kine_rs::auth::Caller;
-use kine_rs::batch::{Batch, Record, Row, Version};
-use kine_rs::mvcc::image::{self, ImageId};
-use kine_rs::mvcc::range::{RangeError, Values, range};
-use kine_rs::mvcc::{Garbage, Location, Rebuild, State};
-use kine_rs::rows::ReadError;
+use kine_state::apply::{ApplyError, Command, Machine, Reply};
+use kine_state::auth::Caller;
+use kine_state::batch::{Batch, Record, Row, Version};
+use kine_state::mvcc::image::{self, ImageId};
+use kine_state::mvcc::range::{RangeError, Values, range};
+use kine_state::mvcc::{Garbage, Location, Rebuild, State};
+use kine_state::values::ReadError;
 use proptest::prelude::*;
 use proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, compare::CompareResult,

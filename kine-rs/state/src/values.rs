@@ -1,0 +1,53 @@
+//! Loading values for a command: some are stored, and some were written by commands just before it.
+
+use crate::batch::{Location, Row, Version};
+use crate::mvcc::range::Values;
+use bytes::Bytes;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// Compaction dropped the row while a reader still held a view that refers to it.
+    #[error("row {0} is gone")]
+    Gone(Location),
+    #[error("the database could not be read: {0}")]
+    Io(String),
+    #[error("the database could not be read: {0}")]
+    Damaged(String),
+}
+
+/// Values of rows that are not stored yet, then of stored ones. `rows` have consecutive locations, above all stored.
+pub struct Recent<'a, V> {
+    pub rows: &'a [Row],
+    pub stored: &'a mut V,
+}
+
+impl<V: Values> Values for Recent<'_, V> {
+    type Error = V::Error;
+
+    fn load(&mut self, versions: &[Version]) -> Result<Vec<Bytes>, V::Error> {
+        let Recent { rows, stored } = self;
+        let first = rows.first().map_or(Location::MAX, |row| row.version.location);
+        let recent = |location: Location| rows[(location - first) as usize].value.clone();
+        load_before(first, versions, recent, |versions| stored.load(versions))
+    }
+}
+
+/// Values in the order of their versions: `load` has those before location `first`, all together, and `recent` each later one.
+pub fn load_before<E>(
+    first: Location,
+    versions: &[Version],
+    recent: impl Fn(Location) -> Bytes,
+    load: impl FnOnce(&[Version]) -> Result<Vec<Bytes>, E>,
+) -> Result<Vec<Bytes>, E> {
+    let is_stored = |version: &Version| version.location < first;
+    if versions.iter().all(is_stored) {
+        return load(versions);
+    }
+    let stored: Vec<Version> = versions.iter().copied().filter(is_stored).collect();
+    let mut loaded = load(&stored)?.into_iter();
+    let value = |version: &Version| match is_stored(version) {
+        true => loaded.next().expect("one value for one version"),
+        false => recent(version.location),
+    };
+    Ok(versions.iter().map(value).collect())
+}
