@@ -6,7 +6,6 @@
 //! compacted.
 
 mod answers;
-mod background;
 mod driver;
 mod format;
 mod gaps;
@@ -15,23 +14,21 @@ mod hashes;
 mod image_files;
 mod indexer;
 mod memory;
-mod park;
 mod paths;
 mod raft;
 mod replay;
 mod rowfiles;
-mod space;
 mod sql;
 mod sqlite;
 mod sweep;
 
+pub use crate::os::park::block_on;
 pub use answers::Forwarded;
 pub use driver::{
     AnswerAt, Driver, Gauges, Proposal, QueuedBytes, Request, Signals, Waiting, Work, WriteReply,
 };
 pub use hashes::{Compacted, HashError, Hashes, Hashing, hash};
 pub use indexer::{ImageStore, Images, Indexer};
-pub use park::block_on;
 pub use paths::rows_directory;
 pub(crate) use paths::{beside, directory_of, sync_directory};
 pub use raft::{Options as RaftOptions, Removal, found_alone, identity as raft_identity, mark_joining};
@@ -139,7 +136,7 @@ impl Endpoint {
     pub fn open(&self) -> Result<Opened, OpenError> {
         // A unit test that fails must not end the others.
         if !cfg!(test) {
-            crate::fatal::stop_at_broken_invariants();
+            crate::os::fatal::stop_at_broken_invariants();
         }
         match self {
             Endpoint::Sqlite(options) => Ok(sqlite::open(options)?),

@@ -81,7 +81,7 @@ pub fn runtime() -> tokio::runtime::Runtime {
         .enable_all()
         .thread_name("kine-serve")
         // Only the workers park, so the threads for blocking work keep their priority.
-        .on_thread_park(crate::priority::serve_first)
+        .on_thread_park(crate::os::priority::serve_first)
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .thread_keep_alive(Duration::MAX)
         .build()

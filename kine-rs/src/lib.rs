@@ -28,11 +28,8 @@ pub mod watch;
 
 mod cache;
 mod describe;
-mod fatal;
+mod os;
 mod pin;
-mod priority;
-mod tcp_socket;
-mod unix_socket;
 
 pub use kine_bbolt as bbolt;
 pub use kine_state::{apply, batch, invariant, threshold, txn};

@@ -4,6 +4,9 @@
 
 pub mod rotation;
 
+pub use crate::os::timestamp::time;
+
+use ::time::OffsetDateTime;
 use console::Queue;
 use rotation::{RotatingFile, Rotation};
 use std::fmt;
@@ -11,17 +14,11 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::sync::{Mutex, OnceLock};
-use time::format_description::BorrowedFormatItem;
-use time::macros::format_description;
-use time::{OffsetDateTime, UtcOffset};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
-
-const TIME: &[BorrowedFormatItem<'_>] =
-    format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:6]Z");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
@@ -171,11 +168,6 @@ where
         };
         writeln!(out, "{text}")
     }
-}
-
-/// A time as it stands in a line.
-pub fn time(at: OffsetDateTime) -> String {
-    at.to_offset(UtcOffset::UTC).format(TIME).expect("every time has these parts")
 }
 
 fn level(level: &Level) -> &'static str {

@@ -8,7 +8,7 @@ use crate::auth::Caller;
 use crate::auth::sessions::Sessions;
 use crate::backend::{
     AnswerAt, Compacted, Driver, Endpoint, Forwarded, Gauges, Group, HashError, Hashes, Hashing, Indexer,
-    OpenError, Opened, Proposal, QueuedBytes, Request, Signals, Waiting, Work, WriteReply, block_on,
+    OpenError, Opened, Proposal, QueuedBytes, Request, Signals, Waiting, Work, WriteReply,
 };
 use crate::batch::LEVEL;
 use crate::budget::{Budget, Share};
@@ -22,6 +22,7 @@ use crate::metrics::requests::{Applied, Kind};
 use crate::metrics::rows::{MeasuredReader, MeasuredStorage, SlowAccess};
 use crate::mvcc::hash::Hasher;
 use crate::mvcc::{Granted, ReadView, State, Version};
+use crate::os::park::block_on;
 use crate::pin::{Pin, Pins};
 use crate::rows::{Deadlines, Listener, NotNow, PeerRequest, ReadError, ReadOrder, RowReader, Rows, Size};
 use crate::watch::{Hub, HubHandle, WatchBudget};

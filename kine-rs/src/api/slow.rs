@@ -53,7 +53,7 @@ impl SlowLog {
             return;
         }
         let Facts { request_count, request_size, response_count, response_size, content } = facts();
-        let started = crate::logs::time((SystemTime::now() - took).into());
+        let started = crate::os::timestamp::time((SystemTime::now() - took).into());
         macro_rules! line {
             ($level:ident) => {
                 tracing::$level!(

@@ -9,8 +9,8 @@
 
 use crate::mvcc::State;
 use crate::mvcc::hash::Hasher;
+use crate::os::priority::yield_to_others;
 use crate::pin::{Pin, PinLost, Pins};
-use crate::priority::yield_to_others;
 use crate::rows::{PASS_BYTES_MAX, PASS_ROWS_MAX, ReadError, RowReader, ScanFrom};
 use crate::threshold::Threshold;
 use futures::FutureExt;

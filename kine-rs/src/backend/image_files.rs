@@ -4,11 +4,11 @@
 //! file names it has does not matter.
 
 use super::ImageStore;
-use super::background::write_out;
 use super::paths::{directory_of, sync_directory};
-use crate::fatal::note_image;
 use crate::mvcc::State;
 use crate::mvcc::image::{self, ImageError, ImageId};
+use crate::os::background::write_out;
+use crate::os::fatal::note_image;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;

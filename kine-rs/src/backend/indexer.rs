@@ -13,7 +13,7 @@
 use crate::invariant::enforce;
 use crate::mvcc::image::ImageId;
 use crate::mvcc::{Location, State};
-use crate::priority;
+use crate::os::priority;
 use crate::threshold::Threshold;
 use std::io;
 use std::sync::Arc;

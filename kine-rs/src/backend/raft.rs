@@ -14,20 +14,21 @@ mod transfer;
 
 use super::paths::directory_of;
 use super::rowfiles::{self, Applied, Receiver, RowFiles, RowWriter, WriteSpeed};
-use super::space::Space;
 use super::sqlite::LockFile;
 use super::{Group, Opened};
 use crate::apply::{Identity, Term};
 use crate::batch::{Batch, LEVEL, Location, Version};
-use crate::fatal::{stop_process, stop_removed_member};
 use crate::metrics::members::Members;
 use crate::mvcc::State;
 use crate::mvcc::image::ImageId;
+use crate::os::fatal::{stop_process, stop_removed_member};
+use crate::os::space::Space;
+use crate::os::{tcp_socket, unix_socket};
 use crate::rows::{
     Appended, BATCHES_IN_FLIGHT_MAX, CommitError, Event, Listener, Log, NotNow, ReadError, ReadOrder, Rows,
     Size, Ticket,
 };
-use crate::{tcp_socket, threshold, unix_socket};
+use crate::threshold;
 use bytes::Bytes;
 use mailbox::Mailbox;
 use raftstore::identity::{self, member_id};

@@ -9,7 +9,7 @@
 
 use crate::batch::Location;
 use crate::mvcc::{Garbage, State};
-use crate::priority;
+use crate::os::priority;
 use crate::rows::{CommitError, Rows};
 use crate::threshold::Threshold;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};

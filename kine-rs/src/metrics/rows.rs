@@ -142,7 +142,7 @@ impl Access {
         // kine's line: people search for its words.
         let over = |limit: Option<Duration>| limit.is_some_and(|limit| took >= limit);
         if over(slow.info) {
-            let (name, started) = (self.name, crate::logs::time((SystemTime::now() - took).into()));
+            let (name, started) = (self.name, crate::os::timestamp::time((SystemTime::now() - took).into()));
             if over(slow.warn) {
                 tracing::warn!(name, duration = ?took, started, "Slow SQL: {name}");
             } else {

@@ -1,9 +1,9 @@
 //! Writes a complete file, row after row: for rewritten files, and for stores that come from elsewhere.
 
 use super::segment::Segment;
-use crate::backend::background::{begin_write_out, uncache, write_out};
 use crate::backend::format::{self, Commit, Header};
 use crate::batch::RowRef;
+use crate::os::background::{begin_write_out, uncache, write_out};
 use crate::threshold::Threshold;
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -5,10 +5,10 @@
 //! nothing after it counts as durable, and the log keeps it.
 
 use super::segment::Segment;
-use crate::backend::background::write_out;
 use crate::backend::format::Commit;
 use crate::backend::paths::directory_of;
-use crate::fatal::stop_process;
+use crate::os::background::write_out;
+use crate::os::fatal::stop_process;
 use raftstore::log::is_temporary;
 use std::collections::VecDeque;
 use std::fs::File;

@@ -9,7 +9,7 @@ use super::connection::{Columns, Connection, Value, quick};
 use super::failure::Failure;
 use super::follow::Shared;
 use super::schema;
-use crate::fatal::stop_process;
+use crate::os::fatal::stop_process;
 use crate::pin::Pin;
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -6,8 +6,8 @@
 //! A failed write or fsync stops the process: what is on disk is then unknown.
 
 use super::file::{connect, is_full};
-use crate::backend::background::write_out;
-use crate::fatal::stop_process;
+use crate::os::background::write_out;
+use crate::os::fatal::stop_process;
 use rusqlite::{Connection, OpenFlags};
 use std::fs::File;
 use std::io;
