@@ -12,12 +12,11 @@ pub mod auth;
 pub mod auto_compaction;
 pub mod backend;
 pub mod budget;
+pub mod cli;
 pub mod config;
 pub mod conversion;
 pub mod embed;
-pub mod flags;
 pub mod lease;
-pub mod logs;
 pub mod metrics;
 pub mod mvcc;
 pub mod rows;
@@ -35,3 +34,6 @@ pub use kine_bbolt as bbolt;
 pub use kine_state::{apply, batch, invariant, threshold, txn};
 
 use kine_state::permit;
+
+// Shorter paths of modules that are in folders.
+pub use cli::{flags, logs};

@@ -2,12 +2,12 @@
 
 use anyhow::Context;
 use kine_rs::about::{EMULATED_ETCD_VERSION, NOT_GO};
+use kine_rs::cli::flags::etcd::{Etcd, LogError, Logging, ParseError, SelfSigned, USAGE, Values, help};
+use kine_rs::cli::flags::kine::{Flags, LogFormat};
+use kine_rs::cli::flags::{double_dashes, snapshot};
+use kine_rs::cli::logs::{self, Outputs, Style};
 use kine_rs::config::{Config, Serves};
 use kine_rs::embed::runtime;
-use kine_rs::flags::etcd::{Etcd, LogError, Logging, ParseError, SelfSigned, USAGE, Values, help};
-use kine_rs::flags::kine::{Flags, LogFormat};
-use kine_rs::flags::{double_dashes, snapshot};
-use kine_rs::logs::{self, Outputs, Style};
 use kine_rs::server::{App, self_signed};
 use std::ffi::OsString;
 use std::path::Path;

@@ -2,7 +2,7 @@
 //!
 //! `LeaseCheckpoint` has the same effect as in etcd. The others have none here: they are about bbolt, or about behaviour that is always on.
 
-use crate::flags::parse_bool;
+use crate::cli::flags::parse_bool;
 
 pub struct Gate {
     pub name: &'static str,

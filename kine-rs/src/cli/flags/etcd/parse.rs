@@ -5,7 +5,7 @@
 
 use super::table::{Flag, Kind};
 use super::value::{check, number};
-use crate::flags::{parse_bool, parse_duration};
+use crate::cli::flags::{parse_bool, parse_duration};
 use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
 use std::collections::BTreeMap;

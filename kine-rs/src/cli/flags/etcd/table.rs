@@ -671,7 +671,7 @@ mod tests {
 
     #[test]
     fn the_documentation_names_every_flag_where_it_belongs() {
-        let page = include_str!("../../../../docs/reference/kine-flags.md");
+        let page = include_str!("../../../../../docs/reference/kine-flags.md");
         let (_, page) = page.split_once("## Flags of etcd").expect("a section");
         let (page, _) = page.split_once("\n## ").expect("another section");
         let (table, list) = page.split_once("Without effect").expect("a list after the table");
@@ -694,7 +694,12 @@ mod tests {
     #[test]
     fn defaults_are_of_their_kind() {
         for flag in Flag::all() {
-            assert_eq!(super::super::value::check(flag.kind, flag.default), Ok(()), "--{}", flag.name);
+            assert_eq!(
+                crate::cli::flags::etcd::value::check(flag.kind, flag.default),
+                Ok(()),
+                "--{}",
+                flag.name
+            );
         }
     }
 }

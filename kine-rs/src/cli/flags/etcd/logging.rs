@@ -1,8 +1,8 @@
 //! etcd's flags about its log -> where it goes, how it looks, and when its file is full.
 
 use super::{Flags, Values};
-use crate::logs::rotation::{Rotation, RotationError};
-use crate::logs::{self, Outputs, Style};
+use crate::cli::logs::rotation::{Rotation, RotationError};
+use crate::cli::logs::{self, Outputs, Style};
 use tracing::Level;
 
 /// Reason why there is no log to write to.

@@ -2,7 +2,7 @@
 
 use super::gates::Switches;
 use super::table::Kind;
-use crate::flags::{parse_bool, parse_duration};
+use crate::cli::flags::{parse_bool, parse_duration};
 
 /// The error text of Go's flag package for an invalid number, duration or boolean.
 const PARSE_ERROR: &str = "parse error";

@@ -428,7 +428,7 @@ mod tests {
 
     #[test]
     fn the_documentation_names_every_flag_that_differs() {
-        let page = include_str!("../../../docs/reference/kine-flags.md");
+        let page = include_str!("../../../../docs/reference/kine-flags.md");
         let (_, page) = page.split_once("## Flags of kine").expect("a section");
         let (page, _) = page.split_once("\n## ").expect("another section");
         let flag = |id: &str| format!("`--{}`", id.replace('_', "-"));
