@@ -1,34 +1,21 @@
-//! The driver, and the backends below it that order batches, make them durable and keep their rows.
+//! The backends, which order batches, make them durable and keep their rows.
 //!
-//! `driver` evaluates commands for any backend (`rows::Storage`); `sqlite`, `raft` (with its rows in `rowfiles`) and `memory` are
-//! backends. Beside the driver, `sweep`
-//! removes compacted rows, `indexer` writes images of the index for the next start, `hashes` computes the hashes of what was
-//! compacted.
+//! `sqlite`, `sql` (PostgreSQL and MySQL), `raft` and `memory` implement the traits of `interface`, through which the store's driver and
+//! its readers use them. `files` has what the backends on a local disk share.
 
-mod answers;
-mod driver;
 mod format;
 mod gaps;
 mod go_kine;
-mod hashes;
 mod image_files;
-mod indexer;
-mod memory;
+pub(crate) mod memory;
 mod paths;
 mod raft;
 mod replay;
 mod rowfiles;
 mod sql;
 mod sqlite;
-mod sweep;
 
-pub use crate::os::park::block_on;
-pub use answers::Forwarded;
-pub use driver::{
-    AnswerAt, Driver, Gauges, Proposal, QueuedBytes, Request, Signals, Waiting, Work, WriteReply,
-};
-pub use hashes::{Compacted, HashError, Hashes, Hashing, hash};
-pub use indexer::{ImageStore, Images, Indexer};
+pub use crate::rows::{ImageStore, Images};
 pub use paths::rows_directory;
 pub(crate) use paths::{beside, directory_of, sync_directory};
 pub use raft::{Options as RaftOptions, Removal, found_alone, identity as raft_identity, mark_joining};
@@ -41,6 +28,15 @@ pub use sql::{
     HealthReport as SqlHealthReport, Options as SqlOptions, OutageReport as SqlOutageReport, Tls as SqlTls,
 };
 pub use sqlite::{Durable, OpenError as SqliteError, Options as SqliteOptions};
+
+// Not part of a backend, and not used through these paths here. They stay for programs that name them.
+pub use crate::os::park::block_on;
+pub use crate::store::driver::answers::Forwarded;
+pub use crate::store::driver::hashes::{Compacted, HashError, Hashes, Hashing, hash};
+pub use crate::store::driver::indexer::Indexer;
+pub use crate::store::driver::{
+    AnswerAt, Driver, Gauges, Proposal, QueuedBytes, Request, Signals, Waiting, Work, WriteReply,
+};
 
 use crate::apply::{Identity, Term};
 use crate::batch::{Record, RowRef};

@@ -2,9 +2,9 @@
 
 use crate::about::{EMULATED_ETCD_VERSION, Feature, Limits, SlowRequests};
 use crate::auth;
-use crate::auto_compaction::AutoCompaction;
 use crate::backend::{Endpoint, SqlAddress, SqlAddressError, SqlTls};
 use crate::metrics::rows::SlowAccess;
+use crate::store::auto_compaction::AutoCompaction;
 use percent_encoding::percent_decode_str;
 use std::ffi::OsString;
 use std::net::SocketAddr;

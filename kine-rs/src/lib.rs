@@ -9,23 +9,18 @@
 pub mod about;
 pub mod api;
 pub mod auth;
-pub mod auto_compaction;
 pub mod backend;
-pub mod budget;
 pub mod cli;
 pub mod config;
 pub mod conversion;
 pub mod embed;
-pub mod lease;
 pub mod metrics;
 pub mod mvcc;
 pub mod rows;
 pub mod server;
 pub mod snapshot;
 pub mod store;
-pub mod watch;
 
-mod cache;
 mod describe;
 mod os;
 mod pin;
@@ -37,3 +32,4 @@ use kine_state::permit;
 
 // Shorter paths of modules that are in folders.
 pub use cli::{flags, logs};
+pub use store::{auto_compaction, budget, lease, watch};

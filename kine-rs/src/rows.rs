@@ -14,7 +14,9 @@ use crate::pin::Pin;
 use crate::threshold::Threshold;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 /// Names a batch that was appended and is not durable yet. Later batches have higher tickets.
@@ -172,6 +174,23 @@ pub trait Rows: Send {
     /// Writes and syncs a few bytes: `Full` means that there is still no space.
     fn probe_space(&mut self) -> Result<(), CommitError>;
     fn size(&self) -> Size;
+}
+
+/// A backend's place for images of its index.
+pub trait ImageStore: Send {
+    /// Writes an image; it is durable on return, and the database can name it. Ends early, with an error, once `cancelled` is set.
+    fn write(&mut self, state: &State, cancelled: &AtomicBool) -> io::Result<ImageId>;
+    /// The database names the image: it replaces the one before.
+    fn adopt(&mut self) -> io::Result<()>;
+    /// The database will not name the image.
+    fn discard(&mut self) -> io::Result<()>;
+}
+
+/// The images of a backend that was opened.
+pub struct Images {
+    pub store: Box<dyn ImageStore>,
+    /// The first location after the image that the state was read from, if it was.
+    pub covered: Option<Location>,
 }
 
 /// Storage that a backend gives to the driver: a log and rows, which may share a file.

@@ -3,19 +3,18 @@
 //! `Store::open` starts the threads (driver, watch hub, lease expiry) that own the state; the handle is cheap to clone and
 //! owns nothing. `Threads::stop` ends them in order. Every acknowledged write is on disk before and after.
 
+pub mod auto_compaction;
+pub mod budget;
+mod cache;
+pub(crate) mod driver;
+pub mod lease;
+pub mod watch;
+
 use crate::apply::{ApplyError, Command, Identity, Machine, Reply};
 use crate::auth::Caller;
 use crate::auth::sessions::Sessions;
-use crate::backend::{
-    AnswerAt, Compacted, Driver, Endpoint, Forwarded, Gauges, Group, HashError, Hashes, Hashing, Indexer,
-    OpenError, Opened, Proposal, QueuedBytes, Request, Signals, Waiting, Work, WriteReply,
-};
+use crate::backend::{Endpoint, Group, OpenError, Opened};
 use crate::batch::LEVEL;
-use crate::budget::{Budget, Share};
-use crate::cache::ValueCache;
-use crate::lease::{
-    CHECKPOINT_INTERVAL, CHECKPOINTS_TOGETHER_MAX, Checkpoint, Due, Lessor, Remaining, TTL_MIN_SECONDS, Task,
-};
 use crate::metrics::Metrics;
 use crate::metrics::members::Members;
 use crate::metrics::requests::{Applied, Kind};
@@ -25,9 +24,17 @@ use crate::mvcc::{Granted, ReadView, State, Version};
 use crate::os::park::block_on;
 use crate::pin::{Pin, Pins};
 use crate::rows::{Deadlines, Listener, NotNow, PeerRequest, ReadError, ReadOrder, RowReader, Rows, Size};
-use crate::watch::{Hub, HubHandle, WatchBudget};
 use arc_swap::ArcSwap;
+use budget::{Budget, Share};
 use bytes::Bytes;
+use cache::ValueCache;
+use driver::answers::Forwarded;
+use driver::hashes::{Compacted, HashError, Hashes, Hashing};
+use driver::indexer::Indexer;
+use driver::{AnswerAt, Driver, Gauges, Proposal, QueuedBytes, Request, Signals, Waiting, Work, WriteReply};
+use lease::{
+    CHECKPOINT_INTERVAL, CHECKPOINTS_TOGETHER_MAX, Checkpoint, Due, Lessor, Remaining, TTL_MIN_SECONDS, Task,
+};
 use prometheus::Registry;
 use proto::etcdserverpb::{AlarmType, ResponseHeader};
 use std::collections::BTreeSet;
@@ -37,6 +44,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc, oneshot};
+use watch::{Hub, HubHandle, WatchBudget};
 
 /// Commands that may wait for the writer; one more is refused with "too many requests".
 const PROPOSALS_MAX: usize = 8192;
@@ -643,7 +651,7 @@ impl Store {
         let hashed = tokio::task::spawn_blocking(move || {
             // Kept until the work is done: that goes on when the caller has gone.
             let _turn = turn;
-            crate::backend::hash(Hasher::new(&view, revision), &pin, reader.as_ref())
+            crate::store::driver::hashes::hash(Hasher::new(&view, revision), &pin, reader.as_ref())
         });
         hashed.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
     }

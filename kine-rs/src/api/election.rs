@@ -3,7 +3,7 @@
 use super::Api;
 use super::contest::{Contender, Contest, Contestant, created_at, get, operation, put, revision, unknown};
 use super::error::{LEADER_MISSING, NO_LEADER, NOT_LEADER};
-use crate::watch::{Create, Watched};
+use crate::store::watch::{Create, Watched};
 use bytes::Bytes;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::etcdserverpb::response_op::Response as Answer;

@@ -2,14 +2,14 @@
 
 use crate::apply::ApplyError;
 use crate::auth::Refusal;
-use crate::backend::HashError;
-use crate::budget::Exhausted;
 use crate::mvcc::range::RangeError;
 use crate::rows::{NotNow, ReadError};
 use crate::snapshot::SnapshotError;
+use crate::store::budget::Exhausted;
+use crate::store::driver::hashes::HashError;
+use crate::store::watch::WatchRefusal;
 use crate::store::{ProposeError, Unavailable};
 use crate::txn::{EvaluateError, RequestError};
-use crate::watch::WatchRefusal;
 use tonic::{Code, Status};
 
 pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";

@@ -9,12 +9,12 @@
 
 use super::error::COMPACTED;
 use crate::bbolt::etcd::KeyValueLen;
-use crate::budget::Reserved;
 use crate::mvcc::range::{Plan, Shown, Versions};
 use crate::mvcc::{Location, ReadView, Version};
 use crate::pin::{Pin, PinLost};
 use crate::rows::ReadError;
 use crate::store::Store;
+use crate::store::budget::Reserved;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::task::AtomicWaker;
 use http::{HeaderMap, HeaderName, HeaderValue};

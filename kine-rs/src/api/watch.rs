@@ -6,7 +6,7 @@ use super::Api;
 use super::caller::Credentials;
 use super::error::watch_refusal;
 use crate::auth::{Access, Refusal};
-use crate::watch::{Create, Frame, Item, Stream};
+use crate::store::watch::{Create, Frame, Item, Stream};
 use bytes::Bytes;
 use futures::Stream as Responses;
 use prost::Message;

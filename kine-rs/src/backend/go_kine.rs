@@ -5,8 +5,8 @@
 //! seconds beside a key: this number becomes the time to live and the id of a lease.
 
 use crate::batch::{Record, Row, TTL_MAX_SECONDS, Version};
-use crate::lease::TTL_MIN_SECONDS;
 use crate::mvcc::FOREIGN_REVISION_MAX;
+use crate::store::lease::TTL_MIN_SECONDS;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap};
 

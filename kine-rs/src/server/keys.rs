@@ -8,7 +8,7 @@ use super::length::HEADER_BYTES;
 use super::measured::Received;
 use crate::api::Api;
 use crate::api::reply::Encoded;
-use crate::budget::GrowingReserve;
+use crate::store::budget::GrowingReserve;
 use ::http::{HeaderMap, Request};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http_body::Body;

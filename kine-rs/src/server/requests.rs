@@ -3,7 +3,7 @@
 //! A request counts from its arrival until its response has been handed over for good, or dropped. Called by `service` for
 //! every request; the number of a connection is what `pings` goes by.
 
-use crate::budget::has_place;
+use crate::store::budget::has_place;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

@@ -10,8 +10,8 @@ use crate::bbolt::etcd::{
     Auth, Image, RecordKey, RevisionRecord, SnapshotReadError, SnapshotReader, TrailerPolicy,
 };
 use crate::bbolt::{ReadAt, verify_trailer};
-use crate::lease::TTL_MIN_SECONDS;
 use crate::mvcc::FOREIGN_REVISION_MAX;
+use crate::store::lease::TTL_MIN_SECONDS;
 use proto::etcdserverpb::AlarmMember;
 use std::thread;
 

@@ -4,12 +4,12 @@
 
 use super::{parse_bool, parse_duration, parse_positive_duration};
 use crate::about::{EMULATED_ETCD_VERSION, Limits};
-use crate::auto_compaction::AutoCompaction;
 use crate::backend::SqlTls;
 use crate::config::{
     Config, Http, Listen, Listener, ParseError, Serves, Tls, parse_address, parse_endpoint_with, parse_listen,
 };
 use crate::metrics::rows::SlowAccess;
+use crate::store::auto_compaction::AutoCompaction;
 use clap::builder::Resettable;
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser};

@@ -1,9 +1,9 @@
 //! JSON values <-> gRPC messages: `Values` are taken from a client's body, `Messages` from a call's.
 
 use super::deadline::Deadline;
-use crate::budget::{GrowingReserve, UNCOUNTED_BYTES_MAX};
 use crate::server::length::HEADER_BYTES;
 use crate::server::measured::{Arrivals, Sent, UNFINISHED};
+use crate::store::budget::{GrowingReserve, UNCOUNTED_BYTES_MAX};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::Stream;
 use http_body::Frame;
@@ -276,7 +276,7 @@ mod tests {
 
     fn arrivals() -> Arrivals {
         let stall_max = std::time::Duration::from_secs(60);
-        let share = crate::budget::Share::new(crate::budget::Budget::new(0, 0));
+        let share = crate::store::budget::Share::new(crate::store::budget::Budget::new(0, 0));
         Arrivals { streams: share.another(), share, message_bytes_max: 1000, stall_max }
     }
 

@@ -4,8 +4,8 @@
 //! to the next. Small messages are not counted, as everywhere. The connection ends if there is no memory for a message, or if the client
 //! does not finish it.
 
-use crate::budget::{GrowingReserve, Share};
 use crate::server::measured::Arrivals;
+use crate::store::budget::{GrowingReserve, Share};
 use bytes::Bytes;
 use std::io;
 use std::pin::Pin;

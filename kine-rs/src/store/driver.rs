@@ -8,25 +8,26 @@
 //! flight. A command is answered only when its batch, and every batch before it, is durable. A batch that is lost takes effect
 //! nowhere: its commands, and those of all batches after it, are evaluated again.
 
+pub(crate) mod answers;
 mod check;
+pub(crate) mod hashes;
+pub(crate) mod indexer;
 mod proposal;
 mod signals;
+mod sweep;
 mod upkeep;
 
 pub use proposal::{AnswerAt, Proposal, QueuedBytes, Waiting, WriteReply};
 pub use signals::{Gauges, Signals};
 
-use super::answers::{self, Answers, Forwarded};
-use super::hashes::{Before, HASHED_KEYS_MAX, Hashing};
-use super::indexer::Indexer;
-use super::sweep::Sweep;
+use super::budget::{Budget, UNCOUNTED_BYTES_MAX};
+use super::cache::ValueCache;
+use super::lease::Lessor;
+use super::watch::Publisher;
 use crate::apply::{ApplyError, Command, Effects, Machine, Reply};
 use crate::auth::sessions::Sessions;
 use crate::batch::{Location, Record, RequestId, Version};
-use crate::budget::{Budget, UNCOUNTED_BYTES_MAX};
-use crate::cache::ValueCache;
 use crate::invariant::enforce_in_tests;
-use crate::lease::Lessor;
 use crate::metrics::requests::Applied;
 use crate::mvcc::State;
 use crate::mvcc::range::Values;
@@ -36,15 +37,18 @@ use crate::pin::Pins;
 use crate::rows::{Appended, CommitError, Event, NotNow, ReadError, Size, Storage, Ticket, load_before};
 use crate::threshold::Threshold;
 use crate::txn::REPLY_BYTES_MAX;
-use crate::watch::Publisher;
+use answers::{Answers, Forwarded};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use hashes::{Before, HASHED_KEYS_MAX, Hashing};
+use indexer::Indexer;
 use proposal::{Outcome, answer};
 use proto::etcdserverpb::AlarmType;
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use sweep::Sweep;
 use tokio::sync::{mpsc, oneshot};
 
 /// Most commands of one batch; more wait for the next.

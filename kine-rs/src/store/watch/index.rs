@@ -178,8 +178,8 @@ fn take<K: std::hash::Hash + Eq>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::by_key::ByKey;
     use super::*;
+    use crate::store::watch::by_key::ByKey;
 
     fn range(start: &'static [u8], end: &'static [u8]) -> Watched {
         Watched::Range { start: Bytes::from_static(start), end: Some(Bytes::from_static(end)) }

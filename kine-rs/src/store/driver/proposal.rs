@@ -1,9 +1,9 @@
 //! A command on its way through the driver: its place in the bounded queue, and the channel for its reply.
 
+use super::answers::Forwarded;
 use crate::apply::{ApplyError, Command, Reply};
 use crate::auth::Caller;
-use crate::backend::answers::Forwarded;
-use crate::budget::Reserved;
+use crate::store::budget::Reserved;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::oneshot;

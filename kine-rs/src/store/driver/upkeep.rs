@@ -2,9 +2,9 @@
 //!
 //! It is done in bounded steps between batches, so a command waits for one step at most.
 
+use super::indexer::Indexer;
+use super::sweep::{Pace, Progress};
 use super::{Driver, Load, answer};
-use crate::backend::indexer::Indexer;
-use crate::backend::sweep::{Pace, Progress};
 use crate::batch::Location;
 use crate::invariant::enforce_in_tests;
 use crate::mvcc::Garbage;

@@ -14,8 +14,8 @@ use crate::invariant::enforce;
 use crate::mvcc::image::ImageId;
 use crate::mvcc::{Location, State};
 use crate::os::priority;
+use crate::rows::{ImageStore, Images};
 use crate::threshold::Threshold;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, channel, sync_channel};
@@ -31,23 +31,6 @@ const VERSIONS_PER_ROW: u64 = 4;
 const STOP_MAX: Duration = Duration::from_secs(2);
 /// Tasks that can wait for the thread: the adoption of one image, and the write of the next.
 const TASKS_MAX: usize = 2;
-
-/// A backend's place for images of its index.
-pub trait ImageStore: Send {
-    /// Writes an image; it is durable on return, and the database can name it. Ends early, with an error, once `cancelled` is set.
-    fn write(&mut self, state: &State, cancelled: &AtomicBool) -> io::Result<ImageId>;
-    /// The database names the image: it replaces the one before.
-    fn adopt(&mut self) -> io::Result<()>;
-    /// The database will not name the image.
-    fn discard(&mut self) -> io::Result<()>;
-}
-
-/// The images of a backend that was opened.
-pub struct Images {
-    pub store: Box<dyn ImageStore>,
-    /// The first location after the image that the state was read from, if it was.
-    pub covered: Option<Location>,
-}
 
 pub struct Indexer {
     worker: Worker,

@@ -176,8 +176,8 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use super::super::event::Events;
     use super::*;
+    use crate::store::watch::event::Events;
 
     fn event(memory: &WatchBudget, bytes: usize) -> Item {
         item(memory.counted(vec![7; bytes]))
