@@ -3,21 +3,18 @@
 //! `sqlite`, `sql` (PostgreSQL and MySQL), `raft` and `memory` implement the traits of `interface`, through which the store's driver and
 //! its readers use them. `files` has what the backends on a local disk share.
 
-mod format;
+mod files;
 mod gaps;
-mod go_kine;
-mod image_files;
+pub mod interface;
 pub(crate) mod memory;
-mod paths;
+pub(crate) mod pin;
 mod raft;
-mod replay;
-mod rowfiles;
 mod sql;
 mod sqlite;
 
-pub use crate::rows::{ImageStore, Images};
-pub use paths::rows_directory;
-pub(crate) use paths::{beside, directory_of, sync_directory};
+pub use files::paths::rows_directory;
+pub(crate) use files::paths::{beside, directory_of, sync_directory};
+pub use interface::{ImageStore, Images};
 pub use raft::{Options as RaftOptions, Removal, found_alone, identity as raft_identity, mark_joining};
 /// Types with which an embedding program describes a member.
 pub use raftstore::identity::Identity as RaftIdentity;
@@ -42,8 +39,9 @@ use crate::apply::{Identity, Term};
 use crate::batch::{Record, RowRef};
 use crate::metrics::members::Members;
 use crate::mvcc::State;
-use crate::rows::{Deadlines, ReadOrder, RowReader, Storage};
+use interface::{Deadlines, ReadOrder, RowReader, Storage};
 use prometheus::Registry;
+use raft::rowfiles;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

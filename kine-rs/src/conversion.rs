@@ -6,6 +6,8 @@
 //! `backend::rowfiles::import`, which every start of a member does by itself.
 
 use crate::auth::sessions;
+use crate::backend::interface::{PASS_BYTES_MAX, ReadError, ScanFrom, next_rows};
+use crate::backend::pin::PinLost;
 use crate::backend::{
     Endpoint, Filler, OpenError, RaftOptions, SqlOptions, SqliteError, beside, directory_of, rows_directory,
     sync_directory,
@@ -14,8 +16,6 @@ use crate::batch::Record;
 use crate::config::{PROGRESS_INTERVAL, REPLY_BYTES, WATCH_BYTES};
 use crate::metrics::Metrics;
 use crate::metrics::rows::SlowAccess;
-use crate::pin::PinLost;
-use crate::rows::{PASS_BYTES_MAX, ReadError, ScanFrom, next_rows};
 use crate::snapshot::{RevisionTooHigh, raised};
 use crate::store::{self, Freshness, Store, Unavailable};
 use std::fs;

@@ -16,14 +16,12 @@ pub mod conversion;
 pub mod embed;
 pub mod metrics;
 pub mod mvcc;
-pub mod rows;
 pub mod server;
 pub mod snapshot;
 pub mod store;
 
 mod describe;
 mod os;
-mod pin;
 
 pub use kine_bbolt as bbolt;
 pub use kine_state::{apply, batch, invariant, threshold, txn};
@@ -31,5 +29,6 @@ pub use kine_state::{apply, batch, invariant, threshold, txn};
 use kine_state::permit;
 
 // Shorter paths of modules that are in folders.
+pub use backend::interface as rows;
 pub use cli::{flags, logs};
 pub use store::{auto_compaction, budget, lease, watch};

@@ -16,6 +16,8 @@ pub use save::Arriving;
 
 use crate::about::{About, minor_release};
 use crate::apply::Identity;
+use crate::backend::interface::{ReadError, RowReader, RowRef, ScanFrom, check_copied};
+use crate::backend::pin::{Pin, PinLost};
 use crate::batch::Location;
 use crate::bbolt::WriteError;
 use crate::bbolt::etcd::{
@@ -24,8 +26,6 @@ use crate::bbolt::etcd::{
 };
 use crate::mvcc::hash::{encode, record, record_key};
 use crate::mvcc::{Granted, ReadView, State};
-use crate::pin::{Pin, PinLost};
-use crate::rows::{ReadError, RowReader, RowRef, ScanFrom, check_copied};
 use crate::threshold::Threshold;
 use proto::etcdserverpb::AlarmMember;
 use std::sync::Arc;

@@ -13,6 +13,10 @@ pub mod watch;
 use crate::apply::{ApplyError, Command, Identity, Machine, Reply};
 use crate::auth::Caller;
 use crate::auth::sessions::Sessions;
+use crate::backend::interface::{
+    Deadlines, Listener, NotNow, PeerRequest, ReadError, ReadOrder, RowReader, Rows, Size,
+};
+use crate::backend::pin::{Pin, Pins};
 use crate::backend::{Endpoint, Group, OpenError, Opened};
 use crate::batch::LEVEL;
 use crate::metrics::Metrics;
@@ -22,8 +26,6 @@ use crate::metrics::rows::{MeasuredReader, MeasuredStorage, SlowAccess};
 use crate::mvcc::hash::Hasher;
 use crate::mvcc::{Granted, ReadView, State, Version};
 use crate::os::park::block_on;
-use crate::pin::{Pin, Pins};
-use crate::rows::{Deadlines, Listener, NotNow, PeerRequest, ReadError, ReadOrder, RowReader, Rows, Size};
 use arc_swap::ArcSwap;
 use budget::{Budget, Share};
 use bytes::Bytes;

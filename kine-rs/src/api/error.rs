@@ -2,8 +2,8 @@
 
 use crate::apply::ApplyError;
 use crate::auth::Refusal;
+use crate::backend::interface::{NotNow, ReadError};
 use crate::mvcc::range::RangeError;
-use crate::rows::{NotNow, ReadError};
 use crate::snapshot::SnapshotError;
 use crate::store::budget::Exhausted;
 use crate::store::driver::hashes::HashError;

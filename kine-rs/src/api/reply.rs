@@ -8,11 +8,11 @@
 //! `read` makes replies, `server` sends them.
 
 use super::error::COMPACTED;
+use crate::backend::interface::ReadError;
+use crate::backend::pin::{Pin, PinLost};
 use crate::bbolt::etcd::KeyValueLen;
 use crate::mvcc::range::{Plan, Shown, Versions};
 use crate::mvcc::{Location, ReadView, Version};
-use crate::pin::{Pin, PinLost};
-use crate::rows::ReadError;
 use crate::store::Store;
 use crate::store::budget::Reserved;
 use bytes::{BufMut, Bytes, BytesMut};

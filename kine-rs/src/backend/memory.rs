@@ -1,10 +1,12 @@
 //! Rows in memory, for tests and for trying things out. Nothing is durable.
 
 use super::Opened;
+use super::interface::{
+    Appended, CommitError, Event, Log, NotNow, ReadError, RowReader, Rows, ScanFrom, Size,
+};
 use crate::batch::{Batch, Location, Row, RowRef, Version};
 use crate::mvcc::State;
 use crate::mvcc::image::ImageId;
-use crate::rows::{Appended, CommitError, Event, Log, NotNow, ReadError, RowReader, Rows, ScanFrom, Size};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};

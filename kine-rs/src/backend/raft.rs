@@ -10,11 +10,15 @@
 //! on without it.
 
 mod mailbox;
+pub(super) mod rowfiles;
 mod transfer;
 
-use super::paths::directory_of;
-use super::rowfiles::{self, Applied, Receiver, RowFiles, RowWriter, WriteSpeed};
-use super::sqlite::LockFile;
+use super::files::lock::LockFile;
+use super::files::paths::directory_of;
+use super::interface::{
+    Appended, BATCHES_IN_FLIGHT_MAX, CommitError, Event, Listener, Log, NotNow, ReadError, ReadOrder, Rows,
+    Size, Ticket,
+};
 use super::{Group, Opened};
 use crate::apply::{Identity, Term};
 use crate::batch::{Batch, LEVEL, Location, Version};
@@ -24,10 +28,6 @@ use crate::mvcc::image::ImageId;
 use crate::os::fatal::{stop_process, stop_removed_member};
 use crate::os::space::Space;
 use crate::os::{tcp_socket, unix_socket};
-use crate::rows::{
-    Appended, BATCHES_IN_FLIGHT_MAX, CommitError, Event, Listener, Log, NotNow, ReadError, ReadOrder, Rows,
-    Size, Ticket,
-};
 use crate::threshold;
 use bytes::Bytes;
 use mailbox::Mailbox;
@@ -35,6 +35,7 @@ use raftstore::identity::{self, member_id};
 use raftstore::membership::{Member, Membership};
 use raftstore::vfs::Disk;
 use raftstore::{Address, CommittedEntry, Handle, Install, Leadership, Role, Start, TlsFiles};
+use rowfiles::{Applied, Receiver, RowFiles, RowWriter, WriteSpeed};
 use std::collections::VecDeque;
 use std::io;
 use std::net::ToSocketAddrs;

@@ -29,9 +29,9 @@ pub use failure::Failure;
 pub use fill::Filler;
 pub use health::{Health, HealthReport, OutageReport};
 
+use super::interface::ReadOrder;
 use super::{OpenError, Opened};
 use crate::apply::Identity;
-use crate::rows::ReadOrder;
 use follow::Shared;
 use leases::Leases;
 use load::Loaded;

@@ -25,12 +25,11 @@ mod writer;
 pub use file::OpenError;
 pub(super) use file::create_directory;
 pub use fill::{Filler, create};
-pub(super) use lock::{LockError, LockFile};
 pub use open::open;
 pub(super) use open::{Database, open_database};
 pub use options::{Durable, Options};
 
-use super::paths::{beside, directory_of, sync_directory};
+use super::files::paths::{beside, directory_of, sync_directory};
 use std::path::Path;
 
 /// `application_id` of our files: "kine" in ASCII.

@@ -3,11 +3,11 @@
 //! Wrapped around a backend where the store opens it, so that no backend counts anything itself. Slow accesses are logged.
 
 use super::{DISK_BUCKETS, Metrics, counter, counters, histogram, histogram_opts, register};
-use crate::batch::{Batch, Location, Record, Row, RowRef, Version};
-use crate::mvcc::image::ImageId;
-use crate::rows::{
+use crate::backend::interface::{
     Appended, CommitError, Event, Listener, Log, NotNow, ReadError, RowReader, ScanFrom, Size, Storage,
 };
+use crate::batch::{Batch, Location, Record, Row, RowRef, Version};
+use crate::mvcc::image::ImageId;
 use bytes::Bytes;
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry};
 use std::sync::Arc;
@@ -229,7 +229,7 @@ impl Log for MeasuredStorage {
     }
 }
 
-impl crate::rows::Rows for MeasuredStorage {
+impl crate::backend::interface::Rows for MeasuredStorage {
     fn load(&mut self, versions: &[Version]) -> Result<Vec<Bytes>, ReadError> {
         self.metrics.rows.load.run(&self.slow, read_code, || self.storage.load(versions)).0
     }

@@ -26,6 +26,10 @@ use super::lease::Lessor;
 use super::watch::Publisher;
 use crate::apply::{ApplyError, Command, Effects, Machine, Reply};
 use crate::auth::sessions::Sessions;
+use crate::backend::interface::{
+    Appended, CommitError, Event, NotNow, ReadError, Size, Storage, Ticket, load_before,
+};
+use crate::backend::pin::Pins;
 use crate::batch::{Location, Record, RequestId, Version};
 use crate::invariant::enforce_in_tests;
 use crate::metrics::requests::Applied;
@@ -33,8 +37,6 @@ use crate::mvcc::State;
 use crate::mvcc::range::Values;
 use crate::os::fatal::stop_process;
 use crate::os::park::block_on;
-use crate::pin::Pins;
-use crate::rows::{Appended, CommitError, Event, NotNow, ReadError, Size, Storage, Ticket, load_before};
 use crate::threshold::Threshold;
 use crate::txn::REPLY_BYTES_MAX;
 use answers::{Answers, Forwarded};

@@ -1,10 +1,10 @@
 //! Connects `raftstore` to the driver: keeps events until the driver asks for them, and opens and receives copies of the whole store.
 
-use super::super::rowfiles::{self, Receiver, RowFiles};
+use super::rowfiles::{self, Receiver, RowFiles};
 use super::transfer::{Incoming, Outgoing};
+use crate::backend::interface::{Listener, PeerRequest};
 use crate::batch::Record;
 use crate::metrics::members::Members;
-use crate::rows::{Listener, PeerRequest};
 use raftstore::snapshot::{SnapshotSink, SnapshotSource};
 use raftstore::{Event, Measured, Request, Socket, StateMachine};
 use std::io;

@@ -4,11 +4,11 @@
 //! in 4 bytes: first one with all records, then those with the rows, in the order of their locations. Numbers are big endian. Pieces of
 //! the stream are cut without regard to where a batch ends.
 
-use super::super::rowfiles::{Applied, OpenError, Receiver};
+use super::rowfiles::{Applied, OpenError, Receiver};
+use crate::backend::interface::{RowReader, ScanFrom, check_copied, next_rows};
+use crate::backend::pin::Pin;
 use crate::batch::{Batch, LEVEL};
 use crate::mvcc::ReadView;
-use crate::pin::Pin;
-use crate::rows::{RowReader, ScanFrom, check_copied, next_rows};
 use crate::threshold::Threshold;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raftstore::snapshot::{CHUNK_BYTES_MAX, SnapshotSink, SnapshotSource};
@@ -152,8 +152,8 @@ impl SnapshotSink for Incoming {
 mod tests {
     use super::*;
     use crate::backend::memory;
+    use crate::backend::pin::Pins;
     use crate::batch::{Record, Row, Version};
-    use crate::pin::Pins;
     use std::time::Instant;
 
     #[test]

@@ -8,7 +8,7 @@ use super::address::Address;
 use super::connection::{Columns, Connection, Idle, quick};
 use super::failure::Failure;
 use super::{PATIENCE, RETRY_AFTER};
-use crate::rows::{Away, Deadlines};
+use crate::backend::interface::{Away, Deadlines};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::collections::HashMap;

@@ -8,7 +8,7 @@ use super::address::Address;
 use super::connection::{Columns, Connection, Value, quick};
 use super::failure::Failure;
 use super::fill::Filler;
-use crate::backend::go_kine::{KEPT, KineRow, Lives, RESERVE, TABLE, Unsound};
+use crate::backend::files::go_kine::{KEPT, KineRow, Lives, RESERVE, TABLE, Unsound};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

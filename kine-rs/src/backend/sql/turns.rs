@@ -12,10 +12,12 @@ use super::follow::Shared;
 use super::load::{self, Loaded, columns};
 use super::reader::{missing, pieces, values};
 use super::{PATIENCE, Place, REPORT_INTERVAL, RETRY_AFTER, schema};
+use crate::backend::interface::{
+    Appended, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, Ticket,
+};
 use crate::batch::{Batch, LEVEL, Location, Row, Version};
 use crate::mvcc::image::ImageId;
 use crate::os::fatal::stop_process;
-use crate::rows::{Appended, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, Ticket};
 use crate::threshold::Threshold;
 use bytes::Bytes;
 use std::cell::Cell;

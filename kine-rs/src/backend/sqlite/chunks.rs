@@ -5,7 +5,7 @@
 //! removals cheap, and leaves no page half empty. A chunk is never changed: where some of its rows are removed, the others
 //! become a chunk of their own.
 
-use crate::backend::format::{self, Record};
+use crate::backend::files::row_format::{self, Record};
 use crate::batch::{Location, Row, RowRef};
 use crate::threshold::Threshold;
 use rusqlite::types::Type;
@@ -18,7 +18,7 @@ const GAP_MAX: Threshold = Threshold::new(64, 4);
 
 /// Value that the checksums of rows begin with.
 fn seed() -> u32 {
-    format::seed(0)
+    row_format::seed(0)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +39,7 @@ impl Packer {
         if CHUNK_BYTES.is_exceeded(self.rows.len() + row.key.len() + row.value.len()) {
             self.finish(connection)?;
         }
-        format::put_row(&mut self.rows, seed(), row);
+        row_format::put_row(&mut self.rows, seed(), row);
         self.last = (row.version.location, row.version.mod_revision);
         Ok(())
     }
@@ -111,7 +111,7 @@ fn each_row<'a>(
 ) -> rusqlite::Result<bool> {
     let seed = seed();
     while !data.is_empty() {
-        let Some((Record::Row(row), size)) = format::read(seed, data) else {
+        let Some((Record::Row(row), size)) = row_format::read(seed, data) else {
             return Err(rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, Damaged(last).into()));
         };
         if !each(row) {

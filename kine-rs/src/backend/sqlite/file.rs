@@ -2,10 +2,10 @@
 //!
 //! Nothing is changed before the file is known to be ours and of a format that this release writes.
 
-use super::lock::LockError;
 use super::{APPLICATION_ID, FORMAT, VALUE_BYTES_MAX};
-use crate::backend::go_kine;
-use crate::backend::paths::{beside, directory_of, rows_directory, sync_directory};
+use crate::backend::files::go_kine;
+use crate::backend::files::lock::LockError;
+use crate::backend::files::paths::{beside, directory_of, rows_directory, sync_directory};
 use rusqlite::{Connection, ErrorCode, OpenFlags, config::DbConfig, ffi, limits::Limit};
 use std::fs::File;
 use std::path::{Path, PathBuf};

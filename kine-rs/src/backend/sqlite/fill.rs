@@ -8,11 +8,11 @@ use super::file::{
     OpenError, Owner, check_not_moved, check_owner, connect_to_unknown, create_directory, create_file,
     from_sqlite, open_file,
 };
-use super::lock::LockFile;
 use super::options::Options;
 use super::records;
 use super::tables::{PAGE_SIZE, create_tables};
-use crate::backend::paths::{beside, directory_of, sync_directory};
+use crate::backend::files::lock::LockFile;
+use crate::backend::files::paths::{beside, directory_of, sync_directory};
 use crate::batch::{Record, RowRef, Version};
 use rusqlite::Connection;
 use rustix::fs::{Advice, fadvise};

@@ -11,9 +11,9 @@
 use super::chunks;
 use super::file::OpenError;
 use super::records::{compact_revision, meta};
-use crate::backend::image_files::ImageFiles;
-use crate::backend::paths::beside;
-use crate::backend::replay::Gap;
+use crate::backend::files::image_files::ImageFiles;
+use crate::backend::files::paths::beside;
+use crate::backend::files::replay::Gap;
 use crate::batch::{Bucket, StoredRecord};
 use crate::mvcc::image::{ImageError, ImageId};
 use crate::mvcc::{Known, Location, State, Version};

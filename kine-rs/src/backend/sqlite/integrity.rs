@@ -6,7 +6,7 @@
 use super::blocks::read_in_blocks;
 use super::file::{check_integrity, connect};
 use super::index::{Unusable, compare};
-use crate::backend::image_files::ImageFiles;
+use crate::backend::files::image_files::ImageFiles;
 use crate::mvcc::State;
 use crate::os::fatal::stop_process;
 use crate::os::priority;

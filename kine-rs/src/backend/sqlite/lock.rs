@@ -1,55 +1,7 @@
-//! One process per database: an advisory lock on `<database>.lock`, whose content names the owner.
-//!
-//! The lock belongs to the open file, so it goes with the process however it ends; the file itself stays.
+//! SQLite's write lock, which other programs can hold.
 
 use rusqlite::{Connection, ErrorCode};
-use rustix::fs::{FlockOperation, flock};
-use std::fs::File;
-use std::io::Read;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
-
-pub struct LockFile {
-    _file: File,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum LockError {
-    #[error("database {database} is in use by {owner}; stop that process or use another path")]
-    Held { database: PathBuf, owner: String },
-    #[error("lock file {path}: {error}")]
-    Io { path: PathBuf, error: std::io::Error },
-}
-
-impl LockFile {
-    pub fn acquire(database: &Path) -> Result<Self, LockError> {
-        let path = super::beside(database, ".lock");
-        let failed = |error| LockError::Io { path: path.clone(), error };
-        let mut file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(&path)
-            .map_err(failed)?;
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => {
-                let mut owner = String::new();
-                file.read_to_string(&mut owner).map_err(failed)?;
-                return Err(LockError::Held { database: database.into(), owner: owner.trim().to_owned() });
-            }
-            Err(error) => return Err(failed(error.into())),
-        }
-        let executable = std::env::current_exe().unwrap_or_default();
-        let owner = format!("process {} ({})\n", std::process::id(), executable.display());
-        // Overwritten in place, because a store must start on a full disk, too.
-        file.write_all_at(owner.as_bytes(), 0).map_err(failed)?;
-        file.set_len(owner.len() as u64).map_err(failed)?;
-        Ok(LockFile { _file: file })
-    }
-}
+use std::path::Path;
 
 /// Begins a transaction that writes. While another program holds the write lock nothing is lost, so this waits for it, until `gives_up` says
 /// that it is no longer worth it: then it returns SQLite's error.

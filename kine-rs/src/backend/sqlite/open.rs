@@ -7,7 +7,7 @@ use super::file::{
 use super::index::{self, image_record};
 use super::integrity::{IntegrityCheck, LoadedIndex, Pages};
 use super::load::{Loaded, load};
-use super::lock::{LockFile, begin_write};
+use super::lock::begin_write;
 use super::options::{Durable, Options, synchronous};
 use super::reader::SqliteReader;
 use super::records::meta;
@@ -16,6 +16,7 @@ use super::takeover::take_over;
 use super::upgrade::upgrade;
 use super::writer::SqliteWriter;
 use crate::apply::{Identity, Term};
+use crate::backend::files::lock::LockFile;
 use crate::backend::{Images, Opened, new_identity};
 use crate::batch::{Bucket, Location, StoredRecord};
 use crate::mvcc::State;

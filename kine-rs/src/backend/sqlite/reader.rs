@@ -3,8 +3,8 @@
 use super::blocks::read_in_blocks;
 use super::chunks;
 use super::file::connect;
+use crate::backend::interface::{ReadError, RowReader, ScanFrom};
 use crate::batch::{RowRef, Version};
-use crate::rows::{ReadError, RowReader, ScanFrom};
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use std::fs::File;
 use std::path::{Path, PathBuf};

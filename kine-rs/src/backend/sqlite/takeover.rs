@@ -8,7 +8,7 @@
 use super::file::{OpenError, check_integrity, connect, from_sqlite};
 use super::fill::Filler;
 use super::tables::{PAGE_SIZE, create_tables};
-use crate::backend::go_kine::{KEPT, KineRow, Lives, RESERVE, TABLE, Unsound};
+use crate::backend::files::go_kine::{KEPT, KineRow, Lives, RESERVE, TABLE, Unsound};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
 use std::collections::BTreeSet;

@@ -5,16 +5,19 @@ use super::chunks::{self, Packer};
 use super::file::is_full;
 use super::index::{GUARDS, image_record};
 use super::integrity::IntegrityCheck;
-use super::lock::{LockFile, begin_write, is_busy};
+use super::lock::{begin_write, is_busy};
 use super::options::{Durable, Options, synchronous};
 use super::reader::visit;
 use super::records;
-use crate::backend::go_kine::RESERVE;
-use crate::backend::paths::directory_of;
+use crate::backend::files::go_kine::RESERVE;
+use crate::backend::files::lock::LockFile;
+use crate::backend::files::paths::directory_of;
+use crate::backend::interface::{
+    Appended, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, copied,
+};
 use crate::batch::{Batch, Bucket, Location, StoredRecord, Version};
 use crate::mvcc::image::ImageId;
 use crate::os::space::Space;
-use crate::rows::{Appended, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, copied};
 use crate::threshold::Threshold;
 use bytes::Bytes;
 use rusqlite::hooks::Wal;

@@ -1,10 +1,10 @@
 //! The invariants between the driver's state and the structures that follow it: the stored rows, and the deadlines of leases.
 
 use super::Driver;
+use crate::backend::interface::{PASS_ROWS_MAX, ScanFrom};
 use crate::batch::Location;
 use crate::invariant::{Broken, ensure};
 use crate::mvcc::Known;
-use crate::rows::{PASS_ROWS_MAX, ScanFrom};
 
 impl Driver {
     /// Checks the index, and reads all rows. A sweep must not have removed one that is kept.

@@ -7,11 +7,11 @@
 //! Clients compare the hashes of all members, so whether there is one depends only on what every member has: on the keys and values
 //! before the compaction, and on how many compactions came after it.
 
+use crate::backend::interface::{PASS_BYTES_MAX, PASS_ROWS_MAX, ReadError, RowReader, ScanFrom};
+use crate::backend::pin::{Pin, PinLost, Pins};
 use crate::mvcc::State;
 use crate::mvcc::hash::Hasher;
 use crate::os::priority::yield_to_others;
-use crate::pin::{Pin, PinLost, Pins};
-use crate::rows::{PASS_BYTES_MAX, PASS_ROWS_MAX, ReadError, RowReader, ScanFrom};
 use crate::threshold::Threshold;
 use futures::FutureExt;
 use futures::future::Shared;

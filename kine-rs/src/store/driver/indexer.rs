@@ -10,11 +10,11 @@
 //! Owned by the driver, which shows it every durable state. The backend's `ImageStore` decides where images are kept. Images are
 //! written after a number of rows, not by a clock, so an idle store writes nothing.
 
+use crate::backend::interface::{ImageStore, Images};
 use crate::invariant::enforce;
 use crate::mvcc::image::ImageId;
 use crate::mvcc::{Location, State};
 use crate::os::priority;
-use crate::rows::{ImageStore, Images};
 use crate::threshold::Threshold;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -7,10 +7,10 @@
 //!
 //! Owned by the driver, which calls `step` after each batch.
 
+use crate::backend::interface::{CommitError, Rows};
 use crate::batch::Location;
 use crate::mvcc::{Garbage, State};
 use crate::os::priority;
-use crate::rows::{CommitError, Rows};
 use crate::threshold::Threshold;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 
@@ -174,9 +174,9 @@ impl Sweep {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::interface::{ScanFrom, Storage};
     use crate::backend::memory;
     use crate::batch::{Batch, Row, Version};
-    use crate::rows::{ScanFrom, Storage};
     use std::sync::Arc;
 
     /// Writes so many versions of one key.

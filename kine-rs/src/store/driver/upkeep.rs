@@ -5,12 +5,12 @@
 use super::indexer::Indexer;
 use super::sweep::{Pace, Progress};
 use super::{Driver, Load, answer};
+use crate::backend::interface::{CommitError, Storage};
 use crate::batch::Location;
 use crate::invariant::enforce_in_tests;
 use crate::mvcc::Garbage;
 use crate::mvcc::image::ImageId;
 use crate::os::fatal::stop_process;
-use crate::rows::{CommitError, Storage};
 use crate::threshold::Threshold;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -10,8 +10,8 @@ use super::history::{Block, History};
 use super::message::{CaughtUp, Create, Outcome};
 use super::queue::Queue;
 use super::recent::Entry;
+use crate::backend::interface::{Changeset, KeyChange, ReadError, Row, RowReader};
 use crate::mvcc::{ReadView, State, Version};
-use crate::rows::{Changeset, KeyChange, ReadError, Row, RowReader};
 use crate::store::cache::ValueCache;
 use crate::threshold::Threshold;
 use arc_swap::ArcSwap;
@@ -203,7 +203,7 @@ fn prev_kv(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rows::{RowRef, ScanFrom};
+    use crate::backend::interface::{RowRef, ScanFrom};
 
     struct Failing(fn() -> ReadError);
 

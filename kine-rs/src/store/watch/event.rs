@@ -2,7 +2,7 @@
 
 use super::budget::WatchBudget;
 use crate::apply::Identity;
-use crate::rows::KeyChange;
+use crate::backend::interface::KeyChange;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::{Message, length_delimiter_len};
 use proto::etcdserverpb::WatchResponse;

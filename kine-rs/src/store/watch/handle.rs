@@ -4,7 +4,7 @@ use super::budget::WatchBudget;
 use super::event::WatchRefusal;
 use super::message::{Create, HubCounts, HubMessage};
 use super::queue::Queue;
-use crate::rows::Changeset;
+use crate::backend::interface::Changeset;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, oneshot};

@@ -2,7 +2,7 @@
 
 use super::by_key::ByKey;
 use super::index::Watched;
-use crate::rows::{ReadError, Row, RowReader, ScanFrom};
+use crate::backend::interface::{ReadError, Row, RowReader, ScanFrom};
 use crate::threshold::Threshold;
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -3,7 +3,7 @@
 use super::event::WatchRefusal;
 use super::index::Watched;
 use super::queue::Queue;
-use crate::rows::Changeset;
+use crate::backend::interface::Changeset;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -3,8 +3,8 @@
 //! The store names an image by its random id once it is durable, so a file can't be taken for an older or newer one. Which of the two
 //! file names it has does not matter.
 
-use super::ImageStore;
 use super::paths::{directory_of, sync_directory};
+use crate::backend::ImageStore;
 use crate::mvcc::State;
 use crate::mvcc::image::{self, ImageError, ImageId};
 use crate::os::background::write_out;

@@ -7,8 +7,8 @@ use super::Options;
 use super::error::OpenError;
 use super::fill::{Filler, WriteSpeed};
 use super::segment;
-use crate::backend::format::{Applied, Commit, Header};
-use crate::backend::paths::{beside, directory_of, sync_directory};
+use crate::backend::files::paths::{beside, directory_of, sync_directory};
+use crate::backend::files::row_format::{Applied, Commit, Header};
 use crate::batch::{Batch, Location, Record, RowRef};
 use crate::mvcc::State;
 use crate::os::background;
@@ -215,7 +215,7 @@ fn remove(dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::rowfiles::{lock, open};
+    use crate::backend::raft::rowfiles::{lock, open};
     use std::sync::Arc;
     use std::time::{Duration, Instant};
 

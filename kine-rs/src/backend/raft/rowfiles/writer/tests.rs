@@ -1,7 +1,7 @@
 //! Random stores that are written, compacted, rewritten, cut off anywhere and opened again, beside a model that has every batch.
 
 use super::*;
-use crate::backend::rowfiles::{Opened, Receiver, WriteSpeed, lock, open};
+use crate::backend::raft::rowfiles::{Opened, Receiver, WriteSpeed, lock, open};
 use crate::batch::Row;
 use crate::mvcc::Garbage;
 use rand::rngs::StdRng;
@@ -206,7 +206,8 @@ impl Store {
                 assert_eq!(RowReader::load(&*files, &[live]).unwrap(), [values[&live.location].clone()]);
             }
         }
-        let scanned = files.scan(crate::rows::ScanFrom::Revision(state.revision), 100, 1 << 20).unwrap();
+        let scanned =
+            files.scan(crate::backend::interface::ScanFrom::Revision(state.revision), 100, 1 << 20).unwrap();
         assert!(scanned.iter().all(|row| row.version.mod_revision == state.revision), "{scanned:?}");
     }
 }
@@ -256,7 +257,8 @@ fn space_of_dead_rows_is_given_back_and_a_received_store_takes_the_place() {
     assert!(after.allocated < before / 20 && after.in_use <= after.allocated, "{before}: {after:?}");
     store.check();
     let mut receiver = Receiver::begin(&store.options, WriteSpeed::Gentle).unwrap();
-    let rows = store.files.scan(crate::rows::ScanFrom::Location(0), usize::MAX, usize::MAX).unwrap();
+    let rows =
+        store.files.scan(crate::backend::interface::ScanFrom::Location(0), usize::MAX, usize::MAX).unwrap();
     receiver.add(&Batch { records: store.state().records(), ..Batch::default() }).unwrap();
     receiver.add(&Batch { rows, ..Batch::default() }).unwrap();
     receiver.finish(Applied { index: store.state().index, term: 1 }).unwrap();

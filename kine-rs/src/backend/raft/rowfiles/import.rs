@@ -4,10 +4,10 @@ use super::Options;
 use super::error::OpenError;
 use super::fill::WriteSpeed;
 use super::receive::Receiver;
-use crate::backend::format::Applied;
+use crate::backend::files::row_format::Applied;
+use crate::backend::interface::{PASS_BYTES_MAX, ScanFrom, next_rows};
 use crate::backend::sqlite;
 use crate::batch::Batch;
-use crate::rows::{PASS_BYTES_MAX, ScanFrom, next_rows};
 use std::path::Path;
 
 /// Copies the database into the directory, durably. A crash before the end leaves everything as it was.

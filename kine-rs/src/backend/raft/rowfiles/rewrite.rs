@@ -10,8 +10,8 @@ use super::fill::{Filler, WriteSpeed};
 use super::segment::{self, Segment};
 use super::sync::Progress;
 use super::table::{Entry, Usage};
-use crate::backend::format::Commit;
-use crate::backend::paths::{directory_of, sync_directory};
+use crate::backend::files::paths::{directory_of, sync_directory};
+use crate::backend::files::row_format::Commit;
 use crate::mvcc::State;
 use crate::os::background;
 use crate::os::priority;
@@ -307,7 +307,7 @@ fn temporary(segment: &Segment) -> std::path::PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::format::Header;
+    use crate::backend::files::row_format::Header;
     use crate::batch::{RowRef, Version};
 
     #[test]

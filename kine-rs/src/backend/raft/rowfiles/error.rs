@@ -1,7 +1,8 @@
 //! Reasons why row files can't be opened.
 
-use crate::backend::format::FORMAT;
-use crate::backend::sqlite::{self, LockError};
+use crate::backend::files::lock::LockError;
+use crate::backend::files::row_format::FORMAT;
+use crate::backend::sqlite;
 use std::io;
 use std::path::{Path, PathBuf};
 

@@ -11,9 +11,9 @@ const ROWS_MAX: Threshold = Threshold::new(4096, 4);
 /// The history that the image and the rows make up has a gap. Only a state that is built from all rows tells which of them has the fault.
 #[derive(Debug, thiserror::Error)]
 #[error("the history of a key has a gap before revision {0}")]
-pub(super) struct Gap(i64);
+pub struct Gap(i64);
 
-pub(super) struct Replay {
+pub struct Replay {
     state: State,
     batch: Batch,
 }

@@ -11,12 +11,12 @@ use super::rewrite::Rewriter;
 use super::segment::{Segment, begin, name};
 use super::sync::{Request, Syncer};
 use super::{FILE_BYTES, Options};
-use crate::backend::format::{self, Applied, Commit, Header};
-use crate::backend::sqlite::LockFile;
+use crate::backend::files::lock::LockFile;
+use crate::backend::files::row_format::{self, Applied, Commit, Header};
+use crate::backend::interface::{CommitError, ReadError, RowReader, Rows, Size};
 use crate::batch::{Batch, Location, Record, Version};
 use crate::mvcc::State;
 use crate::mvcc::image::ImageId;
-use crate::rows::{CommitError, ReadError, RowReader, Rows, Size};
 use crate::threshold::Threshold;
 use bytes::Bytes;
 use raftstore::log::is_temporary;
@@ -118,12 +118,12 @@ impl RowWriter {
         for batch in batches {
             for row in &batch.rows {
                 let begin = self.buffer.len();
-                format::put_row(&mut self.buffer, self.current.seed, &row.into());
+                row_format::put_row(&mut self.buffer, self.current.seed, &row.into());
                 rows.push(Buffered { version: row.version, offset: begin as u64 });
                 next_location = row.version.location + 1;
             }
             for record in &batch.records {
-                format::put_stored(&mut self.buffer, self.current.seed, &record.to_stored());
+                row_format::put_stored(&mut self.buffer, self.current.seed, &record.to_stored());
             }
         }
         self.append(&rows, Commit { applied, next_location })
@@ -136,7 +136,7 @@ impl RowWriter {
 
     /// Writes the buffer, which has `rows`, and a commit behind it.
     fn append(&mut self, rows: &[Buffered], commit: Commit) -> Result<(), CommitError> {
-        format::put_commit(&mut self.buffer, self.current.seed, commit);
+        row_format::put_commit(&mut self.buffer, self.current.seed, commit);
         if let Err(error) = self.current.file.write_all_at(&self.buffer, self.offset) {
             // The part that was written must not be taken for records later.
             self.current.file.set_len(self.offset).map_err(failed)?;
@@ -208,7 +208,7 @@ impl Rows for RowWriter {
 
     fn name_image(&mut self, image: ImageId) -> Result<(), CommitError> {
         self.buffer.clear();
-        format::put_image(&mut self.buffer, self.current.seed, image);
+        row_format::put_image(&mut self.buffer, self.current.seed, image);
         self.append(&[], self.commit)?;
         self.image = Some(image);
         Ok(())

@@ -7,7 +7,7 @@
 use super::error::OpenError;
 use super::segment::{self, Segment};
 use super::writer::Tail;
-use crate::backend::format::{self, Commit, HEADER_BYTES, Header, Record as Stored, Trailer};
+use crate::backend::files::row_format::{self, Commit, HEADER_BYTES, Header, Record as Stored, Trailer};
 use crate::batch::{Record, StoredRecord};
 use crate::mvcc::image::ImageId;
 use crate::threshold::Threshold;
@@ -50,14 +50,14 @@ impl<'s> Scanner<'s> {
         loop {
             // The padding after the last record may be missing.
             self.at = self.at.min(self.buffer.len());
-            if self.buffer.len() - self.at >= format::record_bytes(&self.buffer[self.at..]) {
+            if self.buffer.len() - self.at >= row_format::record_bytes(&self.buffer[self.at..]) {
                 break;
             }
             if !self.fill()? {
                 return Ok(None);
             }
         }
-        let Some((record, size)) = format::read(self.segment.seed, &self.buffer[self.at..]) else {
+        let Some((record, size)) = row_format::read(self.segment.seed, &self.buffer[self.at..]) else {
             return Ok(None);
         };
         self.at += size;
@@ -68,7 +68,7 @@ impl<'s> Scanner<'s> {
     /// Reads more; false at the end.
     fn fill(&mut self) -> io::Result<bool> {
         let left = self.buffer.len() - self.at;
-        let wanted = format::record_bytes(&self.buffer[self.at..]).max(READ_BYTES.get()) as u64;
+        let wanted = row_format::record_bytes(&self.buffer[self.at..]).max(READ_BYTES.get()) as u64;
         let size = wanted.min(self.end.saturating_sub(self.offset)) as usize;
         if size <= left {
             return Ok(false);

@@ -5,8 +5,8 @@
 //! nothing after it counts as durable, and the log keeps it.
 
 use super::segment::Segment;
-use crate::backend::format::Commit;
-use crate::backend::paths::directory_of;
+use crate::backend::files::paths::directory_of;
+use crate::backend::files::row_format::Commit;
 use crate::os::background::write_out;
 use crate::os::fatal::stop_process;
 use raftstore::log::is_temporary;

@@ -8,15 +8,16 @@ use super::segment::{self, Segment};
 use super::writer::{RowWriter, Tail};
 use super::{Options, import};
 use crate::backend::Images;
-use crate::backend::format::{Header, Record as Stored};
+use crate::backend::files::image_files::ImageFiles;
+use crate::backend::files::lock::LockFile;
+use crate::backend::files::replay::{Gap, Replay};
+use crate::backend::files::row_format::{Header, Record as Stored};
 use crate::backend::gaps::compact_past_gaps;
-use crate::backend::image_files::ImageFiles;
-use crate::backend::replay::{Gap, Replay};
-use crate::backend::sqlite::{self, LockFile};
+use crate::backend::interface::{ReadError, RowReader, ScanFrom};
+use crate::backend::sqlite;
 use crate::batch::{Location, Record, RowRef};
 use crate::mvcc::image::{ImageError, ImageId};
 use crate::mvcc::{Rebuild, State};
-use crate::rows::{ReadError, RowReader, ScanFrom};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -81,7 +82,10 @@ pub fn open(
 /// The first file of a new store.
 fn begin(dir: &Path) -> io::Result<Recovered> {
     let state = State::default();
-    let commit = crate::backend::format::Commit { next_location: state.next_location, ..Default::default() };
+    let commit = crate::backend::files::row_format::Commit {
+        next_location: state.next_location,
+        ..Default::default()
+    };
     let header = Header { id: rand::random(), sequence: 1, first: state.next_location };
     let records = state.records();
     let (segment, offset) = segment::begin(dir, header, &records, None, commit)?;

@@ -4,10 +4,10 @@
 //! one; `rewrite` replaces others. A reader keeps the file that it reads, whatever happens to its name.
 
 use super::segment::Segment;
-use crate::backend::format::HEADER_BYTES;
+use crate::backend::files::row_format::HEADER_BYTES;
+use crate::backend::interface::{ReadError, RowReader, ScanFrom, Size};
 use crate::batch::{Location, RowRef, Version};
 use crate::mvcc::State;
-use crate::rows::{ReadError, RowReader, ScanFrom, Size};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 

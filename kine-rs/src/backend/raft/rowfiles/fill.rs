@@ -1,7 +1,7 @@
 //! Writes a complete file, row after row: for rewritten files, and for stores that come from elsewhere.
 
 use super::segment::Segment;
-use crate::backend::format::{self, Commit, Header};
+use crate::backend::files::row_format::{self, Commit, Header};
 use crate::batch::RowRef;
 use crate::os::background::{begin_write_out, uncache, write_out};
 use crate::threshold::Threshold;
@@ -46,7 +46,7 @@ impl Filler {
     /// Adds a row to the buffer, which `flush` writes. Rows come in the order of their locations.
     pub fn row(&mut self, row: &RowRef<'_>) {
         let begin = self.bytes();
-        format::put_row(&mut self.buffer, self.segment.seed, row);
+        row_format::put_row(&mut self.buffer, self.segment.seed, row);
         self.segment.write(|table| table.push(self.segment.header.first, &row.version, begin));
     }
 
@@ -72,7 +72,7 @@ impl Filler {
 
     /// Completes the file, which takes the place of all files up to `replaces`. Its name is not durable yet.
     pub fn finish(mut self, commit: Commit, replaces: u64, fsync: bool) -> io::Result<Segment> {
-        format::put_commit(&mut self.buffer, self.segment.seed, commit);
+        row_format::put_commit(&mut self.buffer, self.segment.seed, commit);
         self.write()?;
         let Filler { segment, offset, .. } = self;
         segment.write(|table| table.extend_to(offset));

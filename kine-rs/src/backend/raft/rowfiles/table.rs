@@ -3,7 +3,7 @@
 //! Invariants: entries ascend by location and by offset. Each byte from the first row on counts for the row that it belongs to or follows,
 //! so `usage` adds up to these bytes. The table keeps dead rows until the file is rewritten, because it says what the disk has.
 
-use crate::backend::format::{ALIGNMENT, HEADER_BYTES, Trailer};
+use crate::backend::files::row_format::{ALIGNMENT, HEADER_BYTES, Trailer};
 use crate::batch::{Location, Version};
 use crate::invariant::{Broken, ensure};
 use std::ops::Range;

@@ -19,7 +19,7 @@ mod sync;
 mod table;
 mod writer;
 
-pub use super::format::Applied;
+pub use crate::backend::files::row_format::Applied;
 pub use error::OpenError;
 pub use files::RowFiles;
 pub use fill::WriteSpeed;
@@ -27,7 +27,7 @@ pub use open::{Opened, lock, open};
 pub use receive::{Receiver, is_set_aside, remove_received, set_aside};
 pub use writer::RowWriter;
 
-use super::paths::rows_directory;
+use crate::backend::files::paths::rows_directory;
 use crate::threshold::Threshold;
 use std::path::{Path, PathBuf};
 

@@ -7,10 +7,10 @@ pub use crate::apply::NotNow;
 pub use crate::batch::{Changeset, KeyChange, Row, RowRef};
 pub use kine_state::values::{ReadError, Recent, load_before};
 
+use super::pin::Pin;
 use crate::batch::{Batch, LEVEL, Location, Version};
 use crate::mvcc::image::ImageId;
 use crate::mvcc::{ReadView, State};
-use crate::pin::Pin;
 use crate::threshold::Threshold;
 use bytes::Bytes;
 use futures::future::BoxFuture;

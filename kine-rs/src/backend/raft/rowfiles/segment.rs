@@ -4,11 +4,11 @@
 //! grows.
 
 use super::table::{ENTRY_BYTES, Entry, Table};
-use crate::backend::format::{self, Commit, HEADER_BYTES, Header, Record, TRAILER_BYTES, Trailer};
+use crate::backend::files::row_format::{self, Commit, HEADER_BYTES, Header, Record, TRAILER_BYTES, Trailer};
+use crate::backend::interface::ReadError;
 use crate::batch::{Location, Record as StoreRecord, RowRef};
 use crate::invariant::enforce_in_tests;
 use crate::mvcc::image::ImageId;
-use crate::rows::ReadError;
 use crate::threshold::Threshold;
 use std::fs::File;
 use std::io;
@@ -43,7 +43,7 @@ impl Segment {
             header,
             path,
             file,
-            seed: format::seed(header.id),
+            seed: row_format::seed(header.id),
             is_sealed: AtomicBool::new(false),
             table: RwLock::default(),
         })
@@ -51,7 +51,7 @@ impl Segment {
 
     /// Opens a file whose header was read. Its table is empty unless the file is complete.
     pub fn open(path: &Path, file: File, header: Header) -> io::Result<(Segment, Option<Trailer>)> {
-        let seed = format::seed(header.id);
+        let seed = row_format::seed(header.id);
         let sealed = read_table(&file, seed)?;
         let (table, trailer) = match sealed {
             Some((table, trailer)) => (table, Some(trailer)),
@@ -167,7 +167,7 @@ impl Segment {
             let failed = |error: io::Error| ReadError::Io(format!("{}: {error}", self.path.display()));
             self.file.read_exact_at(&mut buffer, start).map_err(failed)?;
             for (number, span) in spans.iter().enumerate().take(last + 1).skip(done) {
-                match format::read(self.seed, &buffer[(span.start - start) as usize..]) {
+                match row_format::read(self.seed, &buffer[(span.start - start) as usize..]) {
                     Some((Record::Row(row), _)) => each(number, row),
                     _ => return Err(self.damaged(span.start)),
                 }
@@ -213,7 +213,7 @@ fn read_table(file: &File, seed: u32) -> io::Result<Option<(Table, Trailer)>> {
     }
     let mut bytes = vec![0; (length - trailer.records_end) as usize];
     file.read_exact_at(&mut bytes, trailer.records_end)?;
-    if !format::verifies(seed, &bytes) {
+    if !row_format::verifies(seed, &bytes) {
         return Ok(None);
     }
     let entries = bytes[..bytes.len() - TRAILER_BYTES].chunks_exact(ENTRY_BYTES).map(Entry::decode);
@@ -232,11 +232,11 @@ pub fn begin(
     let segment = Segment::create(dir.join(name(header.sequence)), header)?;
     let mut bytes = Vec::with_capacity(HEADER_BYTES);
     header.encode(&mut bytes);
-    records.iter().for_each(|record| format::put_stored(&mut bytes, segment.seed, &record.to_stored()));
+    records.iter().for_each(|record| row_format::put_stored(&mut bytes, segment.seed, &record.to_stored()));
     if let Some(image) = image {
-        format::put_image(&mut bytes, segment.seed, image);
+        row_format::put_image(&mut bytes, segment.seed, image);
     }
-    format::put_commit(&mut bytes, segment.seed, commit);
+    row_format::put_commit(&mut bytes, segment.seed, commit);
     segment.file.write_all_at(&bytes, 0)?;
     let end = bytes.len() as u64;
     segment.write(|table| table.extend_to(end));
