@@ -4,32 +4,14 @@
 //! plain endpoints. Every connection is a task of one set; a stop hands the leadership over, ends accepting, asks connections to finish,
 //! and closes the store last.
 
-mod accept;
-mod calls;
-mod comparison;
-mod descriptors;
-mod frames;
-pub mod gateway;
-mod gzip;
-mod hashed;
-mod health;
+mod grpc;
 mod http;
-mod keys;
-pub mod length;
-pub mod measured;
-mod pings;
-mod process;
-mod requests;
-mod scrape;
-mod service;
-mod services;
-mod stalls;
-#[cfg(test)]
-mod tests;
-mod tls;
-mod tunnel;
-mod turns;
-mod unread;
+mod http2;
+mod listen;
+mod members;
+
+pub use grpc::{length, measured};
+pub use http::gateway;
 
 use crate::about::About;
 use crate::api::Api;
@@ -46,21 +28,25 @@ use crate::os::{tcp_socket, unix_socket};
 use crate::store::auto_compaction::{self, AutoCompaction};
 use crate::store::budget::{Budget, Share};
 use crate::store::{Freshness, Store, StoreOptions, Threads};
-use accept::{Accept, Accepted, Places, is_true};
+use grpc::measured::Arrivals;
+use grpc::requests;
+use grpc::router::Router;
+use grpc::services::Client;
+use http2::coalesce;
+use http2::pings::Policed;
+use http2::stalls::{Draining, Tasks};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use measured::Arrivals;
-use pings::Policed;
-use service::Router;
-use services::Client;
-use stalls::{Draining, Tasks};
+use listen::accept::{Accept, Accepted, Places, is_true};
+use listen::tls::Acceptor;
+pub use listen::tls::{TlsError, is_cipher_suite, self_signed};
+use listen::{descriptors, tls};
+use members::{comparison, tunnel};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tls::Acceptor;
-pub use tls::{TlsError, is_cipher_suite, self_signed};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{Mutex, mpsc, watch};
@@ -514,7 +500,7 @@ impl Reception {
             .header_read_timeout(HANDSHAKE_TIMEOUT);
         let requests = client.connection.clone();
         let (router, taken_over) = self.router.of_client(client);
-        let (stream, turns) = turns::gather(stream);
+        let (stream, turns) = coalesce::gather(stream);
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), router);
         tokio::pin!(connection);
         let result = loop {

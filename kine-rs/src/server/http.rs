@@ -2,10 +2,13 @@
 //!
 //! Called by `service` for everything that is not gRPC. Texts and statuses are etcd's.
 
+pub mod gateway;
 mod health;
+mod process;
+mod scrape;
+pub mod unread;
 
-use super::scrape::scrape;
-use super::tunnel;
+use super::members::tunnel;
 use crate::about::minor_release;
 use crate::api::Api;
 use crate::config::Http;
@@ -15,6 +18,7 @@ use ::http::header::{
 };
 use ::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use rustix::process::{Resource, getrlimit};
+use scrape::scrape;
 use tonic::body::Body;
 
 pub const JSON: &str = "application/json";

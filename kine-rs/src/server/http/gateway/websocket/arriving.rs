@@ -4,7 +4,7 @@
 //! to the next. Small messages are not counted, as everywhere. The connection ends if there is no memory for a message, or if the client
 //! does not finish it.
 
-use crate::server::measured::Arrivals;
+use crate::server::grpc::measured::Arrivals;
 use crate::store::budget::{GrowingReserve, Share};
 use bytes::Bytes;
 use std::io;

@@ -1,14 +1,14 @@
 //! gRPC calls of one connection: counted, measured, and answered by this member or by the leader.
 
 use super::gzip::Compressed;
-use super::keys;
+use super::kv;
 use super::measured::{Arrivals, Received, Sent};
 use super::requests::Admitted;
 use super::services::{Attached, Client, ResponseFuture, Services, attach};
-use super::tunnel;
 use crate::api::Api;
 use crate::api::error::{NO_LEADER_IN_CLUSTER, NOT_ON_LEARNER};
 use crate::metrics::grpc::{Call, Method};
+use crate::server::members::tunnel;
 use ::http::{HeaderMap, HeaderName, Request, Response};
 use futures::future::BoxFuture;
 use std::future::Future;
@@ -121,7 +121,7 @@ impl Calls {
     fn serializable_range(&self, request: Request<Received>, attached: Attached) -> ResponseFuture {
         let services = self.services.clone();
         Box::pin(async move {
-            match keys::whole(request).await {
+            match kv::whole(request).await {
                 Ok((request, _)) if tunnel::is_serializable(&request) => {
                     services.route(request.map(Received::from), attached).await
                 }
@@ -151,14 +151,14 @@ impl Calls {
                 let (services, group) = (self.services.clone(), group.clone());
                 Box::pin(async move {
                     // The request stays in memory until it is answered.
-                    let (request, _reserved) = match keys::whole(request).await {
+                    let (request, _reserved) = match kv::whole(request).await {
                         Ok((request, _)) if tunnel::only_reads(&request) => {
                             return services.route(request.map(Received::from), attached).await;
                         }
                         Ok(whole) => whole,
                         Err(status) => return Ok(attach(status.into_http(), attached)),
                     };
-                    if let Err(status) = keys::check(&services.api, &request).await {
+                    if let Err(status) = kv::check(&services.api, &request).await {
                         return Ok(attach(status.into_http(), attached));
                     }
                     Ok(attach(tunnel::answer(&services, &group, request).await, attached))

@@ -1,7 +1,5 @@
 //! Members of two releases in one group.
 
-use super::App;
-use super::services::Services;
 use super::tunnel::ToLeader;
 use crate::api::Api;
 use crate::api::caller::Credentials;
@@ -11,6 +9,8 @@ use crate::auth::{AccountChange, Caller};
 use crate::backend::{Endpoint, RaftOptions};
 use crate::batch::{LEVEL, RequestId, SessionChange};
 use crate::config::{Config, Listen};
+use crate::server::App;
+use crate::server::grpc::services::Services;
 use crate::store::driver::answers::Forwarded;
 use crate::store::lease::Checkpoint;
 use crate::store::{FORWARDED, ProposeError, Store};

@@ -161,8 +161,8 @@ fn malformed() -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::gateway::deadline::Deadline;
-    use crate::server::measured::Sent;
+    use crate::server::grpc::measured::Sent;
+    use crate::server::http::gateway::deadline::Deadline;
     use http_body::Frame;
     use http_body_util::StreamBody;
     use prost::Message;

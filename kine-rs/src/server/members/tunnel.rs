@@ -5,9 +5,6 @@
 //! again, so a client notices a change of the leader only by the time it takes.
 
 use super::hashed::Hashed;
-use super::length::HEADER_BYTES;
-use super::measured::{Received, Sent};
-use super::services::Services;
 use crate::about::About;
 use crate::api::Api;
 use crate::api::caller::{CertificateName, Credentials, IdentifiedUser, certificate_name};
@@ -21,6 +18,9 @@ use crate::apply::Command;
 use crate::auth::Caller;
 use crate::backend::interface::PeerRequest;
 use crate::batch::RequestId;
+use crate::server::grpc::length::HEADER_BYTES;
+use crate::server::grpc::measured::{Received, Sent};
+use crate::server::grpc::services::Services;
 use crate::store::budget::{Exhausted, UNCOUNTED_BYTES_MAX};
 use crate::store::driver::answers::Forwarded;
 use crate::store::{FORWARDED, Store};

@@ -1,8 +1,8 @@
 //! JSON values <-> gRPC messages: `Values` are taken from a client's body, `Messages` from a call's.
 
 use super::deadline::Deadline;
-use crate::server::length::HEADER_BYTES;
-use crate::server::measured::{Arrivals, Sent, UNFINISHED};
+use crate::server::grpc::length::HEADER_BYTES;
+use crate::server::grpc::measured::{Arrivals, Sent, UNFINISHED};
 use crate::store::budget::{GrowingReserve, UNCOUNTED_BYTES_MAX};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::Stream;

@@ -4,7 +4,7 @@
 //! since the last time this happened are asked to go. So a client that only opens connections can't keep others out for
 //! long. An error of the listener itself is followed by a pause, never by an endless loop.
 
-use super::{Bound, Reception};
+use crate::server::{Bound, Reception};
 use raftstore::Socket;
 use std::io;
 use std::net::SocketAddr;

@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn the_documentation_has_every_method_with_its_paths() {
-        let page = include_str!("../../../../docs/reference/etcd-api.md");
+        let page = include_str!("../../../../../docs/reference/etcd-api.md");
         let (_, page) = page.split_once("## Calls").expect("a section");
         let page = page.split("\n## ").next().expect("split yields at least one part");
         let mut documented = Vec::new();

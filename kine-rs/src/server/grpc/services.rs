@@ -1,7 +1,7 @@
 //! The gRPC services for one connection, by their names.
 
 use super::health::{self, Serving};
-use super::keys;
+use super::kv;
 use super::measured::{Received, Sent};
 use super::requests::{Admitted, Connection};
 use crate::api::caller::CertificateName;
@@ -109,7 +109,7 @@ impl Services {
         match service {
             "etcdserverpb.KV" => {
                 let api = self.kv.clone();
-                Box::pin(async move { Ok(encoded(keys::call(&api, request).await, attached)) })
+                Box::pin(async move { Ok(encoded(kv::call(&api, request).await, attached)) })
             }
             "etcdserverpb.Watch" => answer(self.watch.clone().call(request), attached),
             "etcdserverpb.Lease" => answer(self.lease.clone().call(request), attached),
@@ -171,7 +171,7 @@ where
         + 'static,
 {
     Box::pin(async move {
-        Ok(match keys::whole(request).await {
+        Ok(match kv::whole(request).await {
             Ok((request, held)) => {
                 let response = service.call(request.map(Received::from)).await?;
                 attach(response, attached).map(|body| body.keeping(held))

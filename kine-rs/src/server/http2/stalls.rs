@@ -4,8 +4,8 @@
 //! on its socket, which blocks all streams of the connection, the connection is closed (`Draining`). Both look at replies that hold memory
 //! of the budget only; watches and other streams have bounded queues of their own, and may be read as slowly as the client likes.
 
-use super::requests::Connection;
 use crate::api::reply::{HeldReply, Progress};
+use crate::server::grpc::requests::Connection;
 use std::cell::Cell;
 use std::io;
 use std::pin::{Pin, pin};

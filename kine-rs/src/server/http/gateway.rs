@@ -11,9 +11,9 @@ mod paths;
 mod transcode;
 pub mod wire;
 
-use super::calls::Calls;
-use super::http::{JSON, answer};
-use super::measured::Received;
+use super::{JSON, answer};
+use crate::server::grpc::calls::Calls;
+use crate::server::grpc::measured::Received;
 use ::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, TE};
 use ::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use bytes::Bytes;

@@ -1,0 +1,5 @@
+//! Listeners: their sockets and TLS, and the connections that they accept.
+
+pub mod accept;
+pub mod descriptors;
+pub mod tls;
