@@ -12,7 +12,6 @@ pub mod auth;
 pub mod backend;
 pub mod cli;
 pub mod config;
-pub mod conversion;
 pub mod embed;
 pub mod metrics;
 pub mod mvcc;
@@ -20,7 +19,6 @@ pub mod server;
 pub mod snapshot;
 pub mod store;
 
-mod describe;
 mod os;
 
 pub use kine_bbolt as bbolt;
@@ -31,4 +29,5 @@ use kine_state::permit;
 // Shorter paths of modules that are in folders.
 pub use backend::interface as rows;
 pub use cli::{flags, logs};
+pub use snapshot::conversion;
 pub use store::{auto_compaction, budget, lease, watch};

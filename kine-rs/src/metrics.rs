@@ -5,6 +5,7 @@
 //! belongs to one server.
 
 pub mod database;
+pub(crate) mod describe;
 pub mod grpc;
 pub mod members;
 pub mod requests;

@@ -4,6 +4,7 @@
 //! all rows, then the rows. Memory is one piece, whatever the store's size. The Snapshot RPC pulls the pieces at the pace
 //! of its client, and is one ahead of it at most. `restore` is the way back.
 
+pub mod conversion;
 mod etcd_dir;
 mod fields;
 mod restore;

@@ -7,7 +7,7 @@
 use super::Api;
 use super::reply::{Counts, Encoded, Outline};
 use crate::about::SlowRequests;
-use crate::describe;
+use crate::metrics::describe;
 use crate::metrics::requests::Kind;
 use crate::txn::is_read_only;
 use prost::Message;

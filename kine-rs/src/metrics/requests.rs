@@ -2,10 +2,10 @@
 //!
 //! Handles are resolved at the first use of a kind; each request costs two readings of the clock and one update of a histogram.
 
+use super::describe;
 use super::{Metrics, counter, histogram_opts, register};
 use crate::apply::{ApplyError, Command, Reply};
 use crate::auth::AccountChange;
-use crate::describe;
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
