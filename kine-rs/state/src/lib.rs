@@ -10,6 +10,8 @@ pub mod batch;
 pub mod invariant;
 pub mod mvcc;
 pub mod permit;
+#[cfg(feature = "status")]
+pub mod status;
 pub mod threshold;
 pub mod txn;
 pub mod values;
