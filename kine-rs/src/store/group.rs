@@ -1,0 +1,92 @@
+//! The store as a member of a raft group: its role, its leader, and requests of other members. Each answer also holds without a group.
+
+use super::Store;
+use crate::backend::interface::PeerRequest;
+use crate::batch::LEVEL;
+use crate::metrics::members::Members;
+use std::future::pending;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Time for a member with a full disk to show what the leader has answered.
+const FULL_PATIENCE: Duration = Duration::from_millis(100);
+/// Elections without a leader after which streams end whose clients want one, as in etcd.
+const LOST_AFTER_ELECTIONS: u32 = 3;
+
+impl Store {
+    /// Waits until this member shows what the leader has answered at this place in the log. With a full disk it may never do, so the wait
+    /// is short then.
+    pub async fn absorbed(&self, index: u64) {
+        if self.view().index < index {
+            let absorbed = self.inner.signals.absorbed(index);
+            if self.inner.gauges.disk_full.load(Ordering::Relaxed) {
+                tokio::time::timeout(FULL_PATIENCE, absorbed).await.ok();
+            } else {
+                absorbed.await;
+            }
+        }
+    }
+
+    /// Requests of other members; `None` after the first call.
+    pub fn peer_requests(&self) -> Option<mpsc::Receiver<PeerRequest>> {
+        self.inner.peer_requests.lock().expect("no holder of the requests panics").take()
+    }
+
+    /// The raft group that replicates the store; `None`: there is none.
+    pub fn group(&self) -> Option<&raftstore::Handle> {
+        self.inner.group.as_ref().map(|group| &group.handle)
+    }
+
+    /// True if this member gets the log but does not vote.
+    pub fn is_learner(&self) -> bool {
+        let own = self.inner.identity.member_id;
+        self.group().is_some_and(|group| group.membership().member(own).is_some_and(|member| member.learner))
+    }
+
+    /// Kinds of records that this member of a group knows.
+    pub fn level(&self) -> u32 {
+        self.inner.group.as_ref().map_or(LEVEL, |group| group.level)
+    }
+
+    /// True if a leader is known: always, if the store is not replicated.
+    pub fn has_leader(&self) -> bool {
+        self.inner.group.as_ref().is_none_or(|group| *group.has_leader.borrow())
+    }
+
+    /// Completes when no leader is known.
+    pub async fn leaderless(&self) {
+        let Some(group) = &self.inner.group else { return pending().await };
+        let mut has_leader = group.has_leader.clone();
+        // The channel ends with the store.
+        has_leader.wait_for(|has_leader| !has_leader).await.ok();
+    }
+
+    /// Completes when no leader has been known for three elections.
+    pub fn leader_lost(&self) -> impl Future<Output = ()> + Send + 'static {
+        let group = self.inner.group.as_ref();
+        let group = group.map(|group| (group.has_leader.clone(), group.election * LOST_AFTER_ELECTIONS));
+        async move {
+            let Some((mut has_leader, patience)) = group else { return pending().await };
+            // The channel ends with the store.
+            while has_leader.wait_for(|has_leader| !has_leader).await.is_ok() {
+                let found =
+                    tokio::time::timeout(patience, has_leader.wait_for(|has_leader| *has_leader)).await;
+                if found.is_err() {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Connections to the members' addresses from callers who are no members. They are closed once this is dropped.
+    pub fn strangers(&self) -> Option<mpsc::Receiver<raftstore::Socket>> {
+        let group = self.inner.group.as_ref()?;
+        group.strangers.lock().expect("no holder of the connections panics").take()
+    }
+
+    /// Metrics of a member of a raft group; `None`: the store is not replicated.
+    pub fn member_metrics(&self) -> Option<&Members> {
+        self.inner.group.as_ref().map(|group| &*group.metrics)
+    }
+}

@@ -1,0 +1,140 @@
+//! Leases as the API uses them: renewals and the time left, and the thread that revokes leases when they expire.
+
+use super::driver::{AnswerAt, Proposal, QueuedBytes, Waiting};
+use super::lease::{CHECKPOINTS_TOGETHER_MAX, Checkpoint, Due, Lessor, Remaining, TTL_MIN_SECONDS, Task};
+use super::{Freshness, Inner, ProposeError, Store, Unavailable};
+use crate::apply::{ApplyError, Command};
+use crate::auth::Caller;
+use crate::backend::interface::{Deadlines, NotNow};
+use crate::metrics::Metrics;
+use crate::mvcc::Granted;
+use crate::os::park::block_on;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+
+/// Time for which a leader renews leases without asking a quorum again. If another member leads by then, a lease can end too early by this
+/// time. etcd's leader doesn't ask at all.
+const CONFIRMED_FOR: Duration = Duration::from_millis(100);
+
+impl Store {
+    pub fn lessor(&self) -> &Lessor {
+        &self.inner.lessor
+    }
+
+    /// Renews a lease; its time to live, or `None` when it does not exist or is over.
+    pub async fn renew_lease(&self, id: i64) -> Result<Option<i64>, ProposeError> {
+        let Inner { lessor, deadlines, .. } = &*self.inner;
+        let Some(deadlines) = deadlines else {
+            // The others may have a new leader, which knows nothing of this renewal and would end the lease too early.
+            if !self.is_confirmed().await || !self.leads() {
+                return Err(ApplyError::NotNow(NotNow::NoLeader).into());
+            }
+            if let Some(Granted { ttl, grant, .. }) = lessor.with_checkpoint(id) {
+                // First, or a new leader would go by the old checkpoint, and end a lease that has been renewed.
+                let renewed = Command::LeaseCheckpoint(vec![Checkpoint { id, grant, left_seconds: ttl }]);
+                self.propose(Caller::Server, renewed).await?;
+            }
+            return Ok(lessor.renew(id, Instant::now()));
+        };
+        let Some(granted) = self.granted(id).await? else { return Ok(None) };
+        let is_renewed = deadlines.renew(id, granted.ttl).await.map_err(|_| Unavailable)?;
+        if is_renewed {
+            lessor.extend(id, Duration::from_secs(granted.ttl as u64), Instant::now());
+        }
+        Ok(is_renewed.then_some(granted.ttl))
+    }
+
+    /// True if a quorum confirms that this process leads, or did so less than `CONFIRMED_FOR` ago.
+    async fn is_confirmed(&self) -> bool {
+        let confirmed = || self.inner.confirmed.lock().expect("no holder of a time panics");
+        let asked = Instant::now();
+        if confirmed().is_some_and(|at| at.elapsed() < CONFIRMED_FOR) {
+            return true;
+        }
+        if self.read(Freshness::Linearizable).await.is_err() {
+            return false;
+        }
+        *confirmed() = Some(asked);
+        true
+    }
+
+    /// The shortest time to live of a lease.
+    pub fn ttl_min_seconds(&self) -> i64 {
+        self.inner.group.as_ref().map_or(TTL_MIN_SECONDS, |group| group.ttl_min_seconds)
+    }
+
+    /// Time left of a lease; `None` when it does not exist.
+    pub async fn lease_time(&self, id: i64) -> Result<Option<Remaining>, Unavailable> {
+        let Inner { lessor, deadlines, .. } = &*self.inner;
+        if let Some(deadlines) = deadlines
+            && self.granted(id).await?.is_some()
+            && let Some(left) = deadlines.left(id).await.map_err(|_| Unavailable)?
+        {
+            lessor.extend(id, left, Instant::now());
+        }
+        Ok(lessor.remaining(id, Instant::now()))
+    }
+
+    /// A lease that was granted, maybe by another process a moment ago.
+    async fn granted(&self, id: i64) -> Result<Option<Granted>, Unavailable> {
+        match self.view().lease(id) {
+            Some(granted) => Ok(Some(granted)),
+            None => Ok(self.read(Freshness::Linearizable).await?.lease(id)),
+        }
+    }
+}
+
+/// Keeps the leases that were not renewed through another process.
+fn over(lessor: &Lessor, deadlines: Option<&dyn Deadlines>, mut due: Vec<Due>) -> Vec<Due> {
+    let Some(deadlines) = deadlines else { return due };
+    let ended = futures::future::join_all(due.iter().map(|due| deadlines.end(due.id)));
+    let mut ended = block_on(ended, None).expect("there is no time limit").into_iter();
+    due.retain(|due| match ended.next() {
+        Some(Ok(None)) => true,
+        Some(Ok(Some(left))) => {
+            lessor.extend(due.id, left, Instant::now());
+            false
+        }
+        // The lessor names the lease again.
+        Some(Err(_)) | None => false,
+    });
+    due
+}
+
+/// Revokes leases whose time is over, and stores checkpoints of others, by ordinary commands.
+pub(super) fn expire(
+    lessor: &Lessor,
+    deadlines: Option<&dyn Deadlines>,
+    mailbox: &mpsc::Sender<Proposal>,
+    waiting: &Arc<Waiting>,
+    metrics: &Metrics,
+) {
+    while let Some(task) = lessor.wait() {
+        let commands: Vec<Command> = match task {
+            Task::Expire(due) => {
+                let over = over(lessor, deadlines, due);
+                metrics.leases.expired.inc_by(over.len() as u64);
+                over.into_iter().map(|Due { id, grant }| Command::LeaseExpire { id, grant }).collect()
+            }
+            Task::Checkpoint(leases) => leases
+                .chunks(CHECKPOINTS_TOGETHER_MAX)
+                .map(|leases| Command::LeaseCheckpoint(leases.to_vec()))
+                .collect(),
+        };
+        for command in commands {
+            let weight = QueuedBytes::add(waiting, &command, usize::MAX).expect("no bound is given");
+            let revoke = Proposal {
+                caller: Caller::Server,
+                command,
+                reply: None,
+                weight,
+                answer: AnswerAt::Commit,
+                forwarded: None,
+            };
+            if mailbox.blocking_send(revoke).is_err() {
+                return;
+            }
+        }
+    }
+}
