@@ -4,7 +4,8 @@
 //! since the last time this happened are asked to go. So a client that only opens connections can't keep others out for
 //! long. An error of the listener itself is followed by a pause, never by an endless loop.
 
-use crate::server::{Bound, Reception};
+use super::bind::Bound;
+use super::connection::Reception;
 use raftstore::Socket;
 use std::io;
 use std::net::SocketAddr;
