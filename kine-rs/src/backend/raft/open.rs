@@ -1,0 +1,255 @@
+//! Opening a member: its log, its rows, and their repair from other members. Also makes the rows of a member that has never started.
+
+use super::mailbox::Mailbox;
+use super::rowfiles;
+use super::rowfiles::{Applied, Receiver, RowFiles, WriteSpeed};
+use super::{Options, Replicated};
+use crate::apply::{Identity, Term};
+use crate::backend::files::lock::LockFile;
+use crate::backend::files::paths::directory_of;
+use crate::backend::interface::ReadOrder;
+use crate::backend::{Group, Opened};
+use crate::metrics::members::Members;
+use crate::mvcc::State;
+use crate::os::{tcp_socket, unix_socket};
+use crate::threshold;
+use raftstore::vfs::Disk;
+use raftstore::{Address, Handle, Role};
+use std::collections::VecDeque;
+use std::io;
+use std::net::ToSocketAddrs;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+
+/// Connections from callers that are not members, to the addresses for members, which may wait for the server. Further ones are closed.
+const STRANGERS_MAX: usize = 64;
+
+/// The member that a log directory belongs to; `None`: it never belonged to a group.
+pub fn identity(log_dir: &Path) -> io::Result<Option<raftstore::identity::Identity>> {
+    if !log_dir.exists() {
+        return Ok(None);
+    }
+    raftstore::identity::Identity::read(&Disk::open(log_dir)?)
+}
+
+/// Marks the directory as one that joins a group. From now on it can't found one, not even after a crash.
+pub fn mark_joining(log_dir: &Path) -> io::Result<()> {
+    raftstore::start::mark_joining(&Disk::open(log_dir)?)
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error(transparent)]
+    Rows(#[from] rowfiles::OpenError),
+    #[error(transparent)]
+    Log(#[from] raftstore::OpenStoreError),
+    #[error("the identity of this member can't be read: {0}")]
+    Identity(#[from] io::Error),
+    #[error("can't listen on {url} for the other members: {error}")]
+    Listen { url: String, error: io::Error },
+}
+
+pub fn open(options: &Options) -> Result<Opened, OpenError> {
+    let rows = rowfiles::Options::beside(&options.database, options.fsync);
+    let files = Arc::<RowFiles>::default();
+    let lock = rowfiles::lock(&rows.dir)?;
+    rowfiles::remove_received(&rows.dir)?;
+    let bind = |url: &String| match bind(url) {
+        Err(error) if options.may_be_unreachable && error.kind() == io::ErrorKind::AddrInUse => {
+            tracing::warn!(url, "another process listens there: other members can't reach this one");
+            None
+        }
+        bound => Some(bound.map_err(|error| OpenError::Listen { url: url.clone(), error })),
+    };
+    let config = raftstore::Config {
+        dir: options.log_dir.clone(),
+        start: options.start.clone(),
+        force_new_cluster: options.force_new_cluster,
+        heartbeat: options.heartbeat,
+        election: options.election,
+        listeners: options.listen.iter().filter_map(bind).collect::<Result<_, _>>()?,
+        tls: options.tls.clone(),
+        learners_max: options.learners_max,
+        connected_for: options.connected_for,
+    };
+    let (opened, applied, log) =
+        if let Some(raftstore::identity::Identity::Member(_)) = identity(&options.log_dir)? {
+            // The log says what the rows must have.
+            let log = open_log(config)?;
+            let (opened, applied) = open_rows(options, &rows, &files, lock, &log)?;
+            (opened, applied, log)
+        } else {
+            // A database that can't be taken over must leave no log.
+            let opened = rowfiles::open(&rows, &options.database, files.clone(), lock, 0)?;
+            let applied = applied(&opened.state);
+            (opened, Some(applied), open_log(config)?)
+        };
+    let rowfiles::Opened { writer, state, images } = opened;
+    let metrics = Arc::<Members>::default();
+    let (has_leader, leader) = watch::channel(false);
+    let (stranger, strangers) = mpsc::channel(STRANGERS_MAX);
+    let mailbox = Arc::new(Mailbox::new(rows.clone(), files.clone(), metrics.clone(), stranger));
+    let group = log.start(applied, mailbox.clone())?;
+    let store = group.clone();
+    files.on_damage(move |damage| store.damaged(damage.to_owned()));
+    let identity = Identity {
+        cluster_id: group.cluster_id(),
+        member_id: group.member_id(),
+        term: Term::new(state.term),
+    };
+    let mut storage = Replicated {
+        group: group.clone(),
+        mailbox,
+        database: options.database.clone(),
+        log_dir: options.log_dir.clone(),
+        removal: options.removal.clone(),
+        options: rows,
+        rows: Some(writer),
+        files: files.clone(),
+        role: Role::NoLeader { term: state.term },
+        leader: 0,
+        has_leader,
+        term: identity.term.clone(),
+        metrics: metrics.clone(),
+        appended: VecDeque::new(),
+        events: VecDeque::new(),
+        unstored: Vec::new(),
+        unreported_bytes: 0,
+        is_full: false,
+        free_bytes: u64::MAX,
+        watched_at: None,
+        synced: 0,
+        is_alone: false,
+        own_level: options.level,
+        level: 0,
+    };
+    storage.know(&group.membership());
+    let reads: Arc<dyn ReadOrder> = Arc::new(Reads(group.clone()));
+    Ok(Opened {
+        storage: Box::new(storage),
+        reader: files,
+        state,
+        identity,
+        images: Some(images),
+        reads: Some(reads),
+        deadlines: None,
+        metrics: Some(metrics.registry.clone()),
+        group: Some(Group {
+            handle: group,
+            level: options.level,
+            has_leader: leader,
+            election: options.election,
+            ttl_min_seconds: ttl_min_seconds(options.heartbeat, options.election),
+            metrics,
+            strangers: Mutex::new(Some(strangers)),
+        }),
+    })
+}
+
+/// With small thresholds the log is small, too: it forgets entries soon, and a member that was down needs a snapshot.
+fn open_log(config: raftstore::Config) -> Result<raftstore::Stopped, raftstore::OpenStoreError> {
+    const SMALL_SEGMENT_BYTES: usize = 64 << 10;
+    let segment_bytes =
+        if threshold::are_small() { SMALL_SEGMENT_BYTES } else { raftstore::log::SEGMENT_BYTES };
+    raftstore::open_with_segments(config, segment_bytes)
+}
+
+/// Makes the rows of a member that has never started, of what `fill` puts into them. Its first start founds a group with them.
+pub fn create<T, E: From<crate::backend::OpenError>>(
+    options: &Options,
+    fill: impl FnOnce(&mut Receiver) -> Result<T, E>,
+) -> Result<T, E> {
+    let failed = |error: rowfiles::OpenError| crate::backend::OpenError::from(error);
+    let rows = rowfiles::Options::beside(&options.database, options.fsync);
+    let _lock = rowfiles::lock(&rows.dir).map_err(failed)?;
+    if rows.dir.exists() || options.database.exists() || !matches!(identity(&options.log_dir), Ok(None)) {
+        return Err(crate::backend::OpenError::Occupied(directory_of(&rows.dir).display().to_string()).into());
+    }
+    rowfiles::remove_received(&rows.dir).map_err(failed)?;
+    let mut receiver = Receiver::begin(&rows, WriteSpeed::Full).map_err(failed)?;
+    let filled = fill(&mut receiver)?;
+    receiver.finish(Applied::default()).and_then(|()| receiver.replace()).map_err(failed)?;
+    Ok(filled)
+}
+
+/// One and a half elections in whole heartbeats, rounded up to seconds, as in etcd.
+fn ttl_min_seconds(heartbeat: Duration, election: Duration) -> i64 {
+    let heartbeats = election.as_millis() / heartbeat.as_millis();
+    (3 * heartbeats / 2 * heartbeat.as_millis()).div_ceil(1000) as i64
+}
+
+fn bind(peer_url: &str) -> io::Result<raftstore::Listener> {
+    match Address::parse(peer_url) {
+        Some((Address::Tcp(address), _)) => {
+            let mut bound = Err(io::ErrorKind::AddrNotAvailable.into());
+            for address in address.to_socket_addrs()? {
+                bound = bound.or_else(|_| tcp_socket::bind(address, false));
+            }
+            bound.map(raftstore::Listener::Tcp)
+        }
+        Some((Address::Unix(path), _)) => unix_socket::bind(&path).map(raftstore::Listener::Unix),
+        None => Err(io::Error::new(io::ErrorKind::InvalidInput, "not the URL of a member")),
+    }
+}
+
+/// Opens the rows of a member. If they are damaged or missing, and other members have the same data, they are set aside and begun anew:
+/// then nothing is applied.
+fn open_rows(
+    options: &Options,
+    rows: &rowfiles::Options,
+    files: &Arc<RowFiles>,
+    lock: LockFile,
+    log: &raftstore::Stopped,
+) -> Result<(rowfiles::Opened, Option<raftstore::Applied>), OpenError> {
+    let open = |lock| rowfiles::open(rows, &options.database, files.clone(), lock, log.forgotten());
+    let opened = open(lock);
+    let problem = match &opened {
+        Err(rowfiles::OpenError::Damaged { path }) => Some(format!("{} is damaged", path.display())),
+        Ok(opened) if opened.state.index < log.forgotten() || rowfiles::is_set_aside(&rows.dir) => {
+            Some(format!("{} lacks a part of the data", rows.dir.display()))
+        }
+        Ok(opened) => log.damage(applied(&opened.state)),
+        Err(_) => None,
+    };
+    let Some(problem) = problem.filter(|_| log.has_others()) else {
+        let opened = opened?;
+        if rowfiles::is_set_aside(&rows.dir) {
+            // Alone, this member would go on without any data, and the damaged files would be removed.
+            return Err(rowfiles::OpenError::Damaged { path: rows.dir.clone() }.into());
+        }
+        let applied = applied(&opened.state);
+        return Ok((opened, Some(applied)));
+    };
+    drop(opened);
+    tracing::error!(%problem, "getting all data anew from another member");
+    rowfiles::set_aside(&rows.dir)?;
+    Ok((open(rowfiles::lock(&rows.dir)?)?, None))
+}
+
+/// Place in the log that a state has.
+fn applied(state: &State) -> raftstore::Applied {
+    raftstore::Applied { index: state.index, term: if state.index == 0 { 0 } else { state.term } }
+}
+
+struct Reads(Handle);
+
+impl ReadOrder for Reads {
+    fn ask(&self) -> u64 {
+        self.0.read_index().0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shortest_lease_follows_the_election_timeout() {
+        let ttl_min = |heartbeat, election| {
+            ttl_min_seconds(Duration::from_millis(heartbeat), Duration::from_millis(election))
+        };
+        assert_eq!([ttl_min(100, 1000), ttl_min(500, 5000), ttl_min(10, 100)], [2, 8, 1]);
+    }
+}

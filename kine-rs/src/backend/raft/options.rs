@@ -1,0 +1,96 @@
+//! Settings of a member of a raft group.
+
+use crate::batch::LEVEL;
+use raftstore::identity::member_id;
+use raftstore::membership::Member;
+use raftstore::{Start, TlsFiles};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// etcd's defaults.
+const HEARTBEAT: Duration = Duration::from_millis(100);
+const ELECTION: Duration = Duration::from_millis(1000);
+const LEARNERS_MAX: usize = 1;
+
+/// Settings of a member of a raft group.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Options {
+    /// Directory of the log.
+    pub log_dir: PathBuf,
+    /// Path of the database that this member had before it was replicated. The rows are beside it.
+    pub database: PathBuf,
+    /// True if rows are synced. The log always is.
+    pub fsync: bool,
+    pub start: Start,
+    /// Go on as the only member, when the others are lost for good.
+    pub force_new_cluster: bool,
+    /// Peer URLs to listen on: `https://HOST:PORT`, `unix://PATH`.
+    pub listen: Vec<String>,
+    /// Start without an address for other members if another process has it.
+    pub may_be_unreachable: bool,
+    /// Certificate for the other members.
+    pub tls: Option<TlsFiles>,
+    pub heartbeat: Duration,
+    pub election: Duration,
+    /// Learners that the group may have at a time.
+    pub learners_max: usize,
+    /// Time for which a quorum must have been connected before a member is added or removed, see [`raftstore::Config::connected_for`].
+    pub connected_for: Option<Duration>,
+    /// `None`: the process ends when the other members have removed this one.
+    pub removal: Option<Removal>,
+    /// Kinds of records that this member knows. A test makes a member of an older release with a lower number.
+    pub level: u32,
+}
+
+/// Tells a program with an embedded member that the other members have removed it. The member takes no part any more.
+#[derive(Clone, Debug, Default)]
+pub struct Removal(pub(super) Arc<Notify>);
+
+impl Removal {
+    /// Completes when the member has been removed.
+    pub async fn happened(&self) {
+        self.0.notified().await;
+    }
+}
+
+impl PartialEq for Removal {
+    fn eq(&self, other: &Removal) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Options {
+    /// A member with etcd's timing, which the others can't reach yet.
+    pub fn new(database: &Path, log_dir: &Path, start: Start) -> Self {
+        Options {
+            log_dir: log_dir.into(),
+            database: database.into(),
+            fsync: true,
+            start,
+            force_new_cluster: false,
+            listen: Vec::new(),
+            may_be_unreachable: false,
+            tls: None,
+            heartbeat: HEARTBEAT,
+            election: ELECTION,
+            learners_max: LEARNERS_MAX,
+            connected_for: Some(Duration::ZERO),
+            removal: None,
+            level: LEVEL,
+        }
+    }
+
+    /// Such a member in the `--data-dir` of our `etcd`.
+    pub fn in_data_dir(data_dir: &Path, start: Start) -> Self {
+        Options::new(&data_dir.join("member/state.db"), &data_dir.join("member/raft"), start)
+    }
+}
+
+/// Founds a group of one member. Groups with different tokens have different ids.
+pub fn found_alone(name: String, peer_url: &str, token: &str) -> Start {
+    let peer_urls = vec![peer_url.to_owned()];
+    let id = member_id(&peer_urls, token, None);
+    Start::Found { id, members: vec![Member { id, name, peer_urls, ..Member::default() }] }
+}
