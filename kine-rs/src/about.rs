@@ -10,6 +10,8 @@ pub const NOT_GO: &str = concat!("none (kine-rs ", env!("CARGO_PKG_VERSION"), ")
 pub const MAX_REQUEST_BYTES: usize = 1_572_864;
 /// etcd's default of `--max-txn-ops`.
 pub const MAX_TXN_OPS: usize = 128;
+/// etcd's time limit for a request: it bounds the wait for a leader, for a quorum's answer to a read, and for an unreachable database.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// Bytes that gRPC may add to a request of the largest size.
 const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 

@@ -16,6 +16,7 @@ pub mod watch;
 
 pub use start::{StoreOptions, Threads};
 
+use crate::about::REQUEST_TIMEOUT;
 use crate::apply::{ApplyError, Command, Identity, Reply};
 use crate::auth::Caller;
 use crate::auth::sessions::Sessions;
@@ -44,8 +45,6 @@ use watch::HubHandle;
 
 /// Bytes that waiting commands may hold; one more is refused likewise.
 const PROPOSAL_BYTES_MAX: usize = 64 << 20;
-/// Time limit for a linearizable read to learn its place in the order: etcd's request timeout.
-const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
 tokio::task_local! {
     /// The request of another member that the current task serves. It may lead to one successful command at most: a repetition of the
@@ -83,7 +82,7 @@ impl Freshness {
 
 /// The leader did not confirm the newest place in the order in time.
 #[derive(Debug, thiserror::Error)]
-#[error("no answer within {} seconds: is there a leader?", READ_TIMEOUT.as_secs())]
+#[error("no answer within {} seconds: is there a leader?", REQUEST_TIMEOUT.as_secs())]
 pub struct Unavailable;
 
 #[derive(Clone)]
@@ -167,7 +166,7 @@ impl Store {
     pub async fn read(&self, freshness: Freshness) -> Result<ReadView, Unavailable> {
         if let Some(reads) = self.inner.reads.as_ref().filter(|_| freshness == Freshness::Linearizable) {
             let readable = self.inner.signals.readable(reads.ask());
-            let answered = tokio::time::timeout(READ_TIMEOUT, readable).await;
+            let answered = tokio::time::timeout(REQUEST_TIMEOUT, readable).await;
             if answered.is_err()
                 && let Some(metrics) = self.member_metrics()
             {

@@ -43,8 +43,6 @@ use turns::Turns;
 
 /// Time limit for a database that can't be reached when the process starts: kine's.
 const START_MAX: Duration = Duration::from_secs(300);
-/// Time for which a database may be away before commands are refused: etcd's request timeout.
-const PATIENCE: Duration = Duration::from_secs(7);
 /// Pause before a failed connection is tried again.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Interval at which an outage is logged.

@@ -3,11 +3,10 @@
 //! The flags of kine and of etcd have a file each. Spellings that Go's flag packages accept and clap doesn't are
 //! translated first. Called by `main`. Flags without effect are accepted, and listed in one warning.
 
+pub mod duration;
 pub mod etcd;
 pub mod kine;
 pub mod snapshot;
-
-mod duration;
 
 pub use duration::{parse_duration, parse_positive_duration};
 

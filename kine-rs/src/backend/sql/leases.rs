@@ -4,10 +4,11 @@
 //! renewed, or granted anew, meanwhile. A row that is marked as over can't be renewed any more, so a renewal that was acknowledged
 //! always counts.
 
+use super::RETRY_AFTER;
 use super::address::Address;
 use super::connection::{Columns, Connection, Idle, quick};
 use super::failure::Failure;
-use super::{PATIENCE, RETRY_AFTER};
+use crate::about::REQUEST_TIMEOUT;
 use crate::backend::interface::{Away, Deadlines};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -75,7 +76,7 @@ impl Deadlines for Leases {
     }
 }
 
-/// Answers all waiting requests together, with a few statements. During an outage it tries again, once at least; after `PATIENCE` the
+/// Answers all waiting requests together, with a few statements. During an outage it tries again, once at least; after `REQUEST_TIMEOUT` the
 /// requests are dropped, and their senders get an error.
 async fn run(address: Arc<Address>, mut requests: mpsc::Receiver<Request>) {
     let mut idle = None;
@@ -88,7 +89,7 @@ async fn run(address: Arc<Address>, mut requests: mpsc::Receiver<Request>) {
                 Ok(left) => break Some(left),
                 Err(error) => {
                     tracing::debug!(%error, "leases can't be renewed");
-                    if !std::mem::take(&mut is_first) && started.elapsed() >= PATIENCE {
+                    if !std::mem::take(&mut is_first) && started.elapsed() >= REQUEST_TIMEOUT {
                         break None;
                     }
                     tokio::time::sleep(RETRY_AFTER).await;

@@ -4,7 +4,8 @@ use super::address::Address;
 use super::connection::{Columns, Connection, Idle, Value, quick};
 use super::failure::Failure;
 use super::load::{self, columns};
-use super::{Background, PATIENCE, RETRY_AFTER};
+use super::{Background, RETRY_AFTER};
+use crate::about::REQUEST_TIMEOUT;
 use crate::backend::interface::{ReadError, RowReader, ScanFrom};
 use crate::batch::{Location, Row, RowRef, Version};
 use crate::metrics::database::Database;
@@ -51,7 +52,7 @@ impl Reader {
                 match attempt().await {
                     Err(failure)
                         if failure.is_outage()
-                            && (std::mem::take(&mut is_first) || started.elapsed() < PATIENCE) =>
+                            && (std::mem::take(&mut is_first) || started.elapsed() < REQUEST_TIMEOUT) =>
                     {
                         // They are older, and probably lost as well.
                         self.idle().clear();

@@ -11,7 +11,8 @@ use super::failure::{Failure, Kind};
 use super::follow::Shared;
 use super::load::{self, Loaded, columns};
 use super::reader::{missing, pieces, values};
-use super::{PATIENCE, Place, REPORT_INTERVAL, RETRY_AFTER, schema};
+use super::{Place, REPORT_INTERVAL, RETRY_AFTER, schema};
+use crate::about::REQUEST_TIMEOUT;
 use crate::backend::interface::{
     Appended, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, Ticket,
 };
@@ -183,7 +184,7 @@ impl Session {
             Outage { since: now, last_attempt: now, reported: now, reason: String::new() }
         });
         outage.last_attempt = now;
-        let is_long = now - outage.since >= PATIENCE;
+        let is_long = now - outage.since >= REQUEST_TIMEOUT;
         if !is_long && outage.reason != failure.reason {
             outage.reason = failure.reason.clone();
             tracing::warn!("{failure}");
@@ -212,7 +213,7 @@ impl Session {
 
     async fn begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), NotNow> {
         let is_hopeless = |outage: &Outage| {
-            outage.since.elapsed() >= PATIENCE && outage.last_attempt.elapsed() < RETRY_RARELY
+            outage.since.elapsed() >= REQUEST_TIMEOUT && outage.last_attempt.elapsed() < RETRY_RARELY
         };
         if self.connection.is_none() && self.outage.as_ref().is_some_and(is_hopeless) {
             return Err(NotNow::NoLeader);

@@ -4,18 +4,15 @@
 //! needs only the published state, which is always there.
 
 use super::{answer, text};
+use crate::about::REQUEST_TIMEOUT;
 use crate::api::Api;
 use crate::api::error::TIMEOUT;
 use crate::store::Freshness;
 use ::http::{Response, StatusCode};
 use proto::etcdserverpb::AlarmType;
 use serde_json::json;
-use std::time::Duration;
 use tonic::Status;
 use tonic::body::Body;
-
-/// Time limit for a linearizable read: etcd's request timeout.
-const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
@@ -134,7 +131,7 @@ async fn read_newest(api: &Api) -> Result<(), String> {
         api.store.read(Freshness::Linearizable).await?;
         api.store.size().await
     };
-    match tokio::time::timeout(READ_TIMEOUT, read).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, read).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(Status::from(error).message().to_owned()),
         Err(_) => Err(TIMEOUT.to_owned()),

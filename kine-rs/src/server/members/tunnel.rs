@@ -6,6 +6,7 @@
 
 use super::hashed::Hashed;
 use crate::about::About;
+use crate::about::REQUEST_TIMEOUT;
 use crate::api::Api;
 use crate::api::caller::{CertificateName, Credentials, IdentifiedUser, certificate_name};
 use crate::api::contest::Leader;
@@ -70,8 +71,6 @@ const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 pub const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// A keep-alive has one number.
 const KEEP_ALIVE_BYTES_MAX: usize = 1024;
-/// Time limit for a request while there is no leader: etcd's request timeout.
-const PATIENCE: Duration = Duration::from_secs(7);
 /// Pause before a request is tried again, or is given up, while there is no leader.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 /// Pause before a member looks whether the group knows how clients find it.
@@ -319,7 +318,7 @@ async fn order(services: &Services, group: &raftstore::Handle, mut call: Call) -
     call.number = NEXT_REQUEST.fetch_add(1, Ordering::Relaxed);
     call.since = services.store().view().index;
     call.room = services.api.room();
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + REQUEST_TIMEOUT;
     let store = services.store();
     // Without a timer as long as there is a leader: one for each call would often wake a thread.
     let mut hopeless = pin!(async {
