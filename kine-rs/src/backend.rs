@@ -6,6 +6,7 @@
 mod files;
 mod gaps;
 pub mod interface;
+pub(crate) mod kept;
 pub(crate) mod memory;
 pub(crate) mod pin;
 mod raft;

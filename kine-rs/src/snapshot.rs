@@ -17,7 +17,8 @@ pub use save::Arriving;
 
 use crate::about::{About, minor_release};
 use crate::apply::Identity;
-use crate::backend::interface::{ReadError, RowReader, RowRef, ScanFrom, check_copied};
+use crate::backend::interface::{ReadError, RowReader, ScanFrom};
+use crate::backend::kept::KeptRows;
 use crate::backend::pin::{Pin, PinLost};
 use crate::batch::Location;
 use crate::bbolt::WriteError;
@@ -33,8 +34,7 @@ use std::sync::Arc;
 
 /// Rows measured in a walk over the index: 16 MiB.
 const LENGTHS_MAX: Threshold = Threshold::new(1 << 20, 256);
-/// Rows and value bytes read at a time: a piece is about as long.
-const PIECE_ROWS_MAX: Threshold = Threshold::new(2000, 16);
+/// Bytes of values read at a time: a piece is about as long.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -58,13 +58,11 @@ pub struct PinnedRows {
 pub struct Snapshot {
     source: PinnedRows,
     file_len: u64,
-    next: ScanFrom,
+    pass: KeptRows,
     /// `None` once the file is complete.
     writer: Option<SnapshotWriter<Vec<u8>>>,
     /// A row as it is written.
     record: Vec<u8>,
-    /// Number of rows that were written.
-    rows: u64,
 }
 
 impl Snapshot {
@@ -73,14 +71,7 @@ impl Snapshot {
         let plan = measure(&source, image)?;
         let file_len = plan.file_len();
         let writer = SnapshotWriter::new(Vec::new(), plan)?;
-        Ok(Snapshot {
-            source,
-            file_len,
-            next: ScanFrom::Location(0),
-            writer: Some(writer),
-            record: Vec::new(),
-            rows: 0,
-        })
+        Ok(Snapshot { source, file_len, pass: KeptRows::default(), writer: Some(writer), record: Vec::new() })
     }
 
     /// Length of the file, without the digest.
@@ -91,19 +82,18 @@ impl Snapshot {
     /// The next piece of the file, not empty; `None` after the last. Blocks.
     pub fn piece(&mut self) -> Result<Option<Vec<u8>>, SnapshotError> {
         while let Some(mut writer) = self.writer.take() {
-            let (mut last, mut written) = (None, Ok(()));
-            visit(&self.source, self.next, &mut |row| {
-                last = Some(row.version.location);
-                if written.is_ok() && self.source.view.keeps(row.key, &row.version) {
-                    self.rows += 1;
+            let PinnedRows { view, pin, reader } = &self.source;
+            pin.touch()?;
+            let mut written = Ok(());
+            let is_piece = self.pass.visit(view, &**reader, PIECE_BYTES_MAX, &mut |row| {
+                if written.is_ok() {
                     self.record.clear();
                     encode(&row, &mut self.record);
                     written = writer.record(record_key(&row.version, row.sub), &self.record);
                 }
             })?;
             written?;
-            if let Some(last) = last {
-                self.next = ScanFrom::Location(last + 1);
+            if is_piece {
                 let next = Vec::with_capacity(PIECE_BYTES_MAX + PIECE_BYTES_MAX / 8);
                 let piece = std::mem::replace(writer.out_mut(), next);
                 self.writer = Some(writer);
@@ -111,7 +101,6 @@ impl Snapshot {
                     return Ok(Some(piece));
                 }
             } else {
-                check_copied(&self.source.view, self.rows)?;
                 if let Some(key) = raise(&self.source)? {
                     writer.record(key, &[])?;
                 }
@@ -120,21 +109,6 @@ impl Snapshot {
         }
         Ok(None)
     }
-}
-
-/// Shows the rows of the view from `from` on, up to a piece.
-fn visit(source: &PinnedRows, from: ScanFrom, each: &mut dyn FnMut(RowRef<'_>)) -> Result<(), SnapshotError> {
-    source.pin.touch()?;
-    let (end, mut rows) = (source.view.next_location, 0);
-    let mut inside = |row: RowRef<'_>| {
-        rows += 1usize;
-        if row.version.location < end {
-            each(row);
-        }
-    };
-    source.reader.visit_rows(from, PIECE_ROWS_MAX.get(), PIECE_BYTES_MAX, &mut inside)?;
-    PIECE_ROWS_MAX.note(rows);
-    Ok(())
 }
 
 /// Takes the lengths from the index, which has them all: the rows themselves are read once, when they are sent.

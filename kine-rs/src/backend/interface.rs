@@ -11,7 +11,6 @@ use super::pin::Pin;
 use crate::batch::{Batch, LEVEL, Location, Version};
 use crate::mvcc::image::ImageId;
 use crate::mvcc::{ReadView, State};
-use crate::threshold::Threshold;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::io;
@@ -242,27 +241,4 @@ pub trait RowReader: Send + Sync {
 pub enum ScanFrom {
     Revision(i64),
     Location(Location),
-}
-
-/// Rows and bytes of values that are read at a time on a pass over the whole store.
-pub(crate) const PASS_ROWS_MAX: Threshold = Threshold::new(1000, 16);
-pub(crate) const PASS_BYTES_MAX: usize = 4 << 20;
-
-/// The next rows of a pass over the whole store; none at its end.
-pub(crate) fn next_rows(
-    reader: &dyn RowReader,
-    from: ScanFrom,
-    bytes_max: usize,
-) -> Result<Vec<Row>, ReadError> {
-    let rows = reader.scan(from, PASS_ROWS_MAX.get(), bytes_max)?;
-    PASS_ROWS_MAX.note(rows.len());
-    Ok(rows)
-}
-
-/// Compares the number of rows that a pass over the whole store has found to be kept with the number that the index knows.
-pub(crate) fn check_copied(view: &State, rows: u64) -> Result<(), ReadError> {
-    match view.kept_rows() {
-        kept if kept == rows => Ok(()),
-        kept => Err(ReadError::Damaged(format!("it has {rows} rows where the index has {kept}"))),
-    }
 }

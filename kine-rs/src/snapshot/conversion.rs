@@ -6,7 +6,8 @@
 //! `backend::rowfiles::import`, which every start of a member does by itself.
 
 use crate::auth::sessions;
-use crate::backend::interface::{PASS_BYTES_MAX, ReadError, ScanFrom, next_rows};
+use crate::backend::interface::ReadError;
+use crate::backend::kept::{KeptRows, PIECE_BYTES_MAX};
 use crate::backend::pin::PinLost;
 use crate::backend::{
     Endpoint, Filler, OpenError, RaftOptions, SqlOptions, SqliteError, beside, directory_of, rows_directory,
@@ -144,24 +145,15 @@ fn copy_open(store: &Store, filler: &mut Filler, bump_revision: u64) -> Result<(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     runtime.map_err(ConversionError::Runtime)?.block_on(store.read(Freshness::Linearizable))?;
     let (view, pin) = store.pin(None);
-    // The files may have rows that compaction has removed.
-    let mut known = Vec::with_capacity(view.versions() as usize);
-    view.locations(|location| known.push(location));
-    known.sort_unstable();
     let mut records = view.records();
     if bump_revision > 0 {
         let raised = raised(view.revision, bump_revision)?;
         records.extend([Record::RevisionFloor(raised), Record::CompactRevision(raised)]);
     }
-    let mut next = ScanFrom::Location(0);
-    loop {
+    let mut pass = KeptRows::default();
+    while let Some(rows) = pass.next(&view, &**store.reader(), PIECE_BYTES_MAX)? {
         pin.touch()?;
-        let rows = next_rows(&**store.reader(), next, PASS_BYTES_MAX)?;
-        let Some(last) = rows.last() else { break };
-        next = ScanFrom::Location(last.version.location + 1);
-        for row in rows.iter().filter(|row| known.binary_search(&row.version.location).is_ok()) {
-            filler.row(row.into())?;
-        }
+        rows.iter().try_for_each(|row| filler.row(row.into()))?;
     }
     Ok(records.into_iter().try_for_each(|record| filler.record(record))?)
 }

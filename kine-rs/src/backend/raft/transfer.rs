@@ -5,7 +5,8 @@
 //! the stream are cut without regard to where a batch ends.
 
 use super::rowfiles::{Applied, OpenError, Receiver};
-use crate::backend::interface::{RowReader, ScanFrom, check_copied, next_rows};
+use crate::backend::interface::RowReader;
+use crate::backend::kept::KeptRows;
 use crate::backend::pin::Pin;
 use crate::batch::{Batch, LEVEL};
 use crate::mvcc::ReadView;
@@ -26,23 +27,15 @@ pub struct Outgoing {
     view: ReadView,
     pin: Pin,
     reader: Arc<dyn RowReader>,
-    /// The next row; `None` after the last.
-    next: Option<ScanFrom>,
-    /// Number of rows that were sent.
-    sent: u64,
+    /// `None` after the last row.
+    pass: Option<KeptRows>,
     pending: BytesMut,
 }
 
 impl Outgoing {
     pub fn new(view: ReadView, pin: Pin, reader: Arc<dyn RowReader>) -> Self {
-        let mut outgoing = Outgoing {
-            view,
-            pin,
-            reader,
-            next: Some(ScanFrom::Location(0)),
-            sent: 0,
-            pending: BytesMut::new(),
-        };
+        let mut outgoing =
+            Outgoing { view, pin, reader, pass: Some(KeptRows::default()), pending: BytesMut::new() };
         outgoing.pending.put_u64(outgoing.view.index);
         outgoing.pending.put_u64(outgoing.view.term);
         outgoing.put(&Batch { records: outgoing.view.records(), ..Batch::default() });
@@ -55,18 +48,15 @@ impl Outgoing {
         self.pending.extend_from_slice(&bytes);
     }
 
-    fn read_rows(&mut self, from: ScanFrom) -> io::Result<()> {
+    fn read_rows(&mut self, mut pass: KeptRows) -> io::Result<()> {
         self.pin.touch().map_err(io::Error::other)?;
-        let mut rows = next_rows(&*self.reader, from, BYTES_MAX.get()).map_err(io::Error::other)?;
+        let Some(rows) = pass.next(&self.view, &*self.reader, BYTES_MAX.get()).map_err(io::Error::other)?
+        else {
+            self.pass = None;
+            return Ok(());
+        };
+        self.pass = Some(pass);
         BYTES_MAX.note(rows.iter().map(|row| row.value.len()).sum::<usize>());
-        rows.retain(|row| row.version.location < self.view.next_location);
-        self.next = rows.last().map(|last| ScanFrom::Location(last.version.location + 1));
-        // Compacted rows disappear meanwhile: a value could go out, and the deletion that came after it could not.
-        rows.retain(|row| self.view.keeps(&row.key, &row.version));
-        self.sent += rows.len() as u64;
-        if self.next.is_none() {
-            check_copied(&self.view, self.sent).map_err(io::Error::other)?;
-        }
         // A batch has rows with consecutive locations only.
         for run in rows.chunk_by(|a, b| a.version.location + 1 == b.version.location) {
             self.put(&Batch { rows: run.to_vec(), ..Batch::default() });
@@ -82,9 +72,9 @@ impl SnapshotSource for Outgoing {
 
     fn next(&mut self) -> io::Result<Option<Bytes>> {
         while self.pending.len() < CHUNK_BYTES_MAX
-            && let Some(from) = self.next
+            && let Some(pass) = self.pass
         {
-            self.read_rows(from)?;
+            self.read_rows(pass)?;
         }
         let piece = self.pending.split_to(self.pending.len().min(CHUNK_BYTES_MAX));
         Ok((!piece.is_empty()).then(|| piece.freeze()))

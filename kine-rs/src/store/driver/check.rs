@@ -1,7 +1,8 @@
 //! The invariants between the driver's state and the structures that follow it: the stored rows, and the deadlines of leases.
 
 use super::Driver;
-use crate::backend::interface::{PASS_ROWS_MAX, ScanFrom};
+use crate::backend::interface::ScanFrom;
+use crate::backend::kept::PIECE_ROWS_MAX;
 use crate::batch::Location;
 use crate::invariant::{Broken, ensure};
 use crate::mvcc::Known;
@@ -13,7 +14,7 @@ impl Driver {
         let state = self.published.load();
         let (mut kept, mut from): (u64, Location) = (0, 0);
         loop {
-            let Ok(rows) = self.hashing.reader.scan_heads(ScanFrom::Location(from), PASS_ROWS_MAX.get())
+            let Ok(rows) = self.hashing.reader.scan_heads(ScanFrom::Location(from), PIECE_ROWS_MAX.get())
             else {
                 // A database that is unreachable breaks no invariant.
                 return Ok(());

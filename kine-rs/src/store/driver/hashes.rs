@@ -7,7 +7,8 @@
 //! Clients compare the hashes of all members, so whether there is one depends only on what every member has: on the keys and values
 //! before the compaction, and on how many compactions came after it.
 
-use crate::backend::interface::{PASS_BYTES_MAX, PASS_ROWS_MAX, ReadError, RowReader, ScanFrom};
+use crate::backend::interface::{ReadError, RowReader, ScanFrom};
+use crate::backend::kept::{PIECE_BYTES_MAX, PIECE_ROWS_MAX};
 use crate::backend::pin::{Pin, PinLost, Pins};
 use crate::mvcc::State;
 use crate::mvcc::hash::Hasher;
@@ -40,7 +41,7 @@ pub fn hash(mut hasher: Hasher, pin: &Pin, reader: &dyn RowReader) -> Result<u32
     let mut from = Some(ScanFrom::Revision(0));
     while let Some(start) = from.take() {
         pin.touch()?;
-        reader.visit_rows(start, PASS_ROWS_MAX.get(), PASS_BYTES_MAX, &mut |row| {
+        reader.visit_rows(start, PIECE_ROWS_MAX.get(), PIECE_BYTES_MAX, &mut |row| {
             from = hasher.row(&row).then_some(ScanFrom::Location(row.version.location + 1));
         })?;
     }

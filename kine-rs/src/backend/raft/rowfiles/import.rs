@@ -5,7 +5,7 @@ use super::error::OpenError;
 use super::fill::WriteSpeed;
 use super::receive::Receiver;
 use crate::backend::files::row_format::Applied;
-use crate::backend::interface::{PASS_BYTES_MAX, ScanFrom, next_rows};
+use crate::backend::kept::{KeptRows, PIECE_BYTES_MAX};
 use crate::backend::sqlite;
 use crate::batch::Batch;
 use std::path::Path;
@@ -17,12 +17,9 @@ pub fn import(options: &Options, database: &Path) -> Result<(), OpenError> {
     tracing::info!(database = %database.display(), rows = %options.dir.display(), "the database goes on in row files");
     let mut receiver = Receiver::begin(options, WriteSpeed::Full)?;
     receiver.add(&Batch { records: state.records(), ..Batch::default() })?;
-    let mut next = ScanFrom::Location(0);
-    loop {
-        let read = next_rows(&*reader, next, PASS_BYTES_MAX);
-        let rows = read.map_err(|error| OpenError::io(database, std::io::Error::other(error)))?;
-        let Some(last) = rows.last() else { break };
-        next = ScanFrom::Location(last.version.location + 1);
+    let mut pass = KeptRows::default();
+    let failed = |error| OpenError::io(database, std::io::Error::other(error));
+    while let Some(rows) = pass.next(&state, &*reader, PIECE_BYTES_MAX).map_err(failed)? {
         receiver.add(&Batch { rows, ..Batch::default() })?;
     }
     receiver.finish(Applied::default())?;
