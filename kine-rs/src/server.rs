@@ -29,9 +29,9 @@ use crate::store::{Freshness, Store, StoreOptions, Threads};
 use grpc::measured::Arrivals;
 use grpc::requests;
 use grpc::router::Router;
-use listen::accept::{Accept, Places, is_true};
-use listen::bind::{Bound, Door, Security, bind_all};
-use listen::connection::Reception;
+use listen::accept::{Accept, Slots, is_true};
+use listen::bind::{Bound, BoundListener, Security, bind_all};
+use listen::connection::ConnectionServer;
 use listen::tls::Acceptor;
 pub use listen::tls::{TlsError, is_cipher_suite, self_signed};
 use listen::{descriptors, tls};
@@ -64,8 +64,8 @@ pub enum StartError {
 pub struct App {
     api: Api,
     threads: Threads,
-    doors: Vec<Door>,
-    places: Arc<Places>,
+    listeners: Vec<BoundListener>,
+    slots: Arc<Slots>,
     auto_compaction: Option<AutoCompaction>,
     comparison_interval: Duration,
     http: Arc<Http>,
@@ -86,12 +86,12 @@ impl App {
         }
         wanted.extend(config.others);
         let connections = config.connections;
-        let places_max = descriptors::raise_limit(connections.total_max, config.endpoint.member_files());
-        let places = Places::new(places_max, connections.idle_max);
+        let slots_max = descriptors::raise_limit(connections.total_max, config.endpoint.member_files());
+        let slots = Slots::new(slots_max, connections.idle_max);
         // The sockets are bound before the store is opened, because a port in use is found at once.
         let (of_members, wanted): (Vec<_>, Vec<_>) =
             wanted.into_iter().partition(|listener| listener.serves == Serves::Peers);
-        let mut doors = bind_all(wanted, config.reuse_port)?;
+        let mut listeners = bind_all(wanted, config.reuse_port)?;
         let options = StoreOptions {
             cache_bytes: config.cache_bytes,
             reply_bytes: config.reply_bytes,
@@ -118,7 +118,7 @@ impl App {
                 None => Security::Plain,
             };
             let bound = Bound::Members(Mutex::new(strangers));
-            doors.push(Door { bound, security, serves: Serves::Peers });
+            listeners.push(BoundListener { bound, security, serves: Serves::Peers });
         }
         if let Some(above) = config.defragment_above {
             give_back(&store, above).await;
@@ -141,8 +141,8 @@ impl App {
                 requests: requests::All::default(),
             },
             threads,
-            doors,
-            places,
+            listeners,
+            slots,
             auto_compaction: config.auto_compaction,
             comparison_interval: config.comparison_interval,
             http: Arc::new(config.http),
@@ -153,10 +153,10 @@ impl App {
 
     /// The TCP addresses for clients, with the real port where the configuration has 0.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.doors
+        self.listeners
             .iter()
-            .filter(|door| matches!(door.serves, Serves::Everything | Serves::Grpc))
-            .filter_map(|door| match &door.bound {
+            .filter(|listener| matches!(listener.serves, Serves::Everything | Serves::Grpc))
+            .filter_map(|listener| match &listener.bound {
                 Bound::Tcp(listener) => listener.local_addr().ok(),
                 Bound::Unix(..) | Bound::Members(_) => None,
             })
@@ -165,12 +165,12 @@ impl App {
 
     /// Addresses of all listeners, with their real ports.
     pub fn listening(&self) -> Vec<Listen> {
-        let at = |door: &Door| match &door.bound {
+        let at = |listener: &BoundListener| match &listener.bound {
             Bound::Tcp(listener) => listener.local_addr().ok().map(Listen::Tcp),
             Bound::Unix(_, path) => Some(Listen::Unix(path.clone())),
             Bound::Members(_) => None,
         };
-        self.doors.iter().filter_map(at).collect()
+        self.listeners.iter().filter_map(at).collect()
     }
 
     /// Completes when clients can find this member through the others; at once if the store is not replicated.
@@ -189,8 +189,8 @@ impl App {
         let App {
             api,
             threads,
-            doors,
-            places,
+            listeners,
+            slots,
             auto_compaction,
             comparison_interval,
             http,
@@ -219,18 +219,18 @@ impl App {
             background.spawn(comparison::run(api.store.clone(), group.clone(), comparison_interval));
         }
         let mut acceptors = JoinSet::new();
-        for Door { bound, security, serves } in doors {
+        for BoundListener { bound, security, serves } in listeners {
             let (router, requests, closed) = (router.serving(serves), requests.clone(), closed.clone());
-            let places = places.clone();
-            let reception = Reception {
+            let slots = slots.clone();
+            let server = ConnectionServer {
                 router,
                 security,
                 options: connections,
                 requests,
-                places: places.clone(),
+                slots: slots.clone(),
                 closed: closed.clone(),
             };
-            let accept = Accept { reception, places };
+            let accept = Accept { server, slots };
             let store = api.store.clone();
             acceptors.spawn(async move {
                 if !matches!(serves, Serves::Metrics | Serves::Peers) {

@@ -174,7 +174,7 @@ impl Session {
     }
 
     /// Waits a moment after a failure. Returns false once the database has been away for too long.
-    async fn outlast(&mut self, failure: &Failure) -> bool {
+    async fn wait_for_retry(&mut self, failure: &Failure) -> bool {
         (self.connection, self.is_locked) = (None, false);
         let now = Instant::now();
         let address = &self.address;
@@ -226,11 +226,11 @@ impl Session {
                 }
                 Err(Trouble::TooFarBehind) => match self.reload().await {
                     Ok(state) => report(Event::Replaced(Box::new(state))),
-                    Err(failure) if self.outlast(&failure).await => {}
+                    Err(failure) if self.wait_for_retry(&failure).await => {}
                     Err(_) => return Err(NotNow::NoLeader),
                 },
                 Err(Trouble::Failure(failure)) => {
-                    if !self.outlast(&failure).await {
+                    if !self.wait_for_retry(&failure).await {
                         return Err(NotNow::NoLeader);
                     }
                 }
@@ -390,7 +390,7 @@ impl Session {
                 }
                 Err(failure) => {
                     is_repeated = true;
-                    if !self.outlast(&failure).await {
+                    if !self.wait_for_retry(&failure).await {
                         return Ok(Outcome::Unknown);
                     }
                 }
@@ -469,7 +469,7 @@ impl Session {
                     self.recovered();
                     return Ok(found);
                 }
-                Err(failure) if self.outlast(&failure).await => {}
+                Err(failure) if self.wait_for_retry(&failure).await => {}
                 Err(failure) => return Err(failure),
             }
         }

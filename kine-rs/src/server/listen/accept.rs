@@ -1,11 +1,11 @@
-//! Accepting connections: each listener has a loop, all of them share the places for connections.
+//! Accepting connections: each listener has a loop, all of them share the slots for connections.
 //!
-//! While all places are taken a new connection is closed at once, which its client sees, and connections that have been idle
+//! While all slots are taken a new connection is closed at once, which its client sees, and connections that have been idle
 //! since the last time this happened are asked to go. So a client that only opens connections can't keep others out for
 //! long. An error of the listener itself is followed by a pause, never by an endless loop.
 
 use super::bind::Bound;
-use super::connection::Reception;
+use super::connection::ConnectionServer;
 use raftstore::Socket;
 use std::io;
 use std::net::SocketAddr;
@@ -18,8 +18,8 @@ use tokio::task::JoinSet;
 /// Pause of a listener after an error, such as too few file descriptors in the whole system.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
-/// The places for client connections, shared by all listeners.
-pub struct Places {
+/// The slots for client connections, shared by all listeners.
+pub struct Slots {
     free: Arc<Semaphore>,
     total: usize,
     /// Wakes every connection, to ask whether it is idle.
@@ -29,19 +29,19 @@ pub struct Places {
     idle_max: Duration,
 }
 
-impl Places {
+impl Slots {
     pub fn new(total: usize, idle_max: Duration) -> Arc<Self> {
         let free = Arc::new(Semaphore::new(total));
-        Arc::new(Places { free, total, wanted: Notify::new(), asked: Mutex::default(), idle_max })
+        Arc::new(Slots { free, total, wanted: Notify::new(), asked: Mutex::default(), idle_max })
     }
 
-    /// A place; `None`: there is none, and idle connections have been asked to go.
+    /// A slot; `None`: there is none, and idle connections have been asked to go.
     fn take(&self) -> Option<OwnedSemaphorePermit> {
-        let place = self.free.clone().try_acquire_owned().ok();
-        if place.is_none() {
+        let slot = self.free.clone().try_acquire_owned().ok();
+        if slot.is_none() {
             self.ask_for_room();
         }
-        place
+        slot
     }
 
     fn ask_for_room(&self) {
@@ -57,23 +57,23 @@ impl Places {
 
 /// Accepts connections of one listener until the server closes, and waits for those it has.
 pub struct Accept {
-    pub reception: Reception,
-    pub places: Arc<Places>,
+    pub server: ConnectionServer,
+    pub slots: Arc<Slots>,
 }
 
 impl Accept {
     pub async fn run(self, listener: Bound) {
-        let mut closed = self.reception.closed.clone();
+        let mut closed = self.server.closed.clone();
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 accepted = accept(&listener) => match accepted {
                     Ok(accepted) => {
-                        if let Some(place) = self.places.take() {
-                            let reception = self.reception.clone();
+                        if let Some(slot) = self.slots.take() {
+                            let server = self.server.clone();
                             connections.spawn(async move {
-                                reception.run(accepted).await;
-                                drop(place);
+                                server.run(accepted).await;
+                                drop(slot);
                             });
                         }
                     }

@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Mutex, mpsc};
 
 /// A bound listener, what it speaks and what it serves.
-pub struct Door {
+pub struct BoundListener {
     pub bound: Bound,
     pub security: Security,
     pub serves: Serves,
@@ -33,8 +33,8 @@ pub enum Bound {
 }
 
 /// Binds the listeners; two that differ only in TLS become one that accepts both.
-pub fn bind_all(mut wanted: Vec<Listener>, reuse_port: bool) -> Result<Vec<Door>, StartError> {
-    let mut doors = Vec::new();
+pub fn bind_all(mut wanted: Vec<Listener>, reuse_port: bool) -> Result<Vec<BoundListener>, StartError> {
+    let mut listeners = Vec::new();
     while !wanted.is_empty() {
         let Listener { at, tls, serves } = wanted.remove(0);
         let shared = matches!(at, Listen::Tcp(address) if address.port() != 0);
@@ -58,9 +58,9 @@ pub fn bind_all(mut wanted: Vec<Listener>, reuse_port: bool) -> Result<Vec<Door>
             }
             Listen::Unix(path) => Bound::Unix(bind_unix(path).map_err(failed)?, path.clone()),
         };
-        doors.push(Door { bound, security, serves });
+        listeners.push(BoundListener { bound, security, serves });
     }
-    Ok(doors)
+    Ok(listeners)
 }
 
 impl Drop for Bound {

@@ -1,6 +1,6 @@
 //! Serving one connection: its TLS handshake, the limits of HTTP/2, and its end.
 
-use super::accept::{Accepted, Places, is_true};
+use super::accept::{Accepted, Slots, is_true};
 use super::bind::Security;
 use super::tls;
 use super::tls::Acceptor;
@@ -40,16 +40,16 @@ const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
 
 /// Settings for the connections of one listener.
 #[derive(Clone)]
-pub struct Reception {
+pub struct ConnectionServer {
     pub router: Router,
     pub security: Security,
     pub options: Connections,
     pub requests: requests::All,
-    pub places: Arc<Places>,
+    pub slots: Arc<Slots>,
     pub closed: watch::Receiver<bool>,
 }
 
-impl Reception {
+impl ConnectionServer {
     pub async fn run(self, accepted: Accepted) {
         match accepted {
             Accepted::Tcp(stream, remote) => {
@@ -157,7 +157,7 @@ impl Reception {
                     connection.as_mut().graceful_shutdown();
                     break turns.give(connection).await;
                 }
-                () = self.places.wanted.notified() => {
+                () = self.slots.wanted.notified() => {
                     if requests.is_idle() {
                         connection.as_mut().graceful_shutdown();
                         // A client that does not answer is not waited for.
