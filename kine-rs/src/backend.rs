@@ -66,9 +66,9 @@ pub enum OpenError {
     Raft(#[from] raft::OpenError),
     #[error(transparent)]
     Sql(#[from] sql::Failure),
-    #[error("a store in memory can't be made from a file; give --endpoint sqlite:///path/to/file")]
+    #[error("a store in memory cannot be made from a file; give --endpoint sqlite:///path/to/file")]
     NotDurable,
-    #[error("{0} has a store already; a new one can only be made where there is none")]
+    #[error("{0} already contains a store; a new one needs an empty location")]
     Occupied(String),
 }
 

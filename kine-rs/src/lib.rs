@@ -22,11 +22,10 @@ pub mod store;
 mod os;
 
 pub use kine_bbolt as bbolt;
+use kine_state::permit;
 pub use kine_state::{apply, batch, invariant, threshold, txn};
 
-use kine_state::permit;
-
-// Shorter paths of modules that are in folders.
+// Short paths of modules that are in folders.
 pub use backend::interface as rows;
 pub use cli::{flags, logs};
 pub use snapshot::conversion;

@@ -267,8 +267,8 @@ fn run<R: FnOnce()>(
 ) -> anyhow::Result<SignalKind> {
     let runtime = runtime();
     let served: anyhow::Result<SignalKind> = runtime.block_on(async {
-        let mut terminate = signal(SignalKind::terminate()).context("SIGTERM can't be handled")?;
-        let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT can't be handled")?;
+        let mut terminate = signal(SignalKind::terminate()).context("SIGTERM cannot be handled")?;
+        let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT cannot be handled")?;
         let mut signalled = Box::pin(async move {
             tokio::select! {
                 _ = terminate.recv() => (SignalKind::terminate(), "terminated"),

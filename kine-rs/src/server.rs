@@ -244,7 +244,7 @@ impl App {
         if let Some(group) = api.store.group()
             && tokio::time::timeout(HAND_OVER_MAX, group.resign()).await.is_err()
         {
-            tracing::warn!("no other member has taken the leadership over");
+            tracing::warn!("no other member took over the leadership");
         }
         let grace = grace();
         // Watches end first: they would hold their connections until the grace is over.
@@ -289,7 +289,7 @@ async fn give_back(store: &Store, above: u64) {
         return;
     }
     match store.defragment().await {
-        Ok(()) => tracing::info!(unused, above, "unused space of the database was given back"),
-        Err(error) => tracing::warn!(%error, "unused space of the database stays"),
+        Ok(()) => tracing::info!(unused, above, "freed unused space of the database"),
+        Err(error) => tracing::warn!(%error, "failed to free unused space of the database"),
     }
 }

@@ -147,7 +147,7 @@ fn half_a_directory_of_a_real_etcd_is_left_alone() {
     std::fs::create_dir_all(etcd.file("data/member/wal")).expect("made");
     let (status, _, stderr) = etcd.run(&["--data-dir=data"]);
     assert_eq!(status, Some(1));
-    assert!(stderr.contains("can't be taken over: data/member/snap/db: No such file"), "{stderr}");
+    assert!(stderr.contains("cannot be taken over: data/member/snap/db: No such file"), "{stderr}");
     // Its log was in another directory.
     std::fs::rename(etcd.file("data/member/wal"), etcd.file("log")).expect("moved");
     std::fs::create_dir(etcd.file("data/member/snap")).expect("made");

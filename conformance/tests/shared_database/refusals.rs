@@ -40,7 +40,7 @@ async fn errors_that_need_a_person_name_the_database() {
         (mariadb, "closed", mariadb.endpoint_as(STRANGER, "closed"), "check the user and the password"),
         (postgres, "closed", postgres.endpoint_as(USER, "closed"), "must own the database"),
         (mariadb, "closed", mariadb.endpoint_as(USER, "closed"), "must own the database"),
-        (postgres, "missing", postgres.endpoint_as(USER, "missing"), "can't be created: permission denied"),
+        (postgres, "missing", postgres.endpoint_as(USER, "missing"), "cannot be created: permission denied"),
         (mariadb, "missing", mariadb.endpoint_as(USER, "missing"), "must own the database"),
         (postgres, "closed", unknown_authority, "check the certificates"),
         (postgres, "closed", other_authority, "check the certificates"),

@@ -56,10 +56,10 @@ async fn a_snapshot_is_restored_completely_or_not_at_all() {
         let endpoint = database.endpoint_of("restored");
         assert!(restore(&damaged, &endpoint).unwrap_err().contains("SHA-256"));
         database.sql("restored", "CREATE TABLE kine (id INTEGER PRIMARY KEY)").unwrap();
-        assert!(restore(&file, &endpoint).unwrap_err().contains("has a store already"), "of a Go kine");
+        assert!(restore(&file, &endpoint).unwrap_err().contains("already contains a store"), "of a Go kine");
         database.sql("restored", "DROP TABLE kine").unwrap();
         restore(&file, &endpoint).unwrap();
-        assert!(restore(&file, &endpoint).unwrap_err().contains("has a store already"));
+        assert!(restore(&file, &endpoint).unwrap_err().contains("already contains a store"));
 
         let server = Server::start(flavor(engine), on(&endpoint)).await.unwrap();
         assert!(contents(&server.endpoint()).await.unwrap() == expected, "{engine:?}");

@@ -39,7 +39,7 @@ pub struct Corruption {
 /// A violation of the format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    #[error("refers to page {page}, pages with data are {FIRST_PAGE} to below {high_water}")]
+    #[error("refers to page {page}, outside the valid range {FIRST_PAGE}..{high_water}")]
     PageOutside { page: u64, high_water: u64 },
     #[error("the page says it is page {found}")]
     PageId { found: u64 },

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tonic::{Request, Response, Status};
 
-const ONE_MEMBER: &str = "etcdserver: this store has one member and its membership can't be changed";
+const ONE_MEMBER: &str = "etcdserver: this store has one member and its membership cannot be changed";
 
 #[tonic::async_trait]
 impl Cluster for Api {

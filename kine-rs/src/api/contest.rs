@@ -204,7 +204,7 @@ impl Drop for Withdraw<'_> {
         if let Some(leader) = &self.api.leader {
             leader.withdraw(delete);
         } else if let Err(error) = self.api.store.submit(Caller::Server, Command::Txn(delete.into())) {
-            tracing::debug!(%error, "the key of an abandoned contender stays until its lease ends");
+            tracing::debug!(%error, "the key of an abandoned contender remains until its lease ends");
         }
     }
 }

@@ -11,7 +11,7 @@ const BYTES_MAX: usize = 72;
 pub enum HashError {
     #[error("a password has at most {BYTES_MAX} bytes")]
     TooLong,
-    #[error("the password can't be hashed: {0}")]
+    #[error("the password cannot be hashed: {0}")]
     Bcrypt(bcrypt::BcryptError),
 }
 

@@ -55,18 +55,20 @@ pub trait ReadOrder: Send + Sync {
 
 /// The database can't be reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the database can't be reached")]
-pub struct Away;
+#[error("the database cannot be reached")]
+pub struct Unreachable;
+
+pub use Unreachable as Away;
 
 /// Deadlines of leases that clients renew through several processes, by a clock that these share.
 pub trait Deadlines: Send + Sync {
     /// Renews a lease; false if it is over.
-    fn renew(&self, id: i64, ttl_seconds: i64) -> BoxFuture<'static, Result<bool, Away>>;
+    fn renew(&self, id: i64, ttl_seconds: i64) -> BoxFuture<'static, Result<bool, Unreachable>>;
     /// Time left of a lease; `None`: it is over.
-    fn left(&self, id: i64) -> BoxFuture<'static, Result<Option<Duration>, Away>>;
+    fn left(&self, id: i64) -> BoxFuture<'static, Result<Option<Duration>, Unreachable>>;
     /// Ends a lease whose time is over here; it can't be renewed any more then. Returns the time left if it has been renewed
     /// elsewhere, or granted anew.
-    fn end(&self, id: i64) -> BoxFuture<'static, Result<Option<Duration>, Away>>;
+    fn end(&self, id: i64) -> BoxFuture<'static, Result<Option<Duration>, Unreachable>>;
 }
 
 /// Batches that may be in flight to a log that takes long, such as one on other machines. At this limit, commands wait in the driver's

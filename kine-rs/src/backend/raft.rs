@@ -173,7 +173,7 @@ impl Replicated {
     fn install(&mut self, install: Install) -> State {
         self.know(&install.membership);
         let failed = |error: &dyn std::fmt::Display| -> ! {
-            stop_process(&format!("the store of another member can't be installed: {error}"))
+            stop_process(&format!("the store of another member cannot be installed: {error}"))
         };
         let incoming = install.snapshot.into_any().downcast::<Incoming>();
         let incoming = incoming.expect("the mailbox has made the sink");

@@ -50,7 +50,7 @@ impl Default for Database {
             outages: counter(
                 &registry,
                 "kine_database_outages_total",
-                "Times at which the database went away",
+                "Number of times that the database became unreachable",
             ),
             idle_connections: register(&registry, idle.expect("the name is valid")),
             registry,

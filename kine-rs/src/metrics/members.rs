@@ -140,7 +140,7 @@ impl Default for Members {
                 "From",
             ),
             snapshots_sent: to("etcd_network_snapshot_send_success", "Snapshots sent"),
-            snapshots_not_sent: to("etcd_network_snapshot_send_failures", "Snapshots that didn't arrive"),
+            snapshots_not_sent: to("etcd_network_snapshot_send_failures", "Snapshots that failed to arrive"),
             snapshots_sent_seconds: times(
                 "etcd_network_snapshot_send_total_duration_seconds",
                 "Time to send a snapshot",
@@ -150,7 +150,7 @@ impl Default for Members {
             snapshots_received: from("etcd_network_snapshot_receive_success", "Snapshots received"),
             snapshots_not_received: from(
                 "etcd_network_snapshot_receive_failures",
-                "Snapshots of which not all has come",
+                "Snapshots that are being received",
             ),
             snapshots_received_seconds: times(
                 "etcd_network_snapshot_receive_total_duration_seconds",

@@ -81,18 +81,18 @@ impl Rows {
                 "Time to make a batch of commands durable",
                 DISK_BUCKETS,
             ),
-            defragments: gauge("etcd_disk_defrag_inflight", "Whether unused space is being given back"),
+            defragments: gauge("etcd_disk_defrag_inflight", "Whether unused space is being freed"),
             compaction_pause_ms: histogram(
                 registry,
                 "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
                 "Time of a commit that drops compacted rows",
                 (1.0, 2.0, 13),
             ),
-            reads: gauge("etcd_mvcc_db_open_read_transactions", "Reads of the database under way"),
+            reads: gauge("etcd_mvcc_db_open_read_transactions", "Reads of the database in flight"),
             defragment_seconds: histogram(
                 registry,
                 "etcd_disk_backend_defrag_duration_seconds",
-                "Time to give unused space back",
+                "Time to free unused space",
                 (0.1, 2.0, 13),
             ),
             put_bytes: gauge(

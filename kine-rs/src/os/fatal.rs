@@ -11,12 +11,15 @@ static IMAGES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Ends the process: the content of the disk is unknown, and only a restart reads it anew.
 pub fn stop_process(reason: &str) -> ! {
-    end("stopping: the store can't promise durability any more", reason)
+    console::stop_process("stopping: the store can no longer guarantee durability", reason)
 }
 
 /// Ends the process of a member that the others have removed.
 pub fn stop_removed_member() -> ! {
-    end("stopping", "this member was removed from the cluster; to join again it needs an empty directory")
+    console::stop_process(
+        "stopping",
+        "this member was removed from the cluster; to join again it needs an empty directory",
+    )
 }
 
 /// From now on a broken invariant ends the process, and removes the images of the index first: they may have the same fault. The next start
@@ -36,7 +39,7 @@ pub fn stop_at_broken_invariants() {
             }
             let reason =
                 format!("{panic}; this is a bug in this program, please report it").replace('\n', " ");
-            end("stopping: the next start rebuilds the index from the stored rows", &reason)
+            console::stop_process("stopping: the next start rebuilds the index from the stored rows", &reason)
         }));
     });
 }
@@ -50,12 +53,4 @@ pub fn note_image(path: &Path) {
 fn is_broken_invariant(panic: &PanicHookInfo<'_>) -> bool {
     panic.payload_as_str().is_some_and(|message| message.starts_with(BROKEN))
         || panic.location().is_some_and(|location| location.file().contains("/mvcc"))
-}
-
-fn end(message: &str, reason: &str) -> ! {
-    if console::end_soon() {
-        tracing::error!(reason, "{message}");
-        eprintln!("fatal: {reason}");
-    }
-    std::process::exit(1)
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 /// A socket only its owner can use. A file left by a process that died is replaced; one that answers is not.
 pub fn bind(path: &Path) -> Result<UnixListener> {
     match UnixStream::connect(path) {
-        Ok(_) => return Err(Error::new(ErrorKind::AddrInUse, "another process listens there")),
+        Ok(_) => return Err(Error::new(ErrorKind::AddrInUse, "the socket is in use by another process")),
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => std::fs::remove_file(path)?,
         Err(_) => {}
     }

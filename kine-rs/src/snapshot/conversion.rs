@@ -28,7 +28,7 @@ use std::sync::Arc;
 pub enum ConversionError {
     #[error(transparent)]
     Open(#[from] OpenError),
-    #[error("the store has {0} members, and a SQLite database can't be shared: remove the others first")]
+    #[error("the store has {0} members, and a SQLite database cannot be shared: remove the others first")]
     Members(usize),
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
@@ -55,7 +55,7 @@ impl From<SqliteError> for ConversionError {
 /// # Errors
 /// When the group has other members, or something can't be read or written. The store is still a member then.
 pub fn to_sqlite(member: &RaftOptions) -> Result<(), ConversionError> {
-    tracing::info!(log = %member.log_dir.display(), database = %member.database.display(), "the store goes on in a SQLite database");
+    tracing::info!(log = %member.log_dir.display(), database = %member.database.display(), "moved the datastore to a SQLite database");
     let database = database_until_complete(member);
     if database.exists() {
         // A file of an earlier attempt, which was interrupted.
@@ -106,7 +106,7 @@ pub fn to_server(database: &Path, server: SqlOptions) -> Result<(), ConversionEr
             fs::rename(beside(database, suffix), beside(&kept, suffix)).map_err(failed)?;
         }
     }
-    tracing::info!("the store goes on in the {name}; {} is not used any more", kept.display());
+    tracing::info!("moved the datastore to the {name}; {} is no longer used", kept.display());
     sync_directory(directory_of(database)).map_err(failed)
 }
 

@@ -32,7 +32,7 @@ pub struct Reserved {
 
 /// The budget is in use and its line is full, or the request is larger than the whole budget.
 #[derive(Debug, thiserror::Error)]
-#[error("the memory set aside for this is in use")]
+#[error("the memory budget is exhausted")]
 pub struct Exhausted;
 
 impl Budget {

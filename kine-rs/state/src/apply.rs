@@ -252,7 +252,7 @@ pub enum ApplyError {
     TooLarge,
     #[error("the outcome of the command is unknown")]
     Unresolved,
-    #[error("a member runs an older release, which doesn't know the command")]
+    #[error("a member runs an older release, which does not know the command")]
     OldMember,
 }
 

@@ -43,9 +43,9 @@ pub enum Access {
 /// Reason why a caller or a change of the accounts is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("auth can't be enabled without a user root")]
+    #[error("auth cannot be enabled without a user root")]
     NoRootUser,
-    #[error("auth can't be enabled while the user root does not have the role root")]
+    #[error("auth cannot be enabled while the user root does not have the role root")]
     NoRootRole,
     #[error("the user exists")]
     UserExists,
@@ -63,7 +63,7 @@ pub enum Refusal {
     NoPermission,
     #[error("wrong user or password")]
     WrongPassword,
-    #[error("the user can't log in with a password")]
+    #[error("the user cannot log in with a password")]
     PasswordOfNoPasswordUser,
     #[error("permission denied")]
     Denied,

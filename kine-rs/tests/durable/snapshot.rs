@@ -206,13 +206,13 @@ fn members_found_a_cluster_on_directories_that_we_have_restored() {
         let arguments = ["snapshot", "restore", text(file), "--data-dir", text(data_dir)];
         stderr(&Command::new(programs::kine()).args(arguments).output().expect("kine runs"))
     };
-    assert!(errors(&file, &dir.join("theirs")).contains("has the data of a real etcd"));
+    assert!(errors(&file, &dir.join("theirs")).contains("contains the data of a real etcd"));
     let members = ["a", "b", "c"].map(|name| (name.to_owned(), dir.join(name), free_url()));
     for (_, data_dir, _) in &members {
         assert!(errors(&damaged, data_dir).contains("SHA-256"));
         assert_eq!(std::fs::read_dir(data_dir.join("member")).expect("a directory").count(), 1, "the lock");
         assert_eq!(errors(&file, data_dir), "");
-        assert!(errors(&file, data_dir).contains("has a store already"));
+        assert!(errors(&file, data_dir).contains("already contains a store"));
     }
     let ours = Server::our_founders(&program, &members);
     ours.iter().for_each(|member| assert_same(&theirs, member));

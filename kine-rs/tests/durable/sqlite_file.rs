@@ -175,8 +175,8 @@ fn a_database_with_numbers_that_no_store_reaches_is_refused_as_corrupt() {
     for (change, number, message) in [
         (FLOOR, i64::MAX, "revision 9223372036854775807"),
         (FLOOR, (1 << 62) + 1, "revision 4611686018427387905"),
-        (LEASE, i64::MAX, "record \"12345678\" of bucket 1 can't be read"),
-        (LEASE, 0, "record \"12345678\" of bucket 1 can't be read"),
+        (LEASE, i64::MAX, "record \"12345678\" of bucket 1 cannot be read"),
+        (LEASE, 0, "record \"12345678\" of bucket 1 cannot be read"),
     ] {
         std::fs::write(&database, &good).expect("room");
         let connection = Connection::open(&database).expect("a database");
@@ -315,7 +315,11 @@ fn a_failed_write_or_sync_ends_the_process_and_acknowledges_nothing() {
         for key in &acknowledged {
             assert!(found.contains(key.as_str()), "{call} {spared}: {key} was acknowledged and is gone");
         }
-        assert!(server.log().contains("stopping: the store can't promise durability"), "{}", server.log());
+        assert!(
+            server.log().contains("stopping: the store can no longer guarantee durability"),
+            "{}",
+            server.log()
+        );
         server.stop();
     }
 }

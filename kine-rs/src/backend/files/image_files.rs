@@ -62,7 +62,7 @@ impl ImageFiles {
     pub fn tidy(&self, used: bool) {
         for path in [&self.new, &self.current].into_iter().take(if used { 1 } else { 2 }) {
             if let Err(error) = remove(path) {
-                tracing::warn!(file = %path.display(), %error, "the file is of no use and could not be removed");
+                tracing::warn!(file = %path.display(), %error, "failed to remove an unused image of the index");
             }
         }
     }

@@ -45,9 +45,9 @@ pub enum OpenError {
     Rows(#[from] rowfiles::OpenError),
     #[error(transparent)]
     Log(#[from] raftstore::OpenStoreError),
-    #[error("the identity of this member can't be read: {0}")]
+    #[error("the identity of this member cannot be read: {0}")]
     Identity(#[from] io::Error),
-    #[error("can't listen on {url} for the other members: {error}")]
+    #[error("cannot listen on {url} for the other members: {error}")]
     Listen { url: String, error: io::Error },
 }
 
@@ -58,7 +58,10 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
     rowfiles::remove_received(&rows.dir)?;
     let bind = |url: &String| match bind(url) {
         Err(error) if options.may_be_unreachable && error.kind() == io::ErrorKind::AddrInUse => {
-            tracing::warn!(url, "another process listens there: other members can't reach this one");
+            tracing::warn!(
+                url,
+                "the peer address is in use by another process: other members cannot reach this one"
+            );
             None
         }
         bound => Some(bound.map_err(|error| OpenError::Listen { url: url.clone(), error })),
@@ -223,7 +226,7 @@ fn open_rows(
         return Ok((opened, Some(applied)));
     };
     drop(opened);
-    tracing::error!(%problem, "getting all data anew from another member");
+    tracing::error!(%problem, "fetching all data again from another member");
     rowfiles::set_aside(&rows.dir)?;
     Ok((open(rowfiles::lock(&rows.dir)?)?, None))
 }

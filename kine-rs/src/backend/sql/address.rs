@@ -119,7 +119,7 @@ impl Address {
                 PASSWORD_FILE => password_file = Some(PathBuf::from(&*value)),
                 "passfile" => return Err(instead(&name, "use password_file, or the variable PGPASSFILE")),
                 "service" | "servicefile" => {
-                    return Err(instead(&name, "write what the service file has into the endpoint"));
+                    return Err(instead(&name, "copy the settings of the service file into the endpoint"));
                 }
                 "sslpassword" => return Err(instead(&name, "use a key without a password")),
                 // The modes of pgx, kine's driver, that work with every pooler.

@@ -164,7 +164,7 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
             }
             Err(error) => {
                 shared.health.failed(&error);
-                tracing::debug!(%error, "the order of batches can't be read");
+                tracing::debug!(%error, "the order of batches cannot be read");
                 connection = None;
                 tokio::time::sleep(RETRY_AFTER).await;
             }

@@ -9,7 +9,7 @@ use super::address::Address;
 use super::connection::{Columns, Connection, Idle, quick};
 use super::failure::Failure;
 use crate::about::REQUEST_TIMEOUT;
-use crate::backend::interface::{Away, Deadlines};
+use crate::backend::interface::{Deadlines, Unreachable};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::collections::HashMap;
@@ -51,27 +51,27 @@ impl Leases {
         Leases { requests }
     }
 
-    fn ask(&self, question: Question) -> BoxFuture<'static, Result<Option<Duration>, Away>> {
+    fn ask(&self, question: Question) -> BoxFuture<'static, Result<Option<Duration>, Unreachable>> {
         let requests = self.requests.clone();
         async move {
             let (answer, answered) = oneshot::channel();
-            requests.send(Request { question, answer }).await.map_err(|_| Away)?;
-            answered.await.map_err(|_| Away)
+            requests.send(Request { question, answer }).await.map_err(|_| Unreachable)?;
+            answered.await.map_err(|_| Unreachable)
         }
         .boxed()
     }
 }
 
 impl Deadlines for Leases {
-    fn renew(&self, id: i64, ttl_seconds: i64) -> BoxFuture<'static, Result<bool, Away>> {
+    fn renew(&self, id: i64, ttl_seconds: i64) -> BoxFuture<'static, Result<bool, Unreachable>> {
         self.ask(Question::Renew { id, ttl_seconds }).map(|left| left.map(|left| left.is_some())).boxed()
     }
 
-    fn left(&self, id: i64) -> BoxFuture<'static, Result<Option<Duration>, Away>> {
+    fn left(&self, id: i64) -> BoxFuture<'static, Result<Option<Duration>, Unreachable>> {
         self.ask(Question::Left { id })
     }
 
-    fn end(&self, id: i64) -> BoxFuture<'static, Result<Option<Duration>, Away>> {
+    fn end(&self, id: i64) -> BoxFuture<'static, Result<Option<Duration>, Unreachable>> {
         self.ask(Question::End { id })
     }
 }
@@ -88,7 +88,7 @@ async fn run(address: Arc<Address>, mut requests: mpsc::Receiver<Request>) {
             match ask(&address, &mut idle, &questions).await {
                 Ok(left) => break Some(left),
                 Err(error) => {
-                    tracing::debug!(%error, "leases can't be renewed");
+                    tracing::debug!(%error, "leases cannot be renewed");
                     if !std::mem::take(&mut is_first) && started.elapsed() >= REQUEST_TIMEOUT {
                         break None;
                     }

@@ -18,7 +18,7 @@ const HALTED: i64 = -1;
 const UNFINISHED: i64 = 0;
 /// Error after commits were lost. The text ends with the statement that lets processes use the database again.
 pub const LOST: &str = "it has lost commits that were acknowledged: it was restored from a backup, or a replica took over that did not have everything. \
-     No process uses it until you decide. To go on with what it has, run there: UPDATE kine_head SET format = 1";
+     No process uses it until you decide. To continue with the data that it has, run this in the database: UPDATE kine_head SET format = 1";
 
 /// `kine_head` has one row, whose lock orders the processes. `{bytes}` and the others differ between the databases.
 const TABLES: &str = "
@@ -74,7 +74,7 @@ pub async fn connect(address: &Address) -> Result<Connection, Failure> {
             Connection::open(address).await.map_err(|missing| match created {
                 Err(Failure { reason, .. }) if missing.kind == Kind::NoDatabase => Failure::refused(
                     address,
-                    format!("the database does not exist and can't be created: {reason}"),
+                    format!("the database does not exist and cannot be created: {reason}"),
                 ),
                 _ => missing,
             })

@@ -191,7 +191,10 @@ impl Session {
         }
         if now - outage.reported >= REPORT_INTERVAL {
             outage.reported = now;
-            tracing::error!("{failure}; away for {} s, writes are refused", (now - outage.since).as_secs());
+            tracing::error!(
+                "{failure}; unreachable for {} s, writes are refused",
+                (now - outage.since).as_secs()
+            );
         }
         if is_long {
             return false;
@@ -345,7 +348,7 @@ impl Session {
     }
 
     async fn reload(&mut self) -> Result<crate::mvcc::State, Failure> {
-        tracing::warn!("{}: this process was away for too long and reads everything anew", self.address);
+        tracing::warn!("{}: this process is too far behind and reads all rows again", self.address);
         let mut connection = Connection::open(&self.address).await?;
         let loaded = load::load(&mut connection, self.term).await;
         let Loaded { state, place } = loaded.map_err(|error| self.address.failure(error))?;
@@ -507,7 +510,7 @@ impl Rows for Turns {
         self.garbage.extend(locations.iter().map(|location| *location as i64));
         match self.runtime.block_on(self.session.remove(&self.garbage)) {
             Ok(()) => self.garbage.clear(),
-            Err(failure) => tracing::debug!("{failure}; compacted rows stay for now"),
+            Err(failure) => tracing::debug!("{failure}; compacted rows will be removed later"),
         }
         Ok(())
     }
@@ -534,7 +537,7 @@ impl Rows for Turns {
         };
         match runtime.block_on(defragment) {
             Ok(size) => session.shared.allocated.store(size, Ordering::Relaxed),
-            Err(failure) => tracing::warn!("{failure}; unused space stays"),
+            Err(failure) => tracing::warn!("{failure}; unused space was not freed"),
         }
         Ok(())
     }

@@ -102,7 +102,7 @@ pub(super) fn open_file(path: &Path) -> Result<File, OpenError> {
     File::open(path).map_err(|error| OpenError::File { path: path.into(), error })
 }
 
-/// Refuses the name of a store that goes on in row files: it would begin empty beside them.
+/// Refuses the name of a store that was migrated to row files: it would begin empty beside them.
 pub(super) fn check_not_moved(path: &Path) -> Result<(), OpenError> {
     let dir = rows_directory(path);
     if dir.exists() { Err(OpenError::Moved { path: path.into(), dir }) } else { Ok(()) }

@@ -77,7 +77,7 @@ fn check_index(connection: &Connection, index: &LoadedIndex, stop: impl Fn(&str)
     let file = files.path().display();
     match compare(connection, state) {
         Ok(()) => tracing::info!(%file, "the index matches the rows"),
-        Err(Unusable::Sqlite(error)) => stop(&format!("index {file} can't be checked: {error}")),
+        Err(Unusable::Sqlite(error)) => stop(&format!("index {file} cannot be checked: {error}")),
         Err(why) => {
             files.tidy(false);
             stop(&format!("index {file}: {why}; it was removed, and the next start reads all rows"));

@@ -26,7 +26,7 @@ pub(super) fn load(path: &Path, connection: &Connection, files: &ImageFiles) -> 
         Ok(None) => from_rows(path, connection, &records)?,
         Err(why) => {
             let file = files.path().display();
-            tracing::warn!(%file, %why, "the image of the index can't be used; all rows are read instead");
+            tracing::warn!(%file, %why, "the image of the index cannot be used; all rows are read instead");
             from_rows(path, connection, &records)?
         }
     };

@@ -262,7 +262,7 @@ impl Drop for SqliteWriter {
     fn drop(&mut self) {
         self.check = None;
         if let Err(error) = self.run("PRAGMA wal_checkpoint(TRUNCATE)") {
-            tracing::warn!(%error, "the WAL stays; the next start reads it");
+            tracing::warn!(%error, "the WAL was not truncated; the next start reads it");
         }
     }
 }

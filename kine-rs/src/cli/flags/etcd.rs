@@ -73,7 +73,7 @@ pub enum VerifyError {
     Discovery(&'static str),
     #[error("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"")]
     Fallback,
-    #[error("--{flag} {url:?} can't be listened on: {reason}")]
+    #[error("--{flag} {url:?} cannot be listened on: {reason}")]
     Url { flag: &'static str, url: String, reason: &'static str },
     #[error("expected IP in URL for binding ({0})")]
     NoAddress(String),
@@ -128,19 +128,19 @@ pub enum VerifyError {
     NoValidity,
     #[error("--{flag} needs --{needs}, which names the trusted CA")]
     NoClientCa { flag: &'static str, needs: &'static str },
-    #[error("the data of a real etcd can't be taken over: {0}")]
+    #[error("the data of a real etcd cannot be taken over: {0}")]
     ForeignData(String),
     #[error(
-        "{0} has the data of a real etcd that was one of several members, which may differ: take a snapshot with etcdctl, and restore it \
+        "{0} contains the data of a real etcd that was one of several members, which may differ: take a snapshot with etcdctl, and restore it \
          for each member with etcdutl into a new --data-dir"
     )]
     ForeignMember(PathBuf),
     #[error(
-        "{0} has the data of a real etcd that its cluster has removed: use another --data-dir, or empty this one"
+        "{0} contains the data of a real etcd that its cluster has removed: use another --data-dir, or empty this one"
     )]
     ForeignRemoved(PathBuf),
     #[error(
-        "{0} has the data of a real etcd without its log: move the *.wal files from etcd's --wal-dir to {0}/member/wal, and start once \
+        "{0} contains the data of a real etcd without its log: move the *.wal files from etcd's --wal-dir to {0}/member/wal, and start once \
          without --wal-dir"
     )]
     ForeignLog(PathBuf),

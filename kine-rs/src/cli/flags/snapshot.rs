@@ -64,7 +64,7 @@ impl Target {
 pub enum RunError {
     #[error(transparent)]
     Endpoint(#[from] ParseError),
-    #[error("--data-dir {0} has the data of a real etcd; name a new directory")]
+    #[error("--data-dir {0} contains the data of a real etcd; name a new directory")]
     OfEtcd(PathBuf),
     #[error("snapshot {path}: {error}")]
     File { path: PathBuf, error: std::io::Error },

@@ -134,7 +134,7 @@ impl Write for RotatingFile {
             && self.size + line.len() as u64 > self.rotation.size_max
             && let Err(error) = self.rotate()
         {
-            writeln!(io::stderr(), "log {} can't be rotated: {error}", self.path.display()).ok();
+            writeln!(io::stderr(), "log {} cannot be rotated: {error}", self.path.display()).ok();
         }
         self.file.write_all(line)?;
         self.size += line.len() as u64;

@@ -304,7 +304,7 @@ impl Leader for ToLeader {
                 if code != Code::Ok as i32 {
                     tracing::debug!(
                         error = message,
-                        "the key of an abandoned contender stays until its lease ends"
+                        "the key of an abandoned contender remains until its lease ends"
                     );
                 }
             });

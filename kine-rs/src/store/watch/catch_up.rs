@@ -72,7 +72,7 @@ impl Job {
                 Ok(lost) => done.extend(lost),
                 Err(error) => {
                     // The client watches again from where it was.
-                    tracing::error!(%error, "a watch stream ends: its history can't be read");
+                    tracing::error!(%error, "closing a watch stream: its history cannot be read");
                     job.queue.close();
                     return None;
                 }

@@ -104,7 +104,7 @@ pub struct StoredRecord {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("record {key:?} of bucket {bucket} can't be read")]
+#[error("record {key:?} of bucket {bucket} cannot be read")]
 pub struct MalformedRecord {
     bucket: i64,
     key: String,

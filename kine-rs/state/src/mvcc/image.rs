@@ -37,7 +37,7 @@ pub enum ImageError {
     Foreign,
     #[error("it has format {found}, this release reads {FORMAT}")]
     Format { found: u32 },
-    #[error("it goes with another state of the database")]
+    #[error("it belongs to another state of the database")]
     OtherId,
     #[error("it is damaged in {0}")]
     Damaged(Part),

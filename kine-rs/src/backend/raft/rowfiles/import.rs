@@ -1,4 +1,4 @@
-//! A store on SQLite goes on in row files: its rows keep their locations.
+//! A store on SQLite was migrated to row files: its rows keep their locations.
 
 use super::Options;
 use super::error::OpenError;
@@ -14,7 +14,7 @@ use std::path::Path;
 pub fn import(options: &Options, database: &Path) -> Result<(), OpenError> {
     let sqlite::Database { writer, reader, state, .. } =
         sqlite::open_database(&sqlite::Options::of(database))?;
-    tracing::info!(database = %database.display(), rows = %options.dir.display(), "the database goes on in row files");
+    tracing::info!(database = %database.display(), rows = %options.dir.display(), "migrating the database to row files");
     let mut receiver = Receiver::begin(options, WriteSpeed::Full)?;
     receiver.add(&Batch { records: state.records(), ..Batch::default() })?;
     let mut pass = KeptRows::default();

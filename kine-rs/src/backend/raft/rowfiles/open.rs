@@ -112,7 +112,7 @@ fn load(
         Err(Unusable::Rows(error)) => return Err(error),
         Err(why) => {
             let file = images.path().display();
-            tracing::warn!(%file, %why, "the image of the index can't be used; all rows are read instead");
+            tracing::warn!(%file, %why, "the image of the index cannot be used; all rows are read instead");
         }
     }
     Ok((from_rows(files, records)?, None))

@@ -177,7 +177,7 @@ pub fn recover(dir: &Path, needed: u64) -> Result<Option<Recovered>, OpenError> 
         if scan.last.applied.index < needed {
             return Err(OpenError::Damaged { path });
         }
-        tracing::warn!(file = %path.display(), "the last rows are incomplete; the log has them");
+        tracing::warn!(file = %path.display(), "the last rows are incomplete; they are restored from the raft log");
     }
     remove(&superfluous)?;
     for (segment, _) in &unsealed {

@@ -164,7 +164,7 @@ impl Task {
         while let Some(run) = self.choose(goal) {
             if let Err(error) = self.replace(&run) {
                 let file = run.segments[0].path.display();
-                tracing::warn!(%file, %error, "dead rows keep their space for now");
+                tracing::warn!(%file, %error, "failed to rewrite a row file; its unused space will be freed later");
                 self.failed_at = Some(Instant::now());
                 return;
             }

@@ -155,7 +155,7 @@ impl Head {
 }
 
 fn malformed() -> Status {
-    Status::internal("a message can't be read")
+    Status::internal("a message cannot be read")
 }
 
 #[cfg(test)]

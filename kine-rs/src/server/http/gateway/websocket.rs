@@ -143,7 +143,7 @@ impl Call {
             (Method::POST, self.uri, self.headers);
         tokio::select! {
             () = read(from_client, &arriving, to_call, stop) => {}
-            () = arriving.stalled() => tracing::debug!("a WebSocket ends: its client does not finish a message"),
+            () = arriving.stalled() => tracing::debug!("closing a WebSocket: its client does not finish a message"),
             () = write(gateway(&calls, request), &mut to_client, &mut admitted) => {}
         }
         // The client may be gone.
