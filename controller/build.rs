@@ -2,7 +2,7 @@
 
 use std::fs;
 
-const VERSIONS: &str = "../xtask/upstream/versions.toml";
+const VERSIONS: &str = "../upstream/versions.toml";
 
 fn main() {
     println!("cargo::rerun-if-changed={VERSIONS}");

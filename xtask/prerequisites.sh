@@ -27,7 +27,7 @@ check_rust() {
 
 check_go() {
     local wanted found
-    wanted=$(sed -n 's/^minimum = "\(.*\)"$/\1/p' xtask/upstream/versions.toml)
+    wanted=$(sed -n 's/^minimum = "\(.*\)"$/\1/p' upstream/versions.toml)
     found=$(GOTOOLCHAIN=local go env GOVERSION 2>/dev/null)
     [ -n "$found" ] && at_least "$wanted" "${found#go}" && return
     complain "go >= $wanted (found: ${found:-none}); it compiles the Kubernetes binaries" \

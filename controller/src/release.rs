@@ -4,7 +4,7 @@ use serde::Serialize;
 use time::OffsetDateTime;
 use time::macros::datetime;
 
-/// The release that `xtask/upstream/versions.toml` builds.
+/// The release that `upstream/versions.toml` builds.
 pub const KUBERNETES: &str = env!("K0S_KUBERNETES_VERSION");
 
 /// `v<Kubernetes version>+k0s.<n>`.

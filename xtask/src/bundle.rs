@@ -50,7 +50,7 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
     contents.extend(iptables(cache)?);
     materials.packages.extend(xtables::packages(cache)?);
     if options.with_images {
-        let sources = root.join("xtask/upstream");
+        let sources = root.join("upstream");
         let source = images::build(cache, versions, &sources)?.system;
         contents.push(Content { name: "images/k0s-images.tar".to_owned(), source, links: Vec::new() });
         materials.extend(images::materials(cache, versions, &sources)?);

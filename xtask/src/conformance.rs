@@ -39,7 +39,7 @@ pub struct Options {
 pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -> Result<()> {
     let programs = upstream::for_node(cache, versions)?;
     let tests = upstream::build(cache, versions, &["conformance", "conformance-programs"])?;
-    let sources = root.join("xtask/upstream");
+    let sources = root.join("upstream");
     let system = images::build(cache, versions, &sources)?.system;
     let bundles = [system, images::for_conformance(cache, versions, &sources)?];
     let k0s = cargo::build_release(root, &["controller"])?.join("k0s");

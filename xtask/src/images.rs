@@ -411,7 +411,7 @@ fn add_certificates(tree: &mut Tree, root: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
-    const CHECKED_IN: &str = include_str!("../upstream/images.toml");
+    const CHECKED_IN: &str = include_str!("../../upstream/images.toml");
 
     #[test]
     fn images_are_those_of_the_default_configuration() {
@@ -442,7 +442,7 @@ mod tests {
     #[test]
     fn definitions_refer_to_layers_and_programs_that_exist() {
         let definitions = Definitions::parse(CHECKED_IN).unwrap();
-        let versions = Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("upstream")).unwrap();
+        let versions = Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../upstream")).unwrap();
         for layer in definitions.images.values().flat_map(|image| &image.layers) {
             assert!(definitions.layers.contains_key(layer), "no layer {layer}");
         }
@@ -455,7 +455,7 @@ mod tests {
     #[test]
     fn tags_carry_the_version_of_the_program_inside() {
         let definitions = Definitions::parse(CHECKED_IN).unwrap();
-        let versions = Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("upstream")).unwrap();
+        let versions = Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../upstream")).unwrap();
         for (name, image) in definitions.images.iter().filter(|(_, image)| image.bundle == Bundle::System) {
             // The last layer has the name of the group whose program the image is for.
             let group = versions.group(image.layers.last().unwrap()).unwrap();

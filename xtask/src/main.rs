@@ -64,7 +64,7 @@ enum Task {
     Peers,
     /// Build every program that tests run, with clients and test suites, and print the directory
     Upstream,
-    /// Move a group of xtask/upstream/versions.toml to another upstream release
+    /// Move a group of upstream/versions.toml to another upstream release
     Upgrade(upgrade::Options),
     /// Measure our datastore, etcd and kine with SQLite in one run
     Bench(bench::Options),
@@ -92,7 +92,7 @@ struct Kubernetes {
     /// Fetch the official release and verify its SHA-256 instead of compiling (needs curl and internet access)
     #[arg(long)]
     download: bool,
-    /// Download server [default: the project's own, from xtask/upstream/versions.toml]
+    /// Download server [default: the project's own, from upstream/versions.toml]
     #[arg(long, requires = "download", value_name = "URL")]
     base_url: Option<String>,
 }
@@ -103,7 +103,7 @@ fn main() -> Result<()> {
         arch.set_target();
     }
     let root = workspace_root()?;
-    let sources = root.join("xtask/upstream");
+    let sources = root.join("upstream");
     let versions = Versions::read(&sources)?;
     let cache = Cache::from_environment()?;
     match cli.task {

@@ -24,7 +24,7 @@ const NOT_SHARED: &str = "github.com/vishvananda/netlink";
 
 #[derive(Args)]
 pub struct Options {
-    /// Table of xtask/upstream/versions.toml, for example kubernetes or containerd
+    /// Table of upstream/versions.toml, for example kubernetes or containerd
     group: String,
     /// Release without the leading v, for example 1.37.3
     version: String,
@@ -84,7 +84,7 @@ pub fn run(root: &Path, versions: &Versions, options: &Options) -> Result<()> {
         edit(dir, &staging)?;
         run_go(dir, &["mod", "tidy"])?;
     }
-    let upstream = root.join("xtask/upstream");
+    let upstream = root.join("upstream");
     let (kubernetes, pods) = (upstream.join("kubernetes"), upstream.join("pods"));
     if dirs.contains(&kubernetes) || dirs.contains(&pods) {
         share_libraries(&kubernetes, &pods)?;
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn the_pods_have_the_libraries_of_kubernetes() {
-        let upstream = Path::new(env!("CARGO_MANIFEST_DIR")).join("upstream");
+        let upstream = Path::new(env!("CARGO_MANIFEST_DIR")).join("../upstream");
         let read = |name: &str| GoMod::read(&upstream.join(name).join("go.mod")).unwrap();
         let different = differences(&read("kubernetes"), &read("pods"));
         assert!(different.is_empty(), "compiled twice: {different:?}; `cargo xtask upgrade` corrects that");

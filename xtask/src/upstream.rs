@@ -41,7 +41,7 @@ pub fn for_tests(cache: &Cache, versions: &Versions, root: &Path) -> Result<Path
     files.extend(links(&go, cache, versions, &["etcd", "kine", "go-client", "kubernetes-suites"])?);
     files.push((OFFICIAL.to_owned(), go.build(cache, versions.group("kubernetes-official")?)?));
     files.push(("python".to_owned(), python::build(cache, &root.join("conformance/clients/python"))?));
-    let images = images::build(cache, versions, &root.join("xtask/upstream"))?;
+    let images = images::build(cache, versions, &root.join("upstream"))?;
     files
         .extend([("k0s-images.tar".to_owned(), images.system), ("test-images.tar".to_owned(), images.tests)]);
     collect(cache, "tests", &files)

@@ -1,4 +1,4 @@
-//! `xtask/upstream/versions.toml`: the upstream releases we build, their sources and their build flags.
+//! `upstream/versions.toml`: the upstream releases we build, their sources and their build flags.
 //!
 //! Plain data; unknown fields are errors. `go.rs` and `download.rs` build and download from it, `upgrade.rs` edits it. No other
 //! file of this crate contains a version.
@@ -119,7 +119,7 @@ impl Versions {
     pub fn group(&self, name: &str) -> Result<&Group> {
         match self.groups.get(name) {
             Some(group) => Ok(group),
-            None => bail!("xtask/upstream/versions.toml has no table [groups.{name}]"),
+            None => bail!("upstream/versions.toml has no table [groups.{name}]"),
         }
     }
 }
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     fn checked_in() -> Versions {
-        Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("upstream")).unwrap()
+        Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../upstream")).unwrap()
     }
 
     #[test]

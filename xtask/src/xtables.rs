@@ -14,7 +14,7 @@ use crate::debian::{self, Package, Unpacked};
 use crate::files;
 
 pub const PROGRAMS: [&str; 2] = ["xtables-nft-multi", "xtables-legacy-multi"];
-const LAUNCHER: &str = include_str!("../upstream/xtables.sh");
+const LAUNCHER: &str = include_str!("../../upstream/xtables.sh");
 /// Directory with the libraries and the programs themselves, beside their launchers.
 const LIBRARIES: &str = "xtables";
 

@@ -71,7 +71,7 @@ impl Fixture {
             require += &format!("require {module}\n");
             imports += &format!("import _ \"{}\"\n", module.split(' ').next().unwrap());
         }
-        let dir = format!("checkout/xtask/upstream/{name}");
+        let dir = format!("checkout/upstream/{name}");
         self.write(&format!("{dir}/go.mod"), &format!("module {name}\n\ngo 1.26.0\n\n{require}{replaced}\n"));
         self.write(&format!("{dir}/main.go"), &format!("package main\n{imports}func main() {{}}\n"));
     }
@@ -116,14 +116,14 @@ fn upgrade_of_kubernetes_changes_every_file_that_names_its_release() {
     let library = "replace k8s.io/api => k8s.io/api v0.37.3";
     fixture.pin("kubernetes", &["k8s.io/kubernetes v1.37.3"], library);
     fixture.pin("pods", &["k8s.io/kubernetes v1.37.3", "example.com/coredns v1.14.6"], library);
-    fixture.write("checkout/xtask/upstream/versions.toml", VERSIONS);
+    fixture.write("checkout/upstream/versions.toml", VERSIONS);
     fixture.write("checkout/README.md", "box   Ready   v1.37.3\n");
 
     fixture.upgrade("kubernetes", "v1.38.1");
-    assert_eq!(fixture.read("checkout/xtask/upstream/versions.toml"), VERSIONS.replace("1.37.3", "1.38.1"));
+    assert_eq!(fixture.read("checkout/upstream/versions.toml"), VERSIONS.replace("1.37.3", "1.38.1"));
     assert_eq!(fixture.read("checkout/README.md"), "box   Ready   v1.38.1\n");
     let go_mods =
-        ["kubernetes", "pods"].map(|name| fixture.read(&format!("checkout/xtask/upstream/{name}/go.mod")));
+        ["kubernetes", "pods"].map(|name| fixture.read(&format!("checkout/upstream/{name}/go.mod")));
     for go_mod in &go_mods {
         for line in [
             "k8s.io/kubernetes v1.38.1",
@@ -135,5 +135,5 @@ fn upgrade_of_kubernetes_changes_every_file_that_names_its_release() {
     }
     // The pods have the library in the version of Kubernetes, not in the newer one of CoreDNS.
     assert!(go_mods[1].contains("exclude example.com/text v1.1.0"), "{}", go_mods[1]);
-    assert!(fixture.path("checkout/xtask/upstream/pods/go.sum").exists());
+    assert!(fixture.path("checkout/upstream/pods/go.sum").exists());
 }

@@ -34,7 +34,7 @@ const RESOLV_CONF: &str = "resolvConf";
 const RUNTIME_CGROUP: &str = "/system.slice/containerd.service";
 /// The kubelet deletes images when more than the first percentage of the disk is in use, until it is the second.
 const IMAGE_LIMITS: [&str; 2] = ["imageGCHighThresholdPercent", "imageGCLowThresholdPercent"];
-/// Variable that tells our kubelet where containerd listens (`xtask/upstream/kubernetes/main.go`).
+/// Variable that tells our kubelet where containerd listens (`upstream/kubernetes/main.go`).
 const CONTAINERD_ADDRESS: &str = "CONTAINERD_ADDRESS";
 const HEALTHZ_PORT: u16 = 10248;
 const PORT: u16 = 10250;

@@ -82,7 +82,7 @@ fn serve(files: BTreeMap<String, Vec<u8>>) -> String {
 }
 
 fn kubernetes() -> Versions {
-    Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("upstream")).unwrap()
+    Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../upstream")).unwrap()
 }
 
 /// The release as the project publishes it, with made-up content.
