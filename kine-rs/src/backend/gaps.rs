@@ -1,6 +1,6 @@
 //! Stores whose rows lack past versions that compaction should have kept.
 //!
-//! Release 0.1.0 could overlook such versions when it wrote a snapshot, or sent its store to another member. The newest version of a key was
+//! Older releases could overlook such versions when they wrote a snapshot, or sent their store to another member. The newest version of a key was
 //! never affected. Reads below a gap would miss keys, so they get the error for compacted revisions, which clients know how to handle.
 
 use crate::mvcc::State;
