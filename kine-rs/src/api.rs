@@ -1,6 +1,6 @@
 //! The gRPC edge: decode, check limits, call the store, encode. No state.
 //!
-//! One file per service; etcd's error texts and codes are all in `error`. Nothing here knows a backend.
+//! One file per service; `error` maps errors to etcd's texts and codes. Only the services about members know of the raft backend.
 
 pub mod auth;
 mod blocking;
