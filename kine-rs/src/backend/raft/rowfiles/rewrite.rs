@@ -18,9 +18,9 @@ use crate::os::priority;
 use crate::threshold::Threshold;
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -34,8 +34,16 @@ const TOMBSTONES_SHARE: u64 = 16;
 
 pub struct Rewriter {
     asker: Asker,
-    progress: Arc<OnceLock<Arc<Progress>>>,
+    shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
+}
+
+struct Shared {
+    /// Locked by the thread that rewrites files: the one in the background, or the caller of `rewrite_all`.
+    task: Mutex<Task>,
+    /// The caller of `rewrite_all` waits for the lock.
+    is_wanted: AtomicBool,
+    progress: OnceLock<Arc<Progress>>,
 }
 
 #[derive(Clone)]
@@ -44,8 +52,6 @@ pub struct Asker(SyncSender<Request>);
 enum Request {
     /// Looks for files that are worth rewriting.
     Look,
-    /// Rewrites every file with dead rows, then answers.
-    All(SyncSender<()>),
     End,
 }
 
@@ -60,32 +66,26 @@ impl Rewriter {
     /// First marks the rows as dead that `state` does not know.
     pub fn start(files: Arc<RowFiles>, options: &Options, state: State) -> Rewriter {
         let (requests, asked) = sync_channel(1);
-        let progress = Arc::<OnceLock<Arc<Progress>>>::default();
-        let followed = progress.clone();
         let Options { fsync, file_bytes, .. } = *options;
+        let task = Task { files, fsync, file_bytes, unmarked: Some(state), failed_at: None };
+        let shared = Arc::new(Shared {
+            task: Mutex::new(task),
+            is_wanted: AtomicBool::new(false),
+            progress: OnceLock::new(),
+        });
+        let of_thread = shared.clone();
         let run = move || {
             priority::yield_to_others();
-            files.keep_only(&state);
-            drop(state);
-            let mut task = Task { files, fsync, file_bytes, progress: followed, failed_at: None };
-            while let Ok(request) = asked.recv() {
-                match request {
-                    Request::Look if task.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) => {}
-                    Request::Look => task.rewrite(Goal::Worthwhile),
-                    Request::All(done) => {
-                        task.rewrite(Goal::All);
-                        // The asker may have given up.
-                        done.send(()).ok();
-                    }
-                    Request::End => break,
-                }
+            drop(of_thread.task());
+            while let Ok(Request::Look) = asked.recv() {
+                of_thread.rewrite(Goal::Worthwhile);
             }
         };
         let thread = std::thread::Builder::new()
             .name("kine-rewrite".into())
             .spawn(run)
             .expect("a thread can be started while the process starts");
-        Rewriter { asker: Asker(requests), progress, thread: Some(thread) }
+        Rewriter { asker: Asker(requests), shared, thread: Some(thread) }
     }
 
     pub fn asker(&self) -> Asker {
@@ -94,18 +94,19 @@ impl Rewriter {
 
     /// Files are rewritten only when later ones begin with durable records.
     pub fn follow(&self, progress: Arc<Progress>) {
-        assert!(self.progress.set(progress).is_ok(), "there is one writer");
+        assert!(self.shared.progress.set(progress).is_ok(), "there is one writer");
     }
 
     pub fn ask(&self) {
         self.asker.ask();
     }
 
-    /// Returns when no complete file has dead rows.
+    /// Rewrites all complete files that have dead rows, on the calling thread. All writes wait meanwhile, and on a busy machine the thread
+    /// in the background, with its low priority, would take minutes.
     pub fn rewrite_all(&self) {
-        let (done, is_done) = sync_channel(1);
-        self.asker.0.send(Request::All(done)).expect("the thread ends after its requests");
-        is_done.recv().expect("the thread answers before it ends");
+        self.shared.is_wanted.store(true, Ordering::Relaxed);
+        self.shared.rewrite(Goal::All);
+        self.shared.is_wanted.store(false, Ordering::Relaxed);
     }
 }
 
@@ -115,6 +116,42 @@ impl Drop for Rewriter {
         self.asker.0.send(Request::End).ok();
         if let Some(thread) = self.thread.take() {
             thread.join().expect("the thread that rewrites files does not panic");
+        }
+    }
+}
+
+impl Shared {
+    /// The task, once the rows that were dead at the start are marked.
+    fn task(&self) -> MutexGuard<'_, Task> {
+        let mut task = self.task.lock().expect("no rewrite panics");
+        if let Some(state) = task.unmarked.take() {
+            task.files.keep_only(&state);
+        }
+        task
+    }
+
+    fn rewrite(&self, goal: Goal) {
+        let mut task = self.task();
+        let Some(progress) = self.progress.get() else { return };
+        let is_paused = |task: &Task| {
+            self.is_wanted.load(Ordering::Relaxed)
+                || task.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER)
+        };
+        while (goal == Goal::All || !is_paused(&task))
+            && let Some(run) = task.choose(goal, progress.sequence.load(Ordering::Acquire))
+        {
+            if let Err(error) = task.replace(&run) {
+                let file = run.segments[0].path.display();
+                tracing::warn!(%file, %error, "failed to rewrite a row file; its unused space will be freed later");
+                task.failed_at = Some(Instant::now());
+                return;
+            }
+            // A reader that still has one frees it when it closes the file.
+            for old in run.segments.into_iter().filter_map(Arc::into_inner) {
+                if let Err(error) = background::free(&old.file) {
+                    tracing::debug!(file = %old.path.display(), %error, "the file is freed at once");
+                }
+            }
         }
     }
 }
@@ -130,7 +167,8 @@ struct Task {
     files: Arc<RowFiles>,
     fsync: bool,
     file_bytes: u64,
-    progress: Arc<OnceLock<Arc<Progress>>>,
+    /// The state at the start, until the rows that it does not know are marked.
+    unmarked: Option<State>,
     failed_at: Option<Instant>,
 }
 
@@ -160,25 +198,8 @@ impl Run {
 }
 
 impl Task {
-    fn rewrite(&mut self, goal: Goal) {
-        while let Some(run) = self.choose(goal) {
-            if let Err(error) = self.replace(&run) {
-                let file = run.segments[0].path.display();
-                tracing::warn!(%file, %error, "failed to rewrite a row file; its unused space will be freed later");
-                self.failed_at = Some(Instant::now());
-                return;
-            }
-            // A reader that still has one frees it when it closes the file.
-            for old in run.segments.into_iter().filter_map(Arc::into_inner) {
-                if let Err(error) = background::free(&old.file) {
-                    tracing::debug!(file = %old.path.display(), %error, "the file is freed at once");
-                }
-            }
-        }
-    }
-
-    fn choose(&self, goal: Goal) -> Option<Run> {
-        let newest = self.progress.get()?.sequence.load(Ordering::Acquire);
+    /// The next files to rewrite, of those with a sequence number below `newest`.
+    fn choose(&self, goal: Goal, newest: u64) -> Option<Run> {
         let segments = self.files.read().clone();
         let is_complete = |segment: &&Arc<Segment>| {
             segment.header.sequence < newest && segment.is_sealed.load(Ordering::Acquire)
@@ -279,7 +300,7 @@ impl Task {
         let mut segments = self.files.write();
         let sequence = run.segments[0].header.sequence;
         let at = segments.iter().position(|segment| segment.header.sequence == sequence);
-        let at = at.expect("only this thread takes files out of the list");
+        let at = at.expect("only the holder of the task takes files out of the list");
         let (mut freed, mut live) = (0, 0);
         for old in &run.segments {
             old.read(|table| {
