@@ -1,28 +1,18 @@
 //! Members of the replicated datastore: their list, and the changes that joining and leaving need.
 //!
-//! Uses the datastore's own gRPC API on its Unix socket. Every member passes these calls on to the leader, so any controller can
+//! Uses the datastore's own etcd API on its Unix socket. Every member passes these calls on to the leader, so any controller can
 //! change the membership, and the leader refuses what would cost the group its quorum. Called by the start of a controller, the
 //! join API and `k0s etcd`.
 
-use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
-use proto::etcdserverpb::alarm_request::AlarmAction;
-use proto::etcdserverpb::cluster_client::ClusterClient;
-use proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use proto::etcdserverpb::{
-    self as pb, AlarmRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-    MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
-};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Response};
-use worker::status::client::{self, ANSWER_WITHIN, AskError};
+use serde_json::json;
+use worker::status::client::{self, AskError};
 
-/// Beginning of the texts of etcd's errors.
-const ETCD_PREFIX: &str = "etcdserver: ";
 /// Pause before a member that has just joined asks again whether it may vote.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Time without a leader after which waiting is logged.
@@ -33,7 +23,6 @@ pub struct Members {
     socket: PathBuf,
 }
 
-/// Its JSON, a part of the join API's replies, is that of etcd's gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     #[serde(rename = "ID", serialize_with = "text", deserialize_with = "number")]
@@ -48,24 +37,41 @@ pub struct Member {
 }
 
 /// All members, as the leader knows them.
-#[derive(Debug)]
+#[derive(Debug, Deserialize)]
 pub struct Group {
+    #[serde(default)]
     pub members: Vec<Member>,
 }
 
 /// State of the member on this machine.
-#[derive(Debug)]
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Status {
-    member_id: u64,
+    header: Header,
     pub version: String,
+    #[serde(default, deserialize_with = "number")]
     pub db_size: u64,
     /// 0: none is known.
+    #[serde(default, deserialize_with = "number")]
     pub leader: u64,
+    #[serde(default, deserialize_with = "number")]
     pub raft_term: u64,
+    #[serde(default, deserialize_with = "number")]
     pub raft_index: u64,
+    #[serde(default, deserialize_with = "number")]
     pub raft_applied_index: u64,
+    #[serde(default)]
     pub is_learner: bool,
+    #[serde(default)]
     pub errors: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Header {
+    #[serde(deserialize_with = "number")]
+    cluster_id: u64,
+    #[serde(deserialize_with = "number")]
+    member_id: u64,
 }
 
 /// Place in the log that each member has reached, as the leader knows it.
@@ -87,11 +93,27 @@ pub struct MemberProgress {
 }
 
 /// A reason for which the datastore refuses writes.
-#[derive(Debug)]
+#[derive(Debug, Deserialize)]
 pub struct Alarm {
+    #[serde(default, rename = "memberID", deserialize_with = "number")]
     pub member_id: u64,
     /// `NOSPACE` or `CORRUPT`.
+    #[serde(rename = "alarm")]
     pub kind: String,
+}
+
+#[derive(Deserialize)]
+struct Alarms {
+    #[serde(default)]
+    alarms: Vec<Alarm>,
+}
+
+/// The answer to an addition.
+#[derive(Deserialize)]
+struct Added {
+    header: Header,
+    member: Member,
+    members: Vec<Member>,
 }
 
 /// Place of a new member in the group: everything that it must know to start.
@@ -115,21 +137,16 @@ pub enum MembersError {
     Reply(#[source] serde_json::Error),
 }
 
+/// An error of the JSON gateway.
+#[derive(Deserialize)]
+struct GatewayError {
+    message: String,
+}
+
 impl MembersError {
     /// True if nothing was changed, and nothing will be. Otherwise the answer may have been lost.
     pub fn is_refusal(&self) -> bool {
         matches!(self, MembersError::Refused(text) if !text.starts_with("request timed out") && text != "leader changed")
-    }
-}
-
-impl From<pb::Member> for Member {
-    fn from(member: pb::Member) -> Member {
-        Member {
-            id: member.id,
-            name: member.name,
-            peer_urls: member.peer_ur_ls,
-            is_learner: member.is_learner,
-        }
     }
 }
 
@@ -146,7 +163,7 @@ impl Group {
 impl Status {
     /// Id of the member on this machine.
     pub fn member_id(&self) -> u64 {
-        self.member_id
+        self.header.member_id
     }
 }
 
@@ -157,20 +174,7 @@ impl Members {
     }
 
     pub async fn status(&self) -> Result<Status, MembersError> {
-        let status = self
-            .call(|channel| async { MaintenanceClient::new(channel).status(StatusRequest {}).await })
-            .await?;
-        Ok(Status {
-            member_id: self.required(status.header)?.member_id,
-            version: status.version,
-            db_size: status.db_size.try_into().unwrap_or_default(),
-            leader: status.leader,
-            raft_term: status.raft_term,
-            raft_index: status.raft_index,
-            raft_applied_index: status.raft_applied_index,
-            is_learner: status.is_learner,
-            errors: status.errors,
-        })
+        self.call("maintenance/status", json!({})).await
     }
 
     /// Fails while there is no leader.
@@ -180,60 +184,38 @@ impl Members {
     }
 
     pub async fn list(&self) -> Result<Group, MembersError> {
-        self.group(MemberListRequest { linearizable: true }).await
+        self.call("cluster/member/list", json!({"linearizable": true})).await
     }
 
     /// The alarms of all members.
     pub async fn alarms(&self) -> Result<Vec<Alarm>, MembersError> {
-        let request = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
-        let raised =
-            self.call(|channel| async { MaintenanceClient::new(channel).alarm(request).await }).await?;
-        let alarm = |raised: &pb::AlarmMember| Alarm {
-            member_id: raised.member_id,
-            kind: raised.alarm().as_str_name().to_owned(),
-        };
-        Ok(raised.alarms.iter().map(alarm).collect())
+        Ok(self.call::<Alarms>("maintenance/alarm", json!({"action": "GET"})).await?.alarms)
     }
 
     /// The members that this one knows, whether there is a leader or not.
     pub async fn known(&self) -> Result<Group, MembersError> {
-        self.group(MemberListRequest { linearizable: false }).await
-    }
-
-    async fn group(&self, request: MemberListRequest) -> Result<Group, MembersError> {
-        let list =
-            self.call(|channel| async { ClusterClient::new(channel).member_list(request).await }).await?;
-        Ok(Group { members: list.members.into_iter().map(Member::from).collect() })
+        self.call("cluster/member/list", json!({})).await
     }
 
     /// The new member receives the store and does not vote yet.
     pub async fn add_learner(&self, peer_url: &str) -> Result<Place, MembersError> {
-        let request = MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: true };
-        let added =
-            self.call(|channel| async { ClusterClient::new(channel).member_add(request).await }).await?;
-        Ok(Place {
-            cluster_id: self.required(added.header)?.cluster_id,
-            member_id: self.required(added.member)?.id,
-            members: added.members.into_iter().map(Member::from).collect(),
-        })
+        let member = json!({"peerURLs": [peer_url], "isLearner": true});
+        let Added { header, member, members } = self.call("cluster/member/add", member).await?;
+        Ok(Place { cluster_id: header.cluster_id, member_id: member.id, members })
     }
 
     /// Removes a member that exists, or did when the caller looked: a leader that removes itself can't answer any more, and the next
     /// one doesn't know the member.
     pub async fn remove(&self, id: u64) -> Result<(), MembersError> {
-        let request = MemberRemoveRequest { id };
-        match self.call(|channel| async { ClusterClient::new(channel).member_remove(request).await }).await {
+        match self.change("cluster/member/remove", json!({"ID": id.to_string()})).await {
             Err(MembersError::Refused(text)) if text == "member not found" => Ok(()),
-            removed => removed.map(drop),
+            removed => removed,
         }
     }
 
     /// Hands the leadership to another member. Only the leader can.
     pub async fn move_leader(&self, to: u64) -> Result<(), MembersError> {
-        let request = MoveLeaderRequest { target_id: to };
-        self.call(|channel| async { MaintenanceClient::new(channel).move_leader(request).await })
-            .await
-            .map(drop)
+        self.change("maintenance/transfer-leadership", json!({"targetID": to.to_string()})).await
     }
 
     /// Waits until this member votes and the group has a leader. A member that has just joined is promoted when it has caught up.
@@ -255,67 +237,45 @@ impl Members {
         let group = self.list().await?;
         let own = group.member(id).ok_or_else(|| MembersError::Refused("member not found".to_owned()))?;
         if own.is_learner {
-            let request = MemberPromoteRequest { id };
-            self.call(|channel| async { ClusterClient::new(channel).member_promote(request).await }).await?;
+            self.change("cluster/member/promote", json!({"ID": own.id.to_string()})).await?;
             tracing::info!("this controller's member of the datastore has caught up and is now a voter");
         }
         if own.peer_urls != [peer_url] {
             tracing::info!("the other controllers reach this one at {peer_url} from now on");
-            let request = MemberUpdateRequest { id, peer_ur_ls: vec![peer_url.to_owned()] };
-            self.call(|channel| async { ClusterClient::new(channel).member_update(request).await }).await?;
+            let update = json!({"ID": own.id.to_string(), "peerURLs": [peer_url]});
+            self.change("cluster/member/update", update).await?;
         }
         Ok(())
     }
 
-    /// Makes one call on a new connection.
-    async fn call<T, F>(&self, call: impl FnOnce(Channel) -> F) -> Result<T, MembersError>
-    where
-        F: Future<Output = Result<Response<T>, tonic::Status>>,
-    {
-        let answer = async {
-            match call(self.connect().await?).await {
-                Ok(reply) => Ok(reply.into_inner()),
-                Err(status) if is_from_server(&status) => {
-                    Err(MembersError::Refused(status.message().trim_start_matches(ETCD_PREFIX).to_owned()))
+    async fn change(&self, path: &str, document: serde_json::Value) -> Result<(), MembersError> {
+        self.call::<serde_json::Value>(path, document).await.map(drop)
+    }
+
+    async fn call<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        document: serde_json::Value,
+    ) -> Result<T, MembersError> {
+        let document = Bytes::from(document.to_string());
+        match client::post(&self.socket, &format!("/v3/{path}"), document).await {
+            Ok(reply) => serde_json::from_slice(&reply).map_err(MembersError::Reply),
+            Err(AskError::Refused { path, status, text }) => Err(match serde_json::from_str(&text) {
+                Ok(GatewayError { message }) => {
+                    MembersError::Refused(message.trim_start_matches("etcdserver: ").to_owned())
                 }
-                Err(status) => Err(self.broken(status)),
-            }
-        };
-        let timeout = |_| AskError::Timeout { socket: self.socket.clone() };
-        tokio::time::timeout(ANSWER_WITHIN, answer).await.map_err(timeout)?
+                Err(_) => AskError::Refused { path, status, text }.into(),
+            }),
+            Err(error) => Err(error.into()),
+        }
     }
-
-    /// Connects outside of tonic, so that the error says whether k0s runs.
-    async fn connect(&self) -> Result<Channel, MembersError> {
-        let mut stream = Some(TokioIo::new(client::connect(&self.socket).await?));
-        let once =
-            tower::service_fn(move |_| std::future::ready(stream.take().ok_or("the connection was closed")));
-        Endpoint::from_static("http://localhost")
-            .connect_with_connector(once)
-            .await
-            .map_err(|error| self.broken(error))
-    }
-
-    fn required<T>(&self, field: Option<T>) -> Result<T, MembersError> {
-        field.ok_or_else(|| self.broken("the reply is incomplete"))
-    }
-
-    fn broken(&self, error: impl Into<Box<dyn Error + Send + Sync>>) -> MembersError {
-        AskError::Protocol { socket: self.socket.clone(), source: error.into() }.into()
-    }
-}
-
-/// False for a status that tonic made up because the connection or the reply broke off. The change may have been made then.
-fn is_from_server(status: &tonic::Status) -> bool {
-    let is_unspecific = matches!(status.code(), Code::Unknown | Code::Internal | Code::Cancelled);
-    status.source().is_none() && (!is_unspecific || status.message().starts_with(ETCD_PREFIX))
 }
 
 fn text<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(number)
 }
 
-/// etcd's gateway writes 64-bit numbers as strings.
+/// The gateway writes 64-bit numbers as strings.
 fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     let text = String::deserialize(deserializer)?;
     text.parse().map_err(serde::de::Error::custom)
@@ -331,16 +291,5 @@ mod tests {
         assert!(is_refusal("unhealthy cluster"));
         assert!(!is_refusal("leader changed"));
         assert!(!is_refusal("request timed out, possibly due to previous leader failure"));
-        assert!(is_from_server(&tonic::Status::unknown("etcdserver: re-configuration failed")));
-        assert!(!is_from_server(&tonic::Status::internal("Missing response message.")));
-        let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
-        assert!(!is_from_server(&tonic::Status::from_error(reset.into())));
-    }
-
-    #[tokio::test]
-    async fn a_missing_socket_means_that_k0s_is_not_running() {
-        let dir = tempfile::tempdir().unwrap();
-        let error = Members::of(&dir.path().join("kine.sock")).status().await.unwrap_err();
-        assert!(matches!(error, MembersError::Ask(AskError::NotRunning { .. })), "{error:?}");
     }
 }

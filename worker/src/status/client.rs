@@ -14,8 +14,7 @@ use tokio::net::UnixStream;
 
 use crate::host::http;
 
-/// Time limit for a request on a socket of k0s.
-pub const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]
