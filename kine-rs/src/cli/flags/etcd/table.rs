@@ -126,7 +126,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "listen-peer-urls",
                 Kind::Urls,
                 "http://localhost:2380",
-                "URLs to listen on for other members. Bound when given.",
+                "URLs to listen on for other members.",
             ),
             Flag::new(
                 "listen-client-urls",
