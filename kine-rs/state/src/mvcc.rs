@@ -114,7 +114,8 @@ impl State {
         let (start, end) = history_span(key);
         let mut past = self.history.scan(Span { start: &start, end: Some(&end) }, |ends| ends.max > revision);
         while let Some(found) = past.next() {
-            if found.end > revision {
+            // A tombstone of this revision can be followed by a put of the same one.
+            if found.end > revision && !found.version.is_tombstone() {
                 return Some(found.version).filter(|_| found.is_visible_at(revision));
             }
         }
@@ -396,5 +397,26 @@ mod tests {
         for revision in 2..=LAST {
             assert_eq!(state.before(b"k", revision).map(|old| old.mod_revision), Some(revision - 1));
         }
+    }
+
+    #[test]
+    fn a_key_that_one_revision_deletes_and_creates_again_is_visible_at_it() {
+        let version = |mod_revision, create_revision, location| Version {
+            mod_revision,
+            create_revision,
+            version: 1,
+            location,
+            ..Version::default()
+        };
+        let mut state = State::default();
+        state.put(b"k", &version(2, 2, 1));
+        state.delete(b"k", 3, 2);
+        state.put(b"k", &version(3, 3, 3));
+        state.put(b"k", &version(4, 3, 4));
+        (state.revision, state.compact_revision) = (4, 3);
+        assert_eq!(state.get_at(b"k", 3), Some(version(3, 3, 3)));
+        assert_eq!(state.before(b"k", 4), Some(version(3, 3, 3)));
+        state.kept(|key, version| assert!(state.keeps(key, version), "{version:?}"));
+        assert_eq!((state.count(Span::ALL, 3), state.check()), (1, Ok(())));
     }
 }
