@@ -16,8 +16,10 @@ use crate::mvcc::State;
 use crate::os::background;
 use crate::os::priority;
 use crate::threshold::Threshold;
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -67,7 +69,14 @@ impl Rewriter {
     pub fn start(files: Arc<RowFiles>, options: &Options, state: State) -> Rewriter {
         let (requests, asked) = sync_channel(1);
         let Options { fsync, file_bytes, .. } = *options;
-        let task = Task { files, fsync, file_bytes, unmarked: Some(state), failed_at: None };
+        let task = Task {
+            files,
+            fsync,
+            file_bytes,
+            unmarked: Some(state),
+            replaced: VecDeque::new(),
+            failed_at: None,
+        };
         let shared = Arc::new(Shared {
             task: Mutex::new(task),
             is_wanted: AtomicBool::new(false),
@@ -169,6 +178,8 @@ struct Task {
     file_bytes: u64,
     /// The state at the start, until the rows that it does not know are marked.
     unmarked: Option<State>,
+    /// Files that were replaced and are still on the disk, the oldest first.
+    replaced: VecDeque<PathBuf>,
     failed_at: Option<Instant>,
 }
 
@@ -246,6 +257,8 @@ impl Task {
     }
 
     fn replace(&mut self, run: &Run) -> io::Result<()> {
+        // Their dead values no longer count for any file, so no tombstone may go before them.
+        self.remove_replaced()?;
         let kept = run.kept();
         if self.fsync {
             // Makes the records durable that made the other rows dead.
@@ -263,16 +276,25 @@ impl Task {
             Some(Arc::new(written?))
         };
         self.exchange(run, new.as_ref());
-        // In their order: a tombstone never goes before the older values of its key.
-        for replaced in run.segments.iter().skip(usize::from(new.is_some())) {
-            std::fs::remove_file(&replaced.path)?;
-            self.sync_names(replaced)?;
+        let replaced = run.segments.iter().skip(usize::from(new.is_some()));
+        self.replaced.extend(replaced.map(|segment| segment.path.clone()));
+        self.remove_replaced()
+    }
+
+    /// In their order: a tombstone never goes before the older values of its key.
+    fn remove_replaced(&mut self) -> io::Result<()> {
+        while let Some(path) = self.replaced.front() {
+            match std::fs::remove_file(path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => self.sync_name(path)?,
+            }
+            self.replaced.pop_front();
         }
         Ok(())
     }
 
-    fn sync_names(&self, segment: &Segment) -> io::Result<()> {
-        if self.fsync { sync_directory(directory_of(&segment.path)) } else { Ok(()) }
+    fn sync_name(&self, path: &Path) -> io::Result<()> {
+        if self.fsync { sync_directory(directory_of(path)) } else { Ok(()) }
     }
 
     /// Writes the new file, and gives it the name of the first that it replaces.
@@ -290,7 +312,7 @@ impl Task {
         // The place in the log comes from the last file.
         let mut new = filler.finish(Commit::default(), replaces, self.fsync)?;
         std::fs::rename(&new.path, &first.path)?;
-        self.sync_names(first)?;
+        self.sync_name(&first.path)?;
         new.path.clone_from(&first.path);
         Ok(new)
     }
@@ -321,7 +343,7 @@ impl Task {
     }
 }
 
-fn temporary(segment: &Segment) -> std::path::PathBuf {
+fn temporary(segment: &Segment) -> PathBuf {
     segment.path.with_file_name(format!("{}.new", segment::name(segment.header.sequence)))
 }
 
