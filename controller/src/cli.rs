@@ -312,9 +312,13 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 
 /// Runs a node until it is stopped.
 fn long_running(node: impl Future<Output = Result<(), RunError>>) -> anyhow::Result<()> {
+    /// Decoding a custom resource definition recurses with large frames: without optimization, the default of 2 MiB is too small for
+    /// our own. Only the pages that are used take memory.
+    const STACK_BYTES: usize = 16 << 20;
     // One thread for the status and the supervision, which must answer while the other is busy. The datastore has its own.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
+        .thread_stack_size(STACK_BYTES)
         .enable_all()
         .thread_keep_alive(Duration::MAX)
         .build()

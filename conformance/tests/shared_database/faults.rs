@@ -346,7 +346,7 @@ async fn loses_commits(engine: Engine) {
         assert!(started.elapsed() < WITHIN, "{}", server.log());
     }
     let error = refusal(engine, &endpoint).await;
-    let (_, decision) = error.split_once("run there: ").expect(&error);
+    let (_, decision) = error.split_once("run this in the database: ").expect(&error);
     database.sql("behind", decision.lines().next().unwrap()).unwrap();
 
     let server = Server::start(flavor(engine), on(&endpoint)).await.unwrap();

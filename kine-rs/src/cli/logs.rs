@@ -292,7 +292,7 @@ mod tests {
         assert_eq!((&line["level"], &line["msg"]), (&"warn".into(), &"can't go on".into()));
         assert_eq!((&line["member-id"], &line["error"]), (&7.into(), &"no \"way\"".into()));
         assert_eq!(line["list"], serde_json::json!(["a"]));
-        assert!(line["caller"].as_str().unwrap().starts_with("src/logs.rs:"), "{line}");
+        assert!(line["caller"].as_str().unwrap().starts_with("cli/logs.rs:"), "{line}");
         let time = line["ts"].as_str().unwrap();
         assert!(time.len() == "2006-01-02T15:04:05.999999Z".len() && time.ends_with('Z'), "{time}");
     }
