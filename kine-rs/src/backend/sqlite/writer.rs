@@ -15,7 +15,7 @@ use crate::backend::files::paths::directory_of;
 use crate::backend::interface::{
     Appended, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, copied,
 };
-use crate::batch::{Batch, Bucket, Location, StoredRecord, Version};
+use crate::batch::{Batch, Bucket, Location, Record, StoredRecord, Version};
 use crate::mvcc::image::ImageId;
 use crate::os::space::Space;
 use crate::threshold::Threshold;
@@ -58,8 +58,8 @@ pub struct SqliteWriter {
     /// Size of the WAL when a checkpoint was last asked for.
     checkpointed: u64,
     checkpointer: Checkpointer,
-    /// Free space when the rows of a compaction began to go; `None` until then.
-    unneeded: Option<u64>,
+    /// Free space at the last compaction, before its rows were removed.
+    unneeded: u64,
     page_size: u64,
     check: Option<IntegrityCheck>,
     /// Records of this start. The first write that fits stores them, too.
@@ -95,7 +95,7 @@ impl SqliteWriter {
             connection,
             wal_pages,
             checkpointed: 0,
-            unneeded: None,
+            unneeded: 0,
             checkpointer: Checkpointer::start(&options.path, file)?,
             page_size,
             check,
@@ -305,6 +305,10 @@ impl Log for SqliteWriter {
             self.write(batch).map_err(|error| self.undo(error))?;
             self.bound_wal()?;
         }
+        if batch.records.iter().any(|record| matches!(record, Record::CompactRevision(_))) {
+            let Size { allocated, in_use } = self.size();
+            self.unneeded = allocated - in_use;
+        }
         Ok(Appended::Durable)
     }
 }
@@ -315,10 +319,6 @@ impl Rows for SqliteWriter {
     }
 
     fn remove(&mut self, locations: &[Location]) -> Result<(), CommitError> {
-        if self.unneeded.is_none() {
-            let Size { allocated, in_use } = self.size();
-            self.unneeded = Some(allocated - in_use);
-        }
         self.remove_rows(locations).map_err(|error| self.undo(error))?;
         self.bound_wal()
     }
@@ -334,7 +334,7 @@ impl Rows for SqliteWriter {
     /// Free pages are kept for the next writes. Those that no write has needed since the last compaction are given back, if little data has
     /// to be copied for that.
     fn release_space(&mut self) -> Result<bool, CommitError> {
-        let unneeded = self.unneeded.take().unwrap_or_default();
+        let unneeded = std::mem::take(&mut self.unneeded);
         let in_use = self.size().in_use;
         if unneeded > in_use.max(FREE_BYTES_KEPT) && in_use <= COPIED_BYTES_MAX {
             self.defragment()?;
