@@ -91,12 +91,13 @@ const PLUGIN_SOCKETS: [&str; 2] = ["/run/nri/nri.sock", "/var/lib/kubelet/device
 /// `containerd_run_dir` still has a directory for each container.
 pub fn clean(containerd_run_dir: &Path, problems: &mut Problems) {
     let mut remove = |path: &Path| problems.note("files of pods", removed(path));
-    for path in container_states(containerd_run_dir) {
-        remove(&path);
+    for container in entries(&containerd_run_dir.join(CONTAINERS)) {
+        remove(&Path::new(RUNC_STATES).join(container.file_name()));
     }
-    // Another containerd or kubelet may listen there now.
-    for socket in PLUGIN_SOCKETS.into_iter().filter(|socket| UnixStream::connect(socket).is_err()) {
-        remove(Path::new(socket));
+    // Not only the shims that containers name: a shim that starts or exits while containerd restarts leaves its socket, too.
+    let sockets = entries(Path::new(SHIM_SOCKETS)).map(|socket| socket.path());
+    for socket in sockets.chain(PLUGIN_SOCKETS.map(PathBuf::from)).filter(|socket| is_abandoned(socket)) {
+        remove(&socket);
     }
     for plugin in installed_plugins(Path::new(PLUGIN_DIR), Path::new(KUBE_ROUTER_CONFIG)) {
         remove(&plugin);
@@ -105,7 +106,7 @@ pub fn clean(containerd_run_dir: &Path, problems: &mut Problems) {
         remove(Path::new(path));
     }
     remove(&Path::new(ADDRESSES).join(NETWORK));
-    for file in fs::read_dir(INTERFACES).into_iter().flatten().flatten() {
+    for file in entries(Path::new(INTERFACES)) {
         let name = file.file_name().to_string_lossy().into_owned();
         if [NETWORK, LOOPBACK].iter().any(|network| name.starts_with(&format!("{network}-"))) {
             remove(&file.path());
@@ -137,17 +138,13 @@ fn removed(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Files of runc and of the shims about containers, in directories that all containerds of a machine share.
-fn container_states(containerd_run_dir: &Path) -> Vec<PathBuf> {
-    let containers = fs::read_dir(containerd_run_dir.join(CONTAINERS)).into_iter().flatten().flatten();
-    let states = containers.flat_map(|container| {
-        let shim = fs::read(container.path().join("bootstrap.json")).unwrap_or_default();
-        let shim: serde_json::Value = serde_json::from_slice(&shim).unwrap_or_default();
-        let socket = shim["address"].as_str().and_then(|address| address.strip_prefix("unix://"));
-        let socket = socket.map(PathBuf::from).filter(|socket| socket.starts_with(SHIM_SOCKETS));
-        [Some(Path::new(RUNC_STATES).join(container.file_name())), socket]
-    });
-    states.flatten().collect()
+fn entries(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten()
+}
+
+/// True if nothing listens on the socket. Other containerds and kubelets of the machine have their sockets in the same places.
+fn is_abandoned(socket: &Path) -> bool {
+    UnixStream::connect(socket).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
 #[cfg(test)]
@@ -165,5 +162,15 @@ mod tests {
             assert!(installed_plugins(dir.path(), &config).contains(&bridge));
             fs::remove_file(trace).unwrap();
         }
+    }
+
+    #[test]
+    fn a_socket_is_abandoned_once_its_listener_is_gone() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("shim");
+        let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        assert!(!is_abandoned(&socket));
+        drop(listener);
+        assert!(is_abandoned(&socket));
     }
 }
