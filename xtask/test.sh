@@ -25,7 +25,10 @@ tests_status=0
 
 run_step() {
     case $1 in
-        prerequisites) xtask/prerequisites.sh --install rust gcc c++ go curl python postgresql mariadb pgbouncer shellcheck ;;
+        prerequisites)
+            xtask/prerequisites.sh --install rust gcc c++ go curl python postgresql mariadb pgbouncer shellcheck
+            xtask/test/databases.sh
+            ;;
         format) cargo fmt --all --check ;;
         scripts) xtask/test/scripts.sh ;;
         deny) check_dependencies ;;

@@ -522,13 +522,13 @@ async fn on_database(engine: Engine, program: &Program, dir: &Path, effort: &Eff
     let created = bench.create().await?;
     bench.server.stop().await?;
     let [throughput, p99, idle_cpu, idle_statements] = match engine {
-        Engine::Postgres => [
+        Engine::Postgres | Engine::Postgres18 => [
             Metric::PostgresCreateThroughput,
             Metric::PostgresCreateP99,
             Metric::PostgresIdleCpu,
             Metric::PostgresIdleStatements,
         ],
-        Engine::Mariadb => [
+        Engine::Mariadb | Engine::Mysql => [
             Metric::MariadbCreateThroughput,
             Metric::MariadbCreateP99,
             Metric::MariadbIdleCpu,

@@ -19,6 +19,7 @@ use proto::etcdserverpb::{
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use testkit::database::Engine;
 use testkit::disk;
 use testkit::effort;
 use testkit::server::{Flavor, Options, Server, connect};
@@ -192,12 +193,21 @@ async fn one_of_three_members_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_on_postgres_loses_nothing() {
-    kills_lose_nothing(Flavor::KinePostgres, effort::choose(8, 25)).await;
+    for engine in Engine::each_postgres() {
+        kills_lose_nothing(engine.into(), effort::choose(8, 25)).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_on_mariadb_loses_nothing() {
     kills_lose_nothing(Flavor::KineMariadb, effort::choose(8, 25)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_on_mysql_loses_nothing() {
+    if Engine::Mysql.is_available() {
+        kills_lose_nothing(Flavor::KineMysql, effort::choose(8, 25)).await;
+    }
 }
 
 /// If there are several members, all of them lose power at once.

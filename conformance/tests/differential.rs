@@ -3,6 +3,7 @@
 
 use conformance::differential;
 use conformance::generate::{Generator, Weights};
+use testkit::database::Engine;
 use testkit::effort;
 use testkit::server::Flavor;
 
@@ -35,8 +36,9 @@ fn a_group_of_three_answers_as_etcd() {
 #[test]
 fn a_database_answers_as_etcd() {
     let restarts = Weights { restart: 3, ..Weights::default() };
-    check(Flavor::KinePostgres, "postgres", 4000..4001, 2_000, &restarts);
-    check(Flavor::KineMariadb, "mariadb", 4001..4002, 2_000, &restarts);
+    for (seed, engine) in (4000..).zip(Engine::each()) {
+        check(engine.into(), &format!("{engine:?}").to_lowercase(), seed..seed + 1, 2_000, &restarts);
+    }
 }
 
 #[test]

@@ -11,6 +11,9 @@ fn dir() -> PathBuf {
 }
 
 fn check(name: &str, flavor: Flavor) {
+    if flavor.engine().is_some_and(|engine| !engine.is_available()) {
+        return;
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let path = dir().join(name).with_extension("txt");
     if let Err(error) = runtime.block_on(transcript::check(&path, flavor)) {
@@ -36,12 +39,12 @@ macro_rules! transcripts {
 
 transcripts! {
     [etcd: Etcd, sqlite: KineSqlite, raft: KineAsEtcd, group: KineGroup, memory: KineMemory, postgres: KinePostgres,
-     mariadb: KineMariadb]:
+     postgres18: KinePostgres18, mariadb: KineMariadb, mysql: KineMysql]:
         alarm compaction compaction_fresh delete errors hash hash_empty kubernetes large_answers lease lease_expiry limits maintenance put quota
         range range_sort range_stream restart txn txn_compare txn_duplicate txn_limits txn_nested watch watch_fragment
         watch_ids watch_interval watch_past watch_progress;
     [etcd: Etcd, sqlite: KineSqlite, raft: KineAsEtcd, group: KineGroup, memory: KineMemory, postgres: KinePostgres,
-     mariadb: KineMariadb]: auth;
+     postgres18: KinePostgres18, mariadb: KineMariadb, mysql: KineMysql]: auth;
 }
 
 #[test]

@@ -52,10 +52,14 @@ fn flavor(name: &str) -> Result<Flavor> {
         "sqlite" => Flavor::KineSqlite,
         "memory" => Flavor::KineMemory,
         "postgres" => Flavor::KinePostgres,
+        "postgres18" => Flavor::KinePostgres18,
         "mariadb" => Flavor::KineMariadb,
+        "mysql" => Flavor::KineMysql,
         "raft" => Flavor::KineAsEtcd,
         "group" => Flavor::KineGroup,
-        other => bail!("{other} is not etcd, sqlite, raft, group, memory, postgres or mariadb"),
+        other => {
+            bail!("{other} is not etcd, sqlite, raft, group, memory, postgres, postgres18, mariadb or mysql")
+        }
     })
 }
 

@@ -1,7 +1,9 @@
-//! A PostgreSQL or MariaDB server for tests: of an ordinary user, in a temporary directory, on a free port.
+//! A PostgreSQL, MariaDB or MySQL server for tests: of an ordinary user, in a temporary directory, on a free port.
 //!
 //! A shell script owns the server. It ends the server and removes its directory when the process that started it is gone,
 //! however that came about, because its standard input ends then. Lines there stop, crash and start the server.
+
+mod engine;
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
@@ -13,27 +15,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::ports::free_port;
+pub use engine::Engine;
 
 /// Time for a server to accept clients.
-const START_MAX: Duration = Duration::from_secs(60);
+const START_MAX: Duration = Duration::from_secs(120);
 /// Random letters in the name of a new database: enough that no two tests get the same.
 const NAME_LETTERS: usize = 12;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Engine {
-    Postgres,
-    Mariadb,
-}
-
-impl Engine {
-    /// Variable with the port and the directory of the shared server.
-    fn variable(self) -> &'static str {
-        match self {
-            Engine::Postgres => "K0S_TEST_POSTGRES",
-            Engine::Mariadb => "K0S_TEST_MARIADB",
-        }
-    }
-}
 
 /// Waits for the disk: for tests about crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +86,7 @@ prepare() {
 start() {
     "$bin/postgres" -D data -k "$dir" -c listen_addresses=127.0.0.1 -c port=$port -c fsync=$durable \
         -c ssl=on -c ssl_cert_file="$dir/cert.pem" -c ssl_key_file="$dir/key.pem" \
-        -c shared_buffers=64MB -c max_connections=200 >>server.log 2>&1 &
+        -c shared_buffers=64MB -c max_connections=200 $options >>server.log 2>&1 &
     server=$!
 }
 "#;
@@ -115,23 +102,49 @@ start() {
     mariadbd --no-defaults --datadir="$dir/data" --socket="$dir/socket" --port=$port --bind-address=127.0.0.1 \
         --ssl-cert="$dir/cert.pem" --ssl-key="$dir/key.pem" \
         --pid-file="$dir/pid" --init-file="$dir/users.sql" --innodb-flush-log-at-trx-commit=$flush \
-        --innodb-buffer-pool-size=64M --max-connections=200 >>server.log 2>&1 &
+        --innodb-buffer-pool-size=64M --max-connections=200 $options >>server.log 2>&1 &
+    server=$!
+}
+"#;
+
+const MYSQL: &str = r#"
+crash() { kill -KILL $server; }
+stop() { kill -TERM $server; }
+common="--no-defaults --datadir=$dir/data --tmpdir=$dir --innodb-redo-log-capacity=32M --innodb-buffer-pool-size=64M"
+[ $flush = 1 ] || common="$common --innodb-flush-method=nosync --innodb-doublewrite=0"
+prepare() {
+    printf '%s;\n' "CREATE USER tcp@localhost" "GRANT ALL ON *.* TO tcp@localhost" >users.sql
+    "$bin/mysqld" $common --initialize-insecure --skip-log-bin --init-file="$dir/users.sql"
+}
+start() {
+    "$bin/mysqld" $common --socket="$dir/socket" --port=$port --bind-address=127.0.0.1 --mysqlx=0 \
+        --ssl-cert="$dir/cert.pem" --ssl-key="$dir/key.pem" --pid-file="$dir/pid" \
+        --innodb-flush-log-at-trx-commit=$flush --sync-binlog=$flush --max-connections=200 $options >>server.log 2>&1 &
     server=$!
 }
 "#;
 
 impl Database {
-    /// Starts a server. PostgreSQL lets the user `postgres` in without a password, MariaDB the user `tcp`.
+    /// Starts a server. PostgreSQL lets the user `postgres` in without a password, MariaDB and MySQL the user `tcp`.
     ///
     /// # Errors
     /// When it is not installed, or can't create its files.
     pub fn start(engine: Engine, durable: Durable) -> Result<Self> {
+        Self::start_with(engine, durable, "")
+    }
+
+    /// Starts a server with more options on its command line, which are separated by spaces.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_with(engine: Engine, durable: Durable, options: &str) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("k0s-database-").tempdir().context("a directory")?.keep();
         let port = free_port()?;
         let mut command = Command::new("sh");
         let functions = match engine {
-            Engine::Postgres => POSTGRES,
+            Engine::Postgres | Engine::Postgres18 => POSTGRES,
             Engine::Mariadb => MARIADB,
+            Engine::Mysql => MYSQL,
         };
         command
             .arg("-c")
@@ -140,10 +153,8 @@ impl Database {
             .env("port", port.to_string());
         command.env("durable", if durable == Durable::Yes { "on" } else { "off" });
         command.env("flush", if durable == Durable::Yes { "1" } else { "0" });
-        if engine == Engine::Postgres {
-            command.env("bin", postgres_programs()?);
-        }
-        // Neither server runs as root.
+        command.env("bin", engine.program("")?).env("options", options);
+        // No server runs as root.
         if rustix::process::geteuid().is_root() {
             const NOBODY: u32 = 65534;
             std::os::unix::fs::chown(&dir, Some(NOBODY), Some(NOBODY)).context("the directory's owner")?;
@@ -182,10 +193,7 @@ impl Database {
 
     /// The database that every server has.
     fn own(&self) -> &'static str {
-        match self.engine {
-            Engine::Postgres => "postgres",
-            Engine::Mariadb => "mysql",
-        }
+        if self.engine.is_postgres() { "postgres" } else { "mysql" }
     }
 
     /// The server that tests share: that of the whole run (see the program `with-databases`), or else one for this process. Tests
@@ -194,10 +202,9 @@ impl Database {
     /// # Panics
     /// As [`Self::start`] fails.
     pub fn shared(engine: Engine) -> &'static Self {
-        static SERVERS: [OnceLock<Database>; 2] = [OnceLock::new(), OnceLock::new()];
+        static SERVERS: [OnceLock<Database>; Engine::ALL.len()] = [const { OnceLock::new() }; _];
         let start = || Self::start(engine, Durable::No).unwrap_or_else(|error| panic!("{error:#}"));
-        SERVERS[usize::from(engine == Engine::Mariadb)]
-            .get_or_init(|| Self::of_run(engine).unwrap_or_else(start))
+        SERVERS[engine as usize].get_or_init(|| Self::of_run(engine).unwrap_or_else(start))
     }
 
     /// Makes this server the shared one of a command and of the processes that it starts.
@@ -244,16 +251,18 @@ impl Database {
     }
 
     pub fn endpoint_of(&self, database: &str) -> String {
-        self.endpoint_as(if self.engine == Engine::Postgres { "postgres" } else { "tcp" }, database)
+        self.endpoint_as(if self.engine.is_postgres() { "postgres" } else { "tcp" }, database)
     }
 
     /// The endpoint for a `USER` or `USER:PASSWORD`.
     pub fn endpoint_as(&self, login: &str, database: &str) -> String {
         match self.engine {
-            Engine::Postgres => {
+            Engine::Postgres | Engine::Postgres18 => {
                 format!("postgres://{login}@127.0.0.1:{}/{database}?sslmode=disable", self.port)
             }
-            Engine::Mariadb => format!("mysql://{login}@tcp(127.0.0.1:{})/{database}", self.port),
+            Engine::Mariadb | Engine::Mysql => {
+                format!("mysql://{login}@tcp(127.0.0.1:{})/{database}", self.port)
+            }
         }
     }
 
@@ -263,8 +272,8 @@ impl Database {
     /// When they fail.
     pub fn sql(&self, database: &str, statements: &str) -> Result<String> {
         let mut command = match self.engine {
-            Engine::Postgres => {
-                let mut command = Command::new(postgres_programs()?.join("psql"));
+            Engine::Postgres | Engine::Postgres18 => {
+                let mut command = Command::new(self.engine.program("psql")?);
                 command.args([
                     "-U",
                     "postgres",
@@ -277,8 +286,9 @@ impl Database {
                 command.args(["-d", database, "-h"]).arg(&self.dir);
                 command
             }
-            Engine::Mariadb => {
-                let mut command = Command::new("mariadb");
+            Engine::Mariadb | Engine::Mysql => {
+                let client = if self.engine == Engine::Mysql { "mysql" } else { "mariadb" };
+                let mut command = Command::new(self.engine.program(client)?);
                 command.args(["--no-defaults", "-u", "root", "-N", "-D", database, "-S"]);
                 command.arg(self.dir.join("socket"));
                 command
@@ -317,9 +327,14 @@ impl Database {
     /// When it does not answer.
     pub fn statements(&self) -> Result<u64> {
         let count = match self.engine {
-            Engine::Postgres => "SELECT SUM(xact_commit + xact_rollback) FROM pg_stat_database",
+            Engine::Postgres | Engine::Postgres18 => {
+                "SELECT SUM(xact_commit + xact_rollback) FROM pg_stat_database"
+            }
             Engine::Mariadb => {
                 "SELECT variable_value FROM information_schema.global_status WHERE variable_name = 'Questions'"
+            }
+            Engine::Mysql => {
+                "SELECT variable_value FROM performance_schema.global_status WHERE variable_name = 'Questions'"
             }
         };
         self.administer(count)?.parse().context("a number")
@@ -353,15 +368,4 @@ impl Database {
         }
         Ok(())
     }
-}
-
-/// Debian keeps them apart from other programs.
-fn postgres_programs() -> Result<PathBuf> {
-    let versions = std::fs::read_dir("/usr/lib/postgresql")
-        .context("PostgreSQL is not installed (apt-get install postgresql)")?;
-    let mut versions: Vec<PathBuf> =
-        versions.filter_map(|entry| Some(entry.ok()?.path().join("bin"))).collect();
-    versions.retain(|bin| bin.join("initdb").exists());
-    versions.sort();
-    versions.pop().context("PostgreSQL's server is not installed (apt-get install postgresql)")
 }

@@ -52,7 +52,9 @@ pub enum Flavor {
     KineMemory,
     /// Each server has a database of its own, on a database server that tests share.
     KinePostgres,
+    KinePostgres18,
     KineMariadb,
+    KineMysql,
     /// Our `kine` under the name and with the flags of `etcd`: a raft group of one member.
     KineAsEtcd,
     /// The first of three such members. The others run as long as the server exists; it alone is stopped and killed.
@@ -64,6 +66,22 @@ impl Flavor {
     /// True if a restarted server still knows what the one before it knew.
     pub fn survives_restart(self) -> bool {
         self != Self::KineMemory
+    }
+
+    /// The database server that has the data, if there is one.
+    pub fn engine(self) -> Option<Engine> {
+        Engine::ALL.into_iter().find(|engine| Flavor::from(*engine) == self)
+    }
+}
+
+impl From<Engine> for Flavor {
+    fn from(engine: Engine) -> Self {
+        match engine {
+            Engine::Postgres => Flavor::KinePostgres,
+            Engine::Postgres18 => Flavor::KinePostgres18,
+            Engine::Mariadb => Flavor::KineMariadb,
+            Engine::Mysql => Flavor::KineMysql,
+        }
     }
 }
 
@@ -127,9 +145,7 @@ impl Server {
         prepare(dir.path())?;
         let database = match flavor {
             _ if options.database.is_some() => options.database.clone(),
-            Flavor::KinePostgres => Some(Database::shared(Engine::Postgres).endpoint()),
-            Flavor::KineMariadb => Some(Database::shared(Engine::Mariadb).endpoint()),
-            _ => None,
+            _ => flavor.engine().map(|engine| Database::shared(engine).endpoint()),
         };
         let mut server = Self {
             flavor,
@@ -313,7 +329,7 @@ impl Server {
             Flavor::KineGroup => self.member(0, &self.endpoint()),
             Flavor::KineSqlite => self.kine(&format!("sqlite://{}", self.database().display())),
             Flavor::KineMemory => self.kine("memory://"),
-            Flavor::KinePostgres | Flavor::KineMariadb => {
+            Flavor::KinePostgres | Flavor::KinePostgres18 | Flavor::KineMariadb | Flavor::KineMysql => {
                 self.kine(self.database.as_deref().context("a database")?)
             }
             Flavor::GoKine => self.go_kine(),

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use rustix::process::Signal;
 use testkit::database::{Database, Durable, Engine};
@@ -29,7 +30,9 @@ fn put(key: &str) -> PutRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_of_postgres_costs_time_but_no_write() {
-    crashes(Engine::Postgres).await;
+    for engine in Engine::each_postgres() {
+        crashes(engine).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,6 +40,7 @@ async fn a_crash_of_mariadb_costs_time_but_no_write() {
     crashes(Engine::Mariadb).await;
 }
 
+/// Not on MySQL: on a busy machine its start takes longer than requests wait.
 async fn crashes(engine: Engine) {
     let database = Database::start(engine, Durable::Yes).unwrap();
     writers_on_all(engine, &database.endpoint(), async |servers| {
@@ -56,7 +60,7 @@ async fn crashes(engine: Engine) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_that_is_cut_in_the_middle_of_a_commit_costs_no_write() {
     const CUTS_MAX: usize = 200;
-    for engine in [Engine::Postgres, Engine::Mariadb] {
+    for engine in Engine::each() {
         let database = Database::shared(engine);
         let proxy = Proxy::before(database.port()).await;
         let endpoint = database.endpoint().replace(&database.port().to_string(), &proxy.port.to_string());
@@ -78,7 +82,7 @@ async fn a_connection_that_is_cut_in_the_middle_of_a_commit_costs_no_write() {
 /// A write that may have taken effect is never reported as failed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_whose_traces_are_gone_has_an_unknown_outcome() {
-    for engine in [Engine::Postgres, Engine::Mariadb] {
+    for engine in Engine::each() {
         let database = Database::shared(engine);
         let proxy = Proxy::before(database.port()).await;
         let direct = database.endpoint_of("traces");
@@ -111,14 +115,14 @@ async fn a_write_whose_traces_are_gone_has_an_unknown_outcome() {
 /// A transaction that reads a value is the first to notice.
 #[tokio::test]
 async fn a_session_that_the_database_has_ended_costs_no_transaction() {
-    for engine in [Engine::Postgres, Engine::Mariadb] {
+    for engine in Engine::each() {
         let database = Database::shared(engine);
         let mut server = Server::start(flavor(engine), on(&database.endpoint_of("ended"))).await.unwrap();
         kv(&server).await.put(PutRequest { value: "v".into(), ..put("a") }).await.unwrap();
         // Afterwards the value is only in the database.
         server.restart().await.unwrap();
         kv(&server).await.put(put("b")).await.unwrap();
-        if engine == Engine::Postgres {
+        if engine.is_postgres() {
             let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'ended'";
             database.administer(end).unwrap();
         } else {
@@ -152,7 +156,7 @@ async fn processes_share_postgres_behind_a_pooler() {
 fn passing_errors(engine: Engine) -> &'static str {
     match engine {
         // A serialization failure, a deadlock, a time limit for statements, one for locks, and a crash of another session.
-        Engine::Postgres => {
+        Engine::Postgres | Engine::Postgres18 => {
             "CREATE SEQUENCE faults;
              CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$
              DECLARE code text := (ARRAY['40001', '40P01', '57014', '55P03', '57P02'])[nextval('faults')::int];
@@ -163,12 +167,15 @@ fn passing_errors(engine: Engine) -> &'static str {
              CREATE TRIGGER fail BEFORE INSERT ON kine_batches FOR EACH ROW EXECUTE FUNCTION fail()"
         }
         // A deadlock, a time limit for locks, a conflict of snapshots, and a time limit for statements.
-        Engine::Mariadb => {
-            "CREATE SEQUENCE faults;
+        Engine::Mariadb | Engine::Mysql => {
+            "CREATE TABLE faults (count INT) ENGINE=MyISAM;
+             INSERT INTO faults VALUES (0);
              DELIMITER //
              CREATE TRIGGER fail BEFORE INSERT ON kine_batches FOR EACH ROW
              BEGIN
-                 DECLARE code INT DEFAULT ELT(NEXTVAL(faults), 1213, 1205, 1020, 1969);
+                 DECLARE code INT;
+                 UPDATE faults SET count = count + 1;
+                 SELECT ELT(count, 1213, 1205, 1020, 1969) INTO code FROM faults;
                  IF code IS NOT NULL THEN SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = code, MESSAGE_TEXT = 'injected'; END IF;
              END//
              DELIMITER ;"
@@ -178,7 +185,7 @@ fn passing_errors(engine: Engine) -> &'static str {
 
 #[tokio::test]
 async fn errors_that_pass_are_tried_again_and_the_write_takes_effect_once() {
-    for engine in [Engine::Postgres, Engine::Mariadb] {
+    for engine in Engine::each() {
         let database = Database::shared(engine);
         let server = Server::start(flavor(engine), on(&database.endpoint_of("passing"))).await.unwrap();
         let mut kv = kv(&server).await;
@@ -187,7 +194,7 @@ async fn errors_that_pass_are_tried_again_and_the_write_takes_effect_once() {
         let after = kv.put(put("a")).await.unwrap().into_inner().header.unwrap().revision;
         assert_eq!(after, before + 1);
         let next =
-            if engine == Engine::Postgres { "SELECT nextval('faults')" } else { "SELECT NEXTVAL(faults)" };
+            if engine.is_postgres() { "SELECT nextval('faults')" } else { "SELECT count + 1 FROM faults" };
         let attempts: u32 = database.sql("passing", next).unwrap().parse().unwrap();
         assert!(attempts > 5, "{attempts}");
     }
@@ -195,22 +202,19 @@ async fn errors_that_pass_are_tried_again_and_the_write_takes_effect_once() {
 
 #[tokio::test]
 async fn a_full_disk_refuses_writes_until_it_has_space() {
-    let full = [
-        (
-            Engine::Postgres,
-            "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$
-             BEGIN RAISE EXCEPTION 'could not extend file' USING ERRCODE = '53100'; END $$;
-             CREATE TRIGGER fail BEFORE INSERT ON kine_batches FOR EACH ROW EXECUTE FUNCTION fail()",
-            "DROP TRIGGER fail ON kine_batches",
-        ),
-        (
-            Engine::Mariadb,
-            "CREATE TRIGGER fail BEFORE INSERT ON kine_batches FOR EACH ROW
-             SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114, MESSAGE_TEXT = 'The table is full'",
-            "DROP TRIGGER fail",
-        ),
-    ];
-    for (engine, begin, end) in full {
+    let of_postgres = (
+        "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$
+         BEGIN RAISE EXCEPTION 'could not extend file' USING ERRCODE = '53100'; END $$;
+         CREATE TRIGGER fail BEFORE INSERT ON kine_batches FOR EACH ROW EXECUTE FUNCTION fail()",
+        "DROP TRIGGER fail ON kine_batches",
+    );
+    let of_mysql = (
+        "CREATE TRIGGER fail BEFORE INSERT ON kine_batches FOR EACH ROW
+         SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114, MESSAGE_TEXT = 'The table is full'",
+        "DROP TRIGGER fail",
+    );
+    for engine in Engine::each() {
+        let (begin, end) = if engine.is_postgres() { of_postgres } else { of_mysql };
         let database = Database::shared(engine);
         let server = Server::start(flavor(engine), on(&database.endpoint_of("full"))).await.unwrap();
         let mut kv = kv(&server).await;
@@ -278,7 +282,7 @@ async fn a_database_that_refuses_a_process_is_waited_for() {
         let mut kv = kv(&server).await;
         let before = kv.put(put("a")).await.unwrap().into_inner().header.unwrap().revision;
         database.administer(begin).unwrap();
-        if database.engine() == Engine::Postgres {
+        if database.engine().is_postgres() {
             // Sessions that exist keep what they had.
             let name = begin.split(' ').nth(2).unwrap();
             let end_sessions =
@@ -297,7 +301,9 @@ async fn a_database_that_refuses_a_process_is_waited_for() {
 /// A replica that took over without the last commits must not be taken for the same database, nor an old backup.
 #[tokio::test]
 async fn a_postgres_that_lost_commits_is_not_used_until_a_person_decides() {
-    loses_commits(Engine::Postgres).await;
+    for engine in Engine::each_postgres() {
+        loses_commits(engine).await;
+    }
 }
 
 #[tokio::test]
@@ -363,7 +369,7 @@ async fn loses_commits(engine: Engine) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_that_was_paused_for_long_writes_nothing_stale() {
-    tokio::join!(long_pause(Engine::Postgres), long_pause(Engine::Mariadb));
+    join_all(Engine::each().into_iter().map(long_pause)).await;
 }
 
 /// The others write and compact meanwhile. In PostgreSQL they also forget the batches that the process has missed, as they do after
@@ -386,7 +392,7 @@ async fn long_pause(engine: Engine) {
                 Ok(Some(_)) => version += 1,
                 Ok(None) => return (version, 0),
                 Err(status) => {
-                    assert!(engine == Engine::Postgres, "MariaDB still has the batch: {status}");
+                    assert!(engine.is_postgres(), "the database still has the batch: {status}");
                     assert_eq!(status.code(), Code::Unavailable, "{status}");
                     return (version, 1);
                 }
@@ -405,7 +411,7 @@ async fn long_pause(engine: Engine) {
         }
         sleep(Duration::from_millis(100)).await;
     }
-    if engine == Engine::Postgres {
+    if engine.is_postgres() {
         let forget = "DELETE FROM kine_batches WHERE seq < (SELECT MAX(seq) FROM kine_batches)";
         database.sql("paused", forget).unwrap();
     }

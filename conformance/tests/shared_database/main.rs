@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use proto::authpb::UserAddOptions;
 use proto::etcdserverpb::auth_client::AuthClient;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -36,10 +37,7 @@ const PROCESSES: usize = 3;
 const WITHIN: Duration = Duration::from_secs(60);
 
 fn flavor(engine: Engine) -> Flavor {
-    match engine {
-        Engine::Postgres => Flavor::KinePostgres,
-        Engine::Mariadb => Flavor::KineMariadb,
-    }
+    engine.into()
 }
 
 fn on(endpoint: &str) -> Options {
@@ -184,7 +182,9 @@ async fn more_writes(servers: &[Server], revisions: i64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writers_on_all_processes_share_one_order_in_postgres() {
-    writers_on_all(Engine::Postgres, &Database::shared(Engine::Postgres).endpoint(), pause_each).await;
+    for engine in Engine::each_postgres() {
+        writers_on_all(engine, &Database::shared(engine).endpoint(), pause_each).await;
+    }
 }
 
 /// A process that is paused may hold the lock on the order. The others get it after five seconds.
@@ -206,6 +206,13 @@ async fn pause_each(servers: &[Server]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writers_on_all_processes_share_one_order_in_mariadb() {
     writers_on_all(Engine::Mariadb, &Database::shared(Engine::Mariadb).endpoint(), pause_each).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writers_on_all_processes_share_one_order_in_mysql() {
+    if Engine::Mysql.is_available() {
+        writers_on_all(Engine::Mysql, &Database::shared(Engine::Mysql).endpoint(), pause_each).await;
+    }
 }
 
 /// A user that was added through one process is known to the others at once.
@@ -276,10 +283,5 @@ async fn leases(engine: Engine) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_is_renewed_through_any_process_and_ends_once() {
-    leases(Engine::Postgres).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_in_mariadb_is_renewed_through_any_process_and_ends_once() {
-    leases(Engine::Mariadb).await;
+    join_all(Engine::each().into_iter().map(leases)).await;
 }

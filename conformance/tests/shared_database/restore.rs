@@ -51,7 +51,7 @@ async fn a_snapshot_is_restored_completely_or_not_at_all() {
     std::fs::write(&damaged, bytes).unwrap();
     let expected = contents(&etcd.endpoint()).await.unwrap();
 
-    for engine in [Engine::Postgres, Engine::Mariadb] {
+    for engine in Engine::each() {
         let database = Database::shared(engine);
         let endpoint = database.endpoint_of("restored");
         assert!(restore(&damaged, &endpoint).unwrap_err().contains("SHA-256"));

@@ -16,10 +16,10 @@ type Types = (&'static str, &'static str, &'static str);
 /// Column types of kine's oldest and newest releases.
 fn types(engine: Engine) -> [Types; 2] {
     match engine {
-        Engine::Postgres => {
+        Engine::Postgres | Engine::Postgres18 => {
             [("SERIAL", "INTEGER", "VARCHAR(630)"), ("BIGSERIAL", "BIGINT", "TEXT COLLATE \"C\"")]
         }
-        Engine::Mariadb => {
+        Engine::Mariadb | Engine::Mysql => {
             let name = "VARCHAR(630) CHARACTER SET ascii";
             [
                 ("INTEGER AUTO_INCREMENT", "INTEGER", name),
@@ -42,7 +42,7 @@ fn kines_table(engine: Engine, (id, revision, name): Types) -> String {
     let file = dir.path().join("state.db");
     std::fs::write(&file, recorded(".db")).unwrap();
     std::fs::write(dir.path().join("state.db-wal"), recorded(".db-wal")).unwrap();
-    let blob = if engine == Engine::Postgres { "BYTEA" } else { "MEDIUMBLOB" };
+    let blob = if engine.is_postgres() { "BYTEA" } else { "MEDIUMBLOB" };
     let mut statements = format!(
         "CREATE TABLE kine (id {id} PRIMARY KEY, name {name}, created INTEGER, deleted INTEGER, create_revision {revision},
          prev_revision {revision}, lease INTEGER, value {blob}, old_value {blob});\n"
@@ -61,11 +61,11 @@ fn kines_table(engine: Engine, (id, revision, name): Types) -> String {
             hex(1).as_bytes().chunks(2).all(|digits| (b'0'..b'8').contains(&digits[0]) && digits != b"00");
         if is_ascii {
             let (name, value) = match engine {
-                Engine::Postgres => (
+                Engine::Postgres | Engine::Postgres18 => (
                     format!("convert_from(decode('{}', 'hex'), 'UTF8')", hex(1)),
                     format!("decode('{}', 'hex')", hex(7)),
                 ),
-                Engine::Mariadb => (format!("x'{}'", hex(1)), format!("x'{}'", hex(7))),
+                Engine::Mariadb | Engine::Mysql => (format!("x'{}'", hex(1)), format!("x'{}'", hex(7))),
             };
             let numbers: Vec<String> = (2..7).map(|at| number(at).to_string()).collect();
             let (id, numbers) = (number(0), numbers.join(", "));
@@ -101,7 +101,7 @@ async fn takes_over(engine: Engine) {
         database.sql(name, "INSERT INTO kine (id, name) VALUES (1000000, '')").unwrap();
         let error = refusal(engine, &endpoint).await;
         assert!(error.contains("row 1000000 of table kine has no name"), "{error}");
-        if engine == Engine::Mariadb {
+        if !engine.is_postgres() {
             // It stores the converted rows before it renames kine's table, which this user may not do. Later changes by kine count.
             let weak = format!(
                 "UPDATE kine SET name = 'passing', created = 1 WHERE id = 1000000; CREATE USER IF NOT EXISTS weak@localhost;
@@ -125,8 +125,7 @@ async fn takes_over(engine: Engine) {
         theirs.arg("60").arg(upstream_path("kine").unwrap()).arg("--endpoint").arg(&endpoint);
         theirs.args(["--listen-address=127.0.0.1:0", "--metrics-bind-address=0"]);
         let said = String::from_utf8(theirs.output().unwrap().stderr).unwrap();
-        let missing =
-            if engine == Engine::Postgres { "column \"name\" does not exist" } else { "Unknown column" };
+        let missing = if engine.is_postgres() { "column \"name\" does not exist" } else { "Unknown column" };
         assert!(said.contains(missing), "{said}");
         // Stores of earlier releases have no such table, so a kine may have made its own. They are used nevertheless.
         database.sql(name, "DROP TABLE kine; CREATE TABLE kine (id INTEGER PRIMARY KEY)").unwrap();
@@ -136,7 +135,9 @@ async fn takes_over(engine: Engine) {
 
 #[tokio::test]
 async fn the_table_of_a_go_kine_in_postgres_is_taken_over() {
-    takes_over(Engine::Postgres).await;
+    for engine in Engine::each_postgres() {
+        takes_over(engine).await;
+    }
 }
 
 #[tokio::test]
@@ -144,11 +145,18 @@ async fn the_table_of_a_go_kine_in_mariadb_is_taken_over() {
     takes_over(Engine::Mariadb).await;
 }
 
+#[tokio::test]
+async fn the_table_of_a_go_kine_in_mysql_is_taken_over() {
+    if Engine::Mysql.is_available() {
+        takes_over(Engine::Mysql).await;
+    }
+}
+
 /// The table is read in pages of 200 rows, and written in batches of 1,000.
 #[tokio::test]
 async fn a_table_of_many_pages_is_taken_over() {
     const ROWS: usize = 1100;
-    for engine in [Engine::Postgres, Engine::Mariadb] {
+    for engine in Engine::each() {
         let database = Database::shared(engine);
         let start =
             async || Server::start(flavor(engine), on(&database.endpoint_of("largekine"))).await.unwrap();

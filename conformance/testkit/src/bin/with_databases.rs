@@ -1,4 +1,4 @@
-//! `with-databases COMMAND...` runs a command while one PostgreSQL and one MariaDB server run for all tests that it starts.
+//! `with-databases COMMAND...` runs a command while one server of each installed database runs for all tests that it starts.
 //!
 //! The runner gives every test a process of its own. Without this program each of them would spend seconds on a new server.
 
@@ -11,10 +11,12 @@ fn main() -> Result<ExitCode> {
     let mut words = std::env::args_os().skip(1);
     let mut command = Command::new(words.next().context("usage: with-databases COMMAND...")?);
     command.args(words);
-    let postgres = Database::start(Engine::Postgres, Durable::No)?;
-    let mariadb = Database::start(Engine::Mariadb, Durable::No)?;
-    postgres.share_with(&mut command);
-    mariadb.share_with(&mut command);
+    let installed = Engine::ALL.into_iter().filter(|engine| engine.is_installed());
+    let starting: Vec<_> =
+        installed.map(|engine| std::thread::spawn(move || Database::start(engine, Durable::No))).collect();
+    let started = starting.into_iter().map(|thread| thread.join().expect("a start does not panic"));
+    let databases = started.collect::<Result<Vec<_>>>()?;
+    databases.iter().for_each(|database| database.share_with(&mut command));
     let status = command.status().with_context(|| format!("run {}", command.get_program().display()))?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -1,0 +1,107 @@
+//! The database servers that tests know, and where they are installed. Debian has two of them; `xtask/test/databases.sh` installs the others.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+
+use crate::{effort, requirement};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Engine {
+    /// Debian's PostgreSQL.
+    Postgres,
+    Postgres18,
+    /// Debian's MariaDB.
+    Mariadb,
+    /// MySQL 8.4.
+    Mysql,
+}
+
+impl Engine {
+    pub const ALL: [Engine; 4] = [Engine::Postgres, Engine::Postgres18, Engine::Mariadb, Engine::Mysql];
+
+    /// The servers on which a test of all databases runs: the newest PostgreSQL, MariaDB and MySQL, and in `make test-long` Debian's
+    /// PostgreSQL too. If one is missing, the test runs on the others and is counted as not run.
+    ///
+    /// # Panics
+    /// As [`requirement::is_met`].
+    pub fn each() -> Vec<Engine> {
+        let mut engines = Engine::each_postgres();
+        engines.push(Engine::Mariadb);
+        engines.extend(Engine::Mysql.is_available().then_some(Engine::Mysql));
+        engines
+    }
+
+    /// Like [`Self::each`], for a test of PostgreSQL alone.
+    pub fn each_postgres() -> Vec<Engine> {
+        if Engine::Postgres18.is_installed() {
+            effort::choose(vec![Engine::Postgres18], vec![Engine::Postgres, Engine::Postgres18])
+        } else {
+            vec![Engine::Postgres]
+        }
+    }
+
+    pub fn is_postgres(self) -> bool {
+        matches!(self, Engine::Postgres | Engine::Postgres18)
+    }
+
+    pub fn is_installed(self) -> bool {
+        self.prefix().is_none_or(|prefix| prefix.join("installed").exists())
+    }
+
+    /// True if the calling test can use this server. Otherwise the test is counted as not run.
+    ///
+    /// # Panics
+    /// As [`requirement::is_met`].
+    pub fn is_available(self) -> bool {
+        let needs =
+            format!("{}, which `make test` installs with micromamba", self.package().unwrap_or_default());
+        requirement::is_met(self.is_installed(), &needs, std::thread::current().name().unwrap_or("a test"))
+    }
+
+    /// Path of one of the server's programs.
+    ///
+    /// # Errors
+    /// When Debian's PostgreSQL is not installed.
+    pub fn program(self, name: &str) -> Result<PathBuf> {
+        match self.prefix() {
+            Some(prefix) => Ok(prefix.join("bin").join(name)),
+            None if self.is_postgres() => Ok(debian_postgres()?.join(name)),
+            None => Ok(name.into()),
+        }
+    }
+
+    /// Variable with the port and the directory of the shared server.
+    pub(super) fn variable(self) -> String {
+        format!("K0S_TEST_{self:?}").to_uppercase()
+    }
+
+    fn package(self) -> Option<&'static str> {
+        match self {
+            Engine::Postgres | Engine::Mariadb => None,
+            Engine::Postgres18 => Some("postgresql-18"),
+            Engine::Mysql => Some("mysql-8.4"),
+        }
+    }
+
+    /// Directory of a server that is not Debian's.
+    fn prefix(self) -> Option<PathBuf> {
+        let cache = if rustix::process::geteuid().is_root() {
+            "/var/cache/k0s-rs".into()
+        } else {
+            std::env::var_os("K0S_CACHE_DIR").unwrap_or_default()
+        };
+        Some(PathBuf::from(cache).join("databases").join(self.package()?))
+    }
+}
+
+/// Debian keeps PostgreSQL's programs apart from others.
+fn debian_postgres() -> Result<PathBuf> {
+    let versions = std::fs::read_dir("/usr/lib/postgresql")
+        .context("PostgreSQL is not installed (apt-get install postgresql)")?;
+    let mut versions: Vec<PathBuf> =
+        versions.filter_map(|entry| Some(entry.ok()?.path().join("bin"))).collect();
+    versions.retain(|bin| bin.join("initdb").exists());
+    versions.sort();
+    versions.pop().context("PostgreSQL's server is not installed (apt-get install postgresql)")
+}
