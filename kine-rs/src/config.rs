@@ -254,7 +254,7 @@ pub fn parse_endpoint_with(text: &str, tls: &SqlTls) -> Result<Endpoint, ParseEr
         return Ok(Config::default().endpoint);
     }
     let Some((scheme, rest)) = text.split_once("://") else {
-        return Err(ParseError::NoScheme(text.to_owned()));
+        return Err(ParseError::NoScheme(without_login(text)));
     };
     match scheme {
         "" | "sqlite" => sqlite_endpoint(rest),
@@ -263,8 +263,16 @@ pub fn parse_endpoint_with(text: &str, tls: &SqlTls) -> Result<Endpoint, ParseEr
         "mysql" => Ok(Endpoint::Sql(SqlAddress::mysql(rest, tls)?.into())),
         other => match reason_against(other) {
             Some(reason) => Err(ParseError::Never { scheme: other.to_owned(), reason }),
-            None => Err(ParseError::Scheme(other.to_owned())),
+            None => Err(ParseError::Scheme(without_login(other))),
         },
+    }
+}
+
+/// The text for an error. If it may contain a password, only its first word is left.
+fn without_login(text: &str) -> String {
+    match text.find(|character: char| !character.is_ascii_alphanumeric()) {
+        Some(end) if text.contains(['@', '=']) => format!("{}...", &text[..end]),
+        _ => text.to_owned(),
     }
 }
 

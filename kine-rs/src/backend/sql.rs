@@ -7,11 +7,12 @@
 //!
 //! The driver's thread has a connection of its own (`turns`). Beside it, `follow` watches for batches of other processes and
 //! answers linearizable reads, `leases` keeps deadlines, `tend` does what one of the processes has to do for all, and `reader`
-//! reads rows.
+//! reads rows. Each of their connections is made by `dial`, and handed to sqlx by `relay`.
 
 mod address;
 mod append;
 mod connection;
+mod dial;
 mod failure;
 mod fill;
 mod follow;
@@ -19,6 +20,7 @@ mod health;
 mod leases;
 mod load;
 mod reader;
+mod relay;
 mod schema;
 mod takeover;
 mod tend;
@@ -32,6 +34,7 @@ pub use health::{Health, HealthReport, OutageReport};
 use super::interface::ReadOrder;
 use super::{OpenError, Opened};
 use crate::apply::Identity;
+use connection::Connection;
 use follow::Shared;
 use leases::Leases;
 use load::Loaded;
@@ -134,7 +137,8 @@ pub fn create<T, E: From<OpenError>>(
 ) -> Result<T, E> {
     let background = Background::start();
     let runtime = background.handle();
-    let mut connection = runtime.block_on(schema::connect(address)).map_err(OpenError::Sql)?;
+    address.report_unused();
+    let mut connection = runtime.block_on(first_connection(address)).map_err(OpenError::Sql)?;
     if !runtime.block_on(schema::begin_new(&mut connection, address)).map_err(OpenError::Sql)? {
         return Err(OpenError::Occupied(address.to_string()).into());
     }
@@ -143,6 +147,13 @@ pub fn create<T, E: From<OpenError>>(
     runtime.block_on(filler.finish()).map_err(OpenError::Sql)?;
     runtime.block_on(schema::finish(&mut connection, address)).map_err(OpenError::Sql)?;
     Ok(filled)
+}
+
+/// Connects to a server whose limits allow every write.
+async fn first_connection(address: &Address) -> Result<Connection, Failure> {
+    let mut connection = schema::connect(address).await?;
+    connection.check_limits(address).await?;
+    Ok(connection)
 }
 
 struct Started {
@@ -154,9 +165,10 @@ struct Started {
 /// Creates the tables if they are missing, and reads everything. Waits for a database that can't be reached yet.
 async fn start(address: &Address, health: &Health) -> Result<Started, Failure> {
     let (started, mut reported) = (Instant::now(), None::<Instant>);
+    address.report_unused();
     loop {
         let attempt = async {
-            let mut connection = schema::connect(address).await?;
+            let mut connection = first_connection(address).await?;
             let identity = schema::prepare(&mut connection, address).await?;
             let read = async {
                 let loaded = load::load(&mut connection, identity.term.get()).await?;

@@ -4,6 +4,7 @@
 
 use super::address::{Address, Login};
 use super::failure::Failure;
+use super::{dial, relay};
 use sqlx::error::Error;
 use sqlx::mysql::{MySqlConnection, MySqlRow};
 use sqlx::postgres::{PgConnection, PgRow, PgValueFormat};
@@ -19,6 +20,7 @@ pub enum Connection {
     /// PostgreSQL behind a pooler that may give every transaction another session. Sessions can't be set up, and statements can't be
     /// prepared, so they are sent as text.
     Pooled(Box<PgConnection>),
+    /// Statements are sent as text: a server can limit the number of prepared ones, and a proxy may have none.
     Mysql(Box<MySqlConnection>),
 }
 
@@ -72,36 +74,6 @@ macro_rules! fetch {
     }};
 }
 
-macro_rules! bind {
-    ($query:expr, $values:expr) => {{
-        let mut query = $query;
-        for value in $values {
-            query = match value {
-                Value::Number(number) => query.bind(*number),
-                Value::Bytes(bytes) => query.bind(*bytes),
-            };
-        }
-        query
-    }};
-}
-
-/// Settings of every session. A process that is paused while it holds the lock on the order loses its connection, and with it the
-/// lock. No wait for a lock is longer than the client waits for the statement (`STATEMENT_MAX`). Time limits for statements that
-/// the database has for its other users don't apply: reading everything at the start can take longer. A statement after the lock must
-/// see what was committed before it, so transactions are not isolated further.
-const POSTGRES_SESSION: &str = "
-SET statement_timeout = 0;
-SET lock_timeout = '8s';
-SET idle_in_transaction_session_timeout = '3s';
-SET default_transaction_isolation = 'read committed';
-SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'";
-/// In comments: what only MariaDB or only MySQL knows.
-const MYSQL_SESSION: &str = "
-SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', SESSION autocommit = 1,
-    SESSION innodb_lock_wait_timeout = 8, SESSION lock_wait_timeout = 8
-    /*M! , SESSION max_statement_time = 0 */ /*!50708 , SESSION max_execution_time = 0 */;
-SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED";
-
 /// The database's clock, in milliseconds since 1970.
 macro_rules! now {
     (postgres) => {
@@ -119,9 +91,12 @@ const POOLED_BEGIN: &str = "START TRANSACTION ISOLATION LEVEL READ COMMITTED;
 SET LOCAL statement_timeout = 0;
 SET LOCAL lock_timeout = '8s';
 SET LOCAL idle_in_transaction_session_timeout = '3s';
+SET LOCAL row_security = off;
+SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) <> '0';
 SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';";
-/// The only form in which we read bytes from text.
-const POOLED_OUTPUT: &str = "SET LOCAL bytea_output = 'hex';";
+/// The settings of a session that a single statement needs. `hex` is the only form in which we read bytes from text.
+const POOLED_OUTPUT: &str =
+    "SET LOCAL statement_timeout = 0; SET LOCAL row_security = off; SET LOCAL bytea_output = 'hex';";
 /// Makes MySQL end the connection of a process that is paused in the transaction.
 const MYSQL_BEGIN: &str = "SET SESSION wait_timeout = 3; START TRANSACTION;";
 const LOCK: &str = "SELECT id FROM kine_head WHERE id = 1 FOR UPDATE;";
@@ -130,10 +105,9 @@ const LOCK: &str = "SELECT id FROM kine_head WHERE id = 1 FOR UPDATE;";
 pub const STATEMENT_MAX: Duration = Duration::from_secs(10);
 /// Time that a statement may take longer for each row: the deletion of a million keys writes a million rows.
 const ROW_MAX: Duration = Duration::from_micros(100);
-/// Time limit for a new connection, with its login. A MySQL server can look for the client's name for ten seconds.
-const CONNECT_MAX: Duration = Duration::from_secs(15);
-/// Time limit for a new connection where logins are known to be fast. Shorter, because requests wait meanwhile.
-const FAST_CONNECT_MAX: Duration = Duration::from_secs(3);
+/// Smallest `max_allowed_packet` that takes the longest text of `append`, and the one that leaves room for large requests.
+const PACKET_BYTES_MIN: i64 = 8 << 20;
+const PACKET_BYTES_ADVISED: i64 = 16 << 20;
 /// Time after which an idle connection is not used again. Firewalls and load balancers forget idle connections after a few minutes, and
 /// tell neither end.
 const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -204,43 +178,46 @@ impl Connection {
         }
     }
 
+    /// Opens a connection to the server that takes writes.
     pub async fn open(address: &Address) -> Result<Connection, Failure> {
-        Connection::open_within(connect_max(address.slowest_login()), address).await
+        Connection::open_within(dial::usual_max(address), address).await
     }
 
     /// Opens a connection that no request waits for. If logins have become slow, `open` has enough time from then on.
     pub async fn open_patiently(address: &Address) -> Result<Connection, Failure> {
-        Connection::open_within(CONNECT_MAX, address).await
+        Connection::open_within(dial::CONNECT_MAX, address).await
     }
 
     async fn open_within(max: Duration, address: &Address) -> Result<Connection, Failure> {
-        let (login, started) = (address.login()?, Instant::now());
-        let connect = async {
-            let (mut connection, session) = match login {
-                Login::Postgres(options) => {
-                    (Connection::Postgres(Box::new(options.connect().await?)), POSTGRES_SESSION)
-                }
-                Login::Pooled(options) => {
-                    return Ok(Connection::Pooled(Box::new(options.connect().await?)));
-                }
-                Login::Mysql(options) => {
-                    (Connection::Mysql(Box::new(options.connect().await?)), MYSQL_SESSION)
-                }
-            };
-            connection.run(session.to_owned()).await?;
-            Ok(connection)
+        let (login, mut failed) = relay::start(address, max)?;
+        let connected = match login {
+            Login::Postgres(options) | Login::Pooled(options) => options.connect().await.map(|connection| {
+                // This login may be the first to find the pooler.
+                let kind = if address.is_pooled() { Connection::Pooled } else { Connection::Postgres };
+                kind(Box::new(connection))
+            }),
+            Login::Mysql(options) => options.connect().await.map(Box::new).map(Connection::Mysql),
         };
-        match tokio::time::timeout(address.connect_max().unwrap_or(max), connect).await {
-            Ok(Err(error)) if address.goes_plain(&error) => {
-                Box::pin(Connection::open_within(max, address)).await
-            }
-            Ok(connected) => {
-                let connection = connected.map_err(|error| address.failure(error))?;
-                address.logged_in(started.elapsed());
-                Ok(connection)
-            }
-            Err(_) => Err(Failure::timed_out(address)),
+        connected.map_err(|error| failed.try_recv().unwrap_or_else(|_| address.failure(error)))
+    }
+
+    /// Refuses a server that would take single writes, but not a batch of them.
+    pub async fn check_limits(&mut self, address: &Address) -> Result<(), Failure> {
+        if self.is_postgres() {
+            return Ok(());
         }
+        let bytes = quick(address, self.count("SELECT @@max_allowed_packet")).await?;
+        let advice = format!(
+            "max_allowed_packet is {bytes} bytes, which is too little for large writes; set it to {} MiB or more",
+            PACKET_BYTES_ADVISED >> 20
+        );
+        if bytes < PACKET_BYTES_MIN {
+            return Err(Failure::refused(address, advice));
+        }
+        if bytes < PACKET_BYTES_ADVISED {
+            tracing::warn!("{address}: {advice}");
+        }
+        Ok(())
     }
 
     /// Runs a statement with a value for each `?`; `each` takes one row after the other.
@@ -252,13 +229,22 @@ impl Connection {
     ) -> Result<(), Error> {
         match self {
             Connection::Postgres(connection) => {
-                fetch!(bind!(sqlx::query(AssertSqlSafe(numbered(sql))), values), connection, each)
+                let mut query = sqlx::query(AssertSqlSafe(numbered(sql)));
+                for value in values {
+                    query = match value {
+                        Value::Number(number) => query.bind(*number),
+                        Value::Bytes(bytes) => query.bind(*bytes),
+                    };
+                }
+                fetch!(query, connection, each)
             }
             Connection::Pooled(connection) => {
-                let sql = format!("{POOLED_OUTPUT} {}", with_values(sql, values));
+                let sql = format!("{POOLED_OUTPUT} {}", with_values(sql, values, true));
                 fetch!(sqlx::raw_sql(AssertSqlSafe(sql)), connection, each)
             }
-            Connection::Mysql(connection) => fetch!(bind!(sqlx::query(sql), values), connection, each),
+            Connection::Mysql(connection) => {
+                fetch!(sqlx::raw_sql(AssertSqlSafe(with_values(sql, values, false))), connection, each)
+            }
         }
     }
 
@@ -389,11 +375,6 @@ impl Connection {
     }
 }
 
-/// Time limit for a new connection after the slowest login so far, if there was one.
-fn connect_max(slowest: Option<Duration>) -> Duration {
-    slowest.map_or(CONNECT_MAX, |slowest| (slowest * 2).clamp(FAST_CONNECT_MAX, CONNECT_MAX))
-}
-
 /// Bytes as text of a statement: safe whatever they are.
 pub fn push_bytes(text: &mut String, bytes: &[u8], is_postgres: bool) {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
@@ -407,15 +388,15 @@ pub fn push_bytes(text: &mut String, bytes: &[u8], is_postgres: bool) {
     text.push_str(if is_postgres { "','hex')" } else { "'" });
 }
 
-/// A statement for PostgreSQL with its values in the text.
-fn with_values(sql: &str, values: &[Value<'_>]) -> String {
+/// A statement with its values in the text.
+fn with_values(sql: &str, values: &[Value<'_>], is_postgres: bool) -> String {
     let mut text = String::with_capacity(sql.len() + 16);
     let mut values = values.iter();
     for (at, part) in sql.split('?').enumerate() {
         if at > 0 {
             match values.next().expect("a value for each question mark") {
                 Value::Number(number) => text.push_str(&number.to_string()),
-                Value::Bytes(bytes) => push_bytes(&mut text, bytes, true),
+                Value::Bytes(bytes) => push_bytes(&mut text, bytes, is_postgres),
             }
         }
         text.push_str(part);
@@ -446,12 +427,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logins_have_much_time_only_where_they_need_it() {
-        let limit = |slowest: Option<u64>| connect_max(slowest.map(Duration::from_secs)).as_secs();
-        assert_eq!([None, Some(0), Some(4), Some(10)].map(limit), [15, 3, 8, 15]);
-    }
-
-    #[test]
     fn values_are_numbered_for_postgres() {
         assert_eq!(
             numbered("SELECT a FROM b WHERE c >= ? AND d < ?"),
@@ -463,7 +438,7 @@ mod tests {
     fn values_for_a_pooler_are_a_part_of_the_text() {
         let values = [Value::Number(-7), Value::Bytes(b"'\\\0\xff")];
         assert_eq!(
-            with_values("SELECT a FROM b WHERE c >= ? AND d = ?", &values),
+            with_values("SELECT a FROM b WHERE c >= ? AND d = ?", &values, true),
             "SELECT a FROM b WHERE c >= -7 AND d = decode('275c00ff','hex')"
         );
     }

@@ -1,0 +1,189 @@
+//! Hands a connection of `dial` to sqlx.
+//!
+//! sqlx runs the statements, but it takes no socket from outside, and its own TLS and logins refuse many servers that kine accepts. So
+//! for each connection a task listens on a Unix socket that only this process may use, and sqlx connects to that. The task dials the
+//! database that sqlx names, answers sqlx's login with the result, and from then on copies bytes in both directions without reading
+//! them. It runs on the runtime of the connection's user, and ends when either side closes.
+
+use super::address::settings::Protocol;
+use super::address::{Address, Login};
+use super::dial::wire::{Stream, mysql, postgres};
+use super::dial::{self, CONNECT_MAX};
+use super::failure::{Cause, Failure};
+use sqlx::ConnectOptions;
+use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use std::io;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// Bytes that are copied at a time.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Time for the server to take a chunk. sqlx has given up long before; this only ends the task.
+const STALL_MAX: Duration = Duration::from_secs(60);
+/// Part of the name of a socket of PostgreSQL.
+const PORT: u16 = 5432;
+
+impl Address {
+    /// Options with which sqlx can make one connection. If that fails, its error has the reason.
+    pub(super) fn login(&self) -> Result<Login, Failure> {
+        start(self, CONNECT_MAX).map(|(login, _)| login)
+    }
+}
+
+/// Starts the task for one connection, whose login may take `max`. The channel has the failure before sqlx has its error.
+pub fn start(address: &Address, max: Duration) -> Result<(Login, oneshot::Receiver<Failure>), Failure> {
+    // The zero byte makes the name an abstract one, which needs no directory.
+    let name = format!("\0kine-sql-{:032x}", rand::random::<u128>());
+    let (login, path) = match address.settings().protocol {
+        Protocol::Postgres(_) => {
+            let options = PgConnectOptions::new_without_pgpass()
+                .socket(&name)
+                .port(PORT)
+                .database(address.database())
+                .ssl_mode(PgSslMode::Disable)
+                .disable_statement_logging();
+            let kind = if address.is_pooled() { Login::Pooled } else { Login::Postgres };
+            (kind(Box::new(options)), format!("{name}/.s.PGSQL.{PORT}"))
+        }
+        Protocol::Mysql(_) => {
+            let options = MySqlConnectOptions::new()
+                .socket(&name)
+                .database(address.database())
+                .ssl_mode(MySqlSslMode::Disabled)
+                .pipes_as_concat(false)
+                .no_engine_substitution(false)
+                .timezone(None)
+                .set_names(false)
+                .disable_statement_logging();
+            (Login::Mysql(Box::new(options)), name)
+        }
+    };
+    let listener = UnixListener::bind(path).map_err(|error| Cause::from(error).at(address))?;
+    let (address, (report, failed)) = (address.clone(), oneshot::channel());
+    tokio::spawn(async move {
+        if let Err(Cause { reason, .. }) = serve(listener, &address, max, report).await {
+            tracing::debug!("{address}: a connection has ended: {reason}");
+        }
+    });
+    Ok((login, failed))
+}
+
+async fn serve(
+    listener: UnixListener,
+    address: &Address,
+    max: Duration,
+    report: oneshot::Sender<Failure>,
+) -> Result<(), Cause> {
+    let is_postgres = matches!(address.settings().protocol, Protocol::Postgres(_));
+    let mut client = timeout(CONNECT_MAX, accept(listener)).await.map_err(io::Error::from)??;
+    let database =
+        if is_postgres { greet_postgres(&mut client).await } else { greet_mysql(&mut client).await }?;
+    let dialed = tokio::select! {
+        dialed = dial::dial(address, &database, max) => dialed,
+        // sqlx sends nothing before it has the answer: its caller has given up.
+        _ = client.read_u8() => return Ok(()),
+    };
+    let reason = dialed.as_ref().err().map(|cause| cause.reason.as_str());
+    let answer = if is_postgres { answer_postgres(reason) } else { answer_mysql(reason) };
+    let server = dialed.map_err(|cause| report.send(cause.at(address)));
+    client.write_all(&answer).await?;
+    match server {
+        Ok(server) => Ok(copy_both(client, server).await?),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Every process of the machine can connect to an abstract socket, and none but this one may get a connection that is logged in.
+async fn accept(listener: UnixListener) -> io::Result<UnixStream> {
+    loop {
+        let (client, _) = listener.accept().await?;
+        if client.peer_cred()?.pid().and_then(|pid| u32::try_from(pid).ok()) == Some(std::process::id()) {
+            return Ok(client);
+        }
+    }
+}
+
+/// Reads sqlx's login; returns the database in it.
+async fn greet_postgres(client: &mut UnixStream) -> Result<String, Cause> {
+    let startup = postgres::read_body(client).await?;
+    let texts: Vec<_> = startup.get(4..).unwrap_or_default().split(|byte| *byte == 0).collect();
+    let database = texts.chunks_exact(2).find(|pair| pair[0] == b"database").map(|pair| pair[1]);
+    Ok(String::from_utf8_lossy(database.unwrap_or_default()).into_owned())
+}
+
+fn answer_postgres(error: Option<&str>) -> Vec<u8> {
+    match error {
+        None => [postgres::message(b'R', &[0; 4]), postgres::message(b'Z', b"I")].concat(),
+        Some(reason) => postgres::message(b'E', format!("SFATAL\0VFATAL\0C08006\0M{reason}\0\0").as_bytes()),
+    }
+}
+
+/// Offers sqlx the capabilities that `dial` asks of the server; returns the database in its login.
+async fn greet_mysql(client: &mut UnixStream) -> Result<String, Cause> {
+    let capabilities = (mysql::REQUIRED | mysql::CONNECT_WITH_DB).to_le_bytes();
+    // Protocol and version; id and nonce; character set and status; reserved bytes and the rest of the nonce.
+    let greeting =
+        [b"\x0a8.0.0\0", &[0; 13][..], &capabilities[..2], &[0, 0, 0], &capabilities[2..], &[0; 24]].concat();
+    client.write_all(&mysql::packet(0, &greeting)).await?;
+    let (_, login) = mysql::read(client).await?;
+    // After the fixed part: the user, an empty password, the database.
+    let database = login.get(32..).unwrap_or_default().split(|byte| *byte == 0).nth(2);
+    Ok(String::from_utf8_lossy(database.unwrap_or_default()).into_owned())
+}
+
+fn answer_mysql(error: Option<&str>) -> Vec<u8> {
+    const CANNOT_CONNECT: u16 = 2003;
+    let payload = match error {
+        None => vec![mysql::OK, 0, 0, 2, 0, 0, 0],
+        Some(reason) => {
+            [&[mysql::ERROR][..], &CANNOT_CONNECT.to_le_bytes(), b"#HY000", reason.as_bytes()].concat()
+        }
+    };
+    mysql::packet(2, &payload)
+}
+
+async fn copy_both(mut client: UnixStream, server: Stream) -> io::Result<()> {
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = tokio::io::split(server);
+    let requests = async {
+        let copied = copy(&mut from_client, &mut to_server, STALL_MAX).await;
+        if copied.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::TimedOut) {
+            // A server that refuses a request says why and closes. sqlx reads that only after it has written the whole request.
+            tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await?;
+        }
+        copied
+    };
+    let answers = async {
+        let copied = copy(&mut from_server, &mut to_client, Duration::MAX).await;
+        if let Err(error) = to_client.shutdown().await.and(copied) {
+            tracing::debug!("a connection to the database has broken: {error}");
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        ended = requests => ended,
+        never = answers => never,
+    }
+}
+
+async fn copy(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+    stall_max: Duration,
+) -> io::Result<()> {
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    while from.read_buf(&mut chunk).await? > 0 {
+        let write = async {
+            to.write_all(&chunk).await?;
+            to.flush().await
+        };
+        timeout(stall_max, write).await??;
+        chunk.clear();
+    }
+    Ok(())
+}
