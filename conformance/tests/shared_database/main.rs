@@ -1,5 +1,6 @@
 //! Several processes on one database: what one writes, all see in one order, whatever happens to the processes and the database.
 
+mod endpoints;
 mod faults;
 mod proxy;
 mod refusals;

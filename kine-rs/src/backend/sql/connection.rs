@@ -360,13 +360,19 @@ impl Connection {
     /// Bytes that the tables take, with what is unused in them.
     pub async fn size(&mut self) -> Result<u64, Error> {
         let sql = if self.is_postgres() {
-            "SELECT CAST(SUM(pg_total_relation_size(name)) AS BIGINT)
+            "SELECT CAST(SUM(pg_total_relation_size(name)) AS BIGINT), CAST(1 AS BIGINT)
              FROM unnest(ARRAY['kine_rows', 'kine_batches', 'kine_records']::regclass[]) AS name"
         } else {
-            "SELECT CAST(SUM(data_length + index_length) AS SIGNED) FROM information_schema.tables
+            "SELECT CAST(SUM(data_length + index_length) AS SIGNED), @@innodb_stats_auto_recalc FROM information_schema.tables
              WHERE table_schema = DATABASE() AND table_name IN ('kine_rows', 'kine_batches', 'kine_records')"
         };
-        let [bytes] = self.numbers(sql, &[]).await?.ok_or(Error::RowNotFound)?;
+        let [mut bytes, is_current] = self.numbers(sql, &[]).await?.ok_or(Error::RowNotFound)?;
+        // MySQL takes the size from InnoDB's statistics, and this server does not update them by itself.
+        if is_current == 0 {
+            self.run("ANALYZE NO_WRITE_TO_BINLOG TABLE kine_rows, kine_batches, kine_records".to_owned())
+                .await?;
+            [bytes] = self.numbers(sql, &[]).await?.ok_or(Error::RowNotFound)?;
+        }
         Ok(bytes as u64)
     }
 

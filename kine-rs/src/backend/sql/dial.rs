@@ -143,7 +143,7 @@ impl Dialer<'_> {
             }
             Err(second) if second.kind == Kind::Refused && second.reason != first.reason => {
                 let way = if other == Mode::Disable { "without" } else { "with" };
-                Err(Cause::refused(format!("{}; {way} TLS: {}", first.reason, second.reason)))
+                Err(Cause { reason: format!("{}; {way} TLS: {}", first.reason, second.reason), ..first })
             }
             Err(second) => Err(second),
         }
@@ -229,7 +229,9 @@ async fn first_success<T>(
     delay: Duration,
 ) -> Result<T, Cause> {
     let (mut waiting, mut running, mut failed) = (attempts.into_iter(), FuturesUnordered::new(), Vec::new());
+    let has = |failed: &[(String, Cause)], kind| failed.iter().any(|(_, cause)| cause.kind == kind);
     loop {
+        let have_all_begun = waiting.len() == 0;
         if let Some((label, attempt)) = waiting.next() {
             running.push(async move { (label, attempt.await) });
         }
@@ -237,14 +239,16 @@ async fn first_success<T>(
             Ok(Some((_, Ok(result)))) => return Ok(result),
             Ok(Some((label, Err(cause)))) => failed.push((label, cause)),
             Ok(None) => break,
+            // A first start goes on to create the database, without waiting for a silent server.
+            Err(_) if have_all_begun && has(&failed, Kind::NoDatabase) => break,
             Err(_) => {}
         }
     }
     if failed.len() == 1 {
         return Err(failed.remove(0).1);
     }
-    let has = |kind: &Kind| failed.iter().any(|(_, cause)| cause.kind == *kind);
-    let kind = [Kind::NoDatabase, Kind::Refused].into_iter().find(has).unwrap_or(Kind::Outage);
+    let kind = [Kind::NoDatabase, Kind::Refused].into_iter().find(|kind| has(&failed, *kind));
+    let kind = kind.unwrap_or(Kind::Outage);
     let reasons: Vec<_> =
         failed.iter().map(|(label, cause)| format!("[{label}: {}]", cause.reason)).collect();
     Err(Cause { kind, reason: reasons.join(" "), depends_on_tls: false })

@@ -177,6 +177,8 @@ fn of_pooler(message: &str) -> Class {
         LOGIN
     } else if has(&["unsupported startup parameter", "SSL required"]) {
         PARAMETERS
+    } else if has(&["statement pooling"]) {
+        (Kind::Refused, "set the pooler to transaction mode or session mode")
     } else if has(&["no such database"]) {
         (Kind::Refused, "add it to the pooler's configuration")
     } else if message.starts_with("database") && has(&["does not exist"]) {

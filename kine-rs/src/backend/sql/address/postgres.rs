@@ -488,6 +488,17 @@ mod tests {
     }
 
     #[test]
+    fn an_authority_in_the_home_directory_is_the_default() {
+        let home = tempfile::tempdir().unwrap();
+        let root = home.path().join(".postgresql/root.crt");
+        std::fs::create_dir(root.parent().unwrap()).unwrap();
+        std::fs::write(&root, "").unwrap();
+        let variables = [("HOME", home.path().to_str().unwrap())];
+        let encryption = with("u@db/k?sslmode=require", &Tls::default(), &variables).unwrap().encryption;
+        assert_eq!((encryption.check, encryption.authorities), (Check::Authority, Some(root)));
+    }
+
+    #[test]
     fn passwords_are_found_in_their_list() {
         let settings = parsed("u@a,b,c/");
         let list = "#a:*:*:*:comment\na:1:*:*:port\na:5432:kubernetes:u:x\\:y\\\\\nb:*:*:u:second\n";

@@ -65,12 +65,10 @@ impl PostgresFacts {
 pub async fn set_up_postgres(stream: &mut Stream) -> Result<(), Cause> {
     let values: Vec<_> =
         POSTGRES_SESSION.iter().map(|(name, value)| format!("('{name}', '{value}')")).collect();
-    // Tables are created in the first schema. Those of another store in a later one must not be found in their place.
     let statements = format!(
         "SET statement_timeout = 0;
          SELECT set_config(name, value, false) FROM (VALUES {}) AS ours (name, value) WHERE current_setting(name, true) <> value;
-         SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off';
-         SELECT set_config('search_path', quote_ident(current_schema()), false)",
+         SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'",
         values.join(", ")
     );
     postgres::query(stream, &statements).await.map(drop)
@@ -89,11 +87,11 @@ pub async fn set_up_mysql(stream: &mut Stream, options: &Mysql) -> Result<(), Ca
     let pairs = rows.into_iter().filter_map(|row| <[String; 2]>::try_from(row).ok());
     let server = Variables(pairs.map(|[name, value]| (name, value)).collect());
     server.check(options)?;
+    set(stream, MYSQL_SESSION_IF_KNOWN.iter().copied().filter(|(name, _)| server.0.contains_key(*name)))
+        .await?;
     if server.value("group_replication_single_primary_mode") == "OFF" && !options.has_single_primary {
         refuse_several_primaries(stream).await?;
     }
-    set(stream, MYSQL_SESSION_IF_KNOWN.iter().copied().filter(|(name, _)| server.0.contains_key(*name)))
-        .await?;
     mysql::query(stream, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED").await?;
     if server.is_on("log_bin") && server.value("binlog_format") == "STATEMENT" {
         // InnoDB can't log writes of READ COMMITTED as statements. Few users have the right to change the format.
@@ -166,7 +164,7 @@ impl Variables {
 async fn refuse_several_primaries(stream: &mut Stream) -> Result<(), Cause> {
     const MEMBERS: &str = "SELECT member_id FROM performance_schema.replication_group_members";
     match mysql::query(stream, MEMBERS).await {
-        Ok(members) if members.len() == 1 => Ok(()),
+        Ok(members) if members.len() <= 1 => Ok(()),
         Err(cause) if cause.kind == Kind::Outage => Err(cause),
         // A user who may not count the members must assume several.
         _ => Err(Cause::refused(format!(

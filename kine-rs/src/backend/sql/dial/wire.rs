@@ -5,7 +5,7 @@ use crate::backend::sql::failure::Cause;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Size of a message during a login.
-const MESSAGE_BYTES_MAX: usize = 64 << 10;
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
