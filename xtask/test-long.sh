@@ -6,6 +6,7 @@
 #   full         all tests on the release programs, with the full numbers of kills and seeds
 #   fuzz         every fuzz target with coverage instrumentation, FUZZ_SECONDS each (600)
 #   soak         the soak test on every storage and on three members, SOAK_DURATION each (10m)
+#   upgrade      a group of three under load, from the last release to this one; K0S_TEST_OLD_KINE names its kine, or it is built
 #   suites       the test suites of etcd and of Kubernetes' storage
 #   scale        a control plane with 500 simulated nodes and 5,000 pods
 #   conformance  Kubernetes' conformance tests
@@ -15,11 +16,13 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-readonly ALL_PARTS=(full fuzz soak suites scale conformance vm)
+readonly ALL_PARTS=(full fuzz soak upgrade suites scale conformance vm)
+# The commit of the last release.
+readonly RELEASED=df62ae4
 export K0S_TEST_SEED=${K0S_TEST_SEED:-$((RANDOM * 32768 + RANDOM))}
 
 run_part() {
-    local release=$CARGO_TARGET_DIR/release bundle
+    local release=$CARGO_TARGET_DIR/release bundle old
     case $1 in
         full)
             cargo build --locked --release --package controller --package kine-rs &&
@@ -28,9 +31,24 @@ run_part() {
             ;;
         fuzz) fuzz/run.sh "${FUZZ_SECONDS:-600}" ;;
         soak) soak ;;
+        upgrade)
+            old=${K0S_TEST_OLD_KINE:-$(released_kine)} &&
+                K0S_TEST_LONG=1 K0S_TEST_OLD_KINE=$old xtask/test.sh build upstream tests -- --profile long upgrade::a_group_under_load
+            ;;
         suites | scale | conformance) cargo xtask "$1" ;;
         vm) bundle=$(cargo xtask bundle) && xtask/vm.sh systemd "$bundle" && xtask/vm.sh openrc "$bundle" ;;
     esac
+}
+
+# Prints the path of the last release's kine, which is built from git at its first use.
+released_kine() {
+    local dir=$K0S_CACHE_DIR/released/$RELEASED
+    if [ ! -x "$dir/kine" ]; then
+        rm -rf "$dir" && mkdir -p "$dir/source" && git archive "$RELEASED" | tar -x -C "$dir/source" &&
+            (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --locked --release --package kine-rs --bin kine >&2) &&
+            mv "$dir/target/release/kine" "$dir/kine" && rm -rf "$dir/source" "$dir/target" || return 1
+    fi
+    echo "$dir/kine"
 }
 
 soak() {

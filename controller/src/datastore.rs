@@ -6,7 +6,9 @@
 //! remembers how it stands to a cluster ([`Standing`]), which `join` asks before a start.
 
 pub mod existing;
+pub mod gateway;
 pub mod members;
+mod shared_database;
 #[cfg(test)]
 pub mod tests;
 mod upstream_etcd;
@@ -17,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kine_rs::backend::{
-    self, Endpoint, RaftIdentity, RaftMember, RaftOptions, RaftStart, Removal, SqlHealth, SqlHealthReport,
+    self, DataDirState, Endpoint, RaftMember, RaftOptions, RaftStart, Removal, SqlHealth, SqlHealthReport,
     SqlOptions, TlsFiles,
 };
 use kine_rs::config::{Config, Listen};
@@ -28,8 +30,9 @@ use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 use worker::status;
 
-use self::existing::{ExistingError, Held};
+use self::existing::ExistingError;
 use self::members::{Members, MembersError, Place};
+use self::shared_database::{Expected, SharedDatabaseError};
 use self::upstream_etcd::TakeoverError;
 use crate::accounts::{Account, Accounts};
 use crate::blocking::blocking;
@@ -72,6 +75,8 @@ pub struct StartOptions<'a> {
     pub health: SqlHealth,
     /// True if no other controller may share the datastore.
     pub is_single: bool,
+    /// Nice value of the threads that serve requests.
+    pub serving_nice: i32,
 }
 
 /// Relation of a data directory to a cluster.
@@ -99,6 +104,8 @@ pub enum DatastoreError {
     Takeover(#[from] TakeoverError),
     #[error(transparent)]
     Members(#[from] MembersError),
+    #[error(transparent)]
+    SharedDatabase(#[from] SharedDatabaseError),
     #[error(
         "--single is for a cluster of one controller, and this one has {0} others: start without --single, or let them leave first \
          (`k0s etcd leave` on each)"
@@ -112,12 +119,16 @@ impl Datastore {
     /// When this returns, kube-apiserver can connect.
     pub async fn start(
         datastore: &config::Datastore,
-        StartOptions { paths, accounts, place, health, is_single }: StartOptions<'_>,
+        StartOptions { paths, accounts, place, health, is_single, serving_nice }: StartOptions<'_>,
     ) -> Result<Datastore, DatastoreError> {
         // A controller that joins gets its data from the others.
         if place.is_none() {
             let (datastore, paths) = (datastore.clone(), paths.clone());
             blocking(move || existing::settle(&datastore, &paths)).await?;
+        }
+        let expected = Expected::read(datastore, paths)?;
+        if let Some(expected) = &expected {
+            expected.check_not_empty().await?;
         }
         let database = paths.database();
         let file = match datastore {
@@ -153,8 +164,15 @@ impl Datastore {
             _ => Endpoint::sqlite(file),
         };
         let listen = vec![Listen::Unix(socket.clone())];
-        let config = Config { endpoint, member_name: member_name(), listen, ..Config::default() };
+        let config =
+            Config { endpoint, member_name: member_name(), listen, serving_nice, ..Config::default() };
         let running = blocking(|| embed::Datastore::start(config)).await?;
+        if let Some(expected) = &expected
+            && let Err(error) = expected.confirm(&socket).await
+        {
+            blocking(move || running.stop(Duration::ZERO)).await;
+            return Err(error.into());
+        }
         files::set_access(&socket, Access::owned_by(SOCKET_MODE, client))?;
         if is_forced {
             files::replace(&paths.database_dir().join(FORCED), b"", Access::new(FILE_MODE))?;
@@ -321,20 +339,18 @@ pub fn standing(datastore: &config::Datastore, paths: &Paths) -> Result<Standing
         let has_keys = ["ca.crt", "ca.key", "sa.key"].iter().all(|file| paths.pki(file).exists());
         return Ok(if has_keys { Standing::Belongs } else { Standing::New });
     };
-    let (left, log_dir) = (paths.database_dir().join(LEFT), log_dir(paths));
+    let left = paths.database_dir().join(LEFT);
     if left.exists() {
         let reason = fs::read_to_string(&left).map_err(FileError::on("read", &left))?;
         return Ok(if reason == NEVER_JOINED { Standing::NeverJoined } else { Standing::Left });
     }
-    Ok(match backend::raft_identity(&log_dir).map_err(FileError::on("read", &log_dir))? {
-        Some(RaftIdentity::Member(_)) => Standing::Belongs,
-        Some(RaftIdentity::Joining) => Standing::Joining,
-        None => match Held::read(paths)? {
-            Held::Nothing => Standing::New,
-            Held::Etcd if upstream_etcd::has_left(&paths.etcd_dir())? => Standing::Left,
-            // It was on another datastore until now.
-            Held::Etcd | Held::Sqlite | Held::Raft => Standing::Belongs,
-        },
+    Ok(match existing::state(paths)? {
+        DataDirState::Empty => Standing::New,
+        DataDirState::Joining => Standing::Joining,
+        DataDirState::Etcd if upstream_etcd::has_left(&paths.etcd_dir())? => Standing::Left,
+        DataDirState::Etcd | DataDirState::Database | DataDirState::Restored | DataDirState::Member => {
+            Standing::Belongs
+        }
     })
 }
 

@@ -3,7 +3,9 @@
 //! `sqlite`, `sql` (PostgreSQL and MySQL), `raft` and `memory` implement the traits of `interface`, through which the store's driver and
 //! its readers use them. `files` has what the backends on a local disk share.
 
+pub(crate) mod data_dir;
 mod files;
+pub(crate) mod founding;
 mod gaps;
 pub mod interface;
 pub(crate) mod kept;
@@ -12,7 +14,9 @@ pub(crate) mod pin;
 mod raft;
 mod sql;
 mod sqlite;
+pub(crate) mod summary;
 
+pub use data_dir::{DataDirError, DataDirState};
 pub use files::paths::rows_directory;
 pub(crate) use files::paths::{beside, directory_of, sync_directory};
 pub use interface::{ImageStore, Images};
@@ -25,7 +29,9 @@ pub use sql::{
     Address as SqlAddress, AddressError as SqlAddressError, Failure as SqlFailure, Health as SqlHealth,
     HealthReport as SqlHealthReport, Options as SqlOptions, OutageReport as SqlOutageReport, Tls as SqlTls,
 };
+pub use sqlite::has_data as sqlite_has_data;
 pub use sqlite::{Durable, OpenError as SqliteError, Options as SqliteOptions};
+pub(crate) use sqlite::{inspect as inspect_sqlite, set_aside as set_sqlite_aside};
 
 // Not part of a backend, and not used through these paths here. They stay for programs that name them.
 pub use crate::os::park::block_on;

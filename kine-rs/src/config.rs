@@ -30,6 +30,10 @@ pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause between two comparisons of the data of a small raft group's members.
 pub const COMPARISON_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
+/// Default nice value of the threads that serve requests: three times the share of others.
+pub const SERVING_NICE: i32 = -5;
+pub const SERVING_NICE_RANGE: std::ops::RangeInclusive<i64> = -20..=0;
+
 #[derive(Clone, Debug)]
 pub struct Config {
     pub endpoint: Endpoint,
@@ -61,6 +65,8 @@ pub struct Config {
     pub features: Vec<Feature>,
     pub http: Http,
     pub connections: Connections,
+    /// Nice value of the threads that serve requests; 0: their priority is not raised.
+    pub serving_nice: i32,
     pub version: String,
     pub member_name: String,
     pub client_urls: Vec<String>,
@@ -220,6 +226,7 @@ impl Default for Config {
             features: Vec::new(),
             http: Http::default(),
             connections: Connections::default(),
+            serving_nice: SERVING_NICE,
             version: EMULATED_ETCD_VERSION.to_owned(),
             member_name: "kine".to_owned(),
             client_urls: Vec::new(),

@@ -1,6 +1,6 @@
 //! The datastore inside another program's process: its own threads, started and stopped by plain calls.
 
-use crate::config::Config;
+use crate::config::{Config, SERVING_NICE};
 use crate::server::{App, StartError};
 use std::net::SocketAddr;
 use std::thread::JoinHandle;
@@ -25,7 +25,7 @@ impl Datastore {
         let thread = std::thread::Builder::new()
             .name("kine".into())
             .spawn(move || {
-                let runtime = runtime();
+                let runtime = runtime_with(config.serving_nice);
                 runtime.block_on(async move {
                     let app = match App::bind(config).await {
                         Ok(app) => app,
@@ -73,15 +73,20 @@ fn report<T>(started: &std::sync::mpsc::SyncSender<T>, outcome: T) {
     started.send(outcome).expect("the caller waits for the outcome");
 }
 
-/// The threads that serve requests. Blocking work is reading values from disk: a few threads are enough.
+/// [`runtime_with`] the default priority.
 pub fn runtime() -> tokio::runtime::Runtime {
+    runtime_with(SERVING_NICE)
+}
+
+/// The threads that serve requests, with [`Config::serving_nice`]. Blocking work is reading values from disk: a few threads are enough.
+pub fn runtime_with(serving_nice: i32) -> tokio::runtime::Runtime {
     /// Threads for reads that go to the disk or take long; more requests wait.
     const BLOCKING_THREADS_MAX: usize = 8;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("kine-serve")
         // Only the workers park, so the threads for blocking work keep their priority.
-        .on_thread_park(crate::os::priority::serve_first)
+        .on_thread_park(move || crate::os::priority::serve_first(serving_nice))
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .thread_keep_alive(Duration::MAX)
         .build()

@@ -7,7 +7,7 @@ use kine_rs::cli::flags::kine::{Flags, LogFormat};
 use kine_rs::cli::flags::{double_dashes, snapshot};
 use kine_rs::cli::logs::{self, Outputs, Style};
 use kine_rs::config::{Config, Serves};
-use kine_rs::embed::runtime;
+use kine_rs::embed::runtime_with;
 use kine_rs::server::{App, self_signed};
 use std::ffi::OsString;
 use std::path::Path;
@@ -265,7 +265,7 @@ fn run<R: FnOnce()>(
     drain: Duration,
     started: impl FnOnce(&App) -> R,
 ) -> anyhow::Result<SignalKind> {
-    let runtime = runtime();
+    let runtime = runtime_with(config.serving_nice);
     let served: anyhow::Result<SignalKind> = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate()).context("SIGTERM cannot be handled")?;
         let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT cannot be handled")?;

@@ -165,7 +165,7 @@ impl Drop for Restore<'_> {
 
 fn check_vacant(paths: &Paths) -> Result<(), RestoreError> {
     let has_keys = ["ca.crt", "ca.key", "sa.key"].iter().any(|file| paths.pki(file).exists());
-    match has_keys || existing::is_remembered(paths) || Held::read(paths)? != Held::Nothing {
+    match has_keys || existing::is_remembered(paths) || !matches!(Held::read(paths), Ok(Held::Nothing)) {
         true => Err(RestoreError::Occupied(paths.data_dir.clone())),
         false => Ok(()),
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use kine_rs::config::{SERVING_NICE, SERVING_NICE_RANGE};
 use worker::host::arguments::parse_extra;
 use worker::host::paths::{PathChoices, Paths};
 use worker::preflight::{self, Roles};
@@ -75,6 +76,10 @@ pub struct Controller {
     /// Time for kube-apiserver to stop
     #[arg(long, value_name = "DURATION")]
     api_server_stop_timeout: Option<GoDuration>,
+    /// Nice value of the datastore's threads that serve requests, from -20 to 0; 0: do not raise their priority
+    #[arg(long, value_name = "NICE", default_value_t = SERVING_NICE, allow_negative_numbers = true,
+        value_parser = clap::value_parser!(i32).range(SERVING_NICE_RANGE))]
+    datastore_nice: i32,
 }
 
 impl Controller {
@@ -150,7 +155,8 @@ impl Controller {
             worker,
             datastore: loaded.config.spec.datastore(&paths.data_dir)?,
             config: loaded.config,
-            config_file: loaded.file,
+            config_file: source.path(),
+            datastore_nice: self.datastore_nice,
             host,
             log_levels,
             disabled: self.disable_components.into_iter().collect(),

@@ -1,4 +1,6 @@
-//! `k0s etcd`: the members of the running controller's datastore.
+//! `k0s etcd`: the members of the running controller's datastore. `maintenance` has the commands that every storage has.
+
+mod maintenance;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,6 +10,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 use worker::host::paths::Paths;
 
+use self::maintenance::Maintenance;
 use super::instance::{self, Located};
 use super::status::Format as Document;
 use super::{LogFlags, PathFlags};
@@ -60,6 +63,8 @@ enum EtcdCommand {
     },
     /// Check every member; fails if one is unhealthy or has raised an alarm
     Health,
+    #[command(flatten)]
+    Maintenance(Maintenance),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -124,6 +129,8 @@ impl Etcd {
         let own_address = match &datastore {
             Datastore::Raft { peer_address, .. } => peer_address.clone(),
             Datastore::ExternalEtcd(_) => bail!("command 'k0s etcd' does not support external etcd cluster"),
+            // These commands have no use for an address.
+            _ if matches!(self.command, EtcdCommand::Maintenance(_)) => String::new(),
             Datastore::Postgres(_) | Datastore::Mysql(_) => bail!(
                 "wrong storage type: this cluster's datastore is {}, which has no members: all controllers use one database. To list \
                  them: k0s kubectl get leases -n kube-system -l apiserver.kubernetes.io/identity=kube-apiserver",
@@ -144,6 +151,7 @@ impl Etcd {
                 }
                 EtcdCommand::Status { output } => status(&members, output).await,
                 EtcdCommand::Health => health(&members).await,
+                EtcdCommand::Maintenance(command) => command.run(&located.paths.datastore_socket()).await,
             }
             .map_err(|error| unanswered(&located, error))
         })

@@ -4,9 +4,11 @@
 //! conversion first, or it refuses and says what to do. Every start calls this before it opens the datastore.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use kine_rs::backend::{self, OpenError, RaftIdentity, RaftOptions, RaftStart, SqlAddress};
+use kine_rs::backend::{
+    DataDirError, DataDirState, OpenError, RaftOptions, RaftStart, SqlAddress, sqlite_has_data,
+};
 use kine_rs::conversion::{self, ConversionError};
 use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
@@ -16,8 +18,18 @@ use super::{FILE_MODE, found, log_dir};
 use crate::config::{Datastore, peer_url};
 
 /// File in the data directory that names the place of the cluster's data. It is in another directory than that data, because it must
-/// survive the loss of the data.
+/// survive the loss of the data. For a database server, a second line has the id of the store.
 const PLACE: &str = "datastore";
+/// Beginning of that line.
+const STORE_ID: &str = "\ncluster id ";
+
+/// Content of that file.
+#[derive(Debug)]
+pub(super) struct Remembered {
+    pub place: String,
+    /// `None` in the files of earlier releases, too.
+    pub cluster_id: Option<u64>,
+}
 
 /// Data of a cluster in the data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +60,8 @@ pub enum ExistingError {
     File(#[from] FileError),
     #[error(transparent)]
     Takeover(#[from] TakeoverError),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
     #[error(
         "the data of this cluster is in {held}, and {configured} would begin without it: configure the old datastore again, or, to \
          continue with the data in {configured}, move {held} away"
@@ -75,18 +89,12 @@ pub enum ExistingError {
 }
 
 impl Held {
-    pub fn read(paths: &Paths) -> Result<Held, FileError> {
-        let (database, log_dir) = (paths.database(), log_dir(paths));
-        let identity = backend::raft_identity(&log_dir).map_err(FileError::on("read", &log_dir))?;
-        let is_member = matches!(identity, Some(RaftIdentity::Member(_)));
-        Ok(if has_content(&database) || conversion::is_incomplete(&member(paths)) {
-            Held::Sqlite
-        } else if is_member || backend::rows_directory(&database).exists() {
-            Held::Raft
-        } else if paths.etcd_dir().join("member").exists() {
-            Held::Etcd
-        } else {
-            Held::Nothing
+    pub fn read(paths: &Paths) -> Result<Held, ExistingError> {
+        Ok(match state(paths)? {
+            DataDirState::Empty | DataDirState::Joining => Held::Nothing,
+            DataDirState::Database => Held::Sqlite,
+            DataDirState::Restored | DataDirState::Member => Held::Raft,
+            DataDirState::Etcd => Held::Etcd,
         })
     }
 
@@ -100,7 +108,7 @@ impl Held {
         let configured = || place(datastore, paths);
         match (self, datastore) {
             (Held::Nothing, Datastore::Raft { .. }) => check_not_lost(configured(), paths)?,
-            (Held::Nothing, Datastore::Sqlite { file }) if !has_content(file) => {
+            (Held::Nothing, Datastore::Sqlite { file }) if !sqlite_has_data(file) => {
                 check_not_lost(configured(), paths)?;
             }
             (Held::Nothing, _) | (Held::Sqlite | Held::Raft, Datastore::Raft { .. }) => {}
@@ -112,7 +120,7 @@ impl Held {
                     Held::Sqlite | Held::Nothing => Conversion::None,
                 });
             }
-            (_, Datastore::Sqlite { file }) if has_content(file) => {}
+            (_, Datastore::Sqlite { file }) if sqlite_has_data(file) => {}
             (Held::Sqlite, Datastore::Postgres(address) | Datastore::Mysql(address)) => {
                 return Ok(Conversion::ToServer(address));
             }
@@ -129,6 +137,11 @@ impl Held {
     }
 }
 
+/// The state of the datastore's files in the data directory.
+pub fn state(paths: &Paths) -> Result<DataDirState, ExistingError> {
+    Ok(DataDirState::read(&member(paths), Some(&paths.etcd_dir()))?)
+}
+
 /// Makes the configured datastore find the data that this machine has. Blocks.
 pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError> {
     let converted = paths.database_dir();
@@ -142,10 +155,18 @@ pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError>
                 "moving the data in {} to {configured}, unless that contains data already",
                 held.display()
             );
-            conversion::to_server(&paths.database(), address.clone().into()).map_err(|error| match error {
-                ConversionError::Open(OpenError::Occupied(_)) => ExistingError::Both { held, configured },
-                error => ExistingError::Move { held, configured, source: Box::new(error) },
-            })
+            conversion::to_server(&paths.database(), address.clone().into()).map_err(
+                |error| match error {
+                    ConversionError::Open(OpenError::Occupied(_)) => ExistingError::Both { held, configured },
+                    error => ExistingError::Move { held, configured, source: Box::new(error) },
+                },
+            )?;
+            // The store there has a new id, which the start records.
+            let mark = mark(paths);
+            if mark.exists() {
+                fs::remove_file(&mark).map_err(FileError::on("remove", &mark))?;
+            }
+            Ok(())
         }
         Conversion::FromRaft => {
             // The start matters only if the conversion to raft was interrupted before the group was founded.
@@ -160,7 +181,26 @@ pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError>
 
 /// Remembers where the cluster's data is. From now on this controller never begins with an empty datastore by itself.
 pub fn remember(datastore: &Datastore, paths: &Paths) -> Result<(), FileError> {
-    files::ensure(&mark(paths), place(datastore, paths).as_bytes(), Access::new(FILE_MODE))
+    let place = place(datastore, paths);
+    let known = Remembered::read(paths)?.filter(|known| known.place == place);
+    Remembered { place, cluster_id: known.and_then(|known| known.cluster_id) }.write(paths)
+}
+
+impl Remembered {
+    pub fn read(paths: &Paths) -> Result<Option<Remembered>, FileError> {
+        let mark = mark(paths);
+        if !mark.exists() {
+            return Ok(None);
+        }
+        let text = fs::read_to_string(&mark).map_err(FileError::on("read", &mark))?;
+        let (place, id) = text.rsplit_once(STORE_ID).unwrap_or((&text, ""));
+        Ok(Some(Remembered { place: place.to_owned(), cluster_id: u64::from_str_radix(id.trim(), 16).ok() }))
+    }
+
+    pub fn write(&self, paths: &Paths) -> Result<(), FileError> {
+        let id = self.cluster_id.map(|id| format!("{STORE_ID}{id:x}\n")).unwrap_or_default();
+        files::ensure(&mark(paths), format!("{}{id}", self.place).as_bytes(), Access::new(FILE_MODE))
+    }
 }
 
 /// True if this controller has been a full part of a cluster.
@@ -168,21 +208,19 @@ pub fn is_remembered(paths: &Paths) -> bool {
     mark(paths).exists()
 }
 
-fn mark(paths: &Paths) -> PathBuf {
+pub(super) fn mark(paths: &Paths) -> PathBuf {
     paths.data_dir.join(PLACE)
 }
 
 fn check_not_lost(configured: String, paths: &Paths) -> Result<(), ExistingError> {
-    let mark = mark(paths);
-    if !mark.exists() {
-        return Ok(());
+    match Remembered::read(paths)? {
+        Some(Remembered { place, .. }) => Err(ExistingError::Lost { configured, place, mark: mark(paths) }),
+        None => Ok(()),
     }
-    let place = fs::read_to_string(&mark).map_err(FileError::on("read", &mark))?;
-    Err(ExistingError::Lost { configured, place, mark })
 }
 
 /// Place of a datastore's data, for messages.
-fn place(datastore: &Datastore, paths: &Paths) -> String {
+pub(super) fn place(datastore: &Datastore, paths: &Paths) -> String {
     match datastore {
         Datastore::Raft { .. } => paths.database_dir().display().to_string(),
         Datastore::Sqlite { file } => file.display().to_string(),
@@ -193,13 +231,6 @@ fn place(datastore: &Datastore, paths: &Paths) -> String {
 
 fn member(paths: &Paths) -> RaftOptions {
     RaftOptions::new(&paths.database(), &log_dir(paths), RaftStart::Existing)
-}
-
-/// True if a database has anything in it, if only in its write-ahead log.
-fn has_content(database: &Path) -> bool {
-    let mut log = database.as_os_str().to_owned();
-    log.push("-wal");
-    [database, Path::new(&log)].iter().any(|file| file.metadata().is_ok_and(|found| found.len() > 0))
 }
 
 #[cfg(test)]
@@ -216,8 +247,8 @@ mod tests {
         let rows = [
             ("nothing", ["goes on", "goes on", "goes on", "goes on", "goes on", "goes on"]),
             ("db/state.db", ["goes on", "goes on", "refused", "goes on", "moved", "refused"]),
-            ("db/state.rows/1", ["goes on", "FromRaft", "refused", "goes on", "refused", "refused"]),
-            ("etcd/member/snap", ["FromEtcd", "FromEtcd", "refused", "goes on", "refused", "goes on"]),
+            ("db/raft/identity", ["goes on", "FromRaft", "refused", "goes on", "refused", "refused"]),
+            ("etcd/member/snap/db", ["FromEtcd", "FromEtcd", "refused", "goes on", "refused", "goes on"]),
         ];
         for (held, expected) in rows {
             let machine = Machine::without_keys();
@@ -225,6 +256,10 @@ mod tests {
             let (file, full) = (paths.data_dir.join(held), paths.data_dir.join("full.db"));
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(&file, "data").unwrap();
+            if held == "db/raft/identity" {
+                let body = "raft member, version 1\ncluster 0000000000000001\nmember 0000000000000001\n";
+                fs::write(&file, format!("{body}checksum db09e24f\n")).unwrap();
+            }
             fs::write(&full, "data").unwrap();
             let datastores = [
                 raft(),

@@ -113,6 +113,7 @@ impl Machine {
             place: None,
             health: SqlHealth::default(),
             is_single: self.is_single,
+            serving_nice: 0,
         };
         let running = Datastore::start(datastore, start_options).await?.running.expect("it runs here");
         Ok(Running { running, socket: self.paths.datastore_socket() })
@@ -149,6 +150,11 @@ impl Machine {
 
 pub fn raft() -> config::Datastore {
     config::Datastore::Raft { peer_address: ADDRESS.clone(), force_new_cluster: false }
+}
+
+pub fn postgres(endpoint: &str) -> config::Datastore {
+    let Endpoint::Sql(options) = parse_endpoint(endpoint).unwrap() else { panic!("{endpoint}") };
+    config::Datastore::Postgres(options.address)
 }
 
 pub struct Running {
@@ -208,8 +214,7 @@ pub async fn end_of_group() {
 async fn data_moves_from_sqlite_to_a_database_that_has_none() {
     let _alone = GROUP.lock().await;
     let database = Database::start(database::Engine::Postgres, database::Durable::Yes).unwrap();
-    let Endpoint::Sql(options) = parse_endpoint(&database.endpoint_of("k0s")).unwrap() else { panic!() };
-    let postgres = config::Datastore::Postgres(options.address);
+    let postgres = postgres(&database.endpoint_of("k0s"));
     let with_key = async |key| {
         let machine = Machine::with_keys();
         let running = machine.start(&machine.sqlite()).await.unwrap();
@@ -236,6 +241,56 @@ async fn data_moves_from_sqlite_to_a_database_that_has_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_controller_that_has_run_refuses_an_empty_database_and_that_of_another_cluster() {
+    let _alone = GROUP.lock().await;
+    let server = Database::shared(database::Engine::Postgres);
+    let [own, empty, foreign, blank] = [(); 4].map(|()| postgres(&server.endpoint()));
+    let publish = async |machine: &Machine, datastore, ca: &str| {
+        let running = machine.start(datastore).await.unwrap();
+        let key = STANDARD.encode("/registry/configmaps/kube-system/extension-apiserver-authentication");
+        running.call("kv/put", json!({"key": key, "value": STANDARD.encode(PKI.text(ca))})).await;
+        existing::remember(datastore, &machine.paths).unwrap();
+        running.stop().await;
+    };
+    let machine = Machine::with_keys();
+    publish(&machine, &own, "ca.crt").await;
+    publish(&Machine::with_keys(), &foreign, "front-proxy-ca.crt").await;
+    Machine::with_keys().start(&blank).await.unwrap().stop().await;
+    let refusal =
+        async |machine: &Machine, datastore| machine.start(datastore).await.err().unwrap().to_string();
+
+    // With the id, and with the file as an earlier release wrote it, for this place and for another name of it.
+    let mark = machine.paths.data_dir.join("datastore");
+    let recorded = fs::read_to_string(&mark).unwrap();
+    let place = existing::place(&own, &machine.paths);
+    for text in [&recorded, &place, "the PostgreSQL database under its earlier name"] {
+        fs::write(&mark, text).unwrap();
+        for (datastore, problem) in [(&empty, "is empty"), (&blank, "is empty"), (&foreign, "another store")]
+        {
+            let error = refusal(&machine, datastore).await;
+            assert!(error.contains(problem) && error.contains(mark.to_str().unwrap()), "{error}");
+        }
+        assert_eq!(fs::read_to_string(&mark).unwrap(), text);
+        machine.start(&own).await.unwrap().stop().await;
+        assert_eq!(fs::read_to_string(&mark).unwrap(), recorded);
+    }
+
+    let joined = Machine::with_keys();
+    fs::write(joined.paths.pki(crate::pki::authorities::IMPORTED), "").unwrap();
+    for datastore in [&empty, &blank, &foreign] {
+        let error = refusal(&joined, datastore).await;
+        assert!(error.contains("that this controller has joined"), "{error}");
+    }
+    joined.start(&own).await.unwrap().stop().await;
+
+    // The refusals have left no store that a restore would refuse.
+    let config::Datastore::Postgres(address) = empty.clone() else { panic!() };
+    assert!(!blocking(|| kine_rs::conversion::has_store(address.into())).await.unwrap());
+    fs::remove_file(&mark).unwrap();
+    machine.start(&empty).await.unwrap().stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn data_survives_every_change_between_sqlite_and_raft() {
     let _alone = GROUP.lock().await;
     let machine = Machine::with_keys();
@@ -249,6 +304,7 @@ async fn data_survives_every_change_between_sqlite_and_raft() {
     running.call("kv/compaction", json!({"revision": "4", "physical": true})).await;
     let mut expected = running.content().await;
     assert_eq!(expected[4], "3600");
+    let on_sqlite = running.cluster_id().await;
     running.stop().await;
 
     let mut groups = Vec::new();
@@ -262,6 +318,7 @@ async fn data_survives_every_change_between_sqlite_and_raft() {
         expected = running.content().await;
         running.stop().await;
     }
+    assert_eq!(groups[0], on_sqlite);
     // A group that is founded again has other ids: what is left of the old one must not take it for its own.
     assert!(groups[0] == groups[1] && groups[1] != groups[2], "{groups:?}");
     let files: BTreeSet<_> =

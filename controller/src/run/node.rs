@@ -102,6 +102,7 @@ impl Node {
             place,
             health: self.health.clone(),
             is_single: options.single,
+            serving_nice: options.datastore_nice,
         };
         let datastore = Datastore::start(&options.datastore, start_options).await?;
         let removal = datastore.removal();

@@ -19,7 +19,9 @@ pub struct Options {
     pub config: ClusterConfig,
     /// The datastore that `config.spec.storage` describes.
     pub datastore: config::Datastore,
-    /// The file that the configuration was read from, if there was one.
+    /// Nice value of the datastore's threads that serve requests.
+    pub datastore_nice: i32,
+    /// The configuration file, also the default one if it does not exist; `None` for standard input.
     pub config_file: Option<PathBuf>,
     pub host: config::HostAddresses,
     pub log_levels: LogLevels,

@@ -10,6 +10,7 @@ mod chunks;
 mod file;
 mod fill;
 mod index;
+mod inspect;
 mod integrity;
 mod load;
 mod lock;
@@ -17,6 +18,7 @@ mod open;
 mod options;
 mod reader;
 mod records;
+pub(super) mod stub;
 mod tables;
 mod takeover;
 mod upgrade;
@@ -25,12 +27,13 @@ mod writer;
 pub use file::OpenError;
 pub(super) use file::create_directory;
 pub use fill::{Filler, create};
+pub use inspect::{has_data, inspect};
 pub use open::open;
 pub(super) use open::{Database, open_database};
 pub use options::{Durable, Options};
 
 use super::files::paths::{beside, directory_of, sync_directory};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// `application_id` of our files: "kine" in ASCII.
 const APPLICATION_ID: i64 = 0x6b69_6e65;
@@ -43,11 +46,36 @@ const VALUE_BYTES_MAX: i32 = 64 << 20;
 /// Removes a database that no process has open, with the files that go with it.
 pub(super) fn remove(database: &Path) -> std::io::Result<()> {
     // The database last: without it the others mean nothing.
-    for suffix in [".index", ".index.new", "-journal", "-shm", "-wal", ""] {
-        match std::fs::remove_file(beside(database, suffix)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-            _ => {}
+    remove_companions(database)?;
+    remove_file(database)?;
+    sync_directory(directory_of(database))
+}
+
+/// Removes the files that go with a database.
+fn remove_companions(database: &Path) -> std::io::Result<()> {
+    let suffixes = [".index", ".index.new", "-journal", "-shm", "-wal"];
+    suffixes.iter().try_for_each(|suffix| remove_file(&beside(database, suffix)))
+}
+
+fn remove_file(path: &Path) -> std::io::Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Renames a database that no process has open to `NAME.moved`, or to `NAME.moved.2` and so on if that exists. Returns the new name.
+pub fn set_aside(database: &Path) -> std::io::Result<PathBuf> {
+    let name = |number: u32| {
+        beside(database, &if number == 1 { ".moved".into() } else { format!(".moved.{number}") })
+    };
+    let is_free = |name: &PathBuf| !name.exists() && !beside(name, "-wal").exists();
+    let kept = (1..).map(name).find(is_free).expect("a directory has fewer files");
+    for suffix in ["", "-wal", "-shm", ".index"] {
+        if beside(database, suffix).exists() {
+            std::fs::rename(beside(database, suffix), beside(&kept, suffix))?;
         }
     }
-    sync_directory(directory_of(database))
+    sync_directory(directory_of(database))?;
+    Ok(kept)
 }

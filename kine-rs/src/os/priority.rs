@@ -4,8 +4,6 @@ use std::cell::Cell;
 use std::io;
 use std::time::Duration;
 
-/// Nice value of threads that serve requests: three times the share of others.
-const SERVING_NICE: i32 = -5;
 /// Nice value of background threads: they still get about a tenth of a core that others want.
 const BACKGROUND_NICE: i32 = 10;
 /// Time that a background thread runs at a stretch while others wait. A write passes through several threads, and each would wait for the
@@ -19,14 +17,14 @@ const IOPRIO_WHO_PROCESS: libc::c_int = 1;
 ///
 /// A serving thread with this priority passes writes on to the driver quickly, even on a busy machine. So reads don't wait behind them.
 /// It needs `CAP_SYS_NICE`. A priority that the operator has chosen for the process stays.
-pub fn serve_first() {
+pub fn serve_first(serving_nice: i32) {
     thread_local!(static IS_SET: Cell<bool> = const { Cell::new(false) });
-    if IS_SET.replace(true) {
+    if IS_SET.replace(true) || serving_nice >= 0 {
         return;
     }
     // SAFETY: the argument is a number; 0 is the calling thread.
     let is_default = nice() == Some(0) && unsafe { libc::sched_getscheduler(0) } == libc::SCHED_OTHER;
-    if is_default && !schedule(SERVING_NICE, Duration::ZERO) {
+    if is_default && !schedule(serving_nice, Duration::ZERO) {
         tracing::debug!(error = %io::Error::last_os_error(), "the priority of a thread could not be raised");
     }
 }
@@ -65,13 +63,14 @@ fn schedule(nice: i32, slice: Duration) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::SERVING_NICE;
     use std::thread::spawn;
 
     /// The nice values of a thread that begins with this one and serves, and of a thread that it starts.
     fn after_serving(before: i32) -> [Option<i32>; 2] {
         let serve = move || {
             assert!(schedule(before, Duration::ZERO));
-            serve_first();
+            serve_first(SERVING_NICE);
             [nice(), spawn(nice).join().unwrap()]
         };
         spawn(serve).join().unwrap()

@@ -3,15 +3,17 @@
 //! Invariant: whenever the process or the machine stops, the store is either the member or the database, whole. The database is made
 //! under another name. Then the directory of the log is renamed: from that moment on the database is the store, and `complete` puts it in
 //! the place of the member's rows. `controller` calls this before it opens the datastore. The other direction is
-//! `backend::rowfiles::import`, which every start of a member does by itself.
+//! `backend::rowfiles::import`, which the first start of a member does by itself. Nothing is removed before its copy was compared with it.
 
 use crate::auth::sessions;
+use crate::backend::data_dir::unfinished_log;
 use crate::backend::interface::ReadError;
 use crate::backend::kept::{KeptRows, PIECE_BYTES_MAX};
 use crate::backend::pin::PinLost;
+use crate::backend::summary::{CopyDiffers, Summary};
 use crate::backend::{
     Endpoint, Filler, OpenError, RaftOptions, SqlOptions, SqliteError, beside, directory_of, rows_directory,
-    sync_directory,
+    set_sqlite_aside, sqlite_has_data, sync_directory,
 };
 use crate::batch::Record;
 use crate::config::{PROGRESS_INTERVAL, REPLY_BYTES, WATCH_BYTES};
@@ -38,6 +40,8 @@ pub enum ConversionError {
     Pin(#[from] PinLost),
     #[error(transparent)]
     Revision(#[from] RevisionTooHigh),
+    #[error(transparent)]
+    Differs(#[from] CopyDiffers),
     #[error("cannot start a runtime: {0}")]
     Runtime(io::Error),
     #[error("{path}: {error}")]
@@ -55,23 +59,28 @@ impl From<SqliteError> for ConversionError {
 /// # Errors
 /// When the group has other members, or something can't be read or written. The store is still a member then.
 pub fn to_sqlite(member: &RaftOptions) -> Result<(), ConversionError> {
-    tracing::info!(log = %member.log_dir.display(), database = %member.database.display(), "moved the datastore to a SQLite database");
     let database = database_until_complete(member);
-    if database.exists() {
-        // A file of an earlier attempt, which was interrupted.
-        fs::remove_file(&database)
-            .map_err(|error| ConversionError::File { path: database.clone(), error })?;
+    // Files of an earlier attempt, which was interrupted.
+    for path in ["-wal", ""].map(|suffix| beside(&database, suffix)).into_iter().filter(|path| path.exists())
+    {
+        fs::remove_file(&path).map_err(|error| ConversionError::File { path, error })?;
     }
-    copy(&Endpoint::Raft(Box::new(member.clone())), &Endpoint::sqlite(&database), 0)?;
+    let copy = Endpoint::sqlite(&database);
+    let original = copy_all(&Endpoint::Raft(Box::new(member.clone())), &copy, 0)?;
+    let opened = copy.open()?;
+    original.check(&Summary::of(&opened.state, &*opened.reader)?)?;
+    drop(opened);
     let failed = |error| ConversionError::File { path: member.log_dir.clone(), error };
-    fs::rename(&member.log_dir, log_until_complete(member)).map_err(failed)?;
+    fs::rename(&member.log_dir, unfinished_log(member)).map_err(failed)?;
     sync_directory(directory_of(&member.log_dir)).map_err(failed)?;
-    complete(member).map_err(failed)
+    complete(member).map_err(failed)?;
+    tracing::info!(log = %member.log_dir.display(), database = %member.database.display(), "moved the datastore to a SQLite database");
+    Ok(())
 }
 
 /// True if the database is the store, although the member's rows still have its place.
 pub fn is_incomplete(member: &RaftOptions) -> bool {
-    log_until_complete(member).exists()
+    unfinished_log(member).exists()
 }
 
 /// Goes on where a crash has interrupted `to_sqlite` after its decisive step.
@@ -81,15 +90,25 @@ pub fn complete(member: &RaftOptions) -> io::Result<()> {
     }
     let database = database_until_complete(member);
     if database.exists() {
+        if sqlite_has_data(&member.database) {
+            let (other, own) = (member.database.display(), database.display());
+            let text = format!("{other} is in the way of {own}, which contains the store: move it away");
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
+        }
         let rows = rows_directory(&member.database);
         if rows.exists() {
             fs::remove_dir_all(rows)?;
         }
         fs::rename(&database, &member.database)?;
-        fs::remove_file(beside(&database, ".lock"))?;
+        // Closing the database has emptied its write-ahead log.
+        for path in [".lock", "-wal", "-shm"].map(|suffix| beside(&database, suffix)) {
+            if path.exists() {
+                fs::remove_file(path)?;
+            }
+        }
         sync_directory(directory_of(&member.database))?;
     }
-    fs::remove_dir_all(log_until_complete(member))
+    fs::remove_dir_all(unfinished_log(member))
 }
 
 /// Moves the store of a SQLite database to a PostgreSQL or MySQL database that has none. The file is kept with `.moved` behind its name.
@@ -98,16 +117,26 @@ pub fn complete(member: &RaftOptions) -> io::Result<()> {
 /// # Errors
 /// When the server's database has a store, or something can't be read or written.
 pub fn to_server(database: &Path, server: SqlOptions) -> Result<(), ConversionError> {
-    let (name, kept) = (server.address.to_string(), beside(database, ".moved"));
+    let name = server.address.to_string();
     copy(&Endpoint::sqlite(database), &Endpoint::Sql(server), 0)?;
-    let failed = |error| ConversionError::File { path: database.to_owned(), error };
-    for suffix in ["", "-wal", "-shm", ".index"] {
-        if beside(database, suffix).exists() {
-            fs::rename(beside(database, suffix), beside(&kept, suffix)).map_err(failed)?;
-        }
-    }
+    let kept = set_sqlite_aside(database)
+        .map_err(|error| ConversionError::File { path: database.to_owned(), error })?;
     tracing::info!("moved the datastore to the {name}; {} is no longer used", kept.display());
-    sync_directory(directory_of(database)).map_err(failed)
+    Ok(())
+}
+
+/// True if a PostgreSQL or MySQL database contains a store, ours or a Go kine's. Unlike a start, this leaves no store in one that has none.
+/// Blocks.
+///
+/// # Errors
+/// When the database cannot be reached, or this user may not create tables in it.
+pub fn has_store(server: SqlOptions) -> Result<bool, ConversionError> {
+    // A store is begun only where there is none, and nothing of it stays when it is not filled.
+    match Endpoint::Sql(server).create(|_| Err::<(), _>(ConversionError::Members(0))) {
+        Err(ConversionError::Open(OpenError::Occupied(_))) => Ok(true),
+        Ok(()) | Err(ConversionError::Members(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Makes a new database of everything that a store has: one of ours, or a database of the Go kine, which becomes ours. The revision is
@@ -116,6 +145,11 @@ pub fn to_server(database: &Path, server: SqlOptions) -> Result<(), ConversionEr
 /// # Errors
 /// When something can't be read or written. There is no new database then.
 pub fn copy(from: &Endpoint, to: &Endpoint, bump_revision: u64) -> Result<(), ConversionError> {
+    copy_all(from, to, bump_revision).map(drop)
+}
+
+/// Returns the summary of the source.
+fn copy_all(from: &Endpoint, to: &Endpoint, bump_revision: u64) -> Result<Summary, ConversionError> {
     let options = store::StoreOptions {
         cache_bytes: 0,
         reply_bytes: REPLY_BYTES,
@@ -136,7 +170,7 @@ pub fn copy(from: &Endpoint, to: &Endpoint, bump_revision: u64) -> Result<(), Co
     })
 }
 
-fn copy_open(store: &Store, filler: &mut Filler, bump_revision: u64) -> Result<(), ConversionError> {
+fn copy_open(store: &Store, filler: &mut Filler, bump_revision: u64) -> Result<Summary, ConversionError> {
     let members = store.group().map_or(1, |group| group.membership().members.len());
     if members > 1 {
         return Err(ConversionError::Members(members));
@@ -150,20 +184,18 @@ fn copy_open(store: &Store, filler: &mut Filler, bump_revision: u64) -> Result<(
         let raised = raised(view.revision, bump_revision)?;
         records.extend([Record::RevisionFloor(raised), Record::CompactRevision(raised)]);
     }
-    let mut pass = KeptRows::default();
+    let (mut pass, mut summary) = (KeptRows::default(), Summary::begin(&view));
     while let Some(rows) = pass.next(&view, &**store.reader(), PIECE_BYTES_MAX)? {
         pin.touch()?;
+        rows.iter().for_each(|row| summary.add(row.into()));
         rows.iter().try_for_each(|row| filler.row(row.into()))?;
     }
-    Ok(records.into_iter().try_for_each(|record| filler.record(record))?)
+    records.into_iter().try_for_each(|record| filler.record(record))?;
+    Ok(summary)
 }
 
 fn database_until_complete(member: &RaftOptions) -> PathBuf {
     beside(&member.database, ".converted")
-}
-
-fn log_until_complete(member: &RaftOptions) -> PathBuf {
-    beside(&member.log_dir, ".converted")
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 use super::fields::{Field, Fields};
 use super::{Restore, RestoreError, Restored, restore};
 use crate::backend::Endpoint;
+use crate::backend::founding::Past;
 use crate::bbolt::etcd::{Image, Member, SnapshotReadError, SnapshotReader, TrailerPolicy};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -46,6 +47,9 @@ pub struct EtcdDir {
 struct Log {
     /// 0: unknown.
     member_id: u64,
+    cluster_id: u64,
+    /// Term and index of the last entry.
+    last: (u64, u64),
     /// Index of the last entry with content; 0: there is none.
     last_change: u64,
 }
@@ -61,6 +65,17 @@ impl EtcdDir {
             image: snapshot.image().clone(),
             log: Log::read(&dir.join("member/wal"))?,
         })
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The ids, term and index that clients have seen; `None` if the log does not name the cluster.
+    pub(crate) fn past(&self) -> Option<Past> {
+        let Log { member_id, cluster_id, last: (term, index), .. } = self.log;
+        let (term, index) = (term.max(self.image.meta.term), index.max(self.image.meta.consistent_index));
+        (cluster_id != 0).then_some(Past { cluster_id, member_id, term, index })
     }
 
     pub fn member_id(&self) -> u64 {
@@ -113,7 +128,8 @@ impl Log {
         files.sort();
         let mut log = Log::default();
         for file in files.iter().rev() {
-            log = Log::read_file(io::BufReader::new(open(file)?), file)?;
+            let earlier = Log::read_file(io::BufReader::new(open(file)?), file)?;
+            log = Log { last: log.last.max(earlier.last), ..earlier };
             if log.last_change > 0 {
                 break;
             }
@@ -148,9 +164,13 @@ impl Log {
             let fields = Fields(content).collect::<Option<Vec<_>>>().ok_or_else(damaged)?;
             let data = || Fields(bytes(&fields, 3)).collect::<Option<Vec<_>>>().ok_or_else(damaged);
             match number(&fields, 1) {
-                METADATA => log.member_id = number(&data()?, 1),
+                METADATA => {
+                    let ids = data()?;
+                    (log.member_id, log.cluster_id) = (number(&ids, 1), number(&ids, 2));
+                }
                 ENTRY => {
                     let entry = data()?;
+                    log.last = (number(&entry, 2), number(&entry, 3));
                     // A new leader begins its term with an entry without content.
                     if !bytes(&entry, 4).is_empty() {
                         log.last_change = number(&entry, 3);

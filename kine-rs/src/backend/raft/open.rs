@@ -1,5 +1,7 @@
 //! Opening a member: its log, its rows, and their repair from other members. Also makes the rows of a member that has never started.
 
+mod first_start;
+
 use super::mailbox::Mailbox;
 use super::rowfiles;
 use super::rowfiles::{Applied, Receiver, RowFiles, WriteSpeed};
@@ -8,17 +10,16 @@ use crate::apply::{Identity, Term};
 use crate::backend::files::lock::LockFile;
 use crate::backend::files::paths::directory_of;
 use crate::backend::interface::ReadOrder;
-use crate::backend::{Group, Opened};
+use crate::backend::{DataDirError, DataDirState, Group, Opened, data_dir, founding};
 use crate::metrics::members::Members;
 use crate::mvcc::State;
 use crate::os::{tcp_socket, unix_socket};
-use crate::threshold;
 use raftstore::vfs::Disk;
 use raftstore::{Address, Handle, Role};
 use std::collections::VecDeque;
 use std::io;
 use std::net::ToSocketAddrs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -47,6 +48,12 @@ pub enum OpenError {
     Log(#[from] raftstore::OpenStoreError),
     #[error("the identity of this member cannot be read: {0}")]
     Identity(#[from] io::Error),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error("cannot write the raft log in {dir}: {error}")]
+    Founding { dir: PathBuf, error: io::Error },
+    #[error("{0} contains data, which joining a cluster would replace: move it away to join")]
+    JoinWithData(PathBuf),
     #[error("cannot listen on {url} for the other members: {error}")]
     Listen { url: String, error: io::Error },
 }
@@ -55,6 +62,7 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
     let rows = rowfiles::Options::beside(&options.database, options.fsync);
     let files = Arc::<RowFiles>::default();
     let lock = rowfiles::lock(&rows.dir)?;
+    let found = DataDirState::read(options, None)?;
     rowfiles::remove_received(&rows.dir)?;
     let bind = |url: &String| match bind(url) {
         Err(error) if options.may_be_unreachable && error.kind() == io::ErrorKind::AddrInUse => {
@@ -77,18 +85,20 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
         learners_max: options.learners_max,
         connected_for: options.connected_for,
     };
-    let (opened, applied, log) =
-        if let Some(raftstore::identity::Identity::Member(_)) = identity(&options.log_dir)? {
-            // The log says what the rows must have.
-            let log = open_log(config)?;
-            let (opened, applied) = open_rows(options, &rows, &files, lock, &log)?;
-            (opened, applied, log)
-        } else {
-            // A database that can't be taken over must leave no log.
-            let opened = rowfiles::open(&rows, &options.database, files.clone(), lock, 0)?;
-            let applied = applied(&opened.state);
-            (opened, Some(applied), open_log(config)?)
-        };
+    let (opened, applied, log) = if found == DataDirState::Member {
+        restore_identity(&options.log_dir)?;
+        rowfiles::complete_earlier(&rows.dir)?;
+        // The log says what the rows must have.
+        let log = open_log(config)?;
+        let (opened, applied) = open_rows(options, &rows, &files, lock, &log)?;
+        (opened, applied, log)
+    } else {
+        let start = first_start::FirstStart { options, rows: &rows, files: &files };
+        let (opened, log) = start.open(found, config, lock)?;
+        let applied = applied(&opened.state);
+        (opened, Some(applied), log)
+    };
+    rowfiles::import::unmark(&rows.dir)?;
     let rowfiles::Opened { writer, state, images } = opened;
     let metrics = Arc::<Members>::default();
     let (has_leader, leader) = watch::channel(false);
@@ -151,12 +161,19 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
     })
 }
 
-/// With small thresholds the log is small, too: it forgets entries soon, and a member that was down needs a snapshot.
 fn open_log(config: raftstore::Config) -> Result<raftstore::Stopped, raftstore::OpenStoreError> {
-    const SMALL_SEGMENT_BYTES: usize = 64 << 10;
-    let segment_bytes =
-        if threshold::are_small() { SMALL_SEGMENT_BYTES } else { raftstore::log::SEGMENT_BYTES };
-    raftstore::open_with_segments(config, segment_bytes)
+    raftstore::open_with_segments(config, founding::segment_bytes())
+}
+
+/// Writes the identity of a member again if its file is lost, so that the settings of a first start have no effect.
+fn restore_identity(log_dir: &Path) -> io::Result<()> {
+    if identity(log_dir)?.is_none()
+        && let Some(owner) = data_dir::log_owner(log_dir)?
+    {
+        tracing::warn!(dir = %log_dir.display(), "the identity of this member was missing; writing it again from the raft log");
+        raftstore::identity::Identity::Member(owner).write(&Disk::open(log_dir)?)?;
+    }
+    Ok(())
 }
 
 /// Makes the rows of a member that has never started, of what `fill` puts into them. Its first start founds a group with them.
@@ -167,7 +184,7 @@ pub fn create<T, E: From<crate::backend::OpenError>>(
     let failed = |error: rowfiles::OpenError| crate::backend::OpenError::from(error);
     let rows = rowfiles::Options::beside(&options.database, options.fsync);
     let _lock = rowfiles::lock(&rows.dir).map_err(failed)?;
-    if rows.dir.exists() || options.database.exists() || !matches!(identity(&options.log_dir), Ok(None)) {
+    if !matches!(DataDirState::read(options, None), Ok(DataDirState::Empty)) {
         return Err(crate::backend::OpenError::Occupied(directory_of(&rows.dir).display().to_string()).into());
     }
     rowfiles::remove_received(&rows.dir).map_err(failed)?;

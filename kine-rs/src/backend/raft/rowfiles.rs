@@ -6,10 +6,11 @@
 //! `writer` belongs to the driver's thread, `files` is shared with all readers, `sync` and `rewrite` have a thread each. Only
 //! `mvcc` knows the meaning of keys and leases.
 
+mod content;
 mod error;
 mod files;
 mod fill;
-mod import;
+pub(super) mod import;
 mod open;
 mod receive;
 mod recover;
@@ -20,11 +21,12 @@ mod table;
 mod writer;
 
 pub use crate::backend::files::row_format::Applied;
+pub use content::{Content, content};
 pub use error::OpenError;
 pub use files::RowFiles;
 pub use fill::WriteSpeed;
 pub use open::{Opened, lock, open};
-pub use receive::{Receiver, is_set_aside, remove_received, set_aside};
+pub use receive::{Receiver, complete_earlier, is_set_aside, remove_received, set_aside};
 pub use writer::RowWriter;
 
 use crate::backend::files::paths::rows_directory;

@@ -2,7 +2,7 @@
 //!
 //! Nothing is changed before the file is known to be ours and of a format that this release writes.
 
-use super::{APPLICATION_ID, FORMAT, VALUE_BYTES_MAX};
+use super::{APPLICATION_ID, FORMAT, VALUE_BYTES_MAX, stub};
 use crate::backend::files::go_kine;
 use crate::backend::files::lock::LockError;
 use crate::backend::files::paths::{beside, directory_of, rows_directory, sync_directory};
@@ -42,6 +42,15 @@ pub enum OpenError {
          SQLite, save a snapshot and restore it under another name"
     )]
     Moved { path: PathBuf, dir: PathBuf },
+    #[error(
+        "{path} only marks a store whose rows were in {dir}, which is missing: bring that back, or remove {path} to begin an empty store"
+    )]
+    OnlyStub { path: PathBuf, dir: PathBuf },
+    #[error(
+        "database {path} is missing or empty, but its write-ahead log {path}-wal has data: bring the database back, or move the log away \
+         to begin an empty store"
+    )]
+    OnlyLog { path: PathBuf },
     #[error("SQLite {0} is too old: versions before 3.51.3 can corrupt a database")]
     Library(&'static str),
     #[error("database {path}: {error}")]
@@ -105,7 +114,17 @@ pub(super) fn open_file(path: &Path) -> Result<File, OpenError> {
 /// Refuses the name of a store that was migrated to row files: it would begin empty beside them.
 pub(super) fn check_not_moved(path: &Path) -> Result<(), OpenError> {
     let dir = rows_directory(path);
-    if dir.exists() { Err(OpenError::Moved { path: path.into(), dir }) } else { Ok(()) }
+    if dir.exists() {
+        return Err(OpenError::Moved { path: path.into(), dir });
+    }
+    if stub::is_at(path) { Err(OpenError::OnlyStub { path: path.into(), dir }) } else { Ok(()) }
+}
+
+/// Refuses a write-ahead log without its database: SQLite would delete it, with the newest writes in it.
+pub(super) fn check_whole(path: &Path) -> Result<(), OpenError> {
+    let bytes = |file: &Path| file.metadata().map_or(0, |found| found.len());
+    let is_only_log = bytes(path) == 0 && bytes(&beside(path, "-wal")) > 0;
+    if is_only_log { Err(OpenError::OnlyLog { path: path.into() }) } else { Ok(()) }
 }
 
 /// The program that a database belongs to.
@@ -140,7 +159,7 @@ pub(super) fn check_owner(path: &Path, connection: &Connection) -> Result<Owner,
     }
 }
 
-fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
+pub(super) fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
     connection.query_row(
         "SELECT count(*) > 0 FROM sqlite_schema WHERE type = 'table' AND name = ?1",
         [name],

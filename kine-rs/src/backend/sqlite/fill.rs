@@ -5,8 +5,8 @@
 use super::blocks::write_in_blocks;
 use super::chunks::Packer;
 use super::file::{
-    OpenError, Owner, check_not_moved, check_owner, connect_to_unknown, create_directory, create_file,
-    from_sqlite, open_file,
+    OpenError, Owner, check_not_moved, check_owner, check_whole, connect_to_unknown, create_directory,
+    create_file, from_sqlite, open_file,
 };
 use super::options::Options;
 use super::records;
@@ -119,6 +119,7 @@ fn claim(path: &Path) -> Result<LockFile, OpenError> {
     check_not_moved(path)?;
     create_directory(path)?;
     let lock = LockFile::acquire(path)?;
+    check_whole(path)?;
     if path.exists() {
         let connection = connect_to_unknown(path).map_err(|error| from_sqlite(path, error))?;
         if check_owner(path, &connection)? != Owner::Nobody {

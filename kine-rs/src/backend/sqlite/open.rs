@@ -1,8 +1,8 @@
 //! Opening a database: lock, owner, format, soundness; then the state from its rows, and the threads and connections that serve it.
 
 use super::file::{
-    OpenError, Owner, check_integrity, check_not_moved, check_owner, connect, connect_to_unknown,
-    create_directory, create_file, from_sqlite, open_file,
+    OpenError, Owner, check_integrity, check_not_moved, check_owner, check_whole, connect,
+    connect_to_unknown, create_directory, create_file, from_sqlite, open_file,
 };
 use super::index::{self, image_record};
 use super::integrity::{IntegrityCheck, LoadedIndex, Pages};
@@ -37,7 +37,7 @@ const LOCK_REPORTED_AFTER: Duration = Duration::from_secs(1);
 
 /// Names of the backend's own records: ids of the store and of this member, and the number of its starts. 8 bytes, big endian.
 const CLUSTER_ID: &[u8] = b"cluster_id";
-const MEMBER_ID: &[u8] = b"member_id";
+pub(super) const MEMBER_ID: &[u8] = b"member_id";
 const TERM: &[u8] = b"term";
 
 /// An open database, before it serves as a store.
@@ -72,6 +72,7 @@ pub(in crate::backend) fn open_database(options: &Options) -> Result<Database, O
     check_not_moved(path)?;
     create_directory(path)?;
     let lock = LockFile::acquire(path)?;
+    check_whole(path)?;
     create_file(path)?;
     let failed = |error| from_sqlite(path, error);
     let file = Arc::new(open_file(path)?);

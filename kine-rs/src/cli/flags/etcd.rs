@@ -4,6 +4,7 @@
 //! are listed in one warning. Flags that ask for something unsupported are refused, and so is everything that etcd refuses, with etcd's
 //! texts.
 
+mod data_dir;
 mod first_start;
 mod gates;
 mod group;
@@ -23,16 +24,14 @@ use super::{parse_bool, parse_duration};
 use crate::about::{Feature, Limits, SlowRequests};
 use crate::auth::sessions::TTL_DEFAULT;
 use crate::auth::{self, OptionsError, Tokens};
-use crate::backend::{Endpoint, RaftMember, RaftOptions, RaftStart, raft_identity, rows_directory};
-use crate::bbolt::etcd::Member;
-use crate::config::{COMPARISON_INTERVAL, Config, Connections, Http};
-use crate::snapshot::{EtcdDir, EtcdDirError};
+use crate::backend::Endpoint;
+use crate::config::{COMPARISON_INTERVAL, Config, Connections, Http, SERVING_NICE_RANGE};
 use crate::store::auto_compaction::AutoCompaction;
 use first_start::FirstStart;
 use gates::Switches;
 use listeners::{CLIENTS, Listeners};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 use table::{Effect, Flag};
 
@@ -146,6 +145,10 @@ pub enum VerifyError {
     ForeignLog(PathBuf),
     #[error("--auth-token: {0}")]
     AuthToken(#[from] OptionsError),
+    #[error("{0}")]
+    Data(String),
+    #[error("--serving-nice={0} is not between -20 and 0")]
+    Nice(i64),
     #[error("data directory {path}: {error}")]
     DataDir { path: PathBuf, error: String },
     #[error(
@@ -257,6 +260,10 @@ impl Etcd {
                 pings_counted_beside_http: false,
                 ..Connections::default()
             },
+            serving_nice: {
+                let nice = flags.int("serving-nice");
+                SERVING_NICE_RANGE.contains(&nice).then_some(nice as i32).ok_or(VerifyError::Nice(nice))?
+            },
             member_name: name.to_owned(),
             client_urls: flags.advertised("advertise-client-urls", "listen-client-urls"),
             ..Config::default()
@@ -281,74 +288,11 @@ impl Etcd {
     /// # Errors
     /// When it can't be made or taken over, or is new and the flags can't begin a cluster.
     pub fn prepare_data_dir(&mut self) -> Result<(), VerifyError> {
-        use std::os::unix::fs::DirBuilderExt;
-        let member = self.data_dir.join("member");
         let Endpoint::Raft(options) = &mut self.config.endpoint else {
             unreachable!("etcd's flags describe a member");
         };
-        let is_new = !options.database.exists() && !rows_directory(&options.database).exists();
-        let identity = raft_identity(&options.log_dir);
-        let has_started = matches!(identity, Ok(Some(_)));
-        if !has_started && member.join("wal").exists() {
-            take_over(&self.data_dir, options, is_new)?;
-        } else if is_new || matches!(identity, Ok(None)) {
-            if is_new && !has_started && member.join("snap/db").exists() {
-                return Err(VerifyError::ForeignLog(self.data_dir.clone()));
-            }
-            self.first_start.check()?;
-        }
-        std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&member)
-            .map_err(|error| VerifyError::DataDir { path: member, error: error.to_string() })?;
-        self.wal_dir.as_deref().map_or(Ok(()), |dir| place_log(&options.log_dir, dir))
+        data_dir::prepare(&self.data_dir, self.wal_dir.as_deref(), &self.first_start, options)
     }
-}
-
-/// Puts the raft log into a directory of its own. A link in its usual place leads there, so that a start without the flag finds it, too.
-fn place_log(link: &Path, dir: &Path) -> Result<(), VerifyError> {
-    use std::os::unix::fs::{DirBuilderExt, symlink};
-    let failed =
-        |error: std::io::Error| VerifyError::DataDir { path: dir.to_owned(), error: error.to_string() };
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
-    let wanted = dir.canonicalize().map_err(failed)?;
-    // A link may lead to a disk that is not mounted now.
-    match std::fs::read_link(link) {
-        Ok(found) if found == wanted => Ok(()),
-        Err(_) if !link.exists() => symlink(wanted, link).map_err(failed),
-        found => {
-            let link = link.to_owned();
-            Err(VerifyError::WalDir { found: found.unwrap_or_else(|_| link.clone()), wanted, link })
-        }
-    }
-}
-
-/// Makes the member go on with the data of a real etcd, as the same member of the same cluster. As in etcd, the flags that describe a new
-/// cluster have no effect then.
-fn take_over(data_dir: &Path, options: &mut RaftOptions, is_new: bool) -> Result<(), VerifyError> {
-    let failed = |error: EtcdDirError| VerifyError::ForeignData(error.to_string());
-    let etcd = EtcdDir::read(data_dir).map_err(failed)?;
-    if etcd.has_left() {
-        return Err(VerifyError::ForeignRemoved(data_dir.to_owned()));
-    }
-    if etcd.members().len() > 1 && !etcd.is_unused() {
-        return Err(VerifyError::ForeignMember(data_dir.to_owned()));
-    }
-    if is_new {
-        tracing::info!(data_dir = %data_dir.display(), "taking over the data of a real etcd");
-        etcd.restore(&Endpoint::Raft(Box::new(options.clone()))).map_err(failed)?;
-    }
-    let founder = |member: &Member| RaftMember {
-        id: member.id,
-        name: member.name.clone(),
-        peer_urls: member.peer_urls.clone(),
-        learner: member.is_learner,
-        ..RaftMember::default()
-    };
-    let members = etcd.members().iter().map(founder).collect();
-    options.start = RaftStart::Found { id: etcd.member_id(), members };
-    Ok(())
 }
 
 /// The address from which this machine reaches other networks.

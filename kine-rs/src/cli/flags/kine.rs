@@ -6,7 +6,8 @@ use super::{parse_bool, parse_duration, parse_positive_duration};
 use crate::about::{EMULATED_ETCD_VERSION, Limits};
 use crate::backend::SqlTls;
 use crate::config::{
-    Config, Http, Listen, Listener, ParseError, Serves, Tls, parse_address, parse_endpoint_with, parse_listen,
+    Config, Http, Listen, Listener, ParseError, SERVING_NICE, SERVING_NICE_RANGE, Serves, Tls, parse_address,
+    parse_endpoint_with, parse_listen,
 };
 use crate::metrics::rows::SlowAccess;
 use crate::store::auto_compaction::AutoCompaction;
@@ -152,6 +153,10 @@ pub struct Args {
     /// Size of the database, in bytes, at which writes are refused with NOSPACE; 0: no quota
     #[arg(long, env = "KINE_QUOTA_BACKEND_BYTES", default_value_t = 0)]
     quota_backend_bytes: u64,
+    /// Nice value of the threads that serve requests, from -20 to 0; 0: do not raise their priority
+    #[arg(long, env = "KINE_SERVING_NICE", value_name = "NICE", default_value_t = SERVING_NICE, allow_hyphen_values = true,
+        value_parser = clap::value_parser!(i32).range(SERVING_NICE_RANGE))]
+    serving_nice: i32,
     /// Do not wait for the disk: an acknowledged write can be lost. For tests only
     #[arg(long)]
     unsafe_no_fsync: bool,
@@ -326,6 +331,7 @@ impl Args {
             },
             // kine never spoke to pages of a browser, and there is no flag to say which may ask.
             http: Http { cors: Vec::new(), ..Http::default() },
+            serving_nice: self.serving_nice,
             version: self.emulated_etcd_version,
             ..Config::default()
         })

@@ -1,7 +1,7 @@
 //! `kine snapshot`: work with snapshot files, without serving anything. Saving is `etcdctl snapshot save`.
 
 use super::kine::DatabaseTls;
-use crate::backend::{Endpoint, RaftOptions, RaftStart};
+use crate::backend::{DataDirState, Endpoint, RaftOptions, RaftStart};
 use crate::bbolt::etcd::TrailerPolicy;
 use crate::config::{ParseError, parse_endpoint_with};
 use crate::snapshot::{Restore, RestoreError, restore};
@@ -53,10 +53,13 @@ impl Target {
         let Some(dir) = self.data_dir else {
             return Ok(parse_endpoint_with(&self.endpoint.unwrap_or_default(), &self.tls.into())?);
         };
-        if dir.join("member/snap").exists() {
+        let member = RaftOptions::in_data_dir(&dir, RaftStart::Existing);
+        if dir.join("member/snap").exists()
+            || matches!(DataDirState::read(&member, Some(&dir)), Ok(DataDirState::Etcd))
+        {
             return Err(RunError::OfEtcd(dir));
         }
-        Ok(Endpoint::Raft(Box::new(RaftOptions::in_data_dir(&dir, RaftStart::Existing))))
+        Ok(Endpoint::Raft(Box::new(member)))
     }
 }
 

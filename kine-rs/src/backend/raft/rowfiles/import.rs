@@ -1,28 +1,158 @@
-//! A store on SQLite was migrated to row files: its rows keep their locations.
+//! Copies a SQLite database into row files, in which its rows keep their locations.
+//!
+//! ```text
+//! copy: rows with the mark `imported`, compared with the database ─► the caller founds the log ─► finish: stub, no mark ─► serve
+//! ```
+//! Invariant: until the stub has replaced it, the database is the store, and the release that wrote it can still open it. Marked rows
+//! have never served, so a start that finds them beside a database begins again. Called by the start of a member, which holds the lock of
+//! the rows.
 
-use super::Options;
 use super::error::OpenError;
 use super::fill::WriteSpeed;
 use super::receive::Receiver;
+use super::{Options, RowFiles};
+use crate::backend::files::lock::LockFile;
+use crate::backend::files::paths::{beside, directory_of, sync_directory};
 use crate::backend::files::row_format::Applied;
+use crate::backend::founding::Past;
 use crate::backend::kept::{KeptRows, PIECE_BYTES_MAX};
-use crate::backend::sqlite;
+use crate::backend::sqlite::{self, stub};
+use crate::backend::summary::Summary;
 use crate::batch::Batch;
-use std::path::Path;
+use crate::mvcc::State;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
 
-/// Copies the database into the directory, durably. A crash before the end leaves everything as it was.
-pub fn import(options: &Options, database: &Path) -> Result<(), OpenError> {
-    let sqlite::Database { writer, reader, state, .. } =
+/// File among the rows that marks them as the copy of a database.
+const MARK: &str = "imported";
+
+/// A database whose copy is in the row files.
+pub struct Import {
+    database: PathBuf,
+    rows: PathBuf,
+    summary: Summary,
+    has_kine_table: bool,
+    /// `None`: the database has never served.
+    pub past: Option<Past>,
+    /// Those that it had under the name `etcd`.
+    pub peer_urls: Option<Vec<String>>,
+    /// Keeps other processes from changing the database.
+    _lock: LockFile,
+}
+
+impl Import {
+    /// Copies the database, durably. The directory of the rows must not exist.
+    pub fn copy(options: &Options, database: &Path) -> Result<Import, OpenError> {
+        let found = sqlite::inspect(database)?;
+        tracing::info!(database = %database.display(), rows = %options.dir.display(), "migrating the database to row files");
+        let (copied, lock) = if found.needs_upgrade {
+            let lock = LockFile::acquire(database)?;
+            (through_duplicate(options, database)?, lock)
+        } else {
+            (write_rows(options, database)?, LockFile::acquire(database)?)
+        };
+        let Copied { receiver, summary, past, peer_urls } = copied;
+        receiver.replace()?;
+        Ok(Import {
+            database: database.to_owned(),
+            rows: options.dir.clone(),
+            summary,
+            has_kine_table: found.has_kine_table,
+            past: Some(past).filter(|_| found.has_ids),
+            peer_urls,
+            _lock: lock,
+        })
+    }
+
+    /// Compares the opened rows with the database.
+    pub fn compare(&self, state: &State, files: &RowFiles) -> Result<(), OpenError> {
+        let failed = |error| OpenError::io(&self.rows, error);
+        let copy = Summary::of(state, files).map_err(|error| failed(io::Error::other(error)))?;
+        self.summary.check(&copy).map_err(|error| failed(io::Error::other(error)))
+    }
+
+    /// Makes the rows the store. The database is removed, unless it contains more than was copied.
+    pub fn finish(self) -> Result<(), OpenError> {
+        let failed = |error| OpenError::io(&self.database, error);
+        if self.has_kine_table {
+            let kept = sqlite::set_aside(&self.database).map_err(failed)?;
+            tracing::info!(file = %kept.display(), "the database is no longer used; it is kept for the table of the Go kine");
+        }
+        stub::write(&self.database).map_err(failed)?;
+        tracing::info!(database = %self.database.display(), "the row files have replaced the database");
+        unmark(&self.rows)
+    }
+}
+
+pub fn is_marked(rows: &Path) -> bool {
+    rows.join(MARK).exists()
+}
+
+/// Removes the mark, if it exists: the rows are about to serve.
+pub fn unmark(rows: &Path) -> Result<(), OpenError> {
+    if !is_marked(rows) {
+        return Ok(());
+    }
+    fs::remove_file(rows.join(MARK))
+        .and_then(|()| sync_directory(rows))
+        .map_err(|error| OpenError::io(rows, error))
+}
+
+/// Removes rows that are marked or contain nothing, in one step.
+pub fn discard(rows: &Path) -> Result<(), OpenError> {
+    if !rows.exists() {
+        return Ok(());
+    }
+    // Every start removes directories with such a name.
+    let discarded = beside(rows, &format!(".received.{:016x}", rand::random::<u64>()));
+    let renamed = fs::rename(rows, &discarded).and_then(|()| sync_directory(directory_of(rows)));
+    renamed.and_then(|()| fs::remove_dir_all(&discarded)).map_err(|error| OpenError::io(rows, error))
+}
+
+struct Copied {
+    receiver: Receiver,
+    summary: Summary,
+    past: Past,
+    peer_urls: Option<Vec<String>>,
+}
+
+/// Copies a database in an earlier format. Opening it upgrades it, so a duplicate is opened.
+fn through_duplicate(options: &Options, database: &Path) -> Result<Copied, OpenError> {
+    let duplicate = beside(database, ".import");
+    let failed = |error| OpenError::io(&duplicate, error);
+    sqlite::remove(&duplicate).map_err(failed)?;
+    let copy = |suffix: &&str| fs::copy(beside(database, suffix), beside(&duplicate, suffix)).map(drop);
+    let duplicated =
+        ["", "-wal"].iter().filter(|suffix| beside(database, suffix).exists()).try_for_each(copy);
+    let copied = duplicated.map_err(failed).and_then(|()| write_rows(options, &duplicate));
+    // It exists only if the duplicate was opened.
+    fs::remove_file(beside(&duplicate, ".lock")).ok();
+    sqlite::remove(&duplicate).map_err(failed)?;
+    copied
+}
+
+fn write_rows(options: &Options, database: &Path) -> Result<Copied, OpenError> {
+    let sqlite::Database { writer, reader, state, identity, .. } =
         sqlite::open_database(&sqlite::Options::of(database))?;
-    tracing::info!(database = %database.display(), rows = %options.dir.display(), "migrating the database to row files");
     let mut receiver = Receiver::begin(options, WriteSpeed::Full)?;
     receiver.add(&Batch { records: state.records(), ..Batch::default() })?;
-    let mut pass = KeptRows::default();
-    let failed = |error| OpenError::io(database, std::io::Error::other(error));
+    let (mut pass, mut summary) = (KeptRows::default(), Summary::begin(&state));
+    let failed = |error| OpenError::io(database, io::Error::other(error));
     while let Some(rows) = pass.next(&state, &*reader, PIECE_BYTES_MAX).map_err(failed)? {
+        rows.iter().for_each(|row| summary.add(row.into()));
         receiver.add(&Batch { rows, ..Batch::default() })?;
     }
+    let mark = receiver.dir().join(MARK);
+    File::create(&mark).map_err(|error| OpenError::io(&mark, error))?;
     receiver.finish(Applied::default())?;
     drop((writer, reader));
-    receiver.replace()
+    // A store on SQLite reports its next location as its index.
+    let past = Past {
+        cluster_id: identity.cluster_id,
+        member_id: identity.member_id,
+        term: identity.term.get(),
+        index: state.next_location,
+    };
+    Ok(Copied { receiver, summary, past, peer_urls: state.peer_urls.as_deref().map(<[String]>::to_vec) })
 }

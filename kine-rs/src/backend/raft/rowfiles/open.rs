@@ -1,12 +1,12 @@
 //! Opening a directory of row files: lock, recovery, and building the state from rows and records.
 
+use super::Options;
 use super::error::OpenError;
 use super::files::RowFiles;
 use super::receive;
 use super::recover::{Recovered, Scanner, recover};
 use super::segment::{self, Segment};
 use super::writer::{RowWriter, Tail};
-use super::{Options, import};
 use crate::backend::Images;
 use crate::backend::files::image_files::ImageFiles;
 use crate::backend::files::lock::LockFile;
@@ -14,7 +14,7 @@ use crate::backend::files::replay::{Gap, Replay};
 use crate::backend::files::row_format::{Header, Record as Stored};
 use crate::backend::gaps::compact_past_gaps;
 use crate::backend::interface::{ReadError, RowReader, ScanFrom};
-use crate::backend::sqlite;
+use crate::backend::sqlite::{self, stub};
 use crate::batch::{Location, Record, RowRef};
 use crate::mvcc::image::{ImageError, ImageId};
 use crate::mvcc::{Rebuild, State};
@@ -38,8 +38,8 @@ pub fn lock(dir: &Path) -> Result<LockFile, OpenError> {
     Ok(LockFile::acquire(dir)?)
 }
 
-/// Opens the rows, and lets `files` show them. Without a directory, those of the database are taken over, if there is one. The log has
-/// forgotten its entries up to `needed`: damage to what they have stored is an error.
+/// Opens the rows, and lets `files` show them. The log has forgotten its entries up to `needed`: damage to what they have stored is an
+/// error. Unless a database has the name `database`, the [`stub`] gets it.
 pub fn open(
     options: &Options,
     database: &Path,
@@ -49,12 +49,6 @@ pub fn open(
 ) -> Result<Opened, OpenError> {
     let Options { dir, fsync, .. } = options;
     receive::complete(dir).map_err(|error| OpenError::io(dir, error))?;
-    if database.exists() {
-        if !dir.exists() {
-            import::import(options, database)?;
-        }
-        sqlite::remove(database).map_err(|error| OpenError::io(database, error))?;
-    }
     let failed = |error| OpenError::io(dir, error);
     if !dir.exists() {
         std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700)
@@ -65,6 +59,13 @@ pub fn open(
         Some(recovered) => recovered,
         None => begin(dir).map_err(failed)?,
     };
+    // A member starts on a full disk, too. The next start tries again.
+    if !sqlite::has_data(database)
+        && !stub::is_at(database)
+        && let Err(error) = stub::write(database)
+    {
+        tracing::warn!(file = %database.display(), %error, "cannot write the file that keeps older releases from starting here");
+    }
     let Recovered { segments, tail, records, unsealed } = recovered;
     files.replace(segments);
     let images = ImageFiles::new(dir.join("index"), dir.join("index.next"), *fsync);

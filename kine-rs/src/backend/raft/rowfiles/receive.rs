@@ -21,6 +21,11 @@ use std::path::{Path, PathBuf};
 /// Part of the names of directories that stores are written to.
 const RECEIVED: &str = ".received";
 
+/// Suffix of the rows while a received store takes their place.
+const REPLACED: &str = ".replaced";
+/// That suffix in earlier releases. Operators give it to their own copies, too, so such a directory is never removed.
+const REPLACED_EARLIER: &str = ".old";
+
 pub struct Receiver {
     options: Options,
     speed: WriteSpeed,
@@ -67,6 +72,11 @@ impl Receiver {
 
     pub fn record(&mut self, record: Record) {
         self.records.push(record);
+    }
+
+    /// The directory that the store is written to.
+    pub(super) fn dir(&self) -> &Path {
+        &self.new
     }
 
     fn add_row(&mut self, row: &RowRef<'_>) -> io::Result<()> {
@@ -117,13 +127,13 @@ impl Receiver {
         let dir = &self.options.dir;
         let exchange = || {
             if dir.exists() {
-                std::fs::rename(dir, beside(dir, ".old"))?;
+                std::fs::rename(dir, beside(dir, REPLACED))?;
             }
             std::fs::rename(&self.new, dir)?;
             if self.options.fsync {
                 sync_directory(directory_of(dir))?;
             }
-            remove(&beside(dir, ".old"))
+            remove(&beside(dir, REPLACED))
         };
         exchange().map_err(|error| OpenError::io(dir, error))
     }
@@ -157,12 +167,27 @@ fn discard(dir: &Path) {
 
 /// Ends a `replace` that a crash has interrupted. If the new rows were not in their place yet, the old ones are valid.
 pub fn complete(dir: &Path) -> io::Result<()> {
-    let old = beside(dir, ".old");
+    let old = beside(dir, REPLACED);
     if old.exists() && !dir.exists() {
         std::fs::rename(&old, dir)?;
         sync_directory(directory_of(dir))?;
     }
     remove(&old)
+}
+
+/// Like [`complete`], for a member that an earlier release has left in the middle of `replace`.
+pub fn complete_earlier(dir: &Path) -> Result<(), OpenError> {
+    let old = beside(dir, REPLACED_EARLIER);
+    if !old.exists() || dir.exists() || has_earlier(dir) {
+        return Ok(());
+    }
+    let renamed = std::fs::rename(&old, dir).and_then(|()| sync_directory(directory_of(dir)));
+    renamed.map_err(|error| OpenError::io(dir, error))
+}
+
+/// True if a member's rows are under another name: they were set aside, or `replace` was interrupted.
+pub fn has_earlier(dir: &Path) -> bool {
+    is_set_aside(dir) || (!dir.exists() && beside(dir, REPLACED).exists())
 }
 
 /// Removes the directories of receivers that an earlier process had. There must be no receiver now.
@@ -253,7 +278,11 @@ mod tests {
         assert!(!left.exists());
 
         // A crash in the middle of `replace` leaves the old rows.
-        std::fs::rename(&options.dir, beside(&options.dir, ".old")).unwrap();
+        std::fs::rename(&options.dir, beside(&options.dir, REPLACED)).unwrap();
         assert_eq!(index(), 9);
+        // An operator's copy stays.
+        std::fs::create_dir(beside(&options.dir, ".old")).unwrap();
+        assert_eq!(index(), 9);
+        assert!(beside(&options.dir, ".old").exists());
     }
 }

@@ -204,6 +204,27 @@ pub fn recover(dir: &Path, needed: u64) -> Result<Option<Recovered>, OpenError> 
     Ok(Some(Recovered { segments, tail, records, unsealed }))
 }
 
+/// The last commit and the records of the last file, if that can be read. Changes nothing.
+pub fn end(dir: &Path) -> Option<(Commit, Vec<Record>)> {
+    let paths = std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
+    let (segment, _) = open(&paths.filter(|path| sequence(path).is_some()).max()?).ok()??;
+    let scan = scan(&segment).ok()??;
+    let record =
+        |((bucket, key), value)| Record::from_stored(&StoredRecord { bucket, key, value: Some(value) });
+    let records: Result<Vec<_>, _> = scan.records.into_iter().map(record).collect();
+    Some((scan.last, records.ok()?.into_iter().flatten().collect()))
+}
+
+/// True if the directory contains only its first file, without any bytes: a first start was interrupted.
+pub fn is_only_begun(dir: &Path) -> bool {
+    let is_first = |entry: io::Result<std::fs::DirEntry>| {
+        entry.is_ok_and(|entry| {
+            sequence(&entry.path()) == Some(1) && entry.metadata().is_ok_and(|file| file.len() == 0)
+        })
+    };
+    std::fs::read_dir(dir).is_ok_and(|mut entries| entries.all(is_first))
+}
+
 /// Files after the last complete one.
 struct Followed {
     /// All but the last.

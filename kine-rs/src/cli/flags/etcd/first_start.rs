@@ -10,12 +10,14 @@ use raftstore::membership::Member;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct FirstStart {
     name: String,
     /// Peer URLs that this member advertises.
     peer_urls: Vec<String>,
     token: String,
+    /// `--initial-cluster-state=existing`.
+    pub joins: bool,
     /// `--initial-cluster`: members and their URLs; empty: this one with those above.
     members: BTreeMap<String, Vec<String>>,
 }
@@ -33,8 +35,18 @@ impl FirstStart {
             name: flags.0.text("name").to_owned(),
             peer_urls: flags.advertised("initial-advertise-peer-urls", "listen-peer-urls"),
             token: flags.0.text("initial-cluster-token").to_owned(),
+            joins: flags.0.text("initial-cluster-state") == "existing",
             members,
         })
+    }
+
+    pub fn in_empty_dir(&self) -> Start {
+        if self.joins { self.join() } else { self.found() }
+    }
+
+    /// Found a raft group of this member alone, whatever `--initial-cluster` says.
+    pub fn alone(&self) -> Start {
+        FirstStart { members: BTreeMap::new(), ..self.clone() }.found()
     }
 
     /// Join the raft group of the other members, which has added this one.
@@ -109,8 +121,13 @@ mod tests {
     /// Ids of the member and of the cluster that it founds.
     fn ids(peer_urls: &[&str], token: &str) -> (u64, u64) {
         let peer_urls = peer_urls.iter().map(|url| (*url).to_owned()).collect();
-        let first =
-            FirstStart { name: "x".into(), peer_urls, token: token.to_owned(), members: BTreeMap::new() };
+        let first = FirstStart {
+            name: "x".into(),
+            peer_urls,
+            token: token.to_owned(),
+            joins: false,
+            members: BTreeMap::new(),
+        };
         let Start::Found { id, members } = first.found() else { panic!("it founds a cluster") };
         (id, cluster_id(&members))
     }

@@ -67,10 +67,6 @@ pub fn options(
         }
         _ => return Err(VerifyError::NoPeerCertificate(flags.0.text("listen-peer-urls").to_owned())),
     };
-    let start = match flags.0.text("initial-cluster-state") {
-        "existing" => first_start.join(),
-        _ => first_start.found(),
-    };
     Ok(RaftOptions {
         fsync: !flags.bool("unsafe-no-fsync"),
         force_new_cluster: flags.bool("force-new-cluster"),
@@ -81,7 +77,7 @@ pub fn options(
         election: Duration::from_millis(flags.uint("election-timeout")),
         learners_max: flags.int("max-learners").try_into().unwrap_or(0),
         connected_for: flags.bool("strict-reconfig-check").then_some(CONNECTED_FOR),
-        ..RaftOptions::in_data_dir(data_dir, start)
+        ..RaftOptions::in_data_dir(data_dir, first_start.in_empty_dir())
     })
 }
 

@@ -46,9 +46,10 @@ pub fn help() -> String {
             }
         }
     }
-    text + "\nAn unsafe flag gives up what this server otherwise promises: that an acknowledged write is never lost.\n"
+    text + "\nAn unsafe flag gives up what this server otherwise promises: that an acknowledged write is never lost.\n\n\
+            Beyond etcd's flags, --serving-nice sets the nice value of the threads that serve requests, from -20 to 0. The default is -5.\n"
 }
 
 fn is_in_usage(flag: &Flag) -> bool {
-    matches!(flag.name, "config-file" | "version")
+    matches!(flag.name, "config-file" | "version" | "serving-nice")
 }

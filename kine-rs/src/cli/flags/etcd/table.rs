@@ -84,12 +84,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         "Member",
         &[
             Flag::new("name", Kind::Text, "default", "Name of this member."),
-            Flag::new(
-                "data-dir",
-                Kind::Text,
-                "",
-                "Directory of the data; the database is member/state.db in it.",
-            ),
+            Flag::new("data-dir", Kind::Text, "", "Directory of the data."),
             Flag::new(
                 "wal-dir",
                 Kind::Text,
@@ -636,6 +631,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
                 "File with all settings; flags and variables have no effect then.",
             ),
             Flag::new("version", Kind::Bool, "false", "Show the version and end."),
+            // Not a flag of etcd.
+            Flag::new("serving-nice", Kind::Int, "-5", "Nice value of the threads that serve requests."),
         ],
     ),
 ];

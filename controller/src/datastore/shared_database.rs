@@ -1,0 +1,158 @@
+//! Checks that a PostgreSQL or MySQL database contains the store of this controller's cluster.
+//!
+//! Invariant: a controller that has run or joined never serves an empty store, or that of another cluster: kubelets would trust it, and
+//! remove their pods. The store is known by its id, which the data directory records. Until there is a record, as after a join or an
+//! earlier release, it is known by the cluster's CA, which kube-apiserver publishes in it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use kine_rs::backend::SqlAddress;
+use kine_rs::conversion;
+use serde_json::json;
+use worker::host::files::FileError;
+use worker::host::paths::Paths;
+
+use super::existing::{self, Remembered};
+use super::gateway::{call, number};
+use super::members::MembersError;
+use crate::blocking::blocking;
+use crate::config::Datastore;
+use crate::pki::authorities;
+
+/// The object in which kube-apiserver publishes every CA that it has had for its clients.
+const AUTHORITIES_KEY: &str = "/registry/configmaps/kube-system/extension-apiserver-authentication";
+/// Beginning of a value that kube-apiserver has encrypted.
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+/// Time for the datastore, which has just read the database, to read one key.
+const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+
+#[derive(Debug, thiserror::Error)]
+pub enum SharedDatabaseError {
+    #[error(
+        "{configured} is empty, but this controller's cluster kept its data in {place}: correct spec.storage.kine.dataSource, or restore \
+         a backup; to begin with an empty cluster, remove {mark}"
+    )]
+    Empty { configured: String, place: String, mark: PathBuf },
+    #[error(
+        "{configured} contains another store than the one that this controller's cluster had in {place}: correct \
+         spec.storage.kine.dataSource; to continue with this store, as after the restore of a snapshot, remove {mark}"
+    )]
+    Foreign { configured: String, place: String, mark: PathBuf },
+    #[error(
+        "{configured} does not contain the cluster that this controller has joined: set spec.storage.kine.dataSource as on the other \
+         controllers, or restore a backup; to begin another cluster, empty {data_dir}"
+    )]
+    NotJoined { configured: String, data_dir: PathBuf },
+    #[error("cannot find out which cluster the database contains")]
+    Read(#[from] MembersError),
+    #[error(transparent)]
+    File(#[from] FileError),
+}
+
+/// What a data directory knows about the store of its cluster.
+pub struct Expected {
+    address: SqlAddress,
+    configured: String,
+    paths: Paths,
+    remembered: Option<Remembered>,
+    has_joined: bool,
+}
+
+impl Expected {
+    /// `None`: the datastore is not in a database server.
+    pub fn read(datastore: &Datastore, paths: &Paths) -> Result<Option<Expected>, FileError> {
+        let (Datastore::Postgres(address) | Datastore::Mysql(address)) = datastore else { return Ok(None) };
+        Ok(Some(Expected {
+            address: address.clone(),
+            configured: existing::place(datastore, paths),
+            paths: paths.clone(),
+            remembered: Remembered::read(paths)?,
+            has_joined: authorities::are_imported(&paths.pki_dir()),
+        }))
+    }
+
+    /// Refuses a database without a store before the datastore makes one, which would be in the way of a restore.
+    pub async fn check_not_empty(&self) -> Result<(), SharedDatabaseError> {
+        if self.is_new() {
+            return Ok(());
+        }
+        let server = self.address.clone().into();
+        match blocking(|| conversion::has_store(server)).await {
+            Ok(false) => Err(self.empty()),
+            // The datastore waits for a database that cannot be reached, and reports other errors. `confirm` follows in any case.
+            Ok(true) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Checks the store that the datastore on this socket has opened, and records its id.
+    pub async fn confirm(&self, socket: &Path) -> Result<(), SharedDatabaseError> {
+        let request = json!({"key": STANDARD.encode(AUTHORITIES_KEY), "serializable": true});
+        let reply = call(socket, "kv/range", request, ANSWER_WITHIN).await?;
+        let cluster_id = number(&reply["header"]["cluster_id"]);
+        let is_own = match self.remembered.as_ref().and_then(|known| known.cluster_id) {
+            Some(known) => known == cluster_id,
+            None if self.is_new() => true,
+            None => match reply["kvs"][0]["value"].as_str().and_then(|value| STANDARD.decode(value).ok()) {
+                Some(published) => published.starts_with(ENCRYPTED) || self.has_own_ca(&published)?,
+                // kube-apiserver may have been given another prefix for its keys.
+                None => self.is_same_place() && number(&reply["header"]["revision"]) > 1,
+            },
+        };
+        if !is_own {
+            return Err(if number(&reply["header"]["revision"]) > 1 { self.foreign() } else { self.empty() });
+        }
+        Ok(Remembered { place: self.configured.clone(), cluster_id: Some(cluster_id) }.write(&self.paths)?)
+    }
+
+    fn is_new(&self) -> bool {
+        self.remembered.is_none() && !self.has_joined
+    }
+
+    fn is_same_place(&self) -> bool {
+        self.remembered.as_ref().is_none_or(|known| known.place == self.configured)
+    }
+
+    /// True if the object contains a certificate of `ca.crt`, in lines of any length.
+    fn has_own_ca(&self, published: &[u8]) -> Result<bool, FileError> {
+        let path = self.paths.pki("ca.crt");
+        let own = fs::read_to_string(&path).map_err(FileError::on("read", &path))?;
+        let joined = |text: &str| text.replace("\\n", "").split_whitespace().collect::<String>();
+        let published = joined(&String::from_utf8_lossy(published));
+        let mut certificates = own.split("-----BEGIN CERTIFICATE-----").skip(1);
+        Ok(certificates
+            .any(|text| text.split_once("-----").is_some_and(|(body, _)| published.contains(&joined(body)))))
+    }
+
+    fn empty(&self) -> SharedDatabaseError {
+        match self.remembered.as_ref().filter(|_| !self.has_joined) {
+            Some(Remembered { place, .. }) => SharedDatabaseError::Empty {
+                configured: self.configured.clone(),
+                place: place.clone(),
+                mark: existing::mark(&self.paths),
+            },
+            None => self.not_joined(),
+        }
+    }
+
+    fn foreign(&self) -> SharedDatabaseError {
+        match &self.remembered {
+            Some(Remembered { place, .. }) => SharedDatabaseError::Foreign {
+                configured: self.configured.clone(),
+                place: place.clone(),
+                mark: existing::mark(&self.paths),
+            },
+            None => self.not_joined(),
+        }
+    }
+
+    fn not_joined(&self) -> SharedDatabaseError {
+        SharedDatabaseError::NotJoined {
+            configured: self.configured.clone(),
+            data_dir: self.paths.data_dir.clone(),
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The state of a data directory: which store it contains, if any.
+//!
+//! Invariant: settings for a first start apply only to [`DataDirState::Empty`], and as far as a store has no members yet. Files that
+//! contradict each other are an error, because any choice between them would lose data. Called by every start of a member, by etcd's
+//! flags, by restores and by k0s. Nothing here removes or creates a store.
+
+use super::raft::rowfiles::{self, Content};
+use super::{RaftIdentity, RaftOptions, beside, raft_identity, rows_directory, sqlite};
+use raftstore::vfs::Disk;
+use std::io;
+use std::path::{Path, PathBuf};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DataDirState {
+    Empty,
+    /// No data yet; the directory is marked to join a group.
+    Joining,
+    /// Only the files of a real etcd.
+    Etcd,
+    /// A SQLite database: ours, of any release, or the Go kine's. A conversion from or to it may have been interrupted.
+    Database,
+    /// Rows from a snapshot or from a real etcd, of a member that has never started.
+    Restored,
+    /// A member of a raft group.
+    Member,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum DataDirError {
+    #[error("cannot read {path}: {error}")]
+    Read { path: PathBuf, error: io::Error },
+    #[error(
+        "two stores are side by side, and neither was changed: the SQLite database {database}, and the member in {rows} and {log}. To \
+         continue with the member, move the database away, with its -wal file; to continue with the database, move both directories away"
+    )]
+    TwoStores { database: PathBuf, rows: PathBuf, log: PathBuf },
+    #[error(
+        "{rows} contains the data of a member, but its raft log {log} is missing: bring that back (is its disk mounted?). If it is lost, \
+         move the data directory away; then restore a backup, or remove this member from its cluster and let it join again"
+    )]
+    LogMissing { rows: PathBuf, log: PathBuf },
+    #[error(
+        "{log} is marked to join a cluster, which would replace the data in {data}: to join, move {data} away; to continue with that \
+         data, move {log} away"
+    )]
+    JoiningWithData { data: PathBuf, log: PathBuf },
+}
+
+impl DataDirState {
+    /// Reads the state of the files that `member` names. `etcd_dir` is the `--data-dir` that a real etcd would have had.
+    ///
+    /// # Errors
+    /// When files cannot be read, or contradict each other.
+    pub fn read(member: &RaftOptions, etcd_dir: Option<&Path>) -> Result<DataDirState, DataDirError> {
+        let (database, log) = (member.database.clone(), member.log_dir.clone());
+        let rows = rows_directory(&database);
+        if unfinished_log(member).exists() {
+            return Ok(DataDirState::Database);
+        }
+        let unreadable = |error| DataDirError::Read { path: member.log_dir.clone(), error };
+        let identity = raft_identity(&log).map_err(unreadable)?;
+        let is_member = matches!(identity, Some(RaftIdentity::Member(_)));
+        let has_database = sqlite::has_data(&database);
+        if is_member && !has_database {
+            return Ok(DataDirState::Member);
+        }
+        let content = rowfiles::content(&rows);
+        let has_etcd =
+            |dir: &Path| ["member/wal", "member/snap/db"].iter().any(|name| dir.join(name).exists());
+        match (identity, has_database, content) {
+            (Some(RaftIdentity::Joining), false, Content::Nothing) => Ok(DataDirState::Joining),
+            (Some(RaftIdentity::Joining), ..) => {
+                Err(DataDirError::JoiningWithData { data: if has_database { database } else { rows }, log })
+            }
+            (None, true, Content::Nothing) | (_, true, Content::Imported) => Ok(DataDirState::Database),
+            (_, true, _) => Err(DataDirError::TwoStores { database, rows, log }),
+            // Only the file with the identity is lost, and the log names its owner.
+            (_, false, Content::Used) if log_owner(&log).map_err(unreadable)?.is_some() => {
+                Ok(DataDirState::Member)
+            }
+            (_, false, Content::Used) => Err(DataDirError::LogMissing { rows, log }),
+            (_, false, Content::Restored | Content::Imported) => Ok(DataDirState::Restored),
+            (_, false, Content::Nothing) if etcd_dir.is_some_and(has_etcd) => Ok(DataDirState::Etcd),
+            (_, false, Content::Nothing) => Ok(DataDirState::Empty),
+        }
+    }
+
+    /// True if the directory contains a store.
+    pub fn has_data(self) -> bool {
+        !matches!(self, DataDirState::Empty | DataDirState::Joining)
+    }
+}
+
+/// Name of a member's log from the decisive step of its conversion to SQLite until the end.
+pub(crate) fn unfinished_log(member: &RaftOptions) -> PathBuf {
+    beside(&member.log_dir, ".converted")
+}
+
+/// The member that the files of a log name.
+pub(super) fn log_owner(log_dir: &Path) -> io::Result<Option<raftstore::log::Owner>> {
+    if log_dir.exists() { raftstore::log::owner(&Disk::open(log_dir)?) } else { Ok(None) }
+}

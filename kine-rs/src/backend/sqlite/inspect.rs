@@ -1,0 +1,53 @@
+//! Facts about a database that are read without changing it, before a start decides what to do with it.
+
+use super::file::{OpenError, Owner, check_owner, check_whole, connect_to_unknown, from_sqlite, has_table};
+use super::open::MEMBER_ID;
+use super::records::{self, meta};
+use super::{beside, stub};
+use crate::backend::files::go_kine;
+use crate::batch::Record;
+use std::path::Path;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Inspected {
+    /// Opening it changes its format, which the release that wrote it cannot read.
+    pub needs_upgrade: bool,
+    /// It has served clients, who know its ids.
+    pub has_ids: bool,
+    /// It has served under the name `etcd`, as the only member of a cluster.
+    pub was_member: bool,
+    /// It contains the table of a Go kine, which is no part of the store.
+    pub has_kine_table: bool,
+}
+
+/// True if a database contains anything, if only in its write-ahead log. The stub of a member contains nothing.
+pub fn has_data(database: &Path) -> bool {
+    // A link may lead to a disk that is not mounted now.
+    if database.is_symlink() && !database.exists() {
+        return true;
+    }
+    let is_filled = |file: &Path| file.metadata().is_ok_and(|found| found.len() > 0);
+    (is_filled(database) || is_filled(&beside(database, "-wal"))) && !stub::is_at(database)
+}
+
+/// Reads a database that exists, and that this process does not have open.
+///
+/// # Errors
+/// When it cannot be read, or is neither ours nor the Go kine's.
+pub fn inspect(path: &Path) -> Result<Inspected, OpenError> {
+    check_whole(path)?;
+    let failed = |error| from_sqlite(path, error);
+    let connection = connect_to_unknown(path).map_err(failed)?;
+    let owner = check_owner(path, &connection)?;
+    if matches!(owner, Owner::Nobody | Owner::GoKine) {
+        return Ok(Inspected { has_kine_table: owner == Owner::GoKine, ..Inspected::default() });
+    }
+    let has_ids = meta::<8>(&connection, MEMBER_ID).map_err(failed)?.is_some();
+    let records = records::read(path, &connection)?;
+    Ok(Inspected {
+        needs_upgrade: owner == Owner::Earlier,
+        has_ids,
+        was_member: has_ids && records.iter().any(|record| matches!(record, Record::PeerUrls(_))),
+        has_kine_table: has_table(&connection, go_kine::KEPT).map_err(failed)?,
+    })
+}

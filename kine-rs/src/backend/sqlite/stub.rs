@@ -1,0 +1,64 @@
+//! The file that has the database's name in the directory of a member.
+//!
+//! A release without row files would begin an empty store if it found no database. The stub is a database without tables, in a format
+//! that no release knows, so such a release refuses to start.
+
+use super::{APPLICATION_ID, beside, directory_of, remove_companions, sync_directory};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// One page of the smallest size.
+const BYTES: usize = 512;
+/// Its `user_version`.
+const FORMAT: u32 = 1_000_000;
+
+pub fn is_at(database: &Path) -> bool {
+    // The length first: closing a database's file would end the locks that this process has on it.
+    database.metadata().is_ok_and(|found| found.len() == BYTES as u64)
+        && fs::read(database).is_ok_and(|found| found == content())
+}
+
+/// Replaces the database with the stub in one step, then removes the files that went with it.
+pub fn write(database: &Path) -> io::Result<()> {
+    let new = beside(database, ".stub");
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    file.write_all(&content())?;
+    file.sync_all()?;
+    fs::rename(&new, database)?;
+    sync_directory(directory_of(database))?;
+    remove_companions(database)
+}
+
+/// The offsets are those of SQLite's file format.
+fn content() -> [u8; BYTES] {
+    let mut page = [0; BYTES];
+    let mut put = |offset: usize, bytes: &[u8]| page[offset..offset + bytes.len()].copy_from_slice(bytes);
+    put(0, b"SQLite format 3\0");
+    put(16, &(BYTES as u16).to_be_bytes());
+    // Versions for writing and reading, reserved bytes, and three fixed fractions.
+    put(18, &[1, 1, 0, 64, 32, 32]);
+    put(60, &FORMAT.to_be_bytes());
+    put(68, &(APPLICATION_ID as u32).to_be_bytes());
+    // The table of the schema: a leaf without cells, whose content begins at the end of the page.
+    put(100, &[13]);
+    put(105, &(BYTES as u16).to_be_bytes());
+    page
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::file::{OpenError, check_owner, connect_to_unknown};
+    use super::*;
+
+    #[test]
+    fn the_stub_is_a_database_of_a_newer_format() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state.db");
+        write(&path).unwrap();
+        let owner = check_owner(&path, &connect_to_unknown(&path).unwrap());
+        assert!(matches!(owner, Err(OpenError::NewerFormat { .. })), "{owner:?}");
+        assert!(is_at(&path));
+    }
+}
