@@ -26,8 +26,6 @@ use crate::store::Store;
 #[derive(Clone)]
 pub struct Api {
     pub store: Store,
-    /// `None`: this process orders all writes itself.
-    pub leader: Option<std::sync::Arc<dyn contest::Leader>>,
     pub limits: Limits,
     pub about: std::sync::Arc<About>,
     pub auth: std::sync::Arc<caller::Authenticator>,

@@ -35,7 +35,7 @@ use listen::connection::ConnectionServer;
 use listen::tls::Acceptor;
 pub use listen::tls::{TlsError, is_cipher_suite, self_signed};
 use listen::{descriptors, tls};
-use members::{comparison, tunnel};
+use members::{comparison, leader};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -131,15 +131,7 @@ impl App {
         });
         let slow = SlowLog { limits: config.slow_requests, remote: Arc::from("") };
         Ok(App {
-            api: Api {
-                store,
-                leader: None,
-                limits: config.limits,
-                about,
-                auth,
-                slow,
-                requests: requests::All::default(),
-            },
+            api: Api { store, limits: config.limits, about, auth, slow, requests: requests::All::default() },
             threads,
             listeners,
             slots,
@@ -175,10 +167,10 @@ impl App {
 
     /// Completes when clients can find this member through the others; at once if the store is not replicated.
     pub fn listed(&self) -> impl Future<Output = ()> + use<> {
-        let (group, here) = (self.api.store.group().cloned(), tunnel::here(&self.api.store, &self.api.about));
+        let (group, here) = (self.api.store.group().cloned(), leader::here(&self.api.store, &self.api.about));
         async move {
             if let (Some(group), Some(here)) = (group, here) {
-                tunnel::listed(group, here).await;
+                leader::listed(group, here).await;
             }
         }
     }
@@ -212,10 +204,11 @@ impl App {
         };
         let router = Router::new(api.clone(), http, arrivals);
         if let Some(requests) = api.store.peer_requests() {
-            background.spawn(tunnel::serve(router.services().clone(), requests));
+            background.spawn(members::serve::run(api.clone(), requests));
+            background.spawn(api.store.clone().time_requests());
         }
-        if let (Some(group), Some(here)) = (api.store.group(), tunnel::here(&api.store, &api.about)) {
-            background.spawn(tunnel::publish(api.store.clone(), group.clone(), here));
+        if let (Some(group), Some(here)) = (api.store.group(), leader::here(&api.store, &api.about)) {
+            background.spawn(leader::publish(api.store.clone(), group.clone(), here));
             background.spawn(comparison::run(api.store.clone(), group.clone(), comparison_interval));
         }
         let mut acceptors = JoinSet::new();

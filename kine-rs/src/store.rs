@@ -7,9 +7,13 @@ pub mod auto_compaction;
 pub mod budget;
 mod cache;
 pub(crate) mod driver;
+pub mod forward;
 mod group;
+pub mod hashed;
 pub mod lease;
 mod leases;
+pub mod progress;
+mod quota;
 mod start;
 mod values;
 pub mod watch;
@@ -18,8 +22,8 @@ pub use start::{StoreOptions, Threads};
 
 use crate::about::REQUEST_TIMEOUT;
 use crate::apply::{ApplyError, Command, Identity, Reply};
-use crate::auth::Caller;
 use crate::auth::sessions::Sessions;
+use crate::auth::{Caller, Refusal};
 use crate::backend::Group;
 use crate::backend::interface::{Deadlines, PeerRequest, ReadOrder, RowReader, Size};
 use crate::backend::pin::{Pin, Pins};
@@ -33,6 +37,7 @@ use cache::ValueCache;
 use driver::answers::Forwarded;
 use driver::hashes::{Compacted, HashError, Hashes};
 use driver::{AnswerAt, Gauges, Proposal, QueuedBytes, Request, Signals, Waiting, WriteReply};
+use forward::{Forwarding, LeaderAnswer, LeaderRequest, Origin, Requester};
 use lease::Lessor;
 use prometheus::Registry;
 use proto::etcdserverpb::{AlarmType, ResponseHeader};
@@ -46,12 +51,6 @@ use watch::HubHandle;
 /// Bytes that waiting commands may hold; one more is refused likewise.
 const PROPOSAL_BYTES_MAX: usize = 64 << 20;
 
-tokio::task_local! {
-    /// The request of another member that the current task serves. It may lead to one successful command at most: a repetition of the
-    /// request gets the reply to that one.
-    pub static FORWARDED: Forwarded;
-}
-
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
     #[error(transparent)]
@@ -62,6 +61,19 @@ pub enum ProposeError {
     Stopped,
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
+    #[error(transparent)]
+    Change(#[from] raftstore::ProposeChangeError),
+    #[error("the leader went away without an answer")]
+    Unanswered,
+    /// An error of a leader of another release, as its status for the client.
+    #[error("{message}")]
+    Relayed { code: tonic::Code, message: String },
+}
+
+impl From<Refusal> for ProposeError {
+    fn from(refusal: Refusal) -> Self {
+        ProposeError::Apply(refusal.into())
+    }
 }
 
 /// Freshness that a reader needs.
@@ -90,6 +102,8 @@ pub struct Store {
     inner: Arc<Inner>,
     /// Memory of replies to reads that are not small.
     replies: Share,
+    /// The request of another member that this handle serves.
+    origin: Option<Arc<Origin>>,
 }
 
 struct Inner {
@@ -118,6 +132,10 @@ struct Inner {
     /// Requests of other members, until `peer_requests` is called.
     peer_requests: Mutex<Option<mpsc::Receiver<PeerRequest>>>,
     group: Option<Group>,
+    /// `None`: there is no group.
+    forwarding: Option<Forwarding>,
+    /// Size of the database above which writes that grow it are refused; 0: none.
+    quota_bytes: u64,
     /// Time at which this process last asked a quorum whether it leads, and got it confirmed.
     confirmed: Mutex<Option<Instant>>,
     /// Metrics that only this backend has.
@@ -132,9 +150,17 @@ impl Store {
     /// Header of an answer. The answer to a request of another member names that one, because its client asked there.
     pub fn header(&self, revision: i64) -> ResponseHeader {
         let header = self.inner.identity.header(revision);
-        match FORWARDED.try_with(|forwarded| forwarded.request.member) {
-            Ok(member_id) => ResponseHeader { member_id, ..header },
-            Err(_) => header,
+        ResponseHeader {
+            member_id: self.origin.as_deref().map_or(header.member_id, Origin::member),
+            ..header
+        }
+    }
+
+    /// Puts the ids of the member that the client uses into the header of an answer.
+    fn address(&self, header: Option<&mut ResponseHeader>) {
+        if let Some(header) = header {
+            let ResponseHeader { cluster_id, member_id, .. } = self.header(header.revision);
+            (header.cluster_id, header.member_id) = (cluster_id, member_id);
         }
     }
 
@@ -234,27 +260,50 @@ impl Store {
         &self.inner.write_replies
     }
 
-    /// Orders a command on behalf of `caller`; returns once it is durable and visible.
-    pub async fn propose(&self, caller: Caller, command: Command) -> Result<Reply, ProposeError> {
-        Ok(self.propose_counted(caller, command).await?.reply)
+    /// Orders a command, here or at the leader. Returns once it is durable, and visible on this member.
+    pub async fn propose(
+        &self,
+        requester: impl Into<Requester>,
+        command: Command,
+    ) -> Result<Reply, ProposeError> {
+        Ok(self.propose_until(requester.into(), command, AnswerAt::Commit).await?.reply)
     }
 
     /// Like `propose`, for a command whose reply can be large.
-    pub async fn propose_counted(
+    pub fn propose_counted(
         &self,
-        caller: Caller,
+        requester: impl Into<Requester>,
         command: Command,
-    ) -> Result<WriteReply, ProposeError> {
-        self.order(caller, command, AnswerAt::Commit).await
+    ) -> impl Future<Output = Result<WriteReply, ProposeError>> {
+        self.propose_until(requester.into(), command, AnswerAt::Commit)
     }
 
-    /// Compacts up to `revision`; returns once the rows that this makes invisible are gone, except those that a client still reads.
-    pub async fn compact_physically(&self, caller: Caller, revision: i64) -> Result<Reply, ProposeError> {
-        Ok(self.order(caller, Command::Compact { revision }, AnswerAt::Removal).await?.reply)
+    /// Compacts up to `revision`; returns once the rows that this makes invisible are gone from the leader, except those that a client
+    /// still reads.
+    pub async fn compact_physically(
+        &self,
+        requester: impl Into<Requester>,
+        revision: i64,
+    ) -> Result<Reply, ProposeError> {
+        Ok(self
+            .propose_until(requester.into(), Command::Compact { revision }, AnswerAt::Removal)
+            .await?
+            .reply)
     }
 
     /// Orders a command without waiting for its reply.
     pub fn submit(&self, caller: Caller, command: Command) -> Result<(), ProposeError> {
+        if self.group().is_some() {
+            // There is no runtime any more when the last requests are dropped at the end of the process.
+            let runtime = tokio::runtime::Handle::try_current().map_err(|_| ProposeError::Stopped)?;
+            let store = self.clone();
+            runtime.spawn(async move {
+                if let Err(error) = store.propose(caller, command).await {
+                    tracing::debug!(%error, "a command of the server failed");
+                }
+            });
+            return Ok(());
+        }
         let weight = QueuedBytes::add(&self.inner.waiting, &command, PROPOSAL_BYTES_MAX)
             .ok_or(ProposeError::TooMany)?;
         let answer = AnswerAt::Commit;
@@ -262,16 +311,29 @@ impl Store {
         self.send(&self.inner.mailbox, proposal)
     }
 
+    async fn propose_until(
+        &self,
+        requester: Requester,
+        command: Command,
+        answer: AnswerAt,
+    ) -> Result<WriteReply, ProposeError> {
+        let answered = self.at_leader(requester, LeaderRequest::Command(command, answer)).await?;
+        let LeaderAnswer::Reply(mut answered) = answered else { unreachable!("a command has a reply") };
+        self.address(answered.reply.header_mut());
+        Ok(answered)
+    }
+
+    /// Hands a command to the driver of this process, and waits for its reply.
     async fn order(
         &self,
         caller: Caller,
         command: Command,
         answer: AnswerAt,
+        forwarded: Option<Forwarded>,
     ) -> Result<WriteReply, ProposeError> {
         let (kind, started) = (Kind::of(&command), Instant::now());
         let weight = QueuedBytes::add(&self.inner.waiting, &command, PROPOSAL_BYTES_MAX)
             .ok_or(ProposeError::TooMany)?;
-        let forwarded = FORWARDED.try_with(|forwarded| *forwarded).ok();
         let (reply, outcome) = oneshot::channel();
         let proposal = Proposal { caller, command, reply: Some(reply), weight, answer, forwarded };
         self.send(&self.inner.mailbox, proposal)?;
@@ -279,12 +341,7 @@ impl Store {
         if let Some(kind) = kind {
             self.inner.metrics.requests.observe(kind, outcome.is_ok(), started.elapsed());
         }
-        let mut answered = outcome?;
-        if let Some(header) = answered.reply.header_mut() {
-            let ResponseHeader { cluster_id, member_id, .. } = self.header(header.revision);
-            (header.cluster_id, header.member_id) = (cluster_id, member_id);
-        }
-        Ok(answered)
+        Ok(outcome?)
     }
 
     pub async fn size(&self) -> Result<Size, ProposeError> {

@@ -15,7 +15,8 @@ use kine_rs::rows::{
     Appended, BATCHES_IN_FLIGHT_MAX, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size,
     Storage, Ticket,
 };
-use kine_rs::store::{self, FORWARDED, ProposeError, Store, Threads};
+use kine_rs::store::forward::Origin;
+use kine_rs::store::{self, ProposeError, Store, Threads};
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
@@ -225,12 +226,8 @@ async fn queue_forwarded(
     command: Command,
     forwarded: Option<Forwarded>,
 ) -> JoinHandle<Result<Reply, ProposeError>> {
-    let asking = store.clone();
-    let proposed = async move { asking.propose(Caller::Server, command).await };
-    let task = match forwarded {
-        Some(forwarded) => tokio::spawn(FORWARDED.scope(forwarded, proposed)),
-        None => tokio::spawn(proposed),
-    };
+    let asking = forwarded.map_or(store.clone(), |forwarded| store.serving(Origin { forwarded, room: None }));
+    let task = tokio::spawn(async move { asking.propose(Caller::Server, command).await });
     while store.proposals_pending() < pending {
         tokio::task::yield_now().await;
     }

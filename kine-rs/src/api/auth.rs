@@ -10,6 +10,7 @@ use crate::apply::{ApplyError, Command, Reply};
 use crate::auth::password::{self, HashError};
 use crate::auth::{AccountChange, Caller, ROOT, Refusal};
 use crate::mvcc::ReadView;
+use crate::store::forward::Requester;
 use crate::store::{Freshness, ProposeError};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -42,8 +43,8 @@ impl Auth for Api {
         &self,
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
-        let caller = self.root_caller(&request)?;
-        let header = self.change_accounts(caller, AccountChange::Enable).await?;
+        let requester = self.root_requester(&request).await?;
+        let header = self.change_accounts(requester, AccountChange::Enable).await?;
         Ok(Response::new(AuthEnableResponse { header }))
     }
 
@@ -51,8 +52,8 @@ impl Auth for Api {
         &self,
         request: Request<AuthDisableRequest>,
     ) -> Result<Response<AuthDisableResponse>, Status> {
-        let caller = self.root_caller(&request)?;
-        let header = self.change_accounts(caller, AccountChange::Disable).await?;
+        let requester = self.root_requester(&request).await?;
+        let header = self.change_accounts(requester, AccountChange::Disable).await?;
         Ok(Response::new(AuthDisableResponse { header }))
     }
 
@@ -60,8 +61,7 @@ impl Auth for Api {
         &self,
         request: Request<AuthStatusRequest>,
     ) -> Result<Response<AuthStatusResponse>, Status> {
-        self.caller(&request)?;
-        let view = self.store.read(Freshness::Linearizable).await?;
+        let (view, _) = self.read_accounts(&request).await?;
         let header = Some(self.store.header(view.revision));
         let (enabled, auth_revision) = (view.auth.enabled, view.auth.revision);
         Ok(Response::new(AuthStatusResponse { header, enabled, auth_revision }))
@@ -74,7 +74,7 @@ impl Auth for Api {
         let AuthenticateRequest { name, password } = request.into_inner();
         loop {
             let auth_revision = self.compare_password(&name, password.clone()).await?;
-            match self.log_in(name.clone(), auth_revision).await {
+            match self.log_in(name.clone(), &password, auth_revision).await {
                 // Users or roles changed meanwhile, perhaps the password: compare again.
                 Err(LoginError::Propose(ProposeError::Apply(ApplyError::Refused(Refusal::OldRevision)))) => {}
                 Err(LoginError::Propose(error)) => return Err(error.into()),
@@ -88,8 +88,9 @@ impl Auth for Api {
         &self,
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let AuthUserAddRequest { name, password, options, .. } = request.into_inner();
+        let requester = Requester { password: Some(password.clone()), ..requester };
         let no_password = options.is_some_and(|options| options.no_password);
         let password_hash = match no_password {
             true => None,
@@ -97,7 +98,7 @@ impl Auth for Api {
             false if name.is_empty() => Some(Bytes::new()),
             false => Some(self.hash_password(password).await?),
         };
-        let header = self.change_accounts(caller, AccountChange::AddUser { name, password_hash }).await?;
+        let header = self.change_accounts(requester, AccountChange::AddUser { name, password_hash }).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
     }
 
@@ -105,9 +106,8 @@ impl Auth for Api {
         &self,
         request: Request<AuthUserGetRequest>,
     ) -> Result<Response<AuthUserGetResponse>, Status> {
-        let caller = self.caller(&request)?;
+        let (view, caller) = self.read_accounts(&request).await?;
         let AuthUserGetRequest { name } = request.into_inner();
-        let view = self.store.read(Freshness::Linearizable).await?;
         view.auth.check_root(&caller).or_else(|refusal| match &caller {
             Caller::User { name: own, .. } if **own == *name => Ok(()),
             _ => Err(refusal),
@@ -131,9 +131,9 @@ impl Auth for Api {
         &self,
         request: Request<AuthUserDeleteRequest>,
     ) -> Result<Response<AuthUserDeleteResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let AuthUserDeleteRequest { name } = request.into_inner();
-        let header = self.change_accounts(caller, AccountChange::DeleteUser { name }).await?;
+        let header = self.change_accounts(requester, AccountChange::DeleteUser { name }).await?;
         Ok(Response::new(AuthUserDeleteResponse { header }))
     }
 
@@ -141,7 +141,7 @@ impl Auth for Api {
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let AuthUserChangePasswordRequest { name, password, hashed_password } = request.into_inner();
         let password_hash = if password.is_empty() {
             BASE64_STANDARD.decode(hashed_password).map_err(|_| Refusal::PasswordOfNoPasswordUser)?.into()
@@ -149,7 +149,7 @@ impl Auth for Api {
             self.hash_password(password).await?
         };
         let header =
-            self.change_accounts(caller, AccountChange::ChangePassword { name, password_hash }).await?;
+            self.change_accounts(requester, AccountChange::ChangePassword { name, password_hash }).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
 
@@ -157,9 +157,9 @@ impl Auth for Api {
         &self,
         request: Request<AuthUserGrantRoleRequest>,
     ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let AuthUserGrantRoleRequest { user, role } = request.into_inner();
-        let header = self.change_accounts(caller, AccountChange::GrantRole { user, role }).await?;
+        let header = self.change_accounts(requester, AccountChange::GrantRole { user, role }).await?;
         Ok(Response::new(AuthUserGrantRoleResponse { header }))
     }
 
@@ -167,9 +167,9 @@ impl Auth for Api {
         &self,
         request: Request<AuthUserRevokeRoleRequest>,
     ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let AuthUserRevokeRoleRequest { name: user, role } = request.into_inner();
-        let header = self.change_accounts(caller, AccountChange::RevokeRole { user, role }).await?;
+        let header = self.change_accounts(requester, AccountChange::RevokeRole { user, role }).await?;
         Ok(Response::new(AuthUserRevokeRoleResponse { header }))
     }
 
@@ -177,9 +177,9 @@ impl Auth for Api {
         &self,
         request: Request<AuthRoleAddRequest>,
     ) -> Result<Response<AuthRoleAddResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let AuthRoleAddRequest { name } = request.into_inner();
-        let header = self.change_accounts(caller, AccountChange::AddRole { name }).await?;
+        let header = self.change_accounts(requester, AccountChange::AddRole { name }).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
     }
 
@@ -187,9 +187,8 @@ impl Auth for Api {
         &self,
         request: Request<AuthRoleGetRequest>,
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
-        let caller = self.caller(&request)?;
+        let (view, caller) = self.read_accounts(&request).await?;
         let AuthRoleGetRequest { role: name } = request.into_inner();
-        let view = self.store.read(Freshness::Linearizable).await?;
         view.auth.check_root(&caller).or_else(|refusal| match &caller {
             Caller::User { name: user, .. } if view.auth.has_role(user, &name) => Ok(()),
             _ => Err(refusal),
@@ -214,9 +213,9 @@ impl Auth for Api {
         &self,
         request: Request<AuthRoleDeleteRequest>,
     ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let AuthRoleDeleteRequest { role: name } = request.into_inner();
-        let header = self.change_accounts(caller, AccountChange::DeleteRole { name }).await?;
+        let header = self.change_accounts(requester, AccountChange::DeleteRole { name }).await?;
         Ok(Response::new(AuthRoleDeleteResponse { header }))
     }
 
@@ -224,11 +223,11 @@ impl Auth for Api {
         &self,
         request: Request<AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let AuthRoleGrantPermissionRequest { name: role, perm } = request.into_inner();
         let permission = perm.ok_or(Refusal::NoPermission)?;
         let header =
-            self.change_accounts(caller, AccountChange::GrantPermission { role, permission }).await?;
+            self.change_accounts(requester, AccountChange::GrantPermission { role, permission }).await?;
         Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
     }
 
@@ -236,10 +235,10 @@ impl Auth for Api {
         &self,
         request: Request<AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let AuthRoleRevokePermissionRequest { role, key, range_end } = request.into_inner();
         let change = AccountChange::RevokePermission { role, key, range_end };
-        let header = self.change_accounts(caller, change).await?;
+        let header = self.change_accounts(requester, change).await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
     }
 }
@@ -255,20 +254,25 @@ enum LoginError {
 }
 
 impl Api {
+    /// The newest state, and the caller as that state identifies it.
+    async fn read_accounts<T>(&self, request: &Request<T>) -> Result<(ReadView, Caller), Status> {
+        let view = self.store.read(Freshness::Linearizable).await?;
+        Ok((view, self.caller(request)?))
+    }
+
     /// The newest state, for a user with the role root.
     async fn read_as_root<T>(&self, request: &Request<T>) -> Result<ReadView, Status> {
-        let caller = self.caller(request)?;
-        let view = self.store.read(Freshness::Linearizable).await?;
+        let (view, caller) = self.read_accounts(request).await?;
         view.auth.check_root(&caller)?;
         Ok(view)
     }
 
     async fn change_accounts(
         &self,
-        caller: Caller,
+        requester: Requester,
         change: AccountChange,
     ) -> Result<Option<ResponseHeader>, Status> {
-        match self.store.propose(caller, Command::Accounts(change)).await? {
+        match self.store.propose(requester, Command::Accounts(change)).await? {
             Reply::Accounts(header) => Ok(Some(header)),
             other => unreachable!("a change of accounts is answered with one, not {other:?}"),
         }
@@ -285,7 +289,12 @@ impl Api {
         }
     }
 
-    async fn log_in(&self, user: String, auth_revision: u64) -> Result<AuthenticateResponse, LoginError> {
+    async fn log_in(
+        &self,
+        user: String,
+        password: &str,
+        auth_revision: u64,
+    ) -> Result<AuthenticateResponse, LoginError> {
         if let Some(signed) = self.auth.sign(&user, auth_revision) {
             let token = signed.map_err(|_| LoginError::Status(Status::unknown(VERIFY_ONLY)))?;
             let header = Some(self.store.header(self.store.view().revision));
@@ -293,7 +302,8 @@ impl Api {
         }
         let token_prefix = rand::rng().sample_iter(Alphabetic).take(TOKEN_LETTERS).map(char::from).collect();
         let command = Command::Authenticate { user, token_prefix, auth_revision };
-        match self.store.propose(Caller::Nobody, command).await.map_err(LoginError::Propose)? {
+        let requester = Requester { password: Some(password.to_owned()), ..Caller::Nobody.into() };
+        match self.store.propose(requester, command).await.map_err(LoginError::Propose)? {
             Reply::Authenticate(response) => Ok(response),
             other => unreachable!("a login is answered with a login, not {other:?}"),
         }

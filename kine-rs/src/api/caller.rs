@@ -3,15 +3,19 @@
 //! While authentication is off this costs one load and one branch. Permissions are checked later, on the state that the
 //! request is answered from; only the checks that etcd makes first are here.
 
+pub use crate::store::forward::{Credentials, IdentifiedUser};
+
 use super::Api;
 use crate::auth::jwt::{Claims, Jwt, JwtError, VerifyOnly};
-use crate::auth::{AuthOptions, Caller, Refusal, Tokens};
+use crate::auth::{Accounts, AuthOptions, Caller, Refusal, Tokens};
+use crate::store::Freshness;
+use crate::store::forward::Requester;
 use http::{Extensions, HeaderMap};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 use tokio::sync::Semaphore;
-use tonic::Request;
 use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
 
 /// Passwords hashed or compared at once: each takes a core for a tenth of a second, and reads need threads too.
 const HASHING_MAX: usize = 2;
@@ -55,24 +59,6 @@ impl Authenticator {
 #[derive(Clone, Debug)]
 pub struct CertificateName(pub Arc<str>);
 
-/// The user of a token, found by the member that the client uses, which passes the request on to the leader.
-///
-/// A simple token is renewed only on the member where it is used, so the leader may not know it any more.
-#[derive(Clone, Debug)]
-pub struct IdentifiedUser {
-    pub name: Arc<str>,
-    pub auth_revision: u64,
-}
-
-/// The credentials of a request, not verified yet. A stream keeps them and verifies each of its requests, because a token can
-/// expire before the stream ends.
-#[derive(Clone, Debug, Default)]
-pub struct Credentials {
-    pub token: Option<String>,
-    pub certificate_name: Option<Arc<str>>,
-    pub identified: Option<IdentifiedUser>,
-}
-
 impl Credentials {
     pub fn of<T>(request: &Request<T>) -> Self {
         let metadata = request.metadata();
@@ -89,11 +75,11 @@ pub fn certificate_name<'a>(headers: &HeaderMap, extensions: &'a Extensions) -> 
     extensions.get::<CertificateName>().filter(|_| !through_gateway).map(|CertificateName(name)| name)
 }
 
-fn token(metadata: &MetadataMap) -> Option<String> {
+fn token(metadata: &MetadataMap) -> Option<Arc<str>> {
     let value = metadata.get("token").or_else(|| metadata.get("authorization"))?;
     // A token that is not text is invalid, which is different from no token.
     let text = value.to_str().unwrap_or("");
-    Some(text.strip_prefix("Bearer ").unwrap_or(text).to_owned())
+    Some(text.strip_prefix("Bearer ").unwrap_or(text).into())
 }
 
 impl Api {
@@ -121,7 +107,45 @@ impl Api {
         Ok(caller)
     }
 
-    pub(super) fn identify(&self, credentials: &Credentials) -> Result<Caller, Refusal> {
+    /// The requester of a write.
+    pub(super) fn requester<T>(&self, request: &Request<T>) -> Result<Requester, Refusal> {
+        // A member of a group can learn late that authentication is on.
+        if !self.store.sessions().enforced() && self.store.group().is_none() {
+            return Ok(Caller::Nobody.into());
+        }
+        self.requester_with(Credentials::of(request))
+    }
+
+    pub(super) fn requester_with(&self, credentials: Credentials) -> Result<Requester, Refusal> {
+        self.store.requester(self.identify(&credentials), credentials)
+    }
+
+    /// As `requester`, but refuses callers without a user name while authentication is on.
+    pub(super) async fn known_requester<T>(&self, request: &Request<T>) -> Result<Requester, Status> {
+        self.checked(self.requester(request)?, Accounts::check_known).await
+    }
+
+    /// As `requester`, but refuses users without the role root.
+    pub(super) async fn root_requester<T>(&self, request: &Request<T>) -> Result<Requester, Status> {
+        self.checked(self.requester(request)?, Accounts::check_root).await
+    }
+
+    /// Refuses a requester before any work is done for it. The store checks it again.
+    async fn checked(
+        &self,
+        requester: Requester,
+        check: fn(&Accounts, &Caller) -> Result<(), Refusal>,
+    ) -> Result<Requester, Status> {
+        if let Ok(caller) = &requester.caller
+            && check(&self.store.view().auth, caller).is_err()
+        {
+            // This process may not have absorbed the change that allows it.
+            check(&self.store.read(Freshness::Linearizable).await?.auth, caller)?;
+        }
+        Ok(requester)
+    }
+
+    pub(crate) fn identify(&self, credentials: &Credentials) -> Result<Caller, Refusal> {
         if !self.store.sessions().enforced() {
             return Ok(Caller::Nobody);
         }

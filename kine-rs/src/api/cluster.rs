@@ -4,10 +4,10 @@
 use super::error::{
     MEMBER_NOT_FOUND, MEMBER_URL_EXISTS, MEMBER_URLS_INVALID, NO_LEARNER, NOT_ENOUGH_STARTED,
 };
-use super::members::{listed, refusal, shown};
+use super::members::{listed, shown};
 use super::{Api, Authority};
 use crate::apply::{Command, Reply};
-use crate::store::{FORWARDED, Freshness};
+use crate::store::Freshness;
 use proto::etcdserverpb::cluster_server::Cluster;
 use proto::etcdserverpb::{
     Member as ListedMember, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -15,8 +15,7 @@ use proto::etcdserverpb::{
     MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
 use raftstore::identity::member_id;
-use raftstore::membership::{Change, Member, Membership};
-use std::sync::Arc;
+use raftstore::membership::{Change, Member};
 use std::time::SystemTime;
 use tonic::{Request, Response, Status};
 
@@ -28,9 +27,12 @@ impl Cluster for Api {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
+        if request.get_ref().linearizable && self.store.group().is_some() {
+            let members = listed(&*self.store.members(self.requester(&request)?).await?);
+            return Ok(Response::new(MemberListResponse { header: self.header_without_revision(), members }));
+        }
         self.known_caller(&request)?;
         if request.get_ref().linearizable {
-            // After a start, the last changes may not have been applied yet.
             self.store.read(Freshness::Linearizable).await?;
         }
         Ok(Response::new(MemberListResponse {
@@ -48,7 +50,7 @@ impl Cluster for Api {
         if urls.is_empty() || !urls.iter().all(|url| is_peer_url(url)) {
             return Err(Status::invalid_argument(MEMBER_URLS_INVALID));
         }
-        self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         if let Some(group) = self.store.group() {
             let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
             let added = unix_seconds();
@@ -58,7 +60,7 @@ impl Cluster for Api {
                 learner: is_learner,
                 ..Member::default()
             };
-            let members = change(group, Change::Add(member.clone())).await?;
+            let members = self.store.change_members(requester, Change::Add(member.clone())).await?;
             return Ok(Response::new(MemberAddResponse {
                 header: self.header_without_revision(),
                 member: Some(shown(members.added(&member.peer_urls).unwrap_or(&member))),
@@ -77,9 +79,9 @@ impl Cluster for Api {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        self.root_caller(&request)?;
-        if let Some(group) = self.store.group() {
-            let members = change(group, Change::Remove(request.get_ref().id)).await?;
+        let requester = self.root_requester(&request).await?;
+        if self.store.group().is_some() {
+            let members = self.store.change_members(requester, Change::Remove(request.get_ref().id)).await?;
             let (header, members) = (self.header_without_revision(), listed(&members));
             return Ok(Response::new(MemberRemoveResponse { header, members }));
         }
@@ -92,17 +94,17 @@ impl Cluster for Api {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let MemberUpdateRequest { id, peer_ur_ls } = request.get_ref();
-        if let Some(group) = self.store.group() {
+        if self.store.group().is_some() {
             let change = Change::Readdress { id: *id, peer_urls: peer_ur_ls.clone() };
-            group.change(change).await.map_err(|error| refusal(&error))?;
-            let (header, members) = (self.header_without_revision(), listed(&group.membership()));
+            let members = self.store.change_members(requester, change).await?;
+            let (header, members) = (self.header_without_revision(), listed(&members));
             return Ok(Response::new(MemberUpdateResponse { header, members }));
         }
         self.check_member(*id)?;
         // As in etcd, where only clients check the form of the URLs: any text is accepted, and an empty list.
-        match self.store.propose(caller, Command::PeerUrls(peer_ur_ls.as_slice().into())).await? {
+        match self.store.propose(requester, Command::PeerUrls(peer_ur_ls.as_slice().into())).await? {
             Reply::Done(()) => tracing::info!(member = format!("{id:x}"), ?peer_ur_ls, "updated member"),
             other => unreachable!("peer URLs are answered with peer URLs, not {other:?}"),
         }
@@ -116,16 +118,9 @@ impl Cluster for Api {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        self.root_caller(&request)?;
-        if let Some(group) = self.store.group() {
-            let promoted = change(group, Change::Promote(request.get_ref().id)).await;
-            if let Some(metrics) = self.store.member_metrics() {
-                match &promoted {
-                    Ok(_) => metrics.promotions.inc(),
-                    Err(status) => metrics.refused_promotions.with_label_values(&[status.message()]).inc(),
-                }
-            }
-            let members = promoted?;
+        let requester = self.root_requester(&request).await?;
+        if self.store.group().is_some() {
+            let members = self.store.change_members(requester, Change::Promote(request.get_ref().id)).await?;
             let (header, members) = (self.header_without_revision(), listed(&members));
             return Ok(Response::new(MemberPromoteResponse { header, members }));
         }
@@ -162,17 +157,6 @@ impl Api {
 
     fn check_member(&self, id: u64) -> Result<(), Status> {
         if id == self.store.identity().member_id { Ok(()) } else { Err(Status::not_found(MEMBER_NOT_FOUND)) }
-    }
-}
-
-/// Changes the members of a group. A request that is repeated can have succeeded before its leader went away.
-async fn change(group: &raftstore::Handle, change: Change) -> Result<Arc<Membership>, Status> {
-    let result = group.change(change.clone()).await;
-    let is_repeated = FORWARDED.try_with(|forwarded| forwarded.is_repeated).unwrap_or(false);
-    let members = group.membership();
-    match result {
-        Err(error) if !is_repeated || !members.shows(&change) => Err(refusal(&error)),
-        _ => Ok(members),
     }
 }
 

@@ -4,51 +4,37 @@
 //! ordinary operations on behalf of the caller, permissions included. As in etcd every error of these services has the code
 //! Unknown and the text of the original error.
 //!
-//! In a raft group the member that a client uses runs the whole algorithm, and only sends the writes to the leader. So a waiting client
-//! survives a change of the leader, and its wait ends with its connection.
+//! In a raft group the member that a client uses runs the whole algorithm. So a waiting client survives a change of the leader,
+//! and its wait ends with its connection.
 
 use super::Api;
-use super::caller::Credentials;
 use super::error::watch_refusal;
 use super::kv::own_puts;
 use crate::apply::Command;
 use crate::auth::{Caller, Refusal};
+use crate::store::forward::Requester;
 use crate::store::watch::{Create, Frame, Stream};
 use crate::txn::{check_delete, check_range, check_txn, check_txn_keys};
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use prost::Message;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, PutRequest,
-    RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchResponse,
+    Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, PutRequest, RangeRequest,
+    RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchResponse,
 };
 use tonic::{Request, Status};
 
 /// Time to live, in seconds, of the lease that a contender without a lease gets. It is never renewed.
 const LEASE_TTL_SECONDS: i64 = 60;
 
-/// The member of a group that leads: only that one orders writes.
-pub trait Leader: Send + Sync {
-    /// Lets the leader answer a call as if the client had made it there.
-    fn ask(
-        &self,
-        path: &'static str,
-        credentials: &Credentials,
-        request: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, Status>>;
-
-    /// Runs the transaction that deletes the key of a contender whose client has gone.
-    fn withdraw(&self, delete: TxnRequest);
-}
-
 /// A client that takes part in contests.
 #[derive(Clone)]
 pub struct Contestant {
+    /// For its reads.
     caller: Caller,
-    credentials: Credentials,
+    /// For its writes.
+    requester: Requester,
 }
 
 impl Contestant {
@@ -57,38 +43,15 @@ impl Contestant {
         api: &Api,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
-        if let Some(leader) = &api.leader {
-            return self.ask(&**leader, "/etcdserverpb.KV/DeleteRange", &request).await;
-        }
         check_delete(&request)?;
-        Ok(api.run_delete(self.caller.clone(), request).await?.0)
+        Ok(api.run_delete(self.requester.clone(), request).await?.0)
     }
 
     async fn run(&self, api: &Api, mut request: TxnRequest) -> Result<TxnResponse, Status> {
-        if let Some(leader) = &api.leader {
-            return self.ask(&**leader, "/etcdserverpb.KV/Txn", &request).await;
-        }
         check_txn(&request, api.limits.txn_operations_max)?;
         check_txn_keys(&request)?;
         own_puts(&mut request);
-        Ok(api.run_txn(self.caller.clone(), request.into()).await?.0)
-    }
-
-    async fn grant(&self, api: &Api, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
-        match &api.leader {
-            Some(leader) => self.ask(&**leader, "/etcdserverpb.Lease/LeaseGrant", &request).await,
-            None => api.grant_lease(&self.caller, request).await,
-        }
-    }
-
-    async fn ask<M: Message + Default>(
-        &self,
-        leader: &dyn Leader,
-        path: &'static str,
-        request: &impl Message,
-    ) -> Result<M, Status> {
-        let answer = leader.ask(path, &self.credentials, request.encode_to_vec().into()).await?;
-        M::decode(answer).map_err(|error| Status::internal(error.to_string()))
+        Ok(api.run_txn(self.requester.clone(), request.into()).await?.0)
     }
 }
 
@@ -123,7 +86,7 @@ impl<'a> Contest<'a> {
             return Ok(brought);
         }
         let request = LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, id: 0 };
-        self.contestant.grant(self.api, request).await.map(|granted| granted.id)
+        self.api.grant_lease(&self.contestant.requester, request).await.map(|granted| granted.id)
     }
 
     /// The oldest contender.
@@ -201,9 +164,7 @@ impl Drop for Withdraw<'_> {
         // This call has made the key, so the server removes it without checking permissions again. If that fails, the key is deleted with
         // its lease.
         let delete = self.contender.delete();
-        if let Some(leader) = &self.api.leader {
-            leader.withdraw(delete);
-        } else if let Err(error) = self.api.store.submit(Caller::Server, Command::Txn(delete.into())) {
+        if let Err(error) = self.api.store.submit(Caller::Server, Command::Txn(delete.into())) {
             tracing::debug!(%error, "the key of an abandoned contender remains until its lease ends");
         }
     }
@@ -232,7 +193,7 @@ pub struct Follow<'a> {
 impl Api {
     /// The client that makes a request.
     pub(super) fn contestant<T>(&self, request: &Request<T>) -> Result<Contestant, Refusal> {
-        Ok(Contestant { caller: self.caller(request)?, credentials: Credentials::of(request) })
+        Ok(Contestant { caller: self.caller(request)?, requester: self.requester(request)? })
     }
 
     /// Watches keys that the caller has just been allowed to read.

@@ -46,6 +46,9 @@ impl From<ProposeError> for Status {
             ProposeError::TooMany => Status::resource_exhausted(TOO_MANY_REQUESTS),
             ProposeError::Stopped => Status::unavailable(STOPPED),
             ProposeError::Unavailable(error) => error.into(),
+            ProposeError::Change(error) => super::members::refusal(&error),
+            ProposeError::Unanswered => Status::unavailable(TIMEOUT_LEADER_FAIL),
+            ProposeError::Relayed { code, message } => Status::new(code, message),
         }
     }
 }

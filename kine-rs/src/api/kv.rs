@@ -1,23 +1,23 @@
 //! KV: Range, RangeStream, Put, DeleteRange, Txn, Compact.
 //!
 //! Writes are checked and ordered here; `read` answers requests that only read. The server calls these functions directly
-//! (`server::keys`), because the layers of a generated service cost more than a read.
+//! (`server::grpc::kv`), because the layers of a generated service cost more than a read.
 
 use super::Api;
 use super::blocking::blocking;
-use super::error::{NO_SPACE, REQUEST_TOO_LARGE};
+use super::error::REQUEST_TOO_LARGE;
 use super::read::{RangeRead, TxnRead};
 use super::reply::{Counts, Encoded, Outline};
 use crate::apply::{Command, Reply};
-use crate::auth::Caller;
 use crate::store::budget::Reserved;
 use crate::store::driver::WriteReply;
+use crate::store::forward::Requester;
 use crate::txn::{check_delete, check_put, check_range, check_txn, check_txn_keys, is_read_only};
 use bytes::Bytes;
 use prost::Message;
 use proto::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    RangeRequest, RequestOp, TxnRequest, TxnResponse, alarm_request::AlarmAction, request_op::Request as Op,
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, TxnResponse, request_op::Request as Op,
 };
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,11 +27,6 @@ use tonic::{Request, Status};
 const ENVELOPE_BYTES: usize = 16;
 /// Largest transaction, in operations, whose keys are checked on a runtime thread. This takes some tens of microseconds.
 const INLINE_OPERATIONS_MAX: usize = 500;
-
-tokio::task_local! {
-    /// Bytes that the member which the client uses may still store; `None`: it has no quota.
-    pub static ROOM_THERE: Option<u64>;
-}
 
 impl Api {
     pub async fn range(&self, request: Request<RangeRequest>) -> Result<Encoded, Status> {
@@ -55,18 +50,14 @@ impl Api {
     pub async fn put(&self, request: Request<PutRequest>) -> Result<Encoded, Status> {
         let started = Instant::now();
         check_put(request.get_ref())?;
-        let caller = self.caller(&request)?;
+        let requester = self.requester(&request)?;
         let mut request = request.into_inner();
         self.check_size(&request)?;
-        self.check_quota(put_cost(&request)).await?;
         own(&mut request);
         // The key and value are shared, not copied.
         let asked = request.clone();
-        let answer = match self.store.propose_counted(caller, Command::Put(request)).await {
-            Ok(WriteReply { reply: Reply::Put(response), held }) => {
-                self.store.metrics().operations.puts.inc();
-                Ok(Encoded::of(&response, held))
-            }
+        let answer = match self.store.propose_counted(requester, Command::Put(request)).await {
+            Ok(WriteReply { reply: Reply::Put(response), held }) => Ok(Encoded::of(&response, held)),
             Ok(WriteReply { reply: other, .. }) => {
                 unreachable!("a put is answered with a put, not {other:?}")
             }
@@ -79,9 +70,9 @@ impl Api {
     pub async fn delete_range(&self, request: Request<DeleteRangeRequest>) -> Result<Encoded, Status> {
         let started = Instant::now();
         check_delete(request.get_ref())?;
-        let caller = self.caller(&request)?;
+        let requester = self.requester(&request)?;
         let request = request.into_inner();
-        let answer = self.run_delete(caller, request.clone()).await.map(|(response, held)| {
+        let answer = self.run_delete(requester, request.clone()).await.map(|(response, held)| {
             let mut encoded = Encoded::of(&response, held);
             encoded.outline.ranges.push(Counts { returned: response.prev_kvs.len(), all: response.deleted });
             encoded
@@ -93,14 +84,15 @@ impl Api {
     pub async fn txn(&self, request: Request<TxnRequest>) -> Result<Encoded, Status> {
         let started = Instant::now();
         let request = checked_txn(request, self.limits.txn_operations_max).await?;
-        let caller = self.caller(&request)?;
+        let is_read = is_read_only(request.get_ref());
+        let requester = if is_read { self.caller(&request)?.into() } else { self.requester(&request)? };
         let mut request = request.into_inner();
         own_puts(&mut request);
         let request = Arc::new(request);
-        let answer = if is_read_only(&request) {
-            self.read(&TxnRead { caller, request: request.clone() }).await
+        let answer = if is_read {
+            self.read(&TxnRead { caller: requester.caller?, request: request.clone() }).await
         } else {
-            self.run_txn(caller, request.clone()).await.map(|(response, held)| {
+            self.run_txn(requester, request.clone()).await.map(|(response, held)| {
                 let encoded = Encoded::of(&response, held);
                 let outline = Outline { succeeded: response.succeeded, ..encoded.outline };
                 Encoded { outline, ..encoded }
@@ -111,12 +103,12 @@ impl Api {
     }
 
     pub async fn compact(&self, request: Request<CompactionRequest>) -> Result<Encoded, Status> {
-        let caller = self.root_caller(&request)?;
+        let requester = self.root_requester(&request).await?;
         let CompactionRequest { revision, physical } = request.into_inner();
         let reply = if physical {
-            self.store.compact_physically(caller, revision).await?
+            self.store.compact_physically(requester, revision).await?
         } else {
-            self.store.propose(caller, Command::Compact { revision }).await?
+            self.store.propose(requester, Command::Compact { revision }).await?
         };
         match reply {
             Reply::Compact(response) => Ok(Encoded::of(&response, None)),
@@ -127,17 +119,14 @@ impl Api {
     /// Orders a checked request.
     pub(super) async fn run_delete(
         &self,
-        caller: Caller,
+        requester: Requester,
         request: DeleteRangeRequest,
     ) -> Result<(DeleteRangeResponse, Option<Reserved>), Status> {
         self.check_size(&request)?;
         let WriteReply { reply, held } =
-            self.store.propose_counted(caller, Command::DeleteRange(request)).await?;
+            self.store.propose_counted(requester, Command::DeleteRange(request)).await?;
         match reply {
-            Reply::DeleteRange(response) => {
-                self.store.metrics().operations.deletes.inc();
-                Ok((response, held))
-            }
+            Reply::DeleteRange(response) => Ok((response, held)),
             other => unreachable!("a delete is answered with a delete, not {other:?}"),
         }
     }
@@ -145,34 +134,15 @@ impl Api {
     /// Orders a checked transaction that owns its puts.
     pub(super) async fn run_txn(
         &self,
-        caller: Caller,
+        requester: Requester,
         request: Arc<TxnRequest>,
     ) -> Result<(TxnResponse, Option<Reserved>), Status> {
         self.check_size(&*request)?;
-        self.check_quota(txn_cost(&request)).await?;
-        let WriteReply { reply, held } = self.store.propose_counted(caller, Command::Txn(request)).await?;
+        let WriteReply { reply, held } = self.store.propose_counted(requester, Command::Txn(request)).await?;
         match reply {
-            Reply::Txn(response) => {
-                self.store.metrics().operations.count_txn(&response.responses);
-                Ok((response, held))
-            }
+            Reply::Txn(response) => Ok((response, held)),
             other => unreachable!("a transaction is answered with a transaction, not {other:?}"),
         }
-    }
-
-    pub fn check_put(&self, request: &PutRequest) -> Result<(), Status> {
-        check_put(request)?;
-        self.check_size(request)
-    }
-
-    pub fn check_delete(&self, request: &DeleteRangeRequest) -> Result<(), Status> {
-        check_delete(request)?;
-        self.check_size(request)
-    }
-
-    pub async fn check_txn(&self, request: TxnRequest) -> Result<(), Status> {
-        let request = checked_txn(Request::new(request), self.limits.txn_operations_max).await?;
-        self.check_size(request.get_ref())
     }
 
     fn check_size(&self, request: &impl Message) -> Result<(), Status> {
@@ -180,29 +150,6 @@ impl Api {
             return Err(Status::invalid_argument(REQUEST_TOO_LARGE));
         }
         Ok(())
-    }
-
-    /// Bytes that this member may still store; `None`: it has no quota.
-    pub fn room(&self) -> Option<u64> {
-        let quota = self.limits.quota_bytes;
-        (quota != 0).then(|| quota.saturating_sub(self.store.allocated()))
-    }
-
-    /// Refuses a write that would grow the database over its quota, here or on the member that the client uses, and raises the
-    /// NOSPACE alarm.
-    pub(super) async fn check_quota(&self, cost: u64) -> Result<(), Status> {
-        let room_there = ROOM_THERE.try_with(|room| *room).ok().flatten();
-        if cost == 0 || [self.room(), room_there].into_iter().flatten().all(|room| cost <= room) {
-            return Ok(());
-        }
-        let alarm = AlarmRequest {
-            action: AlarmAction::Activate as i32,
-            // The member that the client uses.
-            member_id: self.store.header(0).member_id,
-            alarm: AlarmType::Nospace as i32,
-        };
-        self.store.propose(Caller::Server, Command::Alarm(alarm)).await?;
-        Err(Status::resource_exhausted(NO_SPACE))
     }
 }
 
@@ -230,27 +177,6 @@ fn check_stream(request: &RangeRequest) -> Result<(), Status> {
         return Err(Status::unimplemented("RangeStream does not support revision filters"));
     }
     Ok(())
-}
-
-/// Bytes that etcd counts toward the quota for a put.
-fn put_cost(put: &PutRequest) -> u64 {
-    const PUT_OVERHEAD_BYTES: usize = 256;
-    (PUT_OVERHEAD_BYTES + put.key.len() + put.value.len()) as u64
-}
-
-/// The larger of the two branches' costs.
-fn txn_cost(txn: &TxnRequest) -> u64 {
-    let branch = |operations: &[RequestOp]| -> u64 {
-        operations
-            .iter()
-            .map(|RequestOp { request }| match request {
-                Some(Op::RequestPut(put)) => put_cost(put),
-                Some(Op::RequestTxn(nested)) => txn_cost(nested),
-                _ => 0,
-            })
-            .sum()
-    };
-    branch(&txn.success).max(branch(&txn.failure))
 }
 
 /// Copies what will be stored to its exact size: a slice of the request's buffer would keep all of it.

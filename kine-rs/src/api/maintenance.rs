@@ -9,22 +9,22 @@ use super::error::{
 use super::read::holding;
 use crate::about::minor_release;
 use crate::apply::{ApplyError, Command, Reply};
-use crate::auth::Caller;
 use crate::backend::interface::ReadError;
 use crate::bbolt::Hasher;
 use crate::metrics::Metrics;
 use crate::mvcc::range::read_revision;
 use crate::mvcc::{Release, State};
 use crate::snapshot::{PIECE_BYTES_MAX, PinnedRows, Snapshot, image};
-use crate::store::{ProposeError, Store};
+use crate::store::forward::Requester;
+use crate::store::{Freshness, Store};
 use bytes::Bytes;
 use proto::etcdserverpb::downgrade_request::DowngradeAction;
 use proto::etcdserverpb::maintenance_server::Maintenance;
 use proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
-    DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
-    HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
-    StatusResponse, alarm_request::AlarmAction,
+    AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeInfo,
+    DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
+    MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+    alarm_request::AlarmAction,
 };
 use std::pin::Pin;
 use std::sync::Arc;
@@ -96,27 +96,12 @@ async fn transfer_leadership(
 impl Maintenance for Api {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         let get = request.get_ref().action == AlarmAction::Get as i32;
-        let caller = if get { self.known_caller(&request)? } else { self.root_caller(&request)? };
-        let request = request.into_inner();
-        let wanted = request.alarm;
-        let mut response = match self.store.propose(caller, Command::Alarm(request)).await {
-            Ok(Reply::Alarm(response)) => response,
-            Ok(_) => unreachable!("an alarm is answered with an alarm"),
-            // Alarms can be listed on a full disk, too, because the list shows why writes are refused.
-            Err(ProposeError::Apply(ApplyError::NoSpace)) if get => {
-                let header = Some(self.store.header(self.store.view().revision));
-                AlarmResponse { header, ..AlarmResponse::default() }
-            }
-            Err(error) => return Err(error.into()),
-        };
-        if get {
-            // Adds the alarms of full disks, which are not part of the replicated state.
-            let is_wanted = |alarm: i32| wanted == AlarmType::None as i32 || wanted == alarm;
-            let raised = self.store.alarms_of_members(&self.store.view()).into_iter();
-            let raised = raised.filter(|(_, alarm)| is_wanted(*alarm));
-            response.alarms = raised.map(|(member_id, alarm)| AlarmMember { member_id, alarm }).collect();
+        let requester =
+            if get { self.known_requester(&request).await? } else { self.root_requester(&request).await? };
+        match self.store.propose(requester, Command::Alarm(request.into_inner())).await? {
+            Reply::Alarm(response) => Ok(Response::new(response)),
+            other => unreachable!("an alarm is answered with an alarm, not {other:?}"),
         }
-        Ok(Response::new(response))
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
@@ -213,9 +198,11 @@ impl Maintenance for Api {
         &self,
         request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        let caller = self.root_caller(&request)?;
+        let view = self.store.read(Freshness::Linearizable).await?;
+        // A validation orders nothing, so nothing else checks its caller.
+        self.root_caller(&request)?;
+        let requester = self.requester(&request)?;
         let DowngradeRequest { action, version } = request.into_inner();
-        let view = self.store.view();
         let before = view.downgrade.map_or_else(|| release(&self.about.version), |target| target.to_string());
         let mut response = match DowngradeAction::try_from(action) {
             Ok(DowngradeAction::Validate) => {
@@ -227,9 +214,9 @@ impl Maintenance for Api {
             }
             Ok(DowngradeAction::Enable) => {
                 let target = Some(self.downgrade_target(&version)?);
-                self.change_downgrade(caller, target).await?
+                self.change_downgrade(requester, target).await?
             }
-            Ok(DowngradeAction::Cancel) => self.change_downgrade(caller, None).await?,
+            Ok(DowngradeAction::Cancel) => self.change_downgrade(requester, None).await?,
             Err(_) => return Err(Status::unknown(UNKNOWN_METHOD)),
         };
         response.version = before;
@@ -252,10 +239,10 @@ impl Api {
 
     async fn change_downgrade(
         &self,
-        caller: Caller,
+        requester: Requester,
         target: Option<Release>,
     ) -> Result<DowngradeResponse, Status> {
-        match self.store.propose(caller, Command::Downgrade { target }).await? {
+        match self.store.propose(requester, Command::Downgrade { target }).await? {
             Reply::Downgrade(response) => Ok(response),
             other => unreachable!("a downgrade is answered with a downgrade, not {other:?}"),
         }

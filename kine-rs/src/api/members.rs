@@ -52,7 +52,6 @@ pub fn shown(member: &membership::Member) -> Member {
 /// etcd's answer to a change that was refused.
 pub fn refusal(error: &ProposeChangeError) -> Status {
     let (code, text) = match error {
-        // This member doesn't lead, so nothing was changed, and the request is sent to the new leader.
         ProposeChangeError::NotLeader => (Code::Unavailable, LEADER_CHANGED),
         ProposeChangeError::Lost => (Code::Unavailable, LEADER_CHANGED),
         ProposeChangeError::Unknown => (Code::Unavailable, TIMEOUT_LEADER_FAIL),

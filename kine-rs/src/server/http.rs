@@ -8,7 +8,6 @@ mod process;
 mod scrape;
 pub mod unread;
 
-use super::members::tunnel;
 use crate::about::minor_release;
 use crate::api::Api;
 use crate::config::Http;
@@ -127,10 +126,10 @@ fn variables() -> String {
 
 /// Progress of all members. etcd has no such path: its clients ask each member.
 async fn members_progress(api: &Api) -> Response<Body> {
-    let Some(group) = api.store.group() else {
+    if api.store.group().is_none() {
         return text(StatusCode::NOT_FOUND, "this store has one member\n");
-    };
-    match tunnel::progress(&api.store, group).await {
+    }
+    match api.store.progress().await {
         Some(progress) => {
             let body = serde_json::to_string(&progress).expect("numbers can be written as JSON");
             answer(StatusCode::OK, JSON, body)

@@ -1,7 +1,11 @@
-//! Traffic between the members of a raft group that is not raft: calls that go to the leader, and comparisons of data.
+//! Traffic between the members of a raft group that is not raft: requests to the leader, and comparisons of data.
 
 pub mod comparison;
-pub mod hashed;
+pub mod leader;
+mod legacy;
+pub mod serve;
 #[cfg(test)]
 mod tests;
-pub mod tunnel;
+
+use crate::store::hashed;
+use leader as tunnel;

@@ -1,10 +1,14 @@
 //! The store as a member of a raft group: its role, its leader, and requests of other members. Each answer also holds without a group.
 
-use super::Store;
+use super::forward::{LeaderAnswer, LeaderRequest, Requester};
+use super::progress::Progress;
+use super::{ProposeError, Store};
 use crate::backend::interface::PeerRequest;
 use crate::batch::LEVEL;
 use crate::metrics::members::Members;
+use raftstore::membership::{Change, Membership};
 use std::future::pending;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -38,6 +42,28 @@ impl Store {
         self.inner.group.as_ref().map(|group| &group.handle)
     }
 
+    /// The members of the group, with every change that was acknowledged.
+    pub async fn members(&self, requester: Requester) -> Result<Arc<Membership>, ProposeError> {
+        self.at_leader(requester, LeaderRequest::Members).await.map(into_members)
+    }
+
+    /// Changes the members of the group, and returns them after the change.
+    pub async fn change_members(
+        &self,
+        requester: Requester,
+        change: Change,
+    ) -> Result<Arc<Membership>, ProposeError> {
+        self.at_leader(requester, LeaderRequest::ChangeMembers(change)).await.map(into_members)
+    }
+
+    /// Place in the log that each member has reached; `None` while there is no leader.
+    pub async fn progress(&self) -> Option<Progress> {
+        match self.ask_leader(LeaderRequest::Progress).await {
+            Ok(LeaderAnswer::Progress(progress)) => Some(progress),
+            _ => None,
+        }
+    }
+
     /// True if this member gets the log but does not vote.
     pub fn is_learner(&self) -> bool {
         let own = self.inner.identity.member_id;
@@ -52,14 +78,6 @@ impl Store {
     /// True if a leader is known: always, if the store is not replicated.
     pub fn has_leader(&self) -> bool {
         self.inner.group.as_ref().is_none_or(|group| *group.has_leader.borrow())
-    }
-
-    /// Completes when no leader is known.
-    pub async fn leaderless(&self) {
-        let Some(group) = &self.inner.group else { return pending().await };
-        let mut has_leader = group.has_leader.clone();
-        // The channel ends with the store.
-        has_leader.wait_for(|has_leader| !has_leader).await.ok();
     }
 
     /// Completes when no leader has been known for three elections.
@@ -89,4 +107,11 @@ impl Store {
     pub fn member_metrics(&self) -> Option<&Members> {
         self.inner.group.as_ref().map(|group| &*group.metrics)
     }
+}
+
+fn into_members(answer: LeaderAnswer) -> Arc<Membership> {
+    let LeaderAnswer::Members(members) = answer else {
+        unreachable!("a request about members is answered with them")
+    };
+    members
 }

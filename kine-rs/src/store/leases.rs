@@ -1,6 +1,7 @@
 //! Leases as the API uses them: renewals and the time left, and the thread that revokes leases when they expire.
 
 use super::driver::{AnswerAt, Proposal, QueuedBytes, Waiting};
+use super::forward::{LeaderAnswer, LeaderRequest, Requester};
 use super::lease::{CHECKPOINTS_TOGETHER_MAX, Checkpoint, Due, Lessor, Remaining, TTL_MIN_SECONDS, Task};
 use super::{Freshness, Inner, ProposeError, Store, Unavailable};
 use crate::apply::{ApplyError, Command};
@@ -9,6 +10,9 @@ use crate::backend::interface::{Deadlines, NotNow};
 use crate::metrics::Metrics;
 use crate::mvcc::Granted;
 use crate::os::park::block_on;
+use proto::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -22,7 +26,35 @@ impl Store {
         &self.inner.lessor
     }
 
-    /// Renews a lease; its time to live, or `None` when it does not exist or is over.
+    /// Renews a lease for a client, here or at the leader.
+    pub async fn keep_alive(
+        &self,
+        requester: Requester,
+        request: LeaseKeepAliveRequest,
+    ) -> Result<LeaseKeepAliveResponse, ProposeError> {
+        let answer = self.at_leader(requester, LeaderRequest::Renew(request)).await?;
+        let LeaderAnswer::Renewed(mut response) = answer else {
+            unreachable!("a renewal is answered with one")
+        };
+        self.address(response.header.as_mut());
+        Ok(response)
+    }
+
+    /// Looks up a lease for a client, here or at the leader.
+    pub async fn time_to_live(
+        &self,
+        requester: Requester,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse, ProposeError> {
+        let answer = self.at_leader(requester, LeaderRequest::TimeToLive(request)).await?;
+        let LeaderAnswer::TimeToLive(mut response) = answer else {
+            unreachable!("a look-up is answered with a lease")
+        };
+        self.address(response.header.as_mut());
+        Ok(response)
+    }
+
+    /// Renews a lease in this process; its time to live, or `None` when it does not exist or is over.
     pub async fn renew_lease(&self, id: i64) -> Result<Option<i64>, ProposeError> {
         let Inner { lessor, deadlines, .. } = &*self.inner;
         let Some(deadlines) = deadlines else {
@@ -33,7 +65,7 @@ impl Store {
             if let Some(Granted { ttl, grant, .. }) = lessor.with_checkpoint(id) {
                 // First, or a new leader would go by the old checkpoint, and end a lease that has been renewed.
                 let renewed = Command::LeaseCheckpoint(vec![Checkpoint { id, grant, left_seconds: ttl }]);
-                self.propose(Caller::Server, renewed).await?;
+                Box::pin(self.order(Caller::Server, renewed, AnswerAt::Commit, None)).await?;
             }
             return Ok(lessor.renew(id, Instant::now()));
         };

@@ -5,6 +5,7 @@ use super::cache::ValueCache;
 use super::driver::hashes::{Hashes, Hashing};
 use super::driver::indexer::Indexer;
 use super::driver::{Driver, Gauges, Signals, Waiting, Work};
+use super::forward::Forwarding;
 use super::lease::{CHECKPOINT_INTERVAL, Lessor};
 use super::leases::expire;
 use super::watch::{Hub, WatchBudget};
@@ -173,6 +174,7 @@ impl Store {
         };
         let store = Store {
             replies,
+            origin: None,
             inner: Arc::new(Inner {
                 identity,
                 mailbox: mailbox.clone(),
@@ -195,6 +197,8 @@ impl Store {
                 reads,
                 deadlines: deadlines.clone(),
                 peer_requests: Mutex::new(Some(received)),
+                forwarding: group.as_ref().map(|group| Forwarding::new(group.handle.clone())),
+                quota_bytes: options.quota_bytes,
                 group,
                 confirmed: Mutex::default(),
                 own_metrics,

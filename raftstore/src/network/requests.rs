@@ -2,18 +2,29 @@
 //!
 //! A request whose connection breaks has an unknown outcome, and is reported that way. One that was never sent is reported as
 //! such, because it may be sent again without risk.
+//!
+//! Both ends read while they write. Otherwise each would wait for the other as soon as both have more to send than the sockets hold.
 
-use super::connection::{Channel, Connection, Frames, put_frame};
+use super::connection::{Channel, Connection, FRAME_BYTES_MAX, Frames, put_frame};
 use super::{Local, Remote};
 use crate::request::{Question, Reply, Request, RequestError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
-use tokio::io::AsyncWriteExt;
-use tokio::sync::mpsc;
+use std::sync::{Mutex, MutexGuard};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 /// Requests to one member without an answer. Further ones are refused.
 pub const REQUESTS_MAX: usize = 4096;
+
+/// Largest request or answer: a frame also holds its id and a flag. A larger one would end the connection for all others.
+const BODY_BYTES_MAX: usize = FRAME_BYTES_MAX - 9;
+
+/// Bytes after which no further frame is added to a write.
+const WRITE_BYTES: usize = 256 << 10;
+
+type Asker = oneshot::Sender<Result<Bytes, RequestError>>;
 
 /// Sends requests to another member and hands out the answers.
 pub async fn ask(remote: Remote, mut questions: mpsc::Receiver<Question>) {
@@ -30,77 +41,201 @@ pub async fn ask(remote: Remote, mut questions: mpsc::Receiver<Question>) {
     }
 }
 
+/// Uses a connection until it breaks.
 async fn converse(connection: Connection, first: Question, questions: &mut mpsc::Receiver<Question>) {
-    let (reader, mut writer) = tokio::io::split(connection);
-    let mut frames = Frames::new(reader);
-    let mut waiting = HashMap::new();
-    let (mut last, mut buffer, mut arrived) = (0u64, BytesMut::new(), vec![first]);
-    loop {
-        for Question { body, answer } in arrived.drain(..) {
+    let (reader, writer) = tokio::io::split(connection);
+    let waiting = Waiting { askers: Mutex::default(), places: Semaphore::new(REQUESTS_MAX) };
+    // The next request finds out whether the other member can still be reached.
+    let _: io::Result<()> = tokio::select! {
+        ended = send_questions(writer, first, questions, &waiting) => ended,
+        ended = receive_answers(reader, &waiting) => ended,
+    };
+    for (_, asker) in waiting.askers().drain() {
+        let _ = asker.send(Err(RequestError::Unknown));
+    }
+}
+
+/// Requests that were sent on one connection and have no answer yet.
+struct Waiting {
+    askers: Mutex<HashMap<u64, Asker>>,
+    places: Semaphore,
+}
+
+impl Waiting {
+    fn askers(&self) -> MutexGuard<'_, HashMap<u64, Asker>> {
+        self.askers.lock().expect("no holder of the askers panics")
+    }
+}
+
+async fn send_questions(
+    mut writer: impl AsyncWrite + Unpin,
+    first: Question,
+    questions: &mut mpsc::Receiver<Question>,
+    waiting: &Waiting,
+) -> io::Result<()> {
+    let (mut last, mut buffer, mut next) = (0u64, BytesMut::new(), Some(first));
+    while let Some(question) = next {
+        if question.answer.is_closed() || question.body.len() > BODY_BYTES_MAX {
+            // A write whose client has given up must not take effect much later.
+            question.fail(RequestError::NotSent);
+        } else {
+            waiting.places.acquire().await.expect("the semaphore is never closed").forget();
+            let Question { body, answer } = question;
             last += 1;
             put_frame(&mut buffer, |buffer| {
                 buffer.put_u64(last);
                 buffer.put_slice(&body);
             });
-            waiting.insert(last, answer);
+            waiting.askers().insert(last, answer);
         }
-        if !buffer.is_empty()
-            && (writer.write_all_buf(&mut buffer).await.is_err() || writer.flush().await.is_err())
-        {
-            break;
+        if questions.is_empty() || buffer.len() >= WRITE_BYTES || waiting.places.available_permits() == 0 {
+            write(&mut writer, &mut buffer).await?;
         }
-        tokio::select! {
-            frame = frames.next() => {
-                let Ok(mut frame) = frame else { break };
-                if frame.len() < 9 {
-                    break;
-                }
-                let (id, answered) = (frame.get_u64(), frame.get_u8() == 1);
-                if let Some(answer) = waiting.remove(&id) {
-                    let _ = answer.send(if answered { Ok(frame) } else { Err(RequestError::Unknown) });
-                }
-            }
-            count = questions.recv_many(&mut arrived, 64), if waiting.len() < REQUESTS_MAX => {
-                if count == 0 {
-                    break;
-                }
-            }
-        }
+        next = questions.recv().await;
     }
-    for (_, answer) in waiting {
-        let _ = answer.send(Err(RequestError::Unknown));
+    Ok(())
+}
+
+async fn receive_answers(reader: impl AsyncRead + Unpin, waiting: &Waiting) -> io::Result<()> {
+    let mut frames = Frames::new(reader);
+    loop {
+        let mut frame = frames.next().await?;
+        if frame.len() < 9 {
+            return Err(ErrorKind::InvalidData.into());
+        }
+        let (id, answered) = (frame.get_u64(), frame.get_u8() == 1);
+        if let Some(asker) = waiting.askers().remove(&id) {
+            waiting.places.add_permits(1);
+            let _ = asker.send(if answered { Ok(frame) } else { Err(RequestError::Unknown) });
+        }
     }
 }
 
 /// Hands another member's requests to the state machine, and returns its answers in whatever order they come.
 pub async fn answer(local: &Local, from: u64, connection: Connection) -> io::Result<()> {
-    let (reader, mut writer) = tokio::io::split(connection);
-    let mut frames = Frames::new(reader);
-    let (sender, mut answers) = mpsc::channel::<(u64, Option<Bytes>)>(REQUESTS_MAX);
-    let (mut under_way, mut buffer, mut finished) = (0, BytesMut::new(), Vec::new());
-    loop {
-        tokio::select! {
-            frame = frames.next(), if under_way < REQUESTS_MAX => {
-                let mut frame = frame?;
-                if frame.len() < 8 {
-                    return Err(ErrorKind::InvalidData.into());
-                }
-                under_way += 1;
-                let reply = Reply::over(sender.clone(), frame.get_u64());
-                local.state_machine.request(Request { from, body: frame, reply });
+    serve(connection, |body, reply| local.state_machine.request(Request { from, body, reply })).await
+}
+
+async fn serve(connection: Connection, take: impl Fn(Bytes, Reply)) -> io::Result<()> {
+    let (reader, writer) = tokio::io::split(connection);
+    let (sender, answers) = mpsc::channel(REQUESTS_MAX);
+    let places = Semaphore::new(REQUESTS_MAX);
+    let receive = async {
+        let mut frames = Frames::new(reader);
+        loop {
+            places.acquire().await.expect("the semaphore is never closed").forget();
+            let mut frame = frames.next().await?;
+            if frame.len() < 8 {
+                return Err(ErrorKind::InvalidData.into());
             }
-            count = answers.recv_many(&mut finished, 64) => {
-                under_way -= count;
-                for (id, answer) in finished.drain(..) {
-                    put_frame(&mut buffer, |buffer| {
-                        buffer.put_u64(id);
-                        buffer.put_u8(u8::from(answer.is_some()));
-                        buffer.put_slice(&answer.unwrap_or_default());
-                    });
-                }
-                writer.write_all_buf(&mut buffer).await?;
-                writer.flush().await?;
-            }
+            let reply = Reply::over(sender.clone(), frame.get_u64());
+            take(frame, reply);
         }
+    };
+    tokio::select! {
+        ended = receive => ended,
+        ended = send_answers(writer, answers, &places) => ended,
+    }
+}
+
+async fn send_answers(
+    mut writer: impl AsyncWrite + Unpin,
+    mut answers: mpsc::Receiver<(u64, Option<Bytes>)>,
+    places: &Semaphore,
+) -> io::Result<()> {
+    let mut buffer = BytesMut::new();
+    while let Some((id, answer)) = answers.recv().await {
+        places.add_permits(1);
+        // Kept during the write: the state machine counts the memory of a large answer until it is dropped.
+        let answer = answer.filter(|answer| answer.len() <= BODY_BYTES_MAX);
+        put_frame(&mut buffer, |buffer| {
+            buffer.put_u64(id);
+            buffer.put_u8(u8::from(answer.is_some()));
+            buffer.put_slice(answer.as_deref().unwrap_or_default());
+        });
+        if answers.is_empty() || buffer.len() >= WRITE_BYTES {
+            write(&mut writer, &mut buffer).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the buffer, and frees it if a large frame has made it grow.
+async fn write(writer: &mut (impl AsyncWrite + Unpin), buffer: &mut BytesMut) -> io::Result<()> {
+    let has_grown = buffer.len() > 2 * WRITE_BYTES;
+    writer.write_all_buf(buffer).await?;
+    if has_grown {
+        *buffer = BytesMut::new();
+    }
+    writer.flush().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    /// Bytes that the connection holds in each direction.
+    const SOCKET_BYTES: usize = 4 << 10;
+
+    /// Sends the bodies over one connection to a member that answers with `answer`. A body's flag is false if its asker has gone.
+    async fn exchange(
+        bodies: Vec<(Bytes, bool)>,
+        answer: impl Fn(Bytes) -> Bytes,
+    ) -> Vec<Result<Bytes, RequestError>> {
+        let (sender, mut questions) = mpsc::channel(bodies.len());
+        let mut askers = Vec::new();
+        for (body, is_awaited) in bodies {
+            let (answer, answered) = oneshot::channel();
+            assert!(sender.try_send(Question { body, answer }).is_ok());
+            askers.extend(is_awaited.then_some(answered));
+        }
+        let (here, there) = tokio::io::duplex(SOCKET_BYTES);
+        let first = questions.recv().await.unwrap();
+        let answered = async {
+            let mut answers = Vec::new();
+            for asker in askers {
+                answers.push(asker.await.unwrap());
+            }
+            answers
+        };
+        tokio::select! {
+            answers = answered => answers,
+            () = converse(Box::new(here), first, &mut questions) => panic!("the connection broke"),
+            ended = serve(Box::new(there), |body, reply| reply.send(answer(body))) => panic!("{ended:?}"),
+            () = tokio::time::sleep(Duration::from_secs(120)) => panic!("both ends wait"),
+        }
+    }
+
+    #[tokio::test]
+    async fn large_requests_and_large_answers_pass_each_other() {
+        let body = |number| Bytes::from(vec![number; WRITE_BYTES]);
+        let answers = exchange((0..80).map(|number| (body(number), true)).collect(), |body| body).await;
+        assert!(answers.into_iter().eq((0..80).map(|number| Ok(body(number)))));
+    }
+
+    #[tokio::test]
+    async fn more_requests_than_places_are_all_answered() {
+        let body = |number: usize| Bytes::from(number.to_string());
+        let numbers = 0..3 * REQUESTS_MAX;
+        let answers =
+            exchange(numbers.clone().map(|number| (body(number), true)).collect(), |body| body).await;
+        assert!(answers.into_iter().eq(numbers.map(|number| Ok(body(number)))));
+    }
+
+    #[tokio::test]
+    async fn abandoned_and_oversized_messages_are_not_sent_and_end_no_other() {
+        let oversized = Bytes::from(vec![0; BODY_BYTES_MAX + 1]);
+        let bodies = [
+            ("abandoned".into(), false),
+            (oversized.clone(), true),
+            ("grow".into(), true),
+            ("x".into(), true),
+        ];
+        let answers = exchange(bodies.into(), |body| {
+            assert_ne!(body, "abandoned");
+            if body == "grow" { oversized.clone() } else { body }
+        });
+        assert_eq!(answers.await, [Err(RequestError::NotSent), Err(RequestError::Unknown), Ok("x".into())]);
     }
 }

@@ -1,14 +1,12 @@
-//! gRPC calls of one connection: counted, measured, and answered by this member or by the leader.
+//! gRPC calls of one connection: counted, measured, and passed to the services.
 
 use super::gzip::Compressed;
-use super::kv;
 use super::measured::{Arrivals, Received, Sent};
 use super::requests::Admitted;
 use super::services::{Attached, Client, ResponseFuture, Services, attach};
 use crate::api::Api;
 use crate::api::error::{NO_LEADER_IN_CLUSTER, NOT_ON_LEARNER};
 use crate::metrics::grpc::{Call, Method};
-use crate::server::members::tunnel;
 use ::http::{HeaderMap, HeaderName, Request, Response};
 use futures::future::BoxFuture;
 use std::future::Future;
@@ -27,7 +25,7 @@ const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 type Session = Box<dyn FnOnce(BoxFuture<'static, ()>) -> BoxFuture<'static, ()> + Send>;
 
 /// A way to answer a counted call.
-type Handler = fn(&Calls, Request<Received>, Attached) -> ResponseFuture;
+type Handler = fn(&Services, Request<Received>, Attached) -> ResponseFuture;
 
 #[derive(Clone)]
 pub struct Calls {
@@ -48,11 +46,7 @@ impl TakenOver {
 }
 
 impl Calls {
-    pub fn new(mut api: Api, arrivals: Arrivals) -> Self {
-        if let Some(group) = api.store.group().cloned() {
-            let services = Services::new(api.clone());
-            api.leader = Some(Arc::new(tunnel::ToLeader { services, group }));
-        }
+    pub fn new(api: Api, arrivals: Arrivals) -> Self {
         let services = Services::new(api);
         Calls { services, arrivals: Arc::new(arrivals), taken_over: TakenOver::default() }
     }
@@ -77,7 +71,7 @@ impl Calls {
 
     /// Answers one gRPC call, counted and measured.
     pub fn grpc(&self, request: Request<Received>, admitted: Option<Admitted>) -> ResponseFuture {
-        self.measured(request, admitted, Calls::here_or_there)
+        self.measured(request, admitted, Services::route)
     }
 
     fn measured(
@@ -98,7 +92,7 @@ impl Calls {
                 if request.headers().get(&HAS_LEADER).is_some_and(|value| value == "true") {
                     return self.led(request, attached, answer);
                 }
-                let answer = answer(self, request, attached);
+                let answer = answer(&self.services, request, attached);
                 if method.is_unary_beside_keys() { self.timed(method.clone(), answer) } else { answer }
             }
             None => self.services.route(request, Attached { measure: None, admitted }),
@@ -112,23 +106,9 @@ impl Calls {
             "/etcdserverpb.Maintenance/Status" | "/etcdserverpb.Maintenance/Snapshot" => {
                 self.grpc(request, Some(admitted))
             }
-            "/etcdserverpb.KV/Range" => self.measured(request, Some(admitted), Calls::serializable_range),
+            "/etcdserverpb.KV/Range" => self.measured(request, Some(admitted), Services::serializable_range),
             _ => Box::pin(std::future::ready(Ok(not_on_learner().map(Sent::from)))),
         }
-    }
-
-    /// Answers a range from what this member has, if the client is content with that.
-    fn serializable_range(&self, request: Request<Received>, attached: Attached) -> ResponseFuture {
-        let services = self.services.clone();
-        Box::pin(async move {
-            match kv::whole(request).await {
-                Ok((request, _)) if tunnel::is_serializable(&request) => {
-                    services.route(request.map(Received::from), attached).await
-                }
-                Ok(_) => Ok(attach(not_on_learner(), attached)),
-                Err(status) => Ok(attach(status.into_http(), attached)),
-            }
-        })
     }
 
     /// Answers a call whose client wants an error if there is no leader.
@@ -138,38 +118,8 @@ impl Calls {
             let refusal = Status::unavailable(NO_LEADER_IN_CLUSTER).into_http();
             return Box::pin(std::future::ready(Ok(attach(refusal, attached))));
         }
-        let (answer, lost) = (answer(self, request, attached), store.leader_lost());
+        let (answer, lost) = (answer(&self.services, request, attached), store.leader_lost());
         Box::pin(async move { Ok(answer.await?.map(|body| body.led(lost))) })
-    }
-
-    /// Answers a call on this member, or on the leader if only that one can.
-    fn here_or_there(&self, request: Request<Received>, attached: Attached) -> ResponseFuture {
-        let store = &self.services.api.store;
-        let is_alone = |group: &raftstore::Handle| group.membership().members.len() == 1 && store.leads();
-        match store.group().filter(|group| !is_alone(group)) {
-            Some(group) if tunnel::is_for_leader(request.uri().path()) => {
-                let (services, group) = (self.services.clone(), group.clone());
-                Box::pin(async move {
-                    // The request stays in memory until it is answered.
-                    let (request, _reserved) = match kv::whole(request).await {
-                        Ok((request, _)) if tunnel::only_reads(&request) => {
-                            return services.route(request.map(Received::from), attached).await;
-                        }
-                        Ok(whole) => whole,
-                        Err(status) => return Ok(attach(status.into_http(), attached)),
-                    };
-                    if let Err(status) = kv::check(&services.api, &request).await {
-                        return Ok(attach(status.into_http(), attached));
-                    }
-                    Ok(attach(tunnel::answer(&services, &group, request).await, attached))
-                })
-            }
-            Some(group) if request.uri().path() == tunnel::KEEP_ALIVE => {
-                let answer = tunnel::answer_each(self.services.clone(), group.clone(), request);
-                Box::pin(std::future::ready(Ok(attach(answer, attached))))
-            }
-            _ => self.services.route(request, attached),
-        }
     }
 
     /// Counts a request among those under way; `None`: there are too many.

@@ -1,18 +1,20 @@
 //! The gRPC service `etcdserverpb.KV`: one message in, a reply out, and the status behind it.
 //!
 //! Written by hand because these calls are short and many: tonic's general codec allocates two buffers and four boxes for
-//! each. Error texts are those of the other services; `measured` limits the size of requests. Called by `services` and `tunnel`.
+//! each. Error texts are those of the other services; `measured` limits the size of requests. Called by `services`.
 
 use super::gzip::ENCODING;
 use super::length::HEADER_BYTES;
 use super::measured::Received;
 use crate::api::Api;
+use crate::api::error::NOT_ON_LEARNER;
 use crate::api::reply::Encoded;
 use crate::store::budget::GrowingReserve;
 use ::http::{HeaderMap, Request};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http_body::Body;
 use prost::Message;
+use proto::etcdserverpb::RangeRequest;
 use std::pin::Pin;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -31,15 +33,14 @@ pub async fn call(api: &Api, request: Request<Received>) -> Result<Encoded, Stat
     }
 }
 
-/// Checks a write that another member is to order. So the client of an invalid one needn't wait for a leader.
-pub async fn check(api: &Api, request: &Request<Bytes>) -> Result<(), Status> {
-    let message = request.body().slice(HEADER_BYTES..);
-    match request.uri().path().strip_prefix("/etcdserverpb.KV/") {
-        Some("Txn") => api.check_txn(decode(message)?).await,
-        Some("Put") => api.check_put(&decode(message)?),
-        Some("DeleteRange") => api.check_delete(&decode(message)?),
-        _ => Ok(()),
+/// Answers a range on a learner: only if the client is content with what this member has.
+pub async fn serializable_range(api: &Api, request: Request<Received>) -> Result<Encoded, Status> {
+    let held = &mut GrowingReserve::default();
+    let request = receive::<RangeRequest>(request, held).await?;
+    if !request.get_ref().serializable {
+        return Err(Status::failed_precondition(NOT_ON_LEARNER));
     }
+    api.range(request).await
 }
 
 /// Receives the one message of a call, with its header, and the memory that is reserved for it.

@@ -23,7 +23,6 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::Mutex;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tonic_health::pb::health_server::HealthServer;
@@ -53,8 +52,6 @@ pub struct Services {
     lock: LockServer<Api>,
     election: ElectionServer<Api>,
     health: HealthServer<Serving>,
-    /// Held by the one call that waits for a large reply of the leader to a write.
-    pub large_reply: Arc<Mutex<()>>,
     pub client: Arc<Client>,
 }
 
@@ -90,7 +87,6 @@ impl Services {
             // Requests of this service are not counted while they arrive.
             health: HealthServer::new(Serving).max_decoding_message_size(UNCOUNTED_BYTES_MAX),
             api,
-            large_reply: Arc::default(),
             client: Arc::default(),
         }
     }
@@ -98,10 +94,16 @@ impl Services {
     pub fn of_client(self, client: Client) -> Self {
         let slow = SlowLog { remote: client.remote.clone(), ..self.api.slow };
         let api = Api { slow, store: self.api.store.of_connection(), ..self.api };
-        Services { large_reply: self.large_reply, client: Arc::new(client), ..Services::new(api) }
+        Services { client: Arc::new(client), ..Services::new(api) }
     }
 
-    /// Answers a call on this member.
+    /// Answers a range on a learner.
+    pub fn serializable_range(&self, request: Request<Received>, attached: Attached) -> ResponseFuture {
+        let api = self.kv.clone();
+        Box::pin(async move { Ok(encoded(kv::serializable_range(&api, request).await, attached)) })
+    }
+
+    /// Answers a call.
     pub fn route(&self, request: Request<Received>, attached: Attached) -> ResponseFuture {
         let path = request.uri().path();
         let service =

@@ -1,23 +1,23 @@
 //! Members of two releases in one group.
 
-use super::tunnel::ToLeader;
 use crate::api::Api;
-use crate::api::caller::Credentials;
-use crate::api::contest::Leader;
 use crate::apply::{ApplyError, Command, Reply};
 use crate::auth::{AccountChange, Caller};
 use crate::backend::{Endpoint, RaftOptions};
 use crate::batch::{LEVEL, RequestId, SessionChange};
 use crate::config::{Config, Listen};
 use crate::server::App;
-use crate::server::grpc::services::Services;
+use crate::store::driver::AnswerAt;
 use crate::store::driver::answers::Forwarded;
+use crate::store::forward::{LeaderAnswer, LeaderRequest, Origin, Requester, legacy};
 use crate::store::lease::Checkpoint;
-use crate::store::{FORWARDED, ProposeError, Store};
+use crate::store::{ProposeError, Store};
 use conformance::ports::free_port;
-use prost::Message;
 use proto::etcdserverpb::cluster_server::Cluster;
-use proto::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, PutRequest};
+use proto::etcdserverpb::{
+    LeaseKeepAliveRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, PutRequest,
+    TxnRequest,
+};
 use raftstore::Start;
 use raftstore::identity::member_id;
 use raftstore::membership::Member;
@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::timeout;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const LEASE: i64 = 7;
@@ -96,20 +96,34 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
     }
 }
 
-/// A member of an older release ends its process when it meets a record that it doesn't know, and this test with it.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_kind_of_record_waits_until_every_member_knows_it() {
-    let dir = tempfile::tempdir().unwrap();
+fn founders(dir: &Path) -> Vec<Member> {
     let member = |at: usize| {
         // The last one is reached through a Unix socket.
-        let socket = dir.path().join("member.sock");
+        let socket = dir.join("member.sock");
         let port = free_port().unwrap();
         let url =
             if at == 2 { format!("unix://{}", socket.display()) } else { format!("http://127.0.0.1:{port}") };
         let peer_urls = vec![url];
         Member { id: member_id(&peer_urls, "", None), name: format!("m{at}"), peer_urls, ..Member::default() }
     };
-    let members: Vec<Member> = (0..3).map(member).collect();
+    (0..3).map(member).collect()
+}
+
+/// Starts a group that has the lease `LEASE`.
+async fn start_group(dir: &Path) -> Vec<Running> {
+    let (members, mut running) = (founders(dir), Vec::new());
+    for at in 0..members.len() {
+        running.push(Running::start(dir, &members, at, LEVEL).await);
+    }
+    order(&running, |_| Command::LeaseGrant { id: LEASE, ttl: 600 }).await.unwrap();
+    running
+}
+
+/// A member of an older release ends its process when it meets a record that it doesn't know, and this test with it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_kind_of_record_waits_until_every_member_knows_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let members = founders(dir.path());
     let mut running = Vec::new();
     for (at, level) in [LEVEL, LEVEL, 1].into_iter().enumerate() {
         running.push(Running::start(dir.path(), &members, at, level).await);
@@ -168,22 +182,29 @@ async fn use_forgotten_login(members: &[Running]) {
     for other in members.iter().filter(|member| !std::ptr::eq(*member, follower)) {
         other.store.sessions().apply(&SessionChange::EndAll, Instant::now());
     }
-    let (services, group) = (Services::new(follower.api.clone()), follower.store.group().unwrap().clone());
-    let put = PutRequest { key: "k".into(), ..PutRequest::default() }.encode_to_vec();
-    let put = |token: &str| {
-        let credentials = Credentials { token: Some(token.to_owned()), ..Credentials::default() };
-        let leader = ToLeader { services: services.clone(), group: group.clone() };
-        leader.ask("/etcdserverpb.KV/Put", &credentials, put.clone().into())
+    let put = async |token: &str| {
+        let mut request = Request::new(PutRequest { key: "k".into(), ..PutRequest::default() });
+        request.metadata_mut().insert("token", token.parse().unwrap());
+        follower.api.put(request).await.map(drop)
     };
     put(&login.token).await.unwrap();
     assert_eq!(put("unknown").await.unwrap_err().code(), Code::Unauthenticated);
+
+    // The other way round: only the leader knows the login.
+    follower.store.sessions().apply(&SessionChange::EndAll, Instant::now());
+    assert_eq!(put(&login.token).await.unwrap_err().code(), Code::Unauthenticated);
+    let begin = SessionChange::Begin { token: login.token.clone(), user: name() };
+    for other in members.iter().filter(|member| !std::ptr::eq(*member, follower)) {
+        other.store.sessions().apply(&begin, Instant::now());
+    }
+    put(&login.token).await.unwrap();
 }
 
-/// Serves a call as if a client had sent it to another member, which can't tell whether an earlier leader has acted on it.
-async fn repeated<T>(call: impl Future<Output = Result<T, Status>>) -> T {
+/// The services for a call that a client has sent to another member, which can't tell whether an earlier leader has acted on it.
+fn repeated(leader: &Running) -> Api {
     let request = RequestId { member: 1, number: 1 };
     let forwarded = Forwarded { request, since: 0, is_repeated: true, wants_small_reply: false };
-    FORWARDED.scope(forwarded, call).await.unwrap()
+    Api { store: leader.store.serving(Origin { forwarded, room: None }), ..leader.api.clone() }
 }
 
 /// Adds and removes a member, and asks for each once more.
@@ -194,14 +215,74 @@ async fn change_twice(members: &[Running]) {
     };
     let added = leader.api.member_add(addition()).await.unwrap().into_inner().member.unwrap();
     leader.api.member_add(addition()).await.unwrap_err();
-    let again = repeated(leader.api.member_add(addition())).await.into_inner();
+    let again = repeated(leader).member_add(addition()).await.unwrap().into_inner();
     assert_eq!((again.member, again.members.len()), (Some(added.clone()), 4));
 
     let removal = || Request::new(MemberRemoveRequest { id: added.id });
     leader.api.member_remove(removal()).await.unwrap();
     leader.api.member_remove(removal()).await.unwrap_err();
-    assert_eq!(repeated(leader.api.member_remove(removal())).await.into_inner().members.len(), 3);
+    assert_eq!(repeated(leader).member_remove(removal()).await.unwrap().into_inner().members.len(), 3);
     // As if it had been a learner.
     let promotion = MemberPromoteRequest { id: leader.store.identity().member_id };
-    repeated(leader.api.member_promote(Request::new(promotion))).await;
+    repeated(leader).member_promote(Request::new(promotion)).await.unwrap();
+}
+
+fn put() -> Command {
+    Command::Put(PutRequest { key: "k".into(), ..PutRequest::default() })
+}
+
+/// Sends a request in the form of the first release until a leader takes it.
+async fn ask_as_first_release(
+    store: &Store,
+    caller: Caller,
+    request: LeaderRequest,
+    number: u64,
+) -> Result<LeaderAnswer, ProposeError> {
+    let id = RequestId { member: store.identity().member_id, number };
+    let forwarded = Forwarded { request: id, since: 0, is_repeated: true, wants_small_reply: false };
+    let body = legacy::encode_request(&Requester::from(caller), &request, &Origin { forwarded, room: None })?;
+    let deadline = Instant::now() + WITHIN;
+    loop {
+        if let Ok(answer) = store.group().unwrap().request(body.clone()).await {
+            match legacy::decode_answer(&request, answer)?.0 {
+                Err(ProposeError::Apply(ApplyError::NotNow(_))) => {}
+                outcome => return outcome,
+            }
+        }
+        assert!(Instant::now() < deadline, "no member leads");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_in_the_form_of_the_first_release_are_served_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start_group(dir.path()).await;
+    let follower = &running.iter().find(|member| !member.store.leads()).expect("only one leads").store;
+    let ask = async |request, number| ask_as_first_release(follower, Caller::Nobody, request, number).await;
+    let command = |command| LeaderRequest::Command(command, AnswerAt::Commit);
+    for (number, revision) in [(1, 2), (1, 2), (2, 3)] {
+        let Ok(LeaderAnswer::Reply(mut answered)) = ask(command(put()), number).await else {
+            panic!("no reply")
+        };
+        let header = *answered.reply.header_mut().unwrap();
+        assert_eq!((header.revision, header.member_id), (revision, follower.identity().member_id));
+    }
+    let taken = ask(command(Command::LeaseGrant { id: LEASE, ttl: 60 }), 3).await;
+    assert!(matches!(taken, Err(ProposeError::Relayed { code: Code::FailedPrecondition, .. })));
+    let renewed = ask(LeaderRequest::Renew(LeaseKeepAliveRequest { id: LEASE }), 4).await;
+    assert!(matches!(renewed, Ok(LeaderAnswer::Renewed(renewed)) if renewed.ttl == 600));
+    let members = ask(LeaderRequest::Members, 5).await;
+    assert!(matches!(members, Ok(LeaderAnswer::Members(members)) if members.members.len() == 3));
+    assert!(matches!(ask(LeaderRequest::Progress, 6).await, Ok(LeaderAnswer::Progress(_))));
+    assert!(
+        matches!(ask(LeaderRequest::Hash, 7).await, Ok(LeaderAnswer::Hash(Some(hashed))) if hashed.revision == 3)
+    );
+    let withdrawal = command(Command::Txn(TxnRequest::default().into()));
+    assert!(ask_as_first_release(follower, Caller::Server, withdrawal, 8).await.is_ok());
+    let corruption = super::leader::corruption(follower.identity().member_id);
+    assert!(ask_as_first_release(follower, Caller::Server, corruption, 9).await.is_ok());
+    until("the alarm is raised", || !follower.view().alarms.is_empty()).await;
+    for member in running {
+        member.stop().await;
+    }
 }
