@@ -17,7 +17,7 @@ pub use save::Arriving;
 
 use crate::about::{About, minor_release};
 use crate::apply::Identity;
-use crate::backend::interface::{ReadError, RowReader, ScanFrom};
+use crate::backend::interface::{ReadError, RowReader};
 use crate::backend::kept::KeptRows;
 use crate::backend::pin::{Pin, PinLost};
 use crate::batch::Location;
@@ -59,6 +59,8 @@ pub struct Snapshot {
     source: PinnedRows,
     file_len: u64,
     pass: KeptRows,
+    /// The record after all rows, if one is needed.
+    raise: Option<RecordKey>,
     /// `None` once the file is complete.
     writer: Option<SnapshotWriter<Vec<u8>>>,
     /// A row as it is written.
@@ -68,10 +70,17 @@ pub struct Snapshot {
 impl Snapshot {
     /// Measures the store. Blocks.
     pub fn plan(source: PinnedRows, image: &Image) -> Result<Self, SnapshotError> {
-        let plan = measure(&source, image)?;
+        let (plan, raise) = measure(&source, image)?;
         let file_len = plan.file_len();
         let writer = SnapshotWriter::new(Vec::new(), plan)?;
-        Ok(Snapshot { source, file_len, pass: KeptRows::default(), writer: Some(writer), record: Vec::new() })
+        Ok(Snapshot {
+            source,
+            file_len,
+            pass: KeptRows::default(),
+            raise,
+            writer: Some(writer),
+            record: Vec::new(),
+        })
     }
 
     /// Length of the file, without the digest.
@@ -101,7 +110,7 @@ impl Snapshot {
                     return Ok(Some(piece));
                 }
             } else {
-                if let Some(key) = raise(&self.source)? {
+                if let Some(key) = self.raise {
                     writer.record(key, &[])?;
                 }
                 return Ok(Some(writer.finish()?));
@@ -111,10 +120,11 @@ impl Snapshot {
     }
 }
 
-/// Takes the lengths from the index, which has them all: the rows themselves are read once, when they are sent.
-fn measure(source: &PinnedRows, image: &Image) -> Result<SnapshotPlan, SnapshotError> {
+/// Takes the lengths from the index, which has them all: the rows themselves are read once, when they are sent. Also returns
+/// the record of `raise`.
+fn measure(source: &PinnedRows, image: &Image) -> Result<(SnapshotPlan, Option<RecordKey>), SnapshotError> {
     let mut planner = SnapshotPlanner::new(image)?;
-    let mut from = 0;
+    let (mut from, mut has_newest) = (0, false);
     while from < source.view.next_location {
         source.pin.touch()?;
         let (lengths, end) = lengths(&source.view, from, LENGTHS_MAX.get());
@@ -122,18 +132,22 @@ fn measure(source: &PinnedRows, image: &Image) -> Result<SnapshotPlan, SnapshotE
             // Of the key, too, only the length counts.
             planner.record(RecordKey { main: 0, sub: 0, tombstone: *tombstone }, *len as usize)?;
         }
+        has_newest |= lengths.last().is_some_and(|length| length.is_newest);
         from = end;
     }
-    if let Some(key) = raise(source)? {
+    let raise = raise(&source.view).filter(|_| !has_newest);
+    if let Some(key) = raise {
         planner.record(key, 0)?;
     }
-    Ok(planner.finish()?)
+    Ok((planner.finish()?, raise))
 }
 
 /// Lengths of a row in etcd's file.
 struct Length {
     location: Location,
     tombstone: bool,
+    /// The row has the revision of the view.
+    is_newest: bool,
     len: u32,
 }
 
@@ -143,7 +157,12 @@ fn lengths(view: &State, from: Location, rows_max: usize) -> (Vec<Length>, Locat
     view.kept(|key, version| {
         if (from..end).contains(&version.location) {
             let len = record(key.len(), version).encoded_len() as u32;
-            found.push(Length { location: version.location, tombstone: version.is_tombstone(), len });
+            found.push(Length {
+                location: version.location,
+                tombstone: version.is_tombstone(),
+                is_newest: version.mod_revision == view.revision,
+                len,
+            });
         }
         if found.len() == rows_max {
             LENGTHS_MAX.note(rows_max);
@@ -158,12 +177,9 @@ fn lengths(view: &State, from: Location, rows_max: usize) -> (Vec<Length>, Locat
 
 /// Record that keeps the revision of the snapshot from going back. etcd takes the revision from the last record, or from the compaction. If
 /// no row of the newest revision is left, a tombstone without a key is added, which has no other effect in etcd.
-fn raise(source: &PinnedRows) -> Result<Option<RecordKey>, SnapshotError> {
-    let view = &source.view;
-    let last = source.reader.scan_heads(ScanFrom::Revision(view.revision), 1)?;
-    let told = last.first().is_some_and(|row| row.version.mod_revision == view.revision);
-    let raised = told || view.revision <= view.compact_revision.max(1);
-    Ok((!raised).then_some(RecordKey { main: view.revision, sub: 0, tombstone: true }))
+fn raise(view: &State) -> Option<RecordKey> {
+    let is_needed = view.revision > view.compact_revision.max(1);
+    is_needed.then_some(RecordKey { main: view.revision, sub: 0, tombstone: true })
 }
 
 /// Everything of the store but its rows, as etcd keeps it.

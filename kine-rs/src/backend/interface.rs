@@ -153,6 +153,13 @@ pub struct Size {
     pub in_use: u64,
 }
 
+/// A defragmentation that runs beside the driver. It ends with the size afterwards.
+pub type Defragmentation = BoxFuture<'static, Result<Size, DefragmentError>>;
+
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("unused space was not freed: {0}")]
+pub struct DefragmentError(pub String);
+
 /// The stored rows, for the thread that writes them. Nothing here changes what the store means, so nothing needs an fsync.
 pub trait Rows: Send {
     fn load(&mut self, versions: &[Version]) -> Result<Vec<Bytes>, ReadError>;
@@ -168,6 +175,10 @@ pub trait Rows: Send {
     fn release_space(&mut self) -> Result<bool, CommitError>;
     /// Gives all unused space back at once.
     fn defragment(&mut self) -> Result<(), CommitError>;
+    /// Begins to give all unused space back beside the driver, in place of `defragment`; `None` if the backend can't.
+    fn defragment_beside(&mut self) -> Option<Defragmentation> {
+        None
+    }
     /// True if compacted rows can be removed while the disk is full.
     fn tidies_when_full(&self) -> bool {
         false

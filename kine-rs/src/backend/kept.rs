@@ -1,10 +1,10 @@
 //! A pass over all rows that compaction keeps, in the order of their locations: for snapshots, transfers to members, and conversions.
 //!
 //! Compacted rows are left out, because they disappear during the pass: a value could be copied, and the deletion after it could not. At
-//! its end the pass compares the number of its rows with the index, so a copy is either complete or fails.
+//! its end the pass compares the number and the hash of its rows with the index, so a copy is either complete or fails.
 
 use super::interface::{ReadError, RowReader, ScanFrom};
-use crate::batch::{Location, Row, RowRef};
+use crate::batch::{Location, Row, RowRef, Version};
 use crate::mvcc::State;
 use crate::threshold::Threshold;
 
@@ -17,7 +17,7 @@ pub const PIECE_BYTES_MAX: usize = 4 << 20;
 #[derive(Clone, Copy, Default)]
 pub struct KeptRows {
     next: Location,
-    shown: u64,
+    shown: Tally,
 }
 
 impl KeptRows {
@@ -34,15 +34,14 @@ impl KeptRows {
             if row.version.location < view.next_location {
                 (read, self.next) = (read + 1, row.version.location + 1);
                 if view.keeps(row.key, &row.version) {
-                    self.shown += 1;
+                    self.shown.add_row(&row);
                     each(row);
                 }
             }
         })?;
         PIECE_ROWS_MAX.note(read);
-        if read == 0 && self.shown != view.kept_rows() {
-            let (shown, kept) = (self.shown, view.kept_rows());
-            return Err(ReadError::Damaged(format!("found {shown} rows where the index lists {kept}")));
+        if read == 0 {
+            self.shown.compare(view, view.revision)?;
         }
         Ok(read > 0)
     }
@@ -60,11 +59,63 @@ impl KeptRows {
     }
 }
 
+/// Number and hash of some rows, whatever their order. It shows a fault, and is no defence against an attacker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    rows: u64,
+    sum: u64,
+}
+
+impl Tally {
+    pub fn rows(self) -> u64 {
+        self.rows
+    }
+
+    /// Adds a row with these fields.
+    pub fn add(&mut self, numbers: &[i64], bytes: &[&[u8]]) {
+        let checksums =
+            bytes.iter().map(|bytes| (bytes.len() as u64) << 32 | u64::from(crc32c::crc32c(bytes)));
+        let fields = numbers.iter().map(|number| *number as u64).chain(checksums);
+        let hash = fields
+            .fold(1u64, |hash, field| (hash ^ field).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31));
+        (self.rows, self.sum) = (self.rows + 1, self.sum.wrapping_add(hash));
+    }
+
+    /// Adds all that the index knows of a row, for `compare`. Of the value that is the length.
+    pub fn add_row(&mut self, row: &RowRef<'_>) {
+        self.add_version(row.key, &Version { value_len: row.value.len() as u32, ..row.version });
+    }
+
+    /// Fails unless the rows are exactly those that the view keeps up to a revision. Walks the index.
+    pub fn compare(self, view: &State, upto: i64) -> Result<(), ReadError> {
+        let mut listed = Tally::default();
+        view.kept(|key, version| {
+            if version.mod_revision <= upto {
+                listed.add_version(key, version);
+            }
+        });
+        if self == listed {
+            Ok(())
+        } else if self.rows == listed.rows {
+            Err(ReadError::Damaged("keys, revisions or lengths of its rows differ from the index".to_owned()))
+        } else {
+            Err(ReadError::Damaged(format!("found {} rows where the index lists {}", self.rows, listed.rows)))
+        }
+    }
+
+    fn add_version(&mut self, key: &[u8], version: &Version) {
+        let Version { location, mod_revision, create_revision, version, lease, value_len } = *version;
+        let numbers = [location as i64, mod_revision, create_revision, version, lease, value_len.into()];
+        // The index has more about a tombstone than its row.
+        self.add(if version == 0 { &numbers[..2] } else { &numbers }, &[key]);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::backend::memory;
-    use crate::batch::{Batch, Version};
+    use crate::batch::Batch;
     use std::sync::Arc;
 
     #[test]

@@ -128,7 +128,18 @@ impl Access {
         let started = Instant::now();
         let result = access();
         let took = started.elapsed();
-        match &result {
+        self.count(slow, code, &result, took);
+        (result, took)
+    }
+
+    fn count<T, E>(
+        &self,
+        slow: &SlowAccess,
+        code: fn(&E) -> &'static str,
+        result: &Result<T, E>,
+        took: Duration,
+    ) {
+        match result {
             Ok(_) => {
                 self.succeeded.inc();
                 self.seconds.observe(took.as_secs_f64());
@@ -149,7 +160,6 @@ impl Access {
                 tracing::info!(name, duration = ?took, started, "Slow SQL: {name}");
             }
         }
-        (result, took)
     }
 }
 
@@ -274,6 +284,19 @@ impl crate::backend::interface::Rows for MeasuredStorage {
         self.metrics.rows.defragments.dec();
         self.metrics.rows.defragment_seconds.observe(took.as_secs_f64());
         result
+    }
+
+    fn defragment_beside(&mut self) -> Option<crate::backend::interface::Defragmentation> {
+        let (running, started) = (self.storage.defragment_beside()?, Instant::now());
+        let (metrics, slow) = (self.metrics.clone(), self.slow.clone());
+        metrics.rows.defragments.inc();
+        Some(Box::pin(async move {
+            let result = running.await;
+            metrics.rows.defragment.count(&slow, |_| "io", &result, started.elapsed());
+            metrics.rows.defragments.dec();
+            metrics.rows.defragment_seconds.observe(started.elapsed().as_secs_f64());
+            result
+        }))
     }
 
     fn size(&self) -> Size {

@@ -5,6 +5,8 @@
 
 use super::tree::Span;
 use super::{State, Version};
+use crate::backend::interface::ReadError;
+use crate::backend::kept::Tally;
 use crate::batch::RowRef;
 use crate::bbolt::etcd::{KeyValueLen, RECORD_KEY_BYTES_MAX, RecordKey};
 use bytes::BufMut;
@@ -19,6 +21,8 @@ pub struct Hasher<'a> {
     empty: bool,
     crc: u32,
     buffer: Vec<u8>,
+    /// Of the rows so far that the index lists.
+    taken: Tally,
 }
 
 impl<'a> Hasher<'a> {
@@ -30,7 +34,14 @@ impl<'a> Hasher<'a> {
     /// Hasher for the hash that etcd takes while it compacts `state` to `upto`. Unlike in `new`, `empty` is always false: if no key is
     /// live, the compaction keeps at least the tombstones of `upto`.
     pub fn compacting(state: &'a State, upto: i64) -> Self {
-        Hasher { state, upto, empty: false, crc: crc32c::crc32c(BUCKET), buffer: Vec::new() }
+        Hasher {
+            state,
+            upto,
+            empty: false,
+            crc: crc32c::crc32c(BUCKET),
+            buffer: Vec::new(),
+            taken: Tally::default(),
+        }
     }
 
     /// Takes the next row in order; false once all that counts has been taken.
@@ -38,6 +49,9 @@ impl<'a> Hasher<'a> {
         let revision = row.version.mod_revision;
         if revision > self.upto {
             return false;
+        }
+        if row.version.location < self.state.next_location && self.state.keeps(row.key, &row.version) {
+            self.taken.add_row(row);
         }
         if revision <= self.state.compact_revision && !self.survives_compaction(row) {
             return true;
@@ -58,6 +72,11 @@ impl<'a> Hasher<'a> {
                 .is_some_and(|version| version.location == row.version.location)
         };
         is_visible_at(self.upto) || (self.empty && is_visible_at(self.state.compact_revision))
+    }
+
+    /// Fails unless the rows that were taken are those that the index lists.
+    pub fn check(&self) -> Result<(), ReadError> {
+        self.taken.compare(self.state, self.upto)
     }
 
     pub fn finish(self) -> u32 {

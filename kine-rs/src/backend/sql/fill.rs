@@ -1,17 +1,26 @@
-//! Filling tables that no process uses yet: rows in order, then records, all in the caller's transaction. For a restore, and for the
-//! takeover of a Go kine's table.
+//! Filling tables that no process uses yet: rows in order, then records. For a restore, and for the takeover of a Go kine's table.
+//!
+//! In PostgreSQL everything is a part of the caller's transaction. MySQL commits from time to time, and the caller commits the rest. At the end
+//! the rows are read back, and compared with those that were sent.
 
 use super::Place;
 use super::address::Address;
 use super::append::{Appending, append};
-use super::connection::{Connection, quick};
+use super::connection::{Columns, Connection, quick, steadily};
 use super::failure::Failure;
-use crate::batch::{Batch, Record, Row};
+use super::load::{self, columns};
+use crate::backend::kept::Tally;
+use crate::batch::{Batch, Record, Row, Version};
 use crate::threshold::Threshold;
+use std::cell::Cell;
 
 /// Rows and records, and bytes of rows, that are sent at a time.
 const ITEMS_MAX: Threshold = Threshold::new(1000, 32);
 const BYTES_MAX: Threshold = Threshold::new(2 << 20, 8 << 10);
+/// Bytes after which MySQL commits. Group Replication refuses a transaction of more than 150 MB, or less if it is configured so.
+const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
+/// Bytes that a row or a record takes in MySQL's binary log, beside a row's key and value.
+const ITEM_BYTES: usize = 100;
 
 pub struct Filler<'a> {
     pub(super) connection: &'a mut Connection,
@@ -20,18 +29,30 @@ pub struct Filler<'a> {
     place: Place,
     unsent: Batch,
     unsent_bytes: usize,
+    uncommitted_bytes: usize,
+    /// Of all rows so far.
+    tally: Tally,
 }
 
 impl<'a> Filler<'a> {
     /// The tables have nothing but the first batch.
     pub(super) fn new(connection: &'a mut Connection, address: &'a Address) -> Self {
-        Filler { connection, address, place: Place::FIRST, unsent: Batch::default(), unsent_bytes: 0 }
+        Filler {
+            connection,
+            address,
+            place: Place::FIRST,
+            unsent: Batch::default(),
+            unsent_bytes: 0,
+            uncommitted_bytes: 0,
+            tally: Tally::default(),
+        }
     }
 
     /// Appends a row, which gets the next location.
     pub async fn row(&mut self, mut row: Row) -> Result<(), Failure> {
         row.version.location = self.next_location() as u64;
         self.unsent_bytes += row.bytes();
+        add(&mut self.tally, &row);
         self.unsent.rows.push(row);
         self.send_if_full().await
     }
@@ -41,9 +62,24 @@ impl<'a> Filler<'a> {
         self.send_if_full().await
     }
 
-    /// Sends the last rows and records.
+    /// Sends the last rows and records. Fails unless the table has exactly the rows that were sent.
     pub(super) async fn finish(mut self) -> Result<(), Failure> {
-        self.send().await
+        self.send().await?;
+        let (mut stored, count) = (Tally::default(), Cell::new(0));
+        let take = |row: &dyn Columns| {
+            add(&mut stored, &load::row(row)?);
+            count.update(|count| count + 1);
+            Ok(())
+        };
+        steadily(&count, self.address, self.connection.query(columns!(), &[], take)).await?;
+        if stored != self.tally {
+            let (stored, sent) = (stored.rows(), self.tally.rows());
+            let reason = format!(
+                "the {stored} rows of table kine_rows differ from the {sent} that were written to it"
+            );
+            return Err(Failure::refused(self.address, reason));
+        }
+        Ok(())
     }
 
     fn next_location(&self) -> i64 {
@@ -61,9 +97,22 @@ impl<'a> Filler<'a> {
         let place = Place { seq: self.place.seq + 1, id, next_location: self.next_location() };
         let batch = &std::mem::take(&mut self.unsent);
         let appending = Appending { batch, place, after: self.place.id, is_locked: true, wakes_as: None };
-        let is_stored = quick(self.address, append(self.connection, &appending)).await?;
-        assert!(is_stored, "other processes wait for the tables");
+        if !quick(self.address, append(self.connection, &appending)).await? {
+            let reason =
+                "it became read-only, or another program has changed table kine_batches while it was filled";
+            return Err(Failure::refused(self.address, reason.to_owned()));
+        }
+        self.uncommitted_bytes += self.unsent_bytes + ITEM_BYTES * (batch.rows.len() + batch.records.len());
         (self.place, self.unsent_bytes) = (place, 0);
+        if !self.connection.is_postgres() && self.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX {
+            quick(self.address, self.connection.run("COMMIT; START TRANSACTION".to_owned())).await?;
+            self.uncommitted_bytes = 0;
+        }
         Ok(())
     }
+}
+
+fn add(tally: &mut Tally, Row { sub, key, version, value }: &Row) {
+    let Version { location, mod_revision, create_revision, version, lease, .. } = *version;
+    tally.add(&[location as i64, mod_revision, *sub, create_revision, version, lease], &[key, value]);
 }

@@ -3,8 +3,10 @@
 use super::address::{Address, Login};
 use super::connection::{Columns, Connection, Value, quick};
 use super::failure::{Failure, Kind};
-use super::{Place, takeover};
+use super::takeover::{self, Converted};
+use super::{Place, load};
 use crate::apply::{Identity, Term};
+use crate::backend::files::go_kine::KEPT;
 use crate::backend::new_identity;
 use crate::batch::{Record, StoredRecord};
 use sqlx::{ConnectOptions, Error};
@@ -14,8 +16,11 @@ const FORMAT: i64 = 1;
 
 /// The format while no process may use the tables.
 const HALTED: i64 = -1;
-/// The format until a Go kine's table is out of the way: MySQL stores everything before it renames a table, which can fail.
+/// The format of a complete store until no Go kine can use the database.
 const UNFINISHED: i64 = 0;
+/// Formats while the tables are filled. Only MySQL commits them, and they stay after a failure.
+const TAKING_OVER: i64 = -2;
+const RESTORING: i64 = -3;
 /// Error after commits were lost. The text ends with the statement that lets processes use the database again.
 pub const LOST: &str = "it has lost commits that were acknowledged: it was restored from a backup, or a replica took over that did not have everything. \
      No process uses it until you decide. To continue with the data that it has, run this in the database: UPDATE kine_head SET format = 1";
@@ -62,9 +67,6 @@ CREATE TABLE IF NOT EXISTS kine_head (
 ){engine};
 ";
 
-const CLEAR: &str = "DELETE FROM kine_rows; DELETE FROM kine_batches; DELETE FROM kine_records;
-DELETE FROM kine_leases; DELETE FROM kine_head;";
-
 /// Connects, and creates the database itself if it does not exist.
 pub async fn connect(address: &Address) -> Result<Connection, Failure> {
     match Connection::open(address).await {
@@ -105,25 +107,20 @@ async fn create_database(address: &Address) -> Result<(), Failure> {
 /// Creates the tables if they are missing; returns the ids of the store.
 pub async fn prepare(connection: &mut Connection, address: &Address) -> Result<Identity, Failure> {
     const HEAD: &str = "SELECT format, cluster_id, member_id, term FROM kine_head WHERE id = 1";
-    let mut head = match quick(address, connection.numbers::<4>(HEAD, &[])).await {
-        Ok(found) => found.filter(|[format, ..]| *format != UNFINISHED),
-        Err(failure) if failure.kind == Kind::NoTable => None,
-        Err(failure) => return Err(failure),
-    };
-    if head.is_none() {
-        create(connection, address).await?;
-        head = quick(address, connection.numbers(HEAD, &[])).await?;
-    } else if matches!(head, Some([FORMAT, ..])) && !takeover::is_reserved(connection, address).await? {
-        // A store of an earlier release, which works without the reservation.
-        match create(connection, address).await {
-            Err(failure) if !failure.is_outage() => {
-                tracing::warn!(
-                    "{failure}. Until then, a Go kine that is started here by mistake serves other data"
-                );
-                *connection = Connection::open(address).await?;
-            }
-            outcome => outcome?,
+    let mut head = None;
+    // PostgreSQL would also find the table of another store, in a later schema of the search path.
+    if takeover::has(connection, address, "kine_head", "format").await? {
+        head = quick(address, connection.numbers::<4>(HEAD, &[])).await?;
+    }
+    match head {
+        None | Some([UNFINISHED | TAKING_OVER | RESTORING, ..]) => {
+            create(connection, address).await?;
+            head = quick(address, connection.numbers(HEAD, &[])).await?;
         }
+        Some([FORMAT, ..]) if !takeover::is_reserved(connection, address).await? => {
+            reserve_late(connection, address).await?;
+        }
+        Some(_) => {}
     }
     match head {
         Some([FORMAT, cluster_id, member_id, term]) => Ok(Identity {
@@ -176,31 +173,87 @@ pub async fn is_halted(connection: &mut Connection) -> Result<bool, Error> {
     Ok(connection.count("SELECT format FROM kine_head WHERE id = 1").await? == HALTED)
 }
 
-/// Creates what is missing, under a lock that other processes wait for. The row of `kine_head` comes with the data of a Go kine, if
-/// there is some, in one transaction: without that row the next start does it again. It also does so if kine's table is still there,
-/// because a kine may have written to it since.
+/// Creates what is missing, with the data of a Go kine if there is some, under a lock that other processes wait for. A takeover that did
+/// not finish begins anew, because a kine may have written since.
 async fn create(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     let format = lock_tables(connection, address).await?;
-    let is_outdated = format == Some(UNFINISHED) && takeover::is_due(connection, address).await?;
-    if format.is_none() || is_outdated {
-        let has_data = takeover::claim(connection, address).await?;
-        begin(connection, address, if is_outdated { CLEAR } else { "" }).await?;
-        if has_data {
-            takeover::convert(connection, address).await?;
+    if !matches!(format, None | Some(UNFINISHED | TAKING_OVER | RESTORING)) {
+        // Another process was faster.
+        return unlock_tables(connection, address, "").await;
+    }
+    if format == Some(TAKING_OVER) {
+        takeover::undo(connection, address).await?;
+    }
+    if takeover::is_due(connection, address).await? {
+        takeover::claim(connection, address).await?;
+        begin(connection, address, format, TAKING_OVER).await?;
+        let Converted { rows, revision } = takeover::take_over(connection, address).await?;
+        finish(connection, address).await?;
+        tracing::info!(
+            rows,
+            revision,
+            "{address}: took over the data of a Go kine; its table is kept as {KEPT}"
+        );
+        return Ok(());
+    }
+    match format {
+        Some(UNFINISHED) => {}
+        Some(RESTORING) => {
+            let reason = "a restore into it did not finish; repeat the restore, or drop the database to begin an empty store";
+            return Err(Failure::refused(address, reason.to_owned()));
+        }
+        _ => {
+            takeover::refuse_second(connection, address).await?;
+            takeover::refuse_other_schema(connection, address).await?;
+            begin(connection, address, format, UNFINISHED).await?;
         }
     }
     finish(connection, address).await
 }
 
-/// Begins a store that the caller fills. Nothing of it stays without `finish`. Returns false if the database has a store already, ours or a
+/// Keeps Go kines out of a store that an earlier release has made without the reservation. A kine's table beside the store was never
+/// converted, so it stays as it is.
+async fn reserve_late(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
+    if takeover::is_due(connection, address).await? {
+        if quick(address, load::newest(connection)).await? == Place::FIRST {
+            let reason = "it has an empty store beside the table of a Go kine; to take that table over, stop all processes, \
+                          drop the tables whose names begin with kine_, and start again";
+            return Err(Failure::refused(address, reason.to_owned()));
+        }
+        tracing::warn!(
+            "{address}: the data in table kine was never taken over, and a Go kine that is started here serves it. \
+             Drop or rename that table"
+        );
+        return Ok(());
+    }
+    match takeover::reserve(connection, address).await {
+        Err(failure) if !failure.is_outage() => {
+            tracing::warn!(
+                "{failure}. Until then, a Go kine that is started here by mistake serves other data"
+            );
+            *connection = Connection::open(address).await?;
+            Ok(())
+        }
+        outcome => outcome,
+    }
+}
+
+/// Begins a store that the caller fills. No process uses it without `finish`. Returns false if the database has a store already, ours or a
 /// Go kine's.
 pub async fn begin_new(connection: &mut Connection, address: &Address) -> Result<bool, Failure> {
-    if takeover::is_due(connection, address).await? || lock_tables(connection, address).await?.is_some() {
+    if takeover::is_due(connection, address).await? {
         return Ok(false);
     }
-    // The caller may need long to read the next rows.
-    let patient = "SET LOCAL idle_in_transaction_session_timeout = '10min';";
-    begin(connection, address, if connection.is_postgres() { patient } else { "" }).await?;
+    let format = lock_tables(connection, address).await?;
+    if !matches!(format, None | Some(RESTORING)) {
+        return Ok(false);
+    }
+    if connection.is_postgres() {
+        // The caller may need long to read the next rows.
+        let patient = "SET LOCAL idle_in_transaction_session_timeout = '10min'";
+        quick(address, connection.run(patient.to_owned())).await?;
+    }
+    begin(connection, address, format, RESTORING).await?;
     Ok(true)
 }
 
@@ -218,7 +271,7 @@ async fn lock_tables(connection: &mut Connection, address: &Address) -> Result<O
     };
     let tables = words.iter().fold(TABLES.to_owned(), |text, (word, with)| text.replace(word, with));
     let lock = if is_postgres {
-        "START TRANSACTION; SELECT pg_advisory_xact_lock(1802071653)"
+        "START TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(1802071653)"
     } else {
         "SELECT GET_LOCK('kine_tables', 3600)"
     };
@@ -228,28 +281,45 @@ async fn lock_tables(connection: &mut Connection, address: &Address) -> Result<O
     Ok(format.map(|[format]| format))
 }
 
-/// Makes an empty store with new ids, in a transaction that runs the statements `first` before.
-async fn begin(connection: &mut Connection, address: &Address, first: &str) -> Result<(), Failure> {
-    // MySQL ends a transaction when it creates or renames a table. Serializable: no kine can add rows behind those that were read.
-    let start = match connection.is_postgres() {
-        true => "",
-        false => "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; START TRANSACTION;",
-    };
+/// Begins a transaction with an empty store that has new ids and this format. Removes what an attempt with the format `found` has left.
+async fn begin(
+    connection: &mut Connection,
+    address: &Address,
+    found: Option<i64>,
+    format: i64,
+) -> Result<(), Failure> {
+    let mut statements = String::new();
+    if found.is_some() {
+        // Not DELETE: Group Replication would refuse so large a transaction.
+        statements +=
+            &format!("UPDATE kine_head SET format = {format} WHERE id = 1; TRUNCATE TABLE kine_rows;");
+    }
+    // MySQL ends a transaction when it creates, empties or renames a table.
+    if !connection.is_postgres() {
+        statements += "START TRANSACTION;";
+    }
+    if found.is_some() {
+        statements += "DELETE FROM kine_batches; DELETE FROM kine_records; DELETE FROM kine_leases; DELETE FROM kine_head;";
+    }
     let Identity { cluster_id, member_id, term } = new_identity();
     let (cluster_id, member_id, term) = (cluster_id as i64, member_id as i64, term.get());
     let Place { seq, id, next_location } = Place::FIRST;
-    let rows = format!(
-        "{start} {first} INSERT INTO kine_batches VALUES ({seq}, {id}, {next_location}, '');
-         INSERT INTO kine_head VALUES (1, {UNFINISHED}, {cluster_id}, {member_id}, {term})"
+    statements += &format!(
+        "INSERT INTO kine_batches VALUES ({seq}, {id}, {next_location}, '');
+         INSERT INTO kine_head VALUES (1, {format}, {cluster_id}, {member_id}, {term})"
     );
-    // Without a time limit: there can be millions of rows to delete.
-    connection.run(rows).await.map_err(|error| address.failure(error))
+    // Without a time limit: there can be millions of rows to remove.
+    connection.run(statements).await.map_err(|error| address.failure(error))
 }
 
 /// Commits the store, and releases the lock.
 pub async fn finish(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     takeover::reserve(connection, address).await?;
+    unlock_tables(connection, address, &format!("UPDATE kine_head SET format = {FORMAT} WHERE id = 1;")).await
+}
+
+/// Runs the statements `last`, commits, and releases the lock.
+async fn unlock_tables(connection: &mut Connection, address: &Address, last: &str) -> Result<(), Failure> {
     let end = if connection.is_postgres() { "COMMIT" } else { "COMMIT; SELECT RELEASE_LOCK('kine_tables')" };
-    let finish = format!("UPDATE kine_head SET format = {FORMAT} WHERE format = {UNFINISHED}; {end}");
-    quick(address, connection.run(finish)).await
+    quick(address, connection.run(format!("{last} {end}"))).await
 }

@@ -1,34 +1,58 @@
-//! Taking over the table of a Go kine: its rows become ours, in one transaction, once. `go_kine` knows what they mean.
+//! Taking over the table of a Go kine: its rows become ours, once. `go_kine` knows what they mean. Called by `schema`, under its lock.
 //!
-//! The table is renamed last, so that a takeover that fails leaves kine's database as it was. An empty table takes its place, which no
-//! kine can use.
+//! The order is: convert, rename, compare. No kine can write to the renamed table, so if that table still has exactly the rows that were
+//! converted, no write is lost. Otherwise it gets its name back. An empty table takes its place, which no kine can use.
+//!
+//! PostgreSQL does all of it in one transaction. MySQL commits when it renames a table, and Group Replication refuses large transactions: there
+//! the format in `kine_head` says that the tables are not a store yet.
 
-use super::RETRY_AFTER;
+mod users;
+
 use super::address::Address;
-use super::connection::{Columns, Connection, Value, quick};
+use super::connection::{Columns, Connection, Value, quick, steadily};
 use super::failure::Failure;
 use super::fill::Filler;
 use crate::backend::files::go_kine::{KEPT, KineRow, Lives, RESERVE, TABLE, Unsound};
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use crate::backend::kept::Tally;
+use std::cell::Cell;
 
 /// Rows converted at a time: their values can have a megabyte each.
 const ROWS_MAX: i64 = 200;
-/// Time for a kine that was just stopped to count as gone.
-const LEAVES_WITHIN: Duration = Duration::from_secs(10);
 
-/// True if the database has a table with this name and this column.
-async fn has(
+/// Columns of kine's table, for `change`.
+macro_rules! columns {
+    () => {
+        "SELECT id, name, COALESCE(created, 0), COALESCE(deleted, 0), COALESCE(create_revision, 0),
+                COALESCE(prev_revision, 0), COALESCE(lease, 0), COALESCE(value, '') "
+    };
+}
+
+/// Summary of a takeover, for the log.
+pub struct Converted {
+    pub rows: u64,
+    pub revision: i64,
+}
+
+/// True if the schema in which tables are created has a table with this name and this column, also if the login has no right to read it.
+pub async fn has(
     connection: &mut Connection,
     address: &Address,
     table: &str,
     column: &str,
 ) -> Result<bool, Failure> {
-    let here = if connection.is_postgres() { "current_schema()" } else { "DATABASE()" };
-    let count = format!(
-        "SELECT COUNT(*) FROM information_schema.columns
-         WHERE table_schema = {here} AND table_name = '{table}' AND column_name = '{column}'"
-    );
+    let count = if connection.is_postgres() {
+        format!(
+            "SELECT COUNT(*) FROM pg_class t JOIN pg_namespace s ON s.oid = relnamespace JOIN pg_attribute ON attrelid = t.oid
+             WHERE nspname = current_schema() AND relname = '{table}' AND attname = '{column}'"
+        )
+    } else {
+        // MySQL hides the columns from such a login, but shows that the table has a counter, as kine's has in `id`.
+        let this = format!("table_schema = DATABASE() AND table_name = '{table}'");
+        format!(
+            "SELECT (SELECT COUNT(*) FROM information_schema.columns WHERE {this} AND column_name = '{column}')
+                  + (SELECT COUNT(auto_increment) FROM information_schema.tables WHERE {this} AND '{column}' = 'id')"
+        )
+    };
     Ok(quick(address, connection.count(&count)).await? > 0)
 }
 
@@ -42,16 +66,17 @@ pub async fn is_reserved(connection: &mut Connection, address: &Address) -> Resu
     has(connection, address, TABLE, "reserved").await
 }
 
-/// Keeps Go kines out of a database that is ours, and keeps the table that was converted.
+/// Keeps Go kines out of a database that is ours.
 pub async fn reserve(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
+    quick(address, connection.run(RESERVE.to_owned())).await?;
     if is_due(connection, address).await? {
-        refuse_second(connection, address).await?;
-        quick(address, connection.run(format!("ALTER TABLE {TABLE} RENAME TO {KEPT}"))).await?;
+        return Err(users::in_use(address, "it has just created its table"));
     }
-    quick(address, connection.run(RESERVE.to_owned())).await
+    Ok(())
 }
 
-async fn refuse_second(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
+/// Refuses a database in which the table of an earlier takeover may have the only copy of the data.
+pub async fn refuse_second(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     if has(connection, address, KEPT, "id").await? {
         let reason = format!(
             "it has a table {KEPT} from an earlier takeover; drop it, or rename it to {TABLE} if you need its data, and start again"
@@ -61,66 +86,81 @@ async fn refuse_second(connection: &mut Connection, address: &Address) -> Result
     Ok(())
 }
 
-/// Returns true if there is a table of a Go kine. No kine uses it then, and none can write to it until the transaction ends.
-pub async fn claim(connection: &mut Connection, address: &Address) -> Result<bool, Failure> {
-    refuse_second(connection, address).await?;
-    if !is_due(connection, address).await? {
-        return Ok(false);
+/// Refuses to begin an empty store in a schema of PostgreSQL that the endpoint does not name, while another schema has a Go kine's table or
+/// a store of this login. The default schema depends on the login and on its rights, so the data may be meant.
+pub async fn refuse_other_schema(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
+    const OTHER: &str = "SELECT nspname::text, relname::text, current_schema()::text
+         FROM pg_class t JOIN pg_namespace s ON s.oid = relnamespace JOIN pg_attribute ON attrelid = t.oid
+         WHERE nspname <> current_schema()
+           AND lower(btrim(split_part(current_setting('search_path'), ',', 1), ' \"')) <> lower(current_schema())
+           AND (relname = 'kine' AND attname = 'prev_revision'
+             OR relname = 'kine_head' AND attname = 'format' AND nspname = ANY(current_schemas(false))
+                AND pg_get_userbyid(relowner) = current_user)";
+    if !connection.is_postgres() {
+        return Ok(());
     }
-    // A kine looks for changes every second. Other sessions may be idle ones of a pooler, or of a person.
-    let users = if connection.is_postgres() {
-        "SELECT CONCAT(usename, ' at ', COALESCE(HOST(client_addr), 'a socket')) FROM pg_stat_activity
-         WHERE datname = current_database() AND pid <> pg_backend_pid() AND application_name <> 'kine-rs'
-           AND query LIKE '%kine%' AND (state <> 'idle' OR state_change > clock_timestamp() - INTERVAL '5 seconds')"
-    } else {
-        "SELECT CONCAT(user, ' at ', host) FROM information_schema.processlist
-         WHERE db = DATABASE() AND id <> CONNECTION_ID() AND COALESCE(info, '') NOT LIKE 'SELECT GET_LOCK%'
-           AND (command <> 'Sleep' OR time < 5)"
+    let mut reason = None;
+    let take = |row: &dyn Columns| {
+        let text = |at| row.bytes(at).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let (other, table, here) = (text(0)?, text(1)?, text(2)?);
+        reason = Some(format!(
+            "schema {here} has no store, but schema {other} has a table {table}. To use that data, add search_path={other} to the \
+             endpoint's parameters, with a login that owns the table. To begin an empty store, add search_path={here}"
+        ));
+        Ok(())
     };
-    let started = Instant::now();
-    loop {
-        if connection.is_postgres() {
-            // Otherwise a transaction always sees the sessions that it saw first.
-            quick(address, connection.run("SELECT pg_stat_clear_snapshot()".to_owned())).await?;
-        }
-        let mut found = BTreeSet::new();
-        let take = |row: &dyn Columns| {
-            found.insert(String::from_utf8_lossy(&row.bytes(0)?).into_owned());
-            Ok(())
-        };
-        quick(address, connection.query(users, &[], take)).await?;
-        if found.is_empty() {
-            break;
-        }
-        if started.elapsed() > LEAVES_WITHIN {
-            let found = found.into_iter().collect::<Vec<_>>().join(", ");
-            let reason = format!("a Go kine uses it ({found}); stop it everywhere and start again");
-            return Err(Failure::refused(address, reason));
-        }
-        tokio::time::sleep(RETRY_AFTER).await;
-    }
-    if connection.is_postgres() {
-        quick(address, connection.run(format!("LOCK TABLE {TABLE} IN EXCLUSIVE MODE"))).await?;
-    }
-    Ok(true)
+    quick(address, connection.query(OTHER, &[], take)).await?;
+    reason.map_or(Ok(()), |reason| Err(Failure::refused(address, reason)))
 }
 
-/// Converts the table that was claimed, in the transaction of the caller. There is nothing yet but the first batch.
-pub async fn convert(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
+/// Returns when the table of a Go kine can be converted: no kine uses it.
+pub async fn claim(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
+    refuse_second(connection, address).await?;
+    if connection.is_postgres() {
+        // A policy that would hide rows causes an error instead.
+        quick(address, connection.run("SET LOCAL row_security = off".to_owned())).await?;
+    }
+    users::wait_until_gone(connection, address).await
+}
+
+/// Converts the table that was claimed, and puts it out of the way. There is nothing yet but the first batch.
+pub async fn take_over(connection: &mut Connection, address: &Address) -> Result<Converted, Failure> {
+    let (converted, read) = convert(connection, address).await?;
+    quick(address, connection.run(format!("ALTER TABLE {TABLE} RENAME TO {KEPT}; {RESERVE}"))).await?;
+    if tally_kept(connection, address).await? != read {
+        undo(connection, address).await?;
+        return Err(users::in_use(address, "its table has changed during the takeover"));
+    }
+    Ok(converted)
+}
+
+/// Gives kine's table its name back, if a takeover that did not finish has renamed it.
+pub async fn undo(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
+    if has(connection, address, KEPT, "id").await? && !is_due(connection, address).await? {
+        let back = format!("DROP TABLE IF EXISTS {TABLE}; ALTER TABLE {KEPT} RENAME TO {TABLE}");
+        quick(address, connection.run(back)).await?;
+    }
+    Ok(())
+}
+
+/// Also returns the tally of all that was read.
+async fn convert(connection: &mut Connection, address: &Address) -> Result<(Converted, Tally), Failure> {
     const COMPACTED: &str = "SELECT COALESCE(MAX(prev_revision), 0) FROM kine WHERE name = 'compact_rev_key'";
-    let compacted = quick(address, connection.numbers(COMPACTED, &[])).await?;
+    let [compacted] = quick(address, connection.numbers(COMPACTED, &[])).await?.unwrap_or([0]);
     let unsound = |error: Unsound| Failure::refused(address, error.to_string());
-    let mut lives = Lives::since(compacted.map_or(0, |[revision]| revision));
+    let (mut lives, mut read) = (Lives::since(compacted), Tally::default());
+    read.add(&[compacted], &[]);
     let mut filler = Filler::new(connection, address);
-    let (mut last, mut count) = (0, 0);
+    let (mut last, mut rows) = (0, 0);
     loop {
-        let changes = quick(address, changes(filler.connection, last)).await?;
+        let changes = changes(filler.connection, address, last).await?;
         let Some(newest) = changes.last() else { break };
         last = newest.revision;
         for change in changes {
+            add(&mut read, &change);
             if let Some(row) = lives.apply(change).map_err(unsound)? {
                 filler.row(row).await?;
-                count += 1;
+                rows += 1;
             }
         }
     }
@@ -129,33 +169,59 @@ pub async fn convert(connection: &mut Connection, address: &Address) -> Result<(
         filler.record(record).await?;
     }
     filler.finish().await?;
-    tracing::info!(
-        rows = count,
-        revision,
-        "{address}: took over the data of a Go kine; its table is kept as {KEPT}"
-    );
-    Ok(())
+    Ok((Converted { rows, revision }, read))
 }
 
-async fn changes(connection: &mut Connection, after: i64) -> Result<Vec<KineRow>, sqlx::Error> {
-    const CHANGES: &str =
-        "SELECT id, name, COALESCE(created, 0), COALESCE(deleted, 0), COALESCE(create_revision, 0),
-                COALESCE(prev_revision, 0), COALESCE(lease, 0), COALESCE(value, '')
-         FROM kine WHERE id > ? ORDER BY id LIMIT ?";
-    let mut changes = Vec::new();
+async fn changes(
+    connection: &mut Connection,
+    address: &Address,
+    after: i64,
+) -> Result<Vec<KineRow>, Failure> {
+    const CHANGES: &str = concat!(columns!(), "FROM kine WHERE id > ? ORDER BY id LIMIT ?");
+    let (mut changes, count) = (Vec::new(), Cell::new(0));
     let take = |row: &dyn Columns| {
-        changes.push(KineRow {
-            revision: row.number(0)?,
-            name: row.bytes(1)?.to_vec(),
-            created: row.number(2)? != 0,
-            deleted: row.number(3)? != 0,
-            create_revision: row.number(4)?,
-            prev_revision: row.number(5)?,
-            lease: row.number(6)?,
-            value: row.bytes(7)?.to_vec(),
-        });
+        changes.push(change(row)?);
+        count.set(changes.len());
         Ok(())
     };
-    connection.query(CHANGES, &[Value::Number(after), Value::Number(ROWS_MAX)], take).await?;
+    let page = [Value::Number(after), Value::Number(ROWS_MAX)];
+    steadily(&count, address, connection.query(CHANGES, &page, take)).await?;
     Ok(changes)
+}
+
+/// The tally that `convert` would have of the renamed table.
+async fn tally_kept(connection: &mut Connection, address: &Address) -> Result<Tally, Failure> {
+    const ALL: &str = concat!(columns!(), "FROM kine_before_takeover WHERE id > 0");
+    let (mut tally, mut compacted, count) = (Tally::default(), 0, Cell::new(0));
+    let take = |row: &dyn Columns| {
+        let change = change(row)?;
+        if change.name == b"compact_rev_key" {
+            compacted = change.prev_revision.max(compacted);
+        }
+        add(&mut tally, &change);
+        count.update(|count| count + 1);
+        Ok(())
+    };
+    steadily(&count, address, connection.query(ALL, &[], take)).await?;
+    tally.add(&[compacted], &[]);
+    Ok(tally)
+}
+
+fn change(row: &dyn Columns) -> Result<KineRow, sqlx::Error> {
+    Ok(KineRow {
+        revision: row.number(0)?,
+        name: row.bytes(1)?.to_vec(),
+        created: row.number(2)? != 0,
+        deleted: row.number(3)? != 0,
+        create_revision: row.number(4)?,
+        prev_revision: row.number(5)?,
+        lease: row.number(6)?,
+        value: row.bytes(7)?.to_vec(),
+    })
+}
+
+fn add(tally: &mut Tally, change: &KineRow) {
+    let KineRow { revision, name, created, deleted, create_revision, prev_revision, lease, value } = change;
+    let numbers = [*revision, (*created).into(), (*deleted).into(), *create_revision, *prev_revision, *lease];
+    tally.add(&numbers, &[name, value]);
 }

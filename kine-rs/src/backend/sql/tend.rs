@@ -4,6 +4,10 @@
 //! The process with the lowest number is the keeper. It removes compacted rows soon after a compaction, and forgets old batches. The
 //! others would do the same much later, so nothing is left undone when the keeper dies. Two keepers do no harm.
 
+mod defragment;
+
+pub use defragment::Defragmenter;
+
 use super::address::Address;
 use super::connection::{Columns, Connection, Value, quick};
 use super::failure::Failure;

@@ -11,10 +11,11 @@ use super::failure::{Failure, Kind};
 use super::follow::Shared;
 use super::load::{self, Loaded, columns};
 use super::reader::{missing, pieces, values};
+use super::tend::Defragmenter;
 use super::{Place, REPORT_INTERVAL, RETRY_AFTER, schema};
 use crate::about::REQUEST_TIMEOUT;
 use crate::backend::interface::{
-    Appended, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, Ticket,
+    Appended, CommitError, Defragmentation, Event, Listener, Log, NotNow, ReadError, Rows, Size, Ticket,
 };
 use crate::batch::{Batch, LEVEL, Location, Row, Version};
 use crate::mvcc::image::ImageId;
@@ -45,6 +46,7 @@ pub struct Turns {
     last_ticket: u64,
     /// Compacted rows that are still to be removed.
     garbage: Vec<i64>,
+    defragmenter: Defragmenter,
 }
 
 struct Session {
@@ -104,6 +106,7 @@ impl Turns {
             outcome: None,
             last_ticket: 0,
             garbage: Vec::new(),
+            defragmenter: Defragmenter::default(),
         }
     }
 
@@ -364,12 +367,13 @@ impl Session {
             id: rand::random_range(1..i64::MAX),
             next_location: last.unwrap_or(self.at.next_location),
         };
-        let mut is_repeated = false;
+        let mut was_sent = false;
         loop {
+            let is_repeated = was_sent;
             let attempt = if batch.is_empty() {
                 self.confirm().await
             } else {
-                self.try_append(batch, place, is_repeated).await
+                self.try_append(batch, place, &mut was_sent).await
             };
             match attempt {
                 Ok(Outcome::Stored) => {
@@ -389,10 +393,14 @@ impl Session {
                 }
                 Err(failure) if matches!(failure.kind, Kind::Full | Kind::TooLarge) => {
                     (self.connection, self.is_locked) = (None, false);
+                    if is_repeated {
+                        // This attempt has stored nothing, but an earlier one may have.
+                        tracing::warn!("{failure}");
+                        return Ok(Outcome::Unknown);
+                    }
                     return Err(failure);
                 }
                 Err(failure) => {
-                    is_repeated = true;
                     if !self.wait_for_retry(&failure).await {
                         return Ok(Outcome::Unknown);
                     }
@@ -416,9 +424,10 @@ impl Session {
         &mut self,
         batch: &Batch,
         place: Place,
-        is_repeated: bool,
+        was_sent: &mut bool,
     ) -> Result<Outcome, Failure> {
         let mut connection = self.take_connection().await?;
+        let is_repeated = std::mem::replace(was_sent, true);
         let is_locked = std::mem::take(&mut self.is_locked);
         let wakes_as = (self.shared.peers.load(Ordering::Relaxed) > 0).then_some(self.shared.process);
         let appending = Appending { batch, place, after: self.at.id, is_locked, wakes_as };
@@ -525,21 +534,11 @@ impl Rows for Turns {
     }
 
     fn defragment(&mut self) -> Result<(), CommitError> {
-        let Self { runtime, session, .. } = self;
-        let defragment = async {
-            let mut connection = Connection::open(&session.address).await?;
-            let sql = if connection.is_postgres() { "VACUUM kine_rows" } else { "OPTIMIZE TABLE kine_rows" };
-            let done = async {
-                connection.run(sql.to_owned()).await?;
-                connection.size().await
-            };
-            done.await.map_err(|error| session.address.failure(error))
-        };
-        match runtime.block_on(defragment) {
-            Ok(size) => session.shared.allocated.store(size, Ordering::Relaxed),
-            Err(failure) => tracing::warn!("{failure}; unused space was not freed"),
-        }
-        Ok(())
+        unreachable!("it runs beside the driver")
+    }
+
+    fn defragment_beside(&mut self) -> Option<Defragmentation> {
+        Some(self.defragmenter.start(&self.session.address, &self.session.shared))
     }
 
     fn probe_space(&mut self) -> Result<(), CommitError> {

@@ -36,7 +36,7 @@ pub enum HashError {
     Lost(#[from] PinLost),
 }
 
-/// The hash of all rows that `hasher` takes. Blocks; `pin` was given before its state was loaded.
+/// The hash of all rows that `hasher` takes, or an error if one is missing. Blocks; `pin` was given before its state was loaded.
 pub fn hash(mut hasher: Hasher, pin: &Pin, reader: &dyn RowReader) -> Result<u32, HashError> {
     let mut from = Some(ScanFrom::Revision(0));
     while let Some(start) = from.take() {
@@ -45,6 +45,7 @@ pub fn hash(mut hasher: Hasher, pin: &Pin, reader: &dyn RowReader) -> Result<u32
             from = hasher.row(&row).then_some(ScanFrom::Location(row.version.location + 1));
         })?;
     }
+    hasher.check()?;
     Ok(hasher.finish())
 }
 

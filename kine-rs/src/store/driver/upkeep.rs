@@ -5,12 +5,13 @@
 use super::indexer::Indexer;
 use super::sweep::{Pace, Progress};
 use super::{Driver, Load, answer};
-use crate::backend::interface::{CommitError, Storage};
+use crate::backend::interface::{CommitError, DefragmentError, Storage};
 use crate::batch::Location;
 use crate::invariant::enforce_in_tests;
 use crate::mvcc::Garbage;
 use crate::mvcc::image::ImageId;
 use crate::os::fatal::stop_process;
+use crate::os::park::block_on;
 use crate::threshold::Threshold;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -173,12 +174,31 @@ impl Driver {
             reply.send(self.storage.size()).ok();
         }
         let waiting = std::mem::take(&mut self.work.defragmentations);
-        if !waiting.is_empty() {
-            self.settle(|storage| storage.defragment().map(|()| false));
-            self.measure();
-            for reply in waiting {
-                reply.send(()).ok();
+        if waiting.is_empty() {
+            return;
+        }
+        let running = self.storage.defragment_beside().unwrap_or_else(|| {
+            let done = match self.storage.defragment() {
+                Ok(()) => Ok(self.storage.size()),
+                Err(CommitError::Fatal(error)) => stop_process(&error),
+                Err(error) => Err(DefragmentError(error.to_string())),
+            };
+            Box::pin(std::future::ready(done))
+        });
+        let gauges = self.gauges.clone();
+        let answer = async move {
+            match running.await {
+                Ok(size) => {
+                    gauges.allocated.store(size.allocated, Ordering::Relaxed);
+                    waiting.into_iter().for_each(|reply| drop(reply.send(())));
+                }
+                // The clients get an error, because their channels are closed.
+                Err(error) => tracing::warn!("{error}"),
             }
+        };
+        match &self.runtime {
+            Some(runtime) => drop(runtime.spawn(answer)),
+            None => drop(block_on(answer, None)),
         }
     }
 
