@@ -354,7 +354,7 @@ impl Store {
     }
 
     pub async fn defragment(&self) -> Result<(), ProposeError> {
-        self.ask(|reply| Request::Defragment { reply }).await
+        Ok(self.ask(|reply| Request::Defragment { reply }).await??)
     }
 
     /// The newest view, with its rows held back from compaction while the pin is, for at most `held_max` if that is given.

@@ -304,6 +304,29 @@ impl Database {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
+    /// Statements that make a copy of a database's tables, from the server's own program for that.
+    ///
+    /// # Errors
+    /// When the program fails.
+    pub fn dump(&self, database: &str) -> Result<String> {
+        let (program, arguments) = match self.engine {
+            Engine::Postgres | Engine::Postgres18 => ("pg_dump", "-Upostgres --inserts"),
+            Engine::Mariadb => ("mariadb-dump", "--no-defaults -utcp --hex-blob --single-transaction"),
+            Engine::Mysql => ("mysqldump", "--no-defaults -utcp --hex-blob --single-transaction"),
+        };
+        let mut command = Command::new(self.engine.program(program)?);
+        command.args(arguments.split(' ')).args([
+            "--host=127.0.0.1",
+            &format!("--port={}", self.port),
+            database,
+        ]);
+        let output = command.output().context(program)?;
+        if !output.status.success() {
+            bail!("{}", String::from_utf8_lossy(&output.stderr));
+        }
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
     pub fn engine(&self) -> Engine {
         self.engine
     }

@@ -7,6 +7,7 @@ use proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, Ran
 use rustix::process::Signal;
 use testkit::database::{Database, Durable, Engine};
 use testkit::server::Server;
+use testkit::wait::until_async;
 use tokio::time::sleep;
 use tonic::Code;
 
@@ -112,6 +113,30 @@ async fn a_write_whose_traces_are_gone_has_an_unknown_outcome() {
     }
 }
 
+/// The first attempt is stored and its answer is lost. The second one meets a full disk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_took_effect_is_not_refused_for_lack_of_space() {
+    for engine in Engine::each() {
+        let database = Database::shared(engine);
+        let proxy = Proxy::before(database.port()).await;
+        let proxied =
+            database.endpoint_of("repeated").replace(&database.port().to_string(), &proxy.port.to_string());
+        let server = Server::start(flavor(engine), on(&proxied)).await.unwrap();
+        let mut client = kv(&server).await;
+        client.put(put("a")).await.unwrap();
+        proxy.close(true);
+        proxy.cut();
+        let waiting = tokio::spawn(async move { client.put(put("b")).await });
+        let is_stored = || database.sql("repeated", "SELECT COUNT(*) FROM kine_rows").unwrap() == "2";
+        until_async("the first attempt", async || is_stored().then_some(())).await;
+        database.sql("repeated", full_disk(engine).0).unwrap();
+        proxy.close(false);
+        if let Err(status) = waiting.await.unwrap() {
+            assert_eq!(status.code(), Code::Unavailable, "{engine:?}: {status}");
+        }
+    }
+}
+
 /// A transaction that reads a value is the first to notice.
 #[tokio::test]
 async fn a_session_that_the_database_has_ended_costs_no_transaction() {
@@ -200,12 +225,12 @@ async fn errors_that_pass_are_tried_again_and_the_write_takes_effect_once() {
     }
 }
 
-#[tokio::test]
-async fn a_full_disk_refuses_writes_until_it_has_space() {
+/// Statements after which every batch fails as on a full disk, and those that end it.
+fn full_disk(engine: Engine) -> (&'static str, &'static str) {
     let of_postgres = (
         "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$
          BEGIN RAISE EXCEPTION 'could not extend file' USING ERRCODE = '53100'; END $$;
-         CREATE TRIGGER fail BEFORE INSERT ON kine_batches FOR EACH ROW EXECUTE FUNCTION fail()",
+         CREATE TRIGGER fail BEFORE INSERT ON kine_batches FOR EACH STATEMENT EXECUTE FUNCTION fail()",
         "DROP TRIGGER fail ON kine_batches",
     );
     let of_mysql = (
@@ -213,8 +238,13 @@ async fn a_full_disk_refuses_writes_until_it_has_space() {
          SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114, MESSAGE_TEXT = 'The table is full'",
         "DROP TRIGGER fail",
     );
+    if engine.is_postgres() { of_postgres } else { of_mysql }
+}
+
+#[tokio::test]
+async fn a_full_disk_refuses_writes_until_it_has_space() {
     for engine in Engine::each() {
-        let (begin, end) = if engine.is_postgres() { of_postgres } else { of_mysql };
+        let (begin, end) = full_disk(engine);
         let database = Database::shared(engine);
         let server = Server::start(flavor(engine), on(&database.endpoint_of("full"))).await.unwrap();
         let mut kv = kv(&server).await;
@@ -238,7 +268,9 @@ async fn a_full_disk_refuses_writes_until_it_has_space() {
 async fn a_database_that_refuses_a_process_is_waited_for() {
     let password = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(password.path(), "hunter2\n").unwrap();
-    let (postgres, mariadb) = (Database::shared(Engine::Postgres), Database::shared(Engine::Mariadb));
+    let postgres = Database::shared(Engine::Postgres);
+    // A server of its own, because all of it becomes read-only.
+    let mariadb = &Database::start(Engine::Mariadb, Durable::No).unwrap();
     // As the owner of a database, because nothing is refused to an administrator.
     let owned = |name: &str| {
         let create =

@@ -2,10 +2,13 @@
 
 mod endpoints;
 mod faults;
+mod fixtures;
 mod proxy;
 mod refusals;
 mod restore;
+mod switchover;
 mod takeover;
+mod upkeep;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! A proxy that cuts connections in the middle of a commit: the database carries out a statement, and its answer is lost.
+//! A proxy that cuts connections in the middle of a commit: the database carries out a statement, and its answer is lost. It can also
+//! lead new connections to another server.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
 
 use tokio::io::{AsyncReadExt, copy};
 use tokio::net::{TcpListener, TcpStream};
@@ -12,6 +13,7 @@ pub struct Proxy {
     cut: watch::Sender<()>,
     lost: Arc<AtomicUsize>,
     is_closed: Arc<AtomicBool>,
+    database: Arc<AtomicU16>,
 }
 
 impl Proxy {
@@ -23,16 +25,28 @@ impl Proxy {
         let (cuts, answers_lost) = (cut.clone(), Arc::clone(&lost));
         let is_closed = Arc::new(AtomicBool::new(false));
         let refuses = Arc::clone(&is_closed);
+        let database = Arc::new(AtomicU16::new(database));
+        let target = Arc::clone(&database);
         tokio::spawn(async move {
             loop {
                 let (client, _) = listener.accept().await.unwrap();
                 if refuses.load(Ordering::Relaxed) {
                     continue;
                 }
-                tokio::spawn(pass(client, database, cuts.subscribe(), Arc::clone(&answers_lost)));
+                tokio::spawn(pass(
+                    client,
+                    target.load(Ordering::Relaxed),
+                    cuts.subscribe(),
+                    Arc::clone(&answers_lost),
+                ));
             }
         });
-        Proxy { port, cut, lost, is_closed }
+        Proxy { port, cut, lost, is_closed, database }
+    }
+
+    /// Passes new connections on to another port. The others stay as they are.
+    pub fn lead_to(&self, database: u16) {
+        self.database.store(database, Ordering::Relaxed);
     }
 
     /// Cuts every connection as soon as the database has answered its next statement.

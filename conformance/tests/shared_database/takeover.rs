@@ -1,5 +1,7 @@
 //! The first start on a database of a Go kine takes over its data.
 
+mod hazards;
+
 use std::process::Command;
 
 use proto::etcdserverpb::RangeRequest;
@@ -29,9 +31,17 @@ fn types(engine: Engine) -> [Types; 2] {
     }
 }
 
+fn empty_table(engine: Engine, (id, revision, name): Types) -> String {
+    let blob = if engine.is_postgres() { "BYTEA" } else { "MEDIUMBLOB" };
+    format!(
+        "CREATE TABLE kine (id {id} PRIMARY KEY, name {name}, created INTEGER, deleted INTEGER, create_revision {revision},
+         prev_revision {revision}, lease INTEGER, value {blob}, old_value {blob});\n"
+    )
+}
+
 /// Rows that a real kine 0.16.4 wrote, in a table as kine makes it in this kind of database. Neither of them has names with every
 /// byte.
-fn kines_table(engine: Engine, (id, revision, name): Types) -> String {
+fn kines_table(engine: Engine, types: Types) -> String {
     let recorded = |suffix: &str| {
         let path = format!("{}/go-kine/0.16.4{suffix}.gz", env!("CARGO_MANIFEST_DIR"));
         let unzipped = Command::new("gzip").args(["-dc", &path]).output().unwrap();
@@ -42,11 +52,7 @@ fn kines_table(engine: Engine, (id, revision, name): Types) -> String {
     let file = dir.path().join("state.db");
     std::fs::write(&file, recorded(".db")).unwrap();
     std::fs::write(dir.path().join("state.db-wal"), recorded(".db-wal")).unwrap();
-    let blob = if engine.is_postgres() { "BYTEA" } else { "MEDIUMBLOB" };
-    let mut statements = format!(
-        "CREATE TABLE kine (id {id} PRIMARY KEY, name {name}, created INTEGER, deleted INTEGER, create_revision {revision},
-         prev_revision {revision}, lease INTEGER, value {blob}, old_value {blob});\n"
-    );
+    let mut statements = empty_table(engine, types);
     let connection = rusqlite::Connection::open(&file).unwrap();
     let mut select = connection
         .prepare(

@@ -19,6 +19,7 @@ mod follow;
 mod health;
 mod leases;
 mod load;
+mod proof;
 mod reader;
 mod relay;
 mod schema;
@@ -111,15 +112,15 @@ pub fn open(Options { address, health }: &Options) -> Result<Opened, Failure> {
     let address = Arc::new(address.clone());
     let Started { identity, loaded: Loaded { state, place }, size } =
         handle.block_on(start(&address, health))?;
-    let shared = Arc::new(Shared::new(place.seq, size, health.clone()));
+    let shared = Arc::new(Shared::new(place, identity.cluster_id, size, health.clone()));
     handle.spawn(follow::run(address.clone(), shared.clone()));
     handle.spawn(tend::run(address.clone(), shared.clone()));
     let reads: Arc<dyn ReadOrder> = shared.clone();
     let metrics = shared.metrics.clone();
-    let leases = Leases::start(address.clone(), &handle);
+    let leases = Leases::start(address.clone(), shared.clone(), &handle);
     Ok(Opened {
-        storage: Box::new(Turns::new(address.clone(), shared, place, identity.term.get())),
-        reader: Arc::new(Reader::new(address, background, metrics.clone())),
+        storage: Box::new(Turns::new(address.clone(), shared.clone(), place, identity.term.get())),
+        reader: Arc::new(Reader::new(address, background, shared)),
         state,
         identity,
         images: None,

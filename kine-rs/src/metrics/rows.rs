@@ -288,7 +288,7 @@ impl crate::backend::interface::Rows for MeasuredStorage {
 
     fn defragment_beside(&mut self) -> Option<crate::backend::interface::Defragmentation> {
         let (running, started) = (self.storage.defragment_beside()?, Instant::now());
-        let (metrics, slow) = (self.metrics.clone(), self.slow.clone());
+        let (metrics, slow) = (self.metrics.clone(), self.slow);
         metrics.rows.defragments.inc();
         Some(Box::pin(async move {
             let result = running.await;

@@ -78,7 +78,7 @@ enum Load {
 
 /// A request that is served also while the log takes no batch, as on a leader that was cut off.
 pub enum Request {
-    Defragment { reply: oneshot::Sender<()> },
+    Defragment { reply: oneshot::Sender<Result<(), ApplyError>> },
     Size { reply: oneshot::Sender<Size> },
     SweptSize { reply: oneshot::Sender<Size> },
 }
@@ -127,7 +127,7 @@ pub struct Work {
     /// Compactions that wait for the removal of their rows.
     waiting: Vec<(oneshot::Sender<Outcome>, WriteReply)>,
     /// Defragmentations that wait until no garbage is left.
-    defragmentations: Vec<oneshot::Sender<()>>,
+    defragmentations: Vec<oneshot::Sender<Result<(), ApplyError>>>,
     /// Questions for the size that wait until no garbage is left.
     swept_sizes: Vec<oneshot::Sender<Size>>,
     /// When the compaction came that is being swept.

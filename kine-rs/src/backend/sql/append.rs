@@ -6,6 +6,7 @@
 
 use super::Place;
 use super::connection::{Connection, now, push_bytes};
+use super::proof::is_read_only;
 use crate::batch::{Batch, Record, StoredRecord};
 use crate::threshold::Threshold;
 use bytes::Bytes;
@@ -78,7 +79,8 @@ impl Changes {
     }
 }
 
-/// Returns false if another process has appended since the batch `after`: nothing was stored then.
+/// Returns false if another process has appended since the batch `after`, or a MySQL server is read-only but lets this login write:
+/// nothing was stored then.
 pub async fn append(connection: &mut Connection, appending: &Appending<'_>) -> Result<bool, Error> {
     match connection {
         Connection::Postgres(connection) => to_postgres(connection, appending).await,
@@ -211,6 +213,9 @@ fn texts(connection: &Connection, appending: &Appending<'_>) -> Vec<String> {
     // Without a value for `seq` the statement fails, and with it all that follow.
     text.push("INSERT INTO kine_batches (seq,id,next_location,effects) SELECT CASE WHEN id=");
     text.number(*after);
+    if !is_postgres {
+        text.push(concat!(" AND NOT ", is_read_only!(mysql)));
+    }
     text.push(" THEN seq+1 END,");
     text.number(place.id);
     text.push(",");

@@ -346,17 +346,6 @@ impl Connection {
         }
     }
 
-    /// The database's clock, in milliseconds since 1970.
-    pub async fn now(&mut self) -> Result<i64, Error> {
-        let sql = if self.is_postgres() {
-            concat!("SELECT ", now!(postgres))
-        } else {
-            concat!("SELECT ", now!(mysql))
-        };
-        let [now] = self.numbers(sql, &[]).await?.ok_or(Error::RowNotFound)?;
-        Ok(now)
-    }
-
     /// Bytes that the tables take, with what is unused in them.
     pub async fn size(&mut self) -> Result<u64, Error> {
         let sql = if self.is_postgres() {

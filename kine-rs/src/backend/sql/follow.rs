@@ -6,7 +6,8 @@ use super::address::{Address, Login};
 use super::connection::{Connection, quick};
 use super::failure::Failure;
 use super::health::Health;
-use super::{RETRY_AFTER, load};
+use super::leases::Disturbances;
+use super::{Place, RETRY_AFTER, proof};
 use crate::backend::interface::{Listener, ReadOrder};
 use crate::metrics::database::Database;
 use sqlx::Executor;
@@ -36,34 +37,44 @@ pub struct Shared {
     pub peers: AtomicUsize,
     /// Size of the tables in bytes.
     pub allocated: AtomicU64,
+    pub cluster_id: u64,
+    pub disturbances: Disturbances,
+    /// The last batch that the driver has appended or taken in. Every view has only rows up to it.
+    known: Mutex<Place>,
     /// The last batch that is published here.
     published: AtomicI64,
     /// The last batch that was seen in the database.
     seen: AtomicI64,
-    /// The order does not continue what this process knows: the driver has to find out more.
+    /// A proof has failed: the driver has to connect anew, and find out more.
     is_doubtful: AtomicBool,
     /// Number of the last linearizable read.
     asked: AtomicU64,
     /// Reads that wait for the driver, each with the batch that it needs.
     waiting: Mutex<VecDeque<(u64, i64)>>,
     look: Notify,
+    /// The connection for notifications may lead to a server that is no longer the primary.
+    listen_anew: Notify,
     health: Health,
     pub metrics: Arc<Database>,
 }
 
 impl Shared {
-    pub fn new(seq: i64, allocated: u64, health: Health) -> Self {
+    pub fn new(place: Place, cluster_id: u64, allocated: u64, health: Health) -> Self {
         Shared {
             listener: OnceLock::new(),
             process: rand::random_range(1..i64::MAX),
             peers: AtomicUsize::new(0),
             allocated: AtomicU64::new(allocated),
-            published: AtomicI64::new(seq),
-            seen: AtomicI64::new(seq),
+            cluster_id,
+            disturbances: Disturbances::default(),
+            known: Mutex::new(place),
+            published: AtomicI64::new(place.seq),
+            seen: AtomicI64::new(place.seq),
             is_doubtful: AtomicBool::new(false),
             asked: AtomicU64::new(0),
             waiting: Mutex::default(),
             look: Notify::new(),
+            listen_anew: Notify::new(),
             health,
             metrics: Arc::default(),
         }
@@ -82,9 +93,41 @@ impl Shared {
         self.published.load(Ordering::Acquire)
     }
 
-    /// True if there are batches after `seq`, or something is wrong with the order.
-    pub fn has_news(&self, seq: i64) -> bool {
-        self.seen.load(Ordering::Acquire) > seq || self.is_doubtful.swap(false, Ordering::AcqRel)
+    pub fn known(&self) -> Place {
+        *self.known.lock().expect("no holder of the place panics")
+    }
+
+    pub fn set_known(&self, place: Place) {
+        *self.known.lock().expect("no holder of the place panics") = place;
+    }
+
+    pub fn seen(&self) -> i64 {
+        self.seen.load(Ordering::Acquire)
+    }
+
+    /// Tells the driver that batches up to `seq` exist.
+    pub fn saw(&self, seq: i64) {
+        if self.seen.fetch_max(seq, Ordering::AcqRel) < seq {
+            self.wake();
+        }
+    }
+
+    /// Forgets batches after `seq`, which the driver did not find. If they exist, the next look finds them again.
+    pub fn unsee(&self, seq: i64) {
+        self.seen.store(seq, Ordering::Release);
+        self.look.notify_one();
+    }
+
+    /// Reports a connection that does not lead to the newest commit. The others may not either.
+    pub fn doubt(&self) {
+        self.disturbances.note();
+        self.listen_anew.notify_waiters();
+        self.is_doubtful.store(true, Ordering::Release);
+        self.wake();
+    }
+
+    pub fn take_doubt(&self) -> bool {
+        self.is_doubtful.swap(false, Ordering::AcqRel)
     }
 
     /// The last read that can be answered once the batch `seq` is published.
@@ -103,14 +146,10 @@ impl Shared {
         }
     }
 
-    /// Notes for the driver that batches up to `seq` exist. Answers the reads up to `number` once the driver has published that batch.
+    /// Answers the reads up to `number` once the driver has published the batch `seq`.
     fn found(&self, seq: i64, published: i64, number: Option<u64>) {
-        self.seen.fetch_max(seq, Ordering::AcqRel);
         if seq > published {
             self.health.is_behind();
-        }
-        if seq < published {
-            self.is_doubtful.store(true, Ordering::Release);
         }
         if seq == published
             && let (Some(number), Some(listener)) = (number, self.listener.get())
@@ -136,7 +175,7 @@ impl ReadOrder for Shared {
 /// Looks at the order until the store is closed.
 pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
     let mut connection = None;
-    let (mut answered, mut pause) = (0, LOOK_RARELY);
+    let (mut answered, mut pause, mut has_failed) = (0, LOOK_RARELY, false);
     let has_notifications = Arc::new(AtomicBool::new(false));
     if address.has_notifications() {
         tokio::spawn(listen(address.clone(), shared.clone(), has_notifications.clone()));
@@ -150,9 +189,10 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
         let published = shared.published();
         let asked = shared.asked.load(Ordering::Acquire);
         shared.health.asked();
-        match newest(&address, &mut connection).await {
+        match newest(&address, &shared, &mut connection).await {
             Ok(seq) => {
                 shared.health.answered();
+                has_failed = false;
                 let is_alone = shared.peers.load(Ordering::Relaxed) == 0;
                 let is_told = is_alone || has_notifications.load(Ordering::Relaxed);
                 let longest = if is_told { LOOK_RARELY } else { LOOK_OFTEN };
@@ -164,6 +204,10 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
             }
             Err(error) => {
                 shared.health.failed(&error);
+                // One failure may be no more than an idle session that the server has ended.
+                if std::mem::replace(&mut has_failed, true) {
+                    shared.disturbances.note();
+                }
                 tracing::debug!(%error, "the order of batches cannot be read");
                 connection = None;
                 tokio::time::sleep(RETRY_AFTER).await;
@@ -172,19 +216,26 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
     }
 }
 
-async fn newest(address: &Address, connection: &mut Option<Connection>) -> Result<i64, Failure> {
+async fn newest(
+    address: &Address,
+    shared: &Shared,
+    connection: &mut Option<Connection>,
+) -> Result<i64, Failure> {
     let connection = match connection {
         Some(connection) => connection,
         None => connection.insert(Connection::open(address).await?),
     };
-    Ok(quick(address, load::newest(connection)).await?.seq)
+    Ok(proof::prove_order(connection, address, shared).await?.newest.seq)
 }
 
 /// Wakes `run` when another process has appended.
 async fn listen(address: Arc<Address>, shared: Arc<Shared>, has_notifications: Arc<AtomicBool>) {
     loop {
-        if let Err(error) = pass_on(&address, &shared, &has_notifications).await {
-            tracing::debug!("notifications ended: {error}");
+        tokio::select! {
+            ended = pass_on(&address, &shared, &has_notifications) => if let Err(error) = ended {
+                tracing::debug!("notifications ended: {error}");
+            },
+            () = shared.listen_anew.notified() => {}
         }
         has_notifications.store(false, Ordering::Relaxed);
         // Notifications that were sent meanwhile are lost.

@@ -4,10 +4,15 @@
 //! renewed, or granted anew, meanwhile. A row that is marked as over can't be renewed any more, so a renewal that was acknowledged
 //! always counts.
 
-use super::RETRY_AFTER;
+mod disturbances;
+
+pub use disturbances::Disturbances;
+
 use super::address::Address;
 use super::connection::{Columns, Connection, Idle, quick};
 use super::failure::Failure;
+use super::follow::Shared;
+use super::{RETRY_AFTER, proof};
 use crate::about::REQUEST_TIMEOUT;
 use crate::backend::interface::{Deadlines, Unreachable};
 use futures::FutureExt;
@@ -45,9 +50,9 @@ impl Question {
 }
 
 impl Leases {
-    pub fn start(address: Arc<Address>, runtime: &tokio::runtime::Handle) -> Self {
+    pub fn start(address: Arc<Address>, shared: Arc<Shared>, runtime: &tokio::runtime::Handle) -> Self {
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
-        runtime.spawn(run(address, received));
+        runtime.spawn(run(address, shared, received));
         Leases { requests }
     }
 
@@ -78,24 +83,28 @@ impl Deadlines for Leases {
 
 /// Answers all waiting requests together, with a few statements. During an outage it tries again, once at least; after `REQUEST_TIMEOUT` the
 /// requests are dropped, and their senders get an error.
-async fn run(address: Arc<Address>, mut requests: mpsc::Receiver<Request>) {
+async fn run(address: Arc<Address>, shared: Arc<Shared>, mut requests: mpsc::Receiver<Request>) {
     let mut idle = None;
     let mut waiting = Vec::new();
     while requests.recv_many(&mut waiting, REQUESTS_MAX).await > 0 {
         let questions: Vec<Question> = waiting.iter().map(|request| request.question).collect();
         let (started, mut is_first) = (Instant::now(), true);
         let left = loop {
-            match ask(&address, &mut idle, &questions).await {
+            match ask(&address, &shared, &mut idle, &questions).await {
                 Ok(left) => break Some(left),
                 Err(error) => {
                     tracing::debug!(%error, "leases cannot be renewed");
-                    if !std::mem::take(&mut is_first) && started.elapsed() >= REQUEST_TIMEOUT {
-                        break None;
+                    if !std::mem::take(&mut is_first) {
+                        shared.disturbances.note();
+                        if started.elapsed() >= REQUEST_TIMEOUT {
+                            break None;
+                        }
                     }
                     tokio::time::sleep(RETRY_AFTER).await;
                 }
             }
         };
+        shared.disturbances.waited(started);
         for Request { question, answer } in waiting.drain(..) {
             if let Some(left) = &left {
                 // Nobody waits for it any more.
@@ -108,17 +117,19 @@ async fn run(address: Arc<Address>, mut requests: mpsc::Receiver<Request>) {
 /// Time left of all leases that are not over, after what was asked for was done.
 async fn ask(
     address: &Address,
+    shared: &Shared,
     idle: &mut Option<Idle>,
     questions: &[Question],
 ) -> Result<HashMap<i64, Duration>, Failure> {
     let mut connection = Connection::from_idle(idle.take(), address).await?;
-    let now = quick(address, connection.now()).await?;
+    let now = proof::prove(&mut connection, address, shared).await?.now;
+    let graces = graces(shared, questions);
     let (mut renewed, mut ended) = (HashMap::new(), Vec::new());
     for question in questions {
         match *question {
             Question::Renew { id, ttl_seconds } => drop(renewed.insert(id, now + ttl_seconds * 1000)),
-            Question::End { id } => ended.push(id),
-            Question::Left { .. } => {}
+            Question::End { id } if !graces.contains_key(&id) => ended.push(id),
+            Question::End { .. } | Question::Left { .. } => {}
         }
     }
     if !renewed.is_empty() {
@@ -132,7 +143,8 @@ async fn ask(
     let mut left = HashMap::new();
     let take = |row: &dyn Columns| {
         let millis = u64::try_from(row.number(1)? - now).unwrap_or(0);
-        left.insert(row.number(0)?, Duration::from_millis(millis));
+        let id = row.number(0)?;
+        left.insert(id, Duration::from_millis(millis).max(graces.get(&id).copied().unwrap_or_default()));
         Ok(())
     };
     let ids: Vec<i64> = questions.iter().map(|question| question.id()).collect();
@@ -140,6 +152,22 @@ async fn ask(
     quick(address, connection.query_among(LEFT, &ids, take)).await?;
     *idle = Some(connection.into());
     Ok(left)
+}
+
+/// Leases that must not end yet because of a disturbance, with the time for which that holds.
+fn graces(shared: &Shared, questions: &[Question]) -> HashMap<i64, Duration> {
+    let Some(listener) = shared.listener.get() else { return HashMap::new() };
+    if shared.disturbances.grace(Duration::MAX).is_zero() {
+        return HashMap::new();
+    }
+    let (view, _) = (listener.pin)();
+    let grace =
+        |id: i64| Some((id, shared.disturbances.grace(Duration::from_secs(view.lease(id)?.ttl as u64))));
+    questions
+        .iter()
+        .filter_map(|question| grace(question.id()))
+        .filter(|(_, grace)| !grace.is_zero())
+        .collect()
 }
 
 /// Gives leases a new deadline, but not those that are over.

@@ -1,22 +1,24 @@
-//! Reading rows beside the driver, on a few connections that are kept.
+//! Reading rows beside the driver, on a few connections that are kept. No result is used without a `proof` of its connection.
 
 use super::address::Address;
 use super::connection::{Columns, Connection, Idle, Value, quick};
 use super::failure::Failure;
+use super::follow::Shared;
 use super::load::{self, columns};
+use super::proof::{Sight, prove};
 use super::{Background, RETRY_AFTER};
 use crate::about::REQUEST_TIMEOUT;
 use crate::backend::interface::{ReadError, RowReader, ScanFrom};
-use crate::batch::{Location, Row, RowRef, Version};
-use crate::metrics::database::Database;
+use crate::batch::{Location, Record, Row, RowRef, Version};
 use crate::threshold::Threshold;
 use bytes::Bytes;
 use sqlx::Error;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
+use tokio::sync::Semaphore;
 
-/// Idle connections kept. More are opened when more threads read at once, whose number the runtime bounds.
-const IDLE_MAX: usize = 4;
+/// Connections for reads. Further threads wait for one.
+const CONNECTIONS_MAX: usize = 4;
 /// Rows and bytes of values that one statement reads.
 const ROWS_MAX: Threshold = Threshold::new(1000, 32);
 const BYTES_MAX: Threshold = Threshold::new(8 << 20, 8 << 10);
@@ -24,29 +26,61 @@ const BYTES_MAX: Threshold = Threshold::new(8 << 20, 8 << 10);
 pub struct Reader {
     address: Arc<Address>,
     idle: Mutex<Vec<Idle>>,
+    connections: Semaphore,
     background: Arc<Background>,
-    metrics: Arc<Database>,
+    shared: Arc<Shared>,
 }
 
 impl Reader {
-    pub fn new(address: Arc<Address>, background: Arc<Background>, metrics: Arc<Database>) -> Self {
-        Reader { address, idle: Mutex::default(), background, metrics }
+    pub fn new(address: Arc<Address>, background: Arc<Background>, shared: Arc<Shared>) -> Self {
+        Reader {
+            address,
+            idle: Mutex::default(),
+            connections: Semaphore::new(CONNECTIONS_MAX),
+            background,
+            shared,
+        }
+    }
+
+    /// Reads in one transaction that begins with the proof. So a proxy sends all statements to one server, and compaction removes no row
+    /// between them. A scan needs that, because it can't tell whether a row is missing.
+    fn in_one_view<T>(
+        &self,
+        mut scan: impl AsyncFnMut(&mut Connection, &Sight) -> Result<T, Error>,
+    ) -> Result<T, ReadError> {
+        let Reader { address, shared, .. } = self;
+        self.read(async |connection| {
+            let begin = if connection.is_postgres() {
+                "START TRANSACTION ISOLATION LEVEL REPEATABLE READ"
+            } else {
+                "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; START TRANSACTION"
+            };
+            quick(address, connection.run(begin.to_owned())).await?;
+            let sight = prove(connection, address, shared).await?;
+            let found = quick(address, scan(connection, &sight)).await?;
+            quick(address, connection.run("COMMIT".to_owned())).await?;
+            Ok(found)
+        })
     }
 
     /// Reads, and does it again on a new connection while the database is away: once at least, because a connection that was cut
     /// without a word is noticed only by the time limit.
     fn read<T>(
         &self,
-        mut read: impl AsyncFnMut(&mut Connection) -> Result<T, Error>,
+        mut read: impl AsyncFnMut(&mut Connection) -> Result<T, Failure>,
     ) -> Result<T, ReadError> {
         let started = Instant::now();
         let mut attempt = async || {
+            let _permit = self.connections.acquire().await.expect("the semaphore is never closed");
             let idle = self.idle().pop();
             let mut connection = Connection::from_idle(idle, &self.address).await?;
-            let result = quick(&self.address, read(&mut connection)).await?;
-            Ok::<_, Failure>((connection, result))
+            let result = read(&mut connection).await?;
+            let mut idle = self.idle();
+            idle.push(connection.into());
+            self.shared.metrics.idle_connections.set(idle.len() as i64);
+            Ok::<_, Failure>(result)
         };
-        let (connection, result) = self.background.handle().block_on(async {
+        self.background.handle().block_on(async {
             let mut is_first = true;
             loop {
                 match attempt().await {
@@ -61,13 +95,21 @@ impl Reader {
                     outcome => return outcome.map_err(|failure| ReadError::Io(failure.to_string())),
                 }
             }
-        })?;
-        let mut idle = self.idle();
-        if idle.len() < IDLE_MAX {
-            idle.push(connection.into());
-        }
-        self.metrics.idle_connections.set(idle.len() as i64);
-        Ok(result)
+        })
+    }
+
+    /// True if another process has compacted, and the published state does not show it yet.
+    async fn is_compacted_unseen(&self, connection: &mut Connection, sight: &Sight) -> Result<bool, Error> {
+        let is_behind = sight.newest.seq > self.shared.published();
+        let Some(listener) = self.shared.listener.get().filter(|_| is_behind) else { return Ok(false) };
+        let (record, mut compacted) = (Record::CompactRevision(0).to_stored(), i64::MIN);
+        let take = |row: &dyn Columns| {
+            compacted = row.bytes(0)?.as_ref().try_into().map_or(i64::MIN, i64::from_be_bytes);
+            Ok(())
+        };
+        let name = [Value::Number(record.bucket), Value::Bytes(&record.key)];
+        connection.query("SELECT value FROM kine_records WHERE bucket = ? AND name = ?", &name, take).await?;
+        Ok(compacted > (listener.pin)().0.compact_revision)
     }
 
     fn idle(&self) -> std::sync::MutexGuard<'_, Vec<Idle>> {
@@ -120,7 +162,12 @@ impl RowReader for Reader {
     fn visit(&self, versions: &[Version], each: &mut dyn FnMut(usize, &[u8])) -> Result<(), ReadError> {
         for piece in pieces(versions) {
             let versions = &versions[piece.clone()];
-            let found = self.read(async |connection| values(connection, versions).await)?;
+            let found = self.read(async |connection| {
+                let found = quick(&self.address, values(connection, versions)).await?;
+                // Another history has other values at the same locations.
+                prove(connection, &self.address, &self.shared).await?;
+                Ok(found)
+            })?;
             if let Some(location) = missing(versions, &found) {
                 return Err(ReadError::Gone(location));
             }
@@ -136,46 +183,55 @@ impl RowReader for Reader {
         bytes_max: usize,
         each: &mut dyn FnMut(RowRef<'_>),
     ) -> Result<(), ReadError> {
-        // Compaction can remove all of the rows between the two statements. No rows at all would mean the end of the store.
-        while let Some(bounds) = bounds(&self.scan_heads(from, rows_max)?, bytes_max) {
-            let rows = self.read(async |connection| {
-                let mut rows = Vec::new();
+        let rows = self.in_one_view(async |connection, _| {
+            let mut rows = Vec::new();
+            if let Some(bounds) = bounds(&heads(connection, from, rows_max).await?, bytes_max) {
                 let take = |row: &dyn Columns| {
                     rows.push(load::row(row)?);
                     Ok(())
                 };
                 const ROWS: &str = concat!(columns!(), "WHERE location BETWEEN ? AND ? ORDER BY location");
                 connection.query(ROWS, &bounds, take).await?;
-                Ok(rows)
-            })?;
-            if !rows.is_empty() {
-                rows.iter().map(RowRef::from).for_each(each);
-                break;
             }
-        }
+            Ok(rows)
+        })?;
+        rows.iter().map(RowRef::from).for_each(each);
         Ok(())
     }
 
+    /// Fails with `Gone` until a compaction of another process is published here: its rows may be removed already, and a watcher would
+    /// miss their events without being told.
     fn scan_heads(&self, from: ScanFrom, rows_max: usize) -> Result<Vec<Row>, ReadError> {
-        const HEADS: &str =
-            "SELECT location, revision, create_revision, version, lease, sub, name, OCTET_LENGTH(value)
-                             FROM kine_rows WHERE location >= ? ORDER BY location LIMIT ?";
-        self.read(async |connection| {
-            let start = match from {
-                ScanFrom::Location(location) => location as i64,
-                ScanFrom::Revision(revision) => first_location(connection, revision).await?,
-            };
-            let mut rows = Vec::new();
-            let take = |row: &dyn Columns| {
-                let version = load::version(row, row.number(7)?)?;
-                let key = Bytes::copy_from_slice(&row.bytes(6)?);
-                rows.push(Row { sub: row.number(5)?, key, version, value: Bytes::new() });
-                Ok(())
-            };
-            connection.query(HEADS, &[Value::Number(start), Value::Number(rows_max as i64)], take).await?;
-            Ok(rows)
-        })
+        let (rows, is_compacted) = self.in_one_view(async |connection, sight| {
+            Ok((heads(connection, from, rows_max).await?, self.is_compacted_unseen(connection, sight).await?))
+        })?;
+        if is_compacted {
+            // The caller tries again at once.
+            std::thread::sleep(RETRY_AFTER);
+            return Err(ReadError::Gone(rows.first().map_or(0, |row| row.version.location)));
+        }
+        Ok(rows)
     }
+}
+
+/// Rows without their values.
+async fn heads(connection: &mut Connection, from: ScanFrom, rows_max: usize) -> Result<Vec<Row>, Error> {
+    const HEADS: &str =
+        "SELECT location, revision, create_revision, version, lease, sub, name, OCTET_LENGTH(value)
+                         FROM kine_rows WHERE location >= ? ORDER BY location LIMIT ?";
+    let start = match from {
+        ScanFrom::Location(location) => location as i64,
+        ScanFrom::Revision(revision) => first_location(connection, revision).await?,
+    };
+    let mut rows = Vec::new();
+    let take = |row: &dyn Columns| {
+        let version = load::version(row, row.number(7)?)?;
+        let key = Bytes::copy_from_slice(&row.bytes(6)?);
+        rows.push(Row { sub: row.number(5)?, key, version, value: Bytes::new() });
+        Ok(())
+    };
+    connection.query(HEADS, &[Value::Number(start), Value::Number(rows_max as i64)], take).await?;
+    Ok(rows)
 }
 
 /// Locations of the first row, and of the one with which the values reach `bytes_max`, or else of the last.
@@ -198,7 +254,6 @@ async fn first_location(connection: &mut Connection, revision: i64) -> Result<i6
         let middle = low + (high - low) / 2;
         match connection.numbers(NEXT, &[Value::Number(middle)]).await? {
             Some([location, found]) if found < revision => low = location + 1,
-            // No row at all: the last ones were dropped since the bounds were read.
             Some(_) | None => high = middle,
         }
     }

@@ -15,7 +15,7 @@ use sqlx::{ConnectOptions, Error};
 const FORMAT: i64 = 1;
 
 /// The format while no process may use the tables.
-const HALTED: i64 = -1;
+pub const HALTED: i64 = -1;
 /// The format of a complete store until no Go kine can use the database.
 const UNFINISHED: i64 = 0;
 /// Formats while the tables are filled. Only MySQL commits them, and they stay after a failure.
@@ -166,11 +166,6 @@ pub async fn halt(connection: &mut Connection, revision: i64) -> Result<(), Erro
     }
     connection.execute("UPDATE kine_head SET format = ?", &[Value::Number(HALTED)]).await?;
     connection.unlock("COMMIT").await
-}
-
-/// True if a process has found that commits are missing.
-pub async fn is_halted(connection: &mut Connection) -> Result<bool, Error> {
-    Ok(connection.count("SELECT format FROM kine_head WHERE id = 1").await? == HALTED)
 }
 
 /// Creates what is missing, with the data of a Go kine if there is some, under a lock that other processes wait for. A takeover that did

@@ -12,15 +12,17 @@ use super::address::Address;
 use super::connection::{Columns, Connection, Value, quick};
 use super::failure::Failure;
 use super::follow::Shared;
-use super::schema;
+use super::proof;
 use crate::backend::pin::Pin;
-use crate::os::fatal::stop_process;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const INTERVAL: Duration = Duration::from_secs(10);
+/// Time after which the connection is replaced. Only a new one shows that the address leads to another server, while the old one still
+/// takes writes.
+const CONNECTION_KEPT: Duration = Duration::from_secs(60);
 /// A process that was silent for so long is gone. In milliseconds, as the database's clock.
 const SILENT_MAX: i64 = 30_000;
 /// Time for which batches are kept. A process that was paused for longer reads the whole store anew.
@@ -31,7 +33,8 @@ const OTHERS_WAIT: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 struct Tending {
-    connection: Option<Connection>,
+    /// With the time at which it was opened.
+    connection: Option<(Connection, Instant)>,
     /// The last batch at earlier moments.
     marks: VecDeque<(Instant, i64)>,
     /// Hold back rows from removal.
@@ -51,11 +54,14 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
 
 impl Tending {
     async fn tend(&mut self, address: &Address, shared: &Shared) -> Result<(), Failure> {
-        let mut connection = match self.connection.take() {
-            Some(connection) => connection,
-            None => Connection::open_patiently(address).await?,
+        let kept = self.connection.take().filter(|(_, opened)| opened.elapsed() < CONNECTION_KEPT);
+        let (mut connection, opened) = match kept {
+            Some(kept) => kept,
+            None => (Connection::open_patiently(address).await?, Instant::now()),
         };
-        let peers = quick(address, greet(&mut connection, shared.process)).await?;
+        // Without it, the last batches of a database that was restored could be taken for old ones, and removed.
+        let now = proof::prove(&mut connection, address, shared).await?.now;
+        let peers = quick(address, greet(&mut connection, shared.process, now)).await?;
         if shared.peers.swap(peers.len(), Ordering::Relaxed) != peers.len() {
             tracing::info!("{address}: {} other processes use it", peers.len());
         }
@@ -64,12 +70,9 @@ impl Tending {
         if is_keeper {
             self.forget_batches(&mut connection, address, shared).await?;
         }
-        if quick(address, schema::is_halted(&mut connection)).await? {
-            stop_process(&format!("{address}: {}", schema::LOST));
-        }
         let size = quick(address, connection.size()).await?;
         shared.allocated.store(size, Ordering::Relaxed);
-        self.connection = Some(connection);
+        self.connection = Some((connection, opened));
         Ok(())
     }
 
@@ -104,8 +107,7 @@ impl Tending {
 }
 
 /// Reports that this process runs, and returns the other processes.
-async fn greet(connection: &mut Connection, process: i64) -> Result<Vec<i64>, sqlx::Error> {
-    let now = connection.now().await?;
+async fn greet(connection: &mut Connection, process: i64, now: i64) -> Result<Vec<i64>, sqlx::Error> {
     let mut known = Vec::new();
     let take = |row: &dyn Columns| {
         known.push((row.number(0)?, row.number(1)?));

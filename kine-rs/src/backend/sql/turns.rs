@@ -10,6 +10,7 @@ use super::connection::{Columns, Connection, Idle, Value, quick, quick_for, stea
 use super::failure::{Failure, Kind};
 use super::follow::Shared;
 use super::load::{self, Loaded, columns};
+use super::proof::{self, is_read_only};
 use super::reader::{missing, pieces, values};
 use super::tend::Defragmenter;
 use super::{Place, REPORT_INTERVAL, RETRY_AFTER, schema};
@@ -37,6 +38,17 @@ const RETRY_RARELY: Duration = Duration::from_secs(1);
 const LACKS_MAX: Duration = Duration::from_secs(30);
 /// Bytes of a row beside its key and value, on average.
 const ROW_OVERHEAD: usize = 100;
+
+/// Batches from a number on, each with whether the server is read-only.
+macro_rules! batches {
+    ($database:ident) => {
+        concat!(
+            "SELECT seq, id, next_location, effects, CASE WHEN ",
+            is_read_only!($database),
+            " THEN 1 ELSE 0 END FROM kine_batches WHERE seq >= ? ORDER BY seq LIMIT ?"
+        )
+    };
+}
 
 pub struct Turns {
     runtime: Runtime,
@@ -136,6 +148,9 @@ impl Log for Turns {
         // The driver has published everything that was reported before.
         session.shared.publish(session.at.seq);
         outcome.take().into_iter().for_each(&mut *report);
+        if session.shared.take_doubt() {
+            (session.connection, session.is_locked) = (None, false);
+        }
         let may_append = if session.needs_work() { runtime.block_on(session.begin(report)) } else { Ok(()) };
         if may_append.is_ok()
             && let Some(number) = session.shared.readable(session.at.seq)
@@ -173,7 +188,12 @@ enum Outcome {
 
 impl Session {
     fn needs_work(&self) -> bool {
-        self.connection.is_none() || self.is_locked || self.wants_lock || self.shared.has_news(self.at.seq)
+        self.connection.is_none() || self.is_locked || self.wants_lock || self.shared.seen() > self.at.seq
+    }
+
+    fn reach(&mut self, place: Place) {
+        self.at = place;
+        self.shared.set_known(place);
     }
 
     /// Waits a moment after a failure. Returns false once the database has been away for too long.
@@ -258,7 +278,13 @@ impl Session {
             quick(&address, connection.lock()).await?;
             self.is_locked = true;
         }
+        let seen = self.shared.seen();
         while self.take_in(&mut connection, lacks_since, report).await? {}
+        if self.at.seq < seen {
+            // Another connection leads to a server that is further.
+            self.shared.unsee(self.at.seq);
+            return Err(Failure::incomplete(&address).into());
+        }
         self.connection = Some(connection.into());
         Ok(())
     }
@@ -271,21 +297,26 @@ impl Session {
         report: &mut dyn FnMut(Event),
     ) -> Result<bool, Trouble> {
         let address = self.address.clone();
-        const BATCHES: &str =
-            "SELECT seq, id, next_location, effects FROM kine_batches WHERE seq >= ? ORDER BY seq LIMIT ?";
         const ROWS: &str = concat!(columns!(), "WHERE location >= ? AND location < ? ORDER BY location");
-        let mut batches = Vec::new();
+        let (mut batches, mut is_read_only) = (Vec::new(), false);
         let take = |row: &dyn Columns| {
             let place = Place { seq: row.number(0)?, id: row.number(1)?, next_location: row.number(2)? };
+            is_read_only = row.number(4)? != 0;
             batches.push((place, Bytes::copy_from_slice(&row.bytes(3)?)));
             Ok(())
         };
         let from = [Value::Number(self.at.seq), Value::Number(BATCHES_MAX.get() as i64)];
-        quick(&address, connection.query(BATCHES, &from, take)).await?;
+        let sql = if connection.is_postgres() { batches!(postgres) } else { batches!(mysql) };
+        quick(&address, connection.query(sql, &from, take)).await?;
+        if is_read_only {
+            return Err(proof::read_only(&address).into());
+        }
         match batches.first() {
             Some((first, _)) if *first == self.at => {}
             Some((first, _)) if first.seq > self.at.seq => return Err(Trouble::TooFarBehind),
             _ => {
+                // A standby, or the database of another store, says nothing about lost commits.
+                proof::look(connection, &address, &self.shared).await?;
                 let since = *self.lacks_since.insert(lacks_since.unwrap_or_else(Instant::now));
                 // Another batch in its place never goes away.
                 let is_lost = !batches.is_empty() || since.elapsed() >= LACKS_MAX;
@@ -305,7 +336,7 @@ impl Session {
                 batches.next_if(|(place, _)| place.next_location == self.at.next_location + rows.len() as i64)
             {
                 let batch = Arc::new(self.batch(&effects, std::mem::take(&mut rows)));
-                self.at = place;
+                self.reach(place);
                 report(Event::Absorb { index: place.seq as u64, batch });
             }
         };
@@ -343,19 +374,27 @@ impl Session {
     /// The database does not have the last batch that this process knows. No process may go on with it until a person has decided.
     /// Revisions that clients have seen are not used again then, and all watches begin anew. Returns only when it must be tried again.
     async fn halt(&self, connection: &mut Connection) -> Failure {
-        let known = self.shared.listener.get().map_or(0, |listener| (listener.pin)().0.revision);
-        match quick(&self.address, schema::halt(connection, known + 1)).await {
+        match quick(&self.address, schema::halt(connection, self.revision() + 1)).await {
             Ok(()) => stop_process(&format!("{}: {}", self.address, schema::LOST)),
             Err(failure) => failure,
         }
     }
 
+    /// The newest revision that clients of this process can have seen.
+    fn revision(&self) -> i64 {
+        self.shared.listener.get().map_or(0, |listener| (listener.pin)().0.revision)
+    }
+
     async fn reload(&mut self) -> Result<crate::mvcc::State, Failure> {
         tracing::warn!("{}: this process is too far behind and reads all rows again", self.address);
         let mut connection = Connection::open(&self.address).await?;
+        proof::prove_order(&mut connection, &self.address, &self.shared).await?;
         let loaded = load::load(&mut connection, self.term).await;
         let Loaded { state, place } = loaded.map_err(|error| self.address.failure(error))?;
-        self.at = place;
+        if state.revision < self.revision() {
+            return Err(self.halt(&mut connection).await);
+        }
+        self.reach(place);
         (self.connection, self.is_locked) = (Some(connection.into()), false);
         Ok(state)
     }
@@ -379,7 +418,7 @@ impl Session {
                 Ok(Outcome::Stored) => {
                     self.recovered();
                     if !batch.is_empty() {
-                        self.at = place;
+                        self.reach(place);
                         let bytes: usize = batch.rows.iter().map(|row| row.key.len() + row.value.len()).sum();
                         let bytes = bytes + batch.rows.len() * ROW_OVERHEAD;
                         self.shared.allocated.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -412,7 +451,7 @@ impl Session {
     /// A batch without content is stored if no other process has appended since the last batch that is known here.
     async fn confirm(&mut self) -> Result<Outcome, Failure> {
         let mut connection = self.take_connection().await?;
-        let newest = quick(&self.address, load::newest(&mut connection)).await?;
+        let newest = proof::look(&mut connection, &self.address, &self.shared).await?.newest;
         if std::mem::take(&mut self.is_locked) {
             quick(&self.address, connection.unlock("ROLLBACK")).await?;
         }
@@ -489,6 +528,8 @@ impl Session {
 
     async fn remove(&mut self, locations: &[i64]) -> Result<(), Failure> {
         let mut connection = self.take_connection().await?;
+        // In a database that was put back to an older state, these rows can be live.
+        proof::prove(&mut connection, &self.address, &self.shared).await?;
         for piece in locations.chunks(1024) {
             let remove = connection.query_among("DELETE FROM kine_rows WHERE location", piece, |_| Ok(()));
             quick(&self.address, remove).await?;

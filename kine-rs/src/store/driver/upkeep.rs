@@ -5,7 +5,8 @@
 use super::indexer::Indexer;
 use super::sweep::{Pace, Progress};
 use super::{Driver, Load, answer};
-use crate::backend::interface::{CommitError, DefragmentError, Storage};
+use crate::apply::ApplyError;
+use crate::backend::interface::{CommitError, ReadError, Storage};
 use crate::batch::Location;
 use crate::invariant::enforce_in_tests;
 use crate::mvcc::Garbage;
@@ -177,23 +178,22 @@ impl Driver {
         if waiting.is_empty() {
             return;
         }
-        let running = self.storage.defragment_beside().unwrap_or_else(|| {
-            let done = match self.storage.defragment() {
-                Ok(()) => Ok(self.storage.size()),
-                Err(CommitError::Fatal(error)) => stop_process(&error),
-                Err(error) => Err(DefragmentError(error.to_string())),
-            };
-            Box::pin(std::future::ready(done))
-        });
+        let Some(running) = self.storage.defragment_beside() else {
+            let has_space = self.settle(|storage| storage.defragment().map(|()| true));
+            self.measure();
+            for reply in waiting {
+                reply.send(has_space.then_some(()).ok_or(ApplyError::NoSpace)).ok();
+            }
+            return;
+        };
         let gauges = self.gauges.clone();
         let answer = async move {
-            match running.await {
-                Ok(size) => {
-                    gauges.allocated.store(size.allocated, Ordering::Relaxed);
-                    waiting.into_iter().for_each(|reply| drop(reply.send(())));
-                }
-                // The clients get an error, because their channels are closed.
-                Err(error) => tracing::warn!("{error}"),
+            let outcome = running.await.map(|size| gauges.allocated.store(size.allocated, Ordering::Relaxed));
+            if let Err(error) = &outcome {
+                tracing::warn!("{error}");
+            }
+            for reply in waiting {
+                reply.send(outcome.clone().map_err(|error| ReadError::Io(error.to_string()).into())).ok();
             }
         };
         match &self.runtime {

@@ -1,0 +1,123 @@
+//! Proof that a connection leads to the newest commit. Every use of a connection needs one, because a session can outlive a switchover, a
+//! proxy can choose a replica, and a database can be put back to an older state.
+//!
+//! A server that is not read-only, has this store, and has the last batch that this process knows, has everything up to that batch. If a
+//! proof fails, the caller drops its connection, and so does the driver: only the driver decides that commits are lost (`turns`).
+
+use super::Place;
+use super::address::Address;
+use super::connection::{Connection, Value, now, quick};
+use super::failure::{Cause, Failure};
+use super::follow::Shared;
+use super::schema;
+use crate::os::fatal::stop_process;
+use std::time::Instant;
+
+/// Condition that holds on a standby, and on a primary that was demoted. MySQL lets administrators write there nevertheless.
+macro_rules! is_read_only {
+    (postgres) => {
+        "(pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on')"
+    };
+    (mysql) => {
+        "(CAST(@@global.read_only AS CHAR) NOT IN ('0', 'OFF') OR @@global.innodb_read_only)"
+    };
+}
+pub(super) use is_read_only;
+
+macro_rules! look {
+    ($database:ident) => {
+        concat!(
+            "SELECT seq, id, next_location, COALESCE((SELECT id FROM kine_batches WHERE seq = ?), -1),
+                    COALESCE((SELECT format FROM kine_head WHERE id = 1), 0),
+                    COALESCE((SELECT cluster_id FROM kine_head WHERE id = 1), 0), CASE WHEN ",
+            is_read_only!($database),
+            " THEN 1 ELSE 0 END, ",
+            now!($database),
+            " FROM kine_batches ORDER BY seq DESC LIMIT 1"
+        )
+    };
+}
+
+/// State of the database as one statement saw it.
+pub struct Sight {
+    pub newest: Place,
+    /// The database's clock, in milliseconds since 1970.
+    pub now: i64,
+    known: Known,
+}
+
+/// What became of the last batch that this process knows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Known {
+    Present,
+    /// Only later batches are left: this process was paused for long.
+    Forgotten,
+    /// The database ends before it, or has another batch in its place.
+    Lacking,
+}
+
+/// Proves that the rows on this connection are those of the index.
+pub async fn prove(
+    connection: &mut Connection,
+    address: &Address,
+    shared: &Shared,
+) -> Result<Sight, Failure> {
+    let sight = prove_order(connection, address, shared).await?;
+    if sight.known == Known::Forgotten {
+        return Err(Cause::outage("this process has to read all rows again").at(address));
+    }
+    Ok(sight)
+}
+
+/// Proves that no batch is newer than the newest one on this connection.
+pub async fn prove_order(
+    connection: &mut Connection,
+    address: &Address,
+    shared: &Shared,
+) -> Result<Sight, Failure> {
+    let sight = look(connection, address, shared).await?;
+    if sight.known == Known::Lacking {
+        shared.doubt();
+        return Err(Failure::incomplete(address));
+    }
+    Ok(sight)
+}
+
+/// Proves only that the connection leads to a primary server with this store.
+pub async fn look(connection: &mut Connection, address: &Address, shared: &Shared) -> Result<Sight, Failure> {
+    // Before the statement: this process may append meanwhile.
+    let (known, sent) = (shared.known(), Instant::now());
+    let sql = if connection.is_postgres() { look!(postgres) } else { look!(mysql) };
+    let Some([seq, id, next_location, id_of_known, format, cluster_id, is_read_only, now]) =
+        quick(address, connection.numbers(sql, &[Value::Number(known.seq)])).await?
+    else {
+        shared.doubt();
+        return Err(Failure::incomplete(address));
+    };
+    if is_read_only != 0 {
+        shared.doubt();
+        return Err(read_only(address));
+    }
+    if cluster_id as u64 != shared.cluster_id {
+        shared.doubt();
+        let reason = "it contains another store than at the start; correct the address, or restart all processes to use that store";
+        return Err(Cause::outage(reason).at(address));
+    }
+    if format == schema::HALTED {
+        stop_process(&format!("{address}: {}", schema::LOST));
+    }
+    shared.disturbances.answered(sent, now);
+    if seq > known.seq {
+        shared.saw(seq);
+    }
+    let known = match id_of_known {
+        id if id == known.id => Known::Present,
+        -1 if seq > known.seq => Known::Forgotten,
+        _ => Known::Lacking,
+    };
+    Ok(Sight { newest: Place { seq, id, next_location }, now, known })
+}
+
+pub fn read_only(address: &Address) -> Failure {
+    Cause::read_only("the server is read-only and may lack the newest commits").at(address)
+}
