@@ -244,3 +244,15 @@ fn a_table_that_no_kine_wrote_is_refused_and_left_alone() {
     assert!(said.contains("without column created, deleted, create_revision"), "{said}");
     assert!(std::fs::read(&path).expect("a file") == before);
 }
+
+/// Without a WAL an idle connection holds no lock, as with a kine whose endpoint has no parameters.
+#[test]
+fn a_file_without_a_wal_is_refused_while_another_process_has_it_open() {
+    let dir = Dir::new();
+    let path = dir.join("state.db");
+    let columns =
+        "id INTEGER PRIMARY KEY, name, created, deleted, create_revision, prev_revision, lease, value";
+    let _idle = made(&path, &format!("CREATE TABLE kine ({columns}); PRAGMA journal_mode = DELETE"));
+    let said = refused(&path);
+    assert!(said.contains("is open in another process"), "{said}");
+}

@@ -5,24 +5,32 @@
 //! `open` when it finds kine's table in a file without an `application_id`. `docs/internals/formats/sqlite.md` has the rules in words. `go_kine` knows
 //! what its rows mean.
 
+use super::chunks;
 use super::file::{OpenError, check_integrity, connect, from_sqlite};
 use super::fill::Filler;
 use super::tables::{PAGE_SIZE, create_tables};
 use crate::backend::files::go_kine::{KEPT, KineRow, Lives, RESERVE, TABLE, Unsound};
+use crate::backend::kept::Tally;
+use crate::batch::RowRef;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::time::Duration;
 
 /// The columns we read, the same in kine 0.9 to 0.16.
 const COLUMNS: [&str; 8] =
     ["id", "name", "created", "deleted", "create_revision", "prev_revision", "lease", "value"];
+/// Time for another process to close the file. A child of this process has it open until it runs its program.
+const CLOSES_WITHIN: Duration = Duration::from_secs(1);
 
 /// Converts kine's file to our format. No other process may have it open.
 pub(super) fn take_over(path: &Path) -> Result<(), OpenError> {
     let failed = |error| from_sqlite(path, error);
+    refuse_if_open(path)?;
     let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(failed)?;
     connection.pragma_update_and_check(None, "locking_mode", "EXCLUSIVE", |_| Ok(())).map_err(failed)?;
     connection.execute_batch("PRAGMA synchronous = FULL; BEGIN EXCLUSIVE").map_err(|error| {
@@ -50,6 +58,38 @@ pub(super) fn take_over(path: &Path) -> Result<(), OpenError> {
     connection.close().map_err(|(_, error)| failed(error))
 }
 
+/// Refuses a file that another process keeps open. Without a WAL an idle kine holds no lock, so SQLite would not notice it. A kine that
+/// this process can't see loses no write either: each one is before the transaction of the takeover, or fails.
+fn refuse_if_open(path: &Path) -> Result<(), OpenError> {
+    let before = other_holders(path);
+    if !before.is_empty() {
+        std::thread::sleep(CLOSES_WITHIN);
+        if !before.is_disjoint(&other_holders(path)) {
+            return Err(OpenError::InUse { path: path.into() });
+        }
+    }
+    Ok(())
+}
+
+/// Ids of the other processes that have the file open, as far as this one may see them.
+fn other_holders(path: &Path) -> BTreeSet<OsString> {
+    let identity = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let (Ok(path), Ok(own)) = (path.canonicalize(), std::fs::read_link("/proc/self")) else {
+        return BTreeSet::new();
+    };
+    let file = identity(&path);
+    // The name first: another open file may be on a server that does not answer.
+    let is_file = |link: &Path| {
+        std::fs::read_link(link).is_ok_and(|target| target.file_name() == path.file_name())
+            && identity(link) == file
+    };
+    let is_other = |id: &OsString| *id != own && id.as_encoded_bytes().iter().all(u8::is_ascii_digit);
+    let holds =
+        |id: &OsString| entries(&Path::new("/proc").join(id).join("fd")).any(|link| is_file(&link.path()));
+    entries(Path::new("/proc")).map(|process| process.file_name()).filter(is_other).filter(holds).collect()
+}
+
 /// Makes the file readable by its owner only, which kine doesn't do. SQLite gives the WAL the same mode.
 fn make_private(path: &Path) {
     if let Err(error) = std::fs::set_permissions(path, Permissions::from_mode(0o600)) {
@@ -70,7 +110,7 @@ fn check_columns(path: &Path, connection: &Connection) -> Result<(), OpenError> 
     }
 }
 
-/// Copies all rows; returns their number and the revision reached.
+/// Copies all rows and reads them back; returns their number and the revision reached.
 fn convert(path: &Path, connection: &Connection) -> Result<(u64, i64), OpenError> {
     let failed = |error| from_sqlite(path, error);
     let compacted: i64 = connection
@@ -83,7 +123,7 @@ fn convert(path: &Path, connection: &Connection) -> Result<(u64, i64), OpenError
     let mut filler = Filler::new(path, connection);
     let corrupt = |error: Unsound| OpenError::Corrupt { path: path.into(), detail: error.to_string() };
     let mut lives = Lives::since(compacted);
-    let mut count = 0;
+    let mut written = Tally::default();
     let mut statement = connection
         .prepare(
             "SELECT id, name, created, deleted, create_revision, prev_revision, lease, value
@@ -94,13 +134,28 @@ fn convert(path: &Path, connection: &Connection) -> Result<(u64, i64), OpenError
     while let Some(row) = rows.next().map_err(failed)? {
         if let Some(row) = lives.apply(read(row).map_err(failed)?).map_err(corrupt)? {
             filler.row((&row).into())?;
-            count += 1;
+            add(&mut written, &(&row).into());
         }
     }
     let (records, revision) = lives.finish(highest_id(connection).map_err(failed)?).map_err(corrupt)?;
     records.iter().try_for_each(|record| filler.record(record))?;
     filler.finish()?;
-    Ok((count, revision))
+    let mut stored = Tally::default();
+    let mut take = |row: RowRef<'_>| {
+        add(&mut stored, &row);
+        true
+    };
+    chunks::walk(connection, 0, &mut take).map_err(failed)?;
+    if stored != written {
+        let detail = "the converted rows differ from those that were written".to_owned();
+        return Err(OpenError::Corrupt { path: path.into(), detail });
+    }
+    Ok((written.rows(), revision))
+}
+
+fn add(tally: &mut Tally, RowRef { version, key, value, .. }: &RowRef<'_>) {
+    tally
+        .add(&[version.mod_revision, version.create_revision, version.version, version.lease], &[key, value]);
 }
 
 /// The highest id that was ever given: its row may be gone, and no revision is used twice.
