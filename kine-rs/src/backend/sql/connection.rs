@@ -2,6 +2,7 @@
 //!
 //! Statements are written once, with `?` for every value. Differences between the databases are here and in `append`.
 
+use super::address::settings::Protocol;
 use super::address::{Address, Login};
 use super::failure::Failure;
 use super::{dial, relay};
@@ -180,16 +181,31 @@ impl Connection {
 
     /// Opens a connection to the server that takes writes.
     pub async fn open(address: &Address) -> Result<Connection, Failure> {
-        Connection::open_within(dial::usual_max(address), address).await
+        Connection::open_within(dial::usual_max(address), address, address.database()).await
     }
 
     /// Opens a connection that no request waits for. If logins have become slow, `open` has enough time from then on.
     pub async fn open_patiently(address: &Address) -> Result<Connection, Failure> {
-        Connection::open_within(dial::CONNECT_MAX, address).await
+        Connection::open_within(dial::CONNECT_MAX, address, address.database()).await
     }
 
-    async fn open_within(max: Duration, address: &Address) -> Result<Connection, Failure> {
-        let (login, mut failed) = relay::start(address, max)?;
+    /// Creates the database of the address, through one that every server has.
+    pub async fn create_database(address: &Address) -> Result<(), Failure> {
+        let name = address.database();
+        let (other, create) = match address.settings().protocol {
+            Protocol::Postgres(_) => {
+                ("postgres", format!("CREATE DATABASE \"{}\"", name.replace('"', "\"\"")))
+            }
+            Protocol::Mysql(_) => {
+                ("", format!("CREATE DATABASE IF NOT EXISTS `{}`", name.replace('`', "``")))
+            }
+        };
+        let mut connection = Connection::open_within(dial::CONNECT_MAX, address, other).await?;
+        connection.run(create).await.map_err(|error| address.failure(error))
+    }
+
+    async fn open_within(max: Duration, address: &Address, database: &str) -> Result<Connection, Failure> {
+        let (login, mut failed) = relay::start(address, database, max)?;
         let connected = match login {
             Login::Postgres(options) | Login::Pooled(options) => options.connect().await.map(|connection| {
                 // This login may be the first to find the pooler.

@@ -2,7 +2,7 @@
 //!
 //! sqlx runs the statements, but it takes no socket from outside, and its own TLS and logins refuse many servers that kine accepts. So
 //! for each connection a task listens on a Unix socket that only this process may use, and sqlx connects to that. The task dials the
-//! database that sqlx names, answers sqlx's login with the result, and from then on copies bytes in both directions without reading
+//! database, answers sqlx's login with the result, and from then on copies bytes in both directions without reading
 //! them. It runs on the runtime of the connection's user, and ends when either side closes.
 
 use super::address::settings::Protocol;
@@ -30,12 +30,16 @@ const PORT: u16 = 5432;
 impl Address {
     /// Options with which sqlx can make one connection. If that fails, its error has the reason.
     pub(super) fn login(&self) -> Result<Login, Failure> {
-        start(self, CONNECT_MAX).map(|(login, _)| login)
+        start(self, self.database(), CONNECT_MAX).map(|(login, _)| login)
     }
 }
 
 /// Starts the task for one connection, whose login may take `max`. The channel has the failure before sqlx has its error.
-pub fn start(address: &Address, max: Duration) -> Result<(Login, oneshot::Receiver<Failure>), Failure> {
+pub fn start(
+    address: &Address,
+    database: &str,
+    max: Duration,
+) -> Result<(Login, oneshot::Receiver<Failure>), Failure> {
     // The zero byte makes the name an abstract one, which needs no directory.
     let name = format!("\0kine-sql-{:032x}", rand::random::<u128>());
     let (login, path) = match address.settings().protocol {
@@ -43,7 +47,6 @@ pub fn start(address: &Address, max: Duration) -> Result<(Login, oneshot::Receiv
             let options = PgConnectOptions::new_without_pgpass()
                 .socket(&name)
                 .port(PORT)
-                .database(address.database())
                 .ssl_mode(PgSslMode::Disable)
                 .disable_statement_logging();
             let kind = if address.is_pooled() { Login::Pooled } else { Login::Postgres };
@@ -52,7 +55,6 @@ pub fn start(address: &Address, max: Duration) -> Result<(Login, oneshot::Receiv
         Protocol::Mysql(_) => {
             let options = MySqlConnectOptions::new()
                 .socket(&name)
-                .database(address.database())
                 .ssl_mode(MySqlSslMode::Disabled)
                 .pipes_as_concat(false)
                 .no_engine_substitution(false)
@@ -63,9 +65,10 @@ pub fn start(address: &Address, max: Duration) -> Result<(Login, oneshot::Receiv
         }
     };
     let listener = UnixListener::bind(path).map_err(|error| Cause::from(error).at(address))?;
-    let (address, (report, failed)) = (address.clone(), oneshot::channel());
+    let (address, database) = (address.clone(), database.to_owned());
+    let (report, failed) = oneshot::channel();
     tokio::spawn(async move {
-        if let Err(Cause { reason, .. }) = serve(listener, &address, max, report).await {
+        if let Err(Cause { reason, .. }) = serve(listener, &address, &database, max, report).await {
             tracing::debug!("{address}: a connection has ended: {reason}");
         }
     });
@@ -75,15 +78,21 @@ pub fn start(address: &Address, max: Duration) -> Result<(Login, oneshot::Receiv
 async fn serve(
     listener: UnixListener,
     address: &Address,
+    database: &str,
     max: Duration,
     report: oneshot::Sender<Failure>,
 ) -> Result<(), Cause> {
     let is_postgres = matches!(address.settings().protocol, Protocol::Postgres(_));
     let mut client = timeout(CONNECT_MAX, accept(listener)).await.map_err(io::Error::from)??;
-    let database =
-        if is_postgres { greet_postgres(&mut client).await } else { greet_mysql(&mut client).await }?;
+    // sqlx's login has nothing of interest.
+    if is_postgres {
+        postgres::read_body(&mut client).await?;
+    } else {
+        client.write_all(&mysql_greeting()).await?;
+        mysql::read(&mut client).await?;
+    }
     let dialed = tokio::select! {
-        dialed = dial::dial(address, &database, max) => dialed,
+        dialed = dial::dial(address, database, max) => dialed,
         // sqlx sends nothing before it has the answer: its caller has given up.
         _ = client.read_u8() => return Ok(()),
     };
@@ -107,14 +116,6 @@ async fn accept(listener: UnixListener) -> io::Result<UnixStream> {
     }
 }
 
-/// Reads sqlx's login; returns the database in it.
-async fn greet_postgres(client: &mut UnixStream) -> Result<String, Cause> {
-    let startup = postgres::read_body(client).await?;
-    let texts: Vec<_> = startup.get(4..).unwrap_or_default().split(|byte| *byte == 0).collect();
-    let database = texts.chunks_exact(2).find(|pair| pair[0] == b"database").map(|pair| pair[1]);
-    Ok(String::from_utf8_lossy(database.unwrap_or_default()).into_owned())
-}
-
 fn answer_postgres(error: Option<&str>) -> Vec<u8> {
     match error {
         None => [postgres::message(b'R', &[0; 4]), postgres::message(b'Z', b"I")].concat(),
@@ -122,17 +123,13 @@ fn answer_postgres(error: Option<&str>) -> Vec<u8> {
     }
 }
 
-/// Offers sqlx the capabilities that `dial` asks of the server; returns the database in its login.
-async fn greet_mysql(client: &mut UnixStream) -> Result<String, Cause> {
-    let capabilities = (mysql::REQUIRED | mysql::CONNECT_WITH_DB).to_le_bytes();
+/// Offers sqlx the capabilities that `dial` asks of the server.
+fn mysql_greeting() -> Vec<u8> {
+    let capabilities = mysql::REQUIRED.to_le_bytes();
     // Protocol and version; id and nonce; character set and status; reserved bytes and the rest of the nonce.
     let greeting =
         [b"\x0a8.0.0\0", &[0; 13][..], &capabilities[..2], &[0, 0, 0], &capabilities[2..], &[0; 24]].concat();
-    client.write_all(&mysql::packet(0, &greeting)).await?;
-    let (_, login) = mysql::read(client).await?;
-    // After the fixed part: the user, an empty password, the database.
-    let database = login.get(32..).unwrap_or_default().split(|byte| *byte == 0).nth(2);
-    Ok(String::from_utf8_lossy(database.unwrap_or_default()).into_owned())
+    mysql::packet(0, &greeting)
 }
 
 fn answer_mysql(error: Option<&str>) -> Vec<u8> {

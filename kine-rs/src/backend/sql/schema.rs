@@ -1,6 +1,6 @@
 //! The tables: created by the first process that starts, and refused when a newer release has changed them.
 
-use super::address::{Address, Login};
+use super::address::Address;
 use super::connection::{Columns, Connection, Value, quick};
 use super::failure::{Failure, Kind};
 use super::takeover::{self, Converted};
@@ -9,7 +9,7 @@ use crate::apply::{Identity, Term};
 use crate::backend::files::go_kine::KEPT;
 use crate::backend::new_identity;
 use crate::batch::{Record, StoredRecord};
-use sqlx::{ConnectOptions, Error};
+use sqlx::Error;
 
 /// Format of the tables that this release reads and writes.
 const FORMAT: i64 = 1;
@@ -86,22 +86,7 @@ pub async fn connect(address: &Address) -> Result<Connection, Failure> {
 }
 
 async fn create_database(address: &Address) -> Result<(), Failure> {
-    let (name, login) = (address.database(), address.login()?);
-    let create = async {
-        match login {
-            Login::Postgres(options) | Login::Pooled(options) => {
-                let connection = options.database("postgres").connect().await?;
-                let create = format!("CREATE DATABASE \"{}\"", name.replace('"', "\"\""));
-                Connection::Postgres(Box::new(connection)).run(create).await
-            }
-            Login::Mysql(options) => {
-                let connection = options.database("").connect().await?;
-                let create = format!("CREATE DATABASE IF NOT EXISTS `{}`", name.replace('`', "``"));
-                Connection::Mysql(Box::new(connection)).run(create).await
-            }
-        }
-    };
-    create.await.map_err(|error| address.failure(error))
+    Connection::create_database(address).await
 }
 
 /// Creates the tables if they are missing; returns the ids of the store.
