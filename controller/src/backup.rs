@@ -10,12 +10,15 @@
 //! `take` writes an archive while the controller runs, `restore` puts one into a data directory, and `unpack` reads what may come from
 //! hostile hands. Called by `k0s backup` and `k0s restore`.
 
+mod gzip;
 mod restore;
 mod take;
+#[cfg(test)]
+mod tests;
 mod unpack;
 
 pub use restore::{Interrupted, Restore, RestoreError, check_complete};
-pub use take::{BackupError, write};
+pub use take::{BackupError, check_current, write};
 pub use unpack::UnpackError;
 
 /// Snapshot of the datastore.

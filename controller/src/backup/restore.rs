@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use kine_rs::backend::Endpoint;
+use kine_rs::backend::{Endpoint, sqlite_has_data};
 use kine_rs::bbolt::etcd::TrailerPolicy;
 use kine_rs::conversion::{self, ConversionError};
 use kine_rs::snapshot::{self, Restore as Options};
@@ -21,12 +21,25 @@ use worker::host::paths::Paths;
 
 use super::unpack::{UnpackError, unpack};
 use super::{CONFIGURATION, ETCD_SNAPSHOT, KEYS, KINE_DATABASE, SHARED};
+use crate::config::{self, Datastore, HostAddresses, Overrides, ParseError, StorageType};
 use crate::datastore::existing::{self, Held};
 use crate::pki::authorities;
 use crate::reset::directories;
 
 const RESTORING: &str = "restoring";
 const DATABASE: &str = "db";
+/// Files in that directory that an unfinished join or restore can have left. Others, such as a database that was moved aside, stay.
+const LEFTOVERS: [&str; 9] = [
+    "left",
+    "forced",
+    "founding",
+    "raft",
+    "state.rows",
+    "state.db",
+    "state.db-wal",
+    "state.db-shm",
+    "state.db.index",
+];
 const DIRECTORY_MODE: u32 = 0o700;
 
 /// The restored store begins this much later, with nothing before that revision, so that clients of the lost cluster read everything
@@ -43,8 +56,10 @@ pub enum RestoreError {
     Occupied(PathBuf),
     #[error(transparent)]
     Unpack(#[from] UnpackError),
-    #[error("the archive contains no {0}: it is not a backup of a k0s controller")]
-    Missing(&'static str),
+    #[error("the archive is not a complete backup of a k0s controller, so nothing was restored: {}; use another backup", .0.join("; "))]
+    Incomplete(Vec<String>),
+    #[error("{0} is a file here and a directory in the archive, or the reverse: move it away")]
+    InTheWay(PathBuf),
     #[error("the snapshot of the datastore cannot be restored")]
     Snapshot(#[source] Box<snapshot::RestoreError>),
     #[error("the database of kine cannot be restored")]
@@ -103,28 +118,20 @@ impl<'a> Restore<'a> {
         }
         tracing::info!("unpacking the archive");
         unpack(archive, &self.directory)?;
-        if !at(KEYS).join("ca.key").exists() {
-            return Err(RestoreError::Missing("pki/ca.key"));
-        }
+        let configuration = check_contents(&self.directory)?;
+        SHARED.iter().try_for_each(|name| check_fits(&at(name), &self.paths.data_dir.join(name)))?;
         // The restored controller is the first of its cluster, whether the saved one was or not.
         remove(&at(KEYS).join(authorities::IMPORTED))?;
         tracing::info!("Restore step: datastore");
         let database = Endpoint::sqlite(at(DATABASE).join("state.db"));
         remove(&at(DATABASE))?;
-        if at(ETCD_SNAPSHOT).exists() {
+        if at(ETCD_SNAPSHOT).is_file() {
             restore_snapshot(&at(ETCD_SNAPSHOT), &database)?;
             remove(&at(ETCD_SNAPSHOT))?;
-        } else if at(KINE_DATABASE).exists() {
-            let copied = conversion::copy(&Endpoint::sqlite(at(KINE_DATABASE)), &database, BUMP_REVISION);
-            copied.map_err(|error| RestoreError::Database(Box::new(error)))?;
         } else {
-            return Err(RestoreError::Missing(ETCD_SNAPSHOT));
+            restore_database(&at(KINE_DATABASE), &database)?;
         }
-        let configuration = at(CONFIGURATION);
-        if configuration.exists() {
-            let content = fs::read(&configuration).map_err(FileError::on("read", &configuration))?;
-            self.configuration = Some(content);
-        }
+        self.configuration = configuration;
         Ok(())
     }
 
@@ -136,10 +143,9 @@ impl<'a> Restore<'a> {
         let data_dir = &self.paths.data_dir;
         sync(data_dir)?;
         self.is_begun = true;
-        for name in [KEYS, DATABASE] {
-            // They have leftovers at most, such as those of a machine that never finished joining.
-            remove(&data_dir.join(name))?;
-        }
+        // It has leftovers at most, such as those of a machine that never finished joining.
+        remove(&data_dir.join(KEYS))?;
+        LEFTOVERS.iter().try_for_each(|name| remove(&data_dir.join(DATABASE).join(name)))?;
         for name in SHARED.iter().chain(&[KEYS, DATABASE]) {
             let (from, to) = (self.directory.join(name), data_dir.join(name));
             if from.exists() {
@@ -168,6 +174,76 @@ fn check_vacant(paths: &Paths) -> Result<(), RestoreError> {
     match has_keys || existing::is_remembered(paths) || !matches!(Held::read(paths), Ok(Held::Nothing)) {
         true => Err(RestoreError::Occupied(paths.data_dir.clone())),
         false => Ok(()),
+    }
+}
+
+/// Checks that an unpacked archive has everything, and returns its configuration. What a cluster can do without is named in a warning.
+fn check_contents(directory: &Path) -> Result<Option<Vec<u8>>, RestoreError> {
+    let mut problems = authorities::problems(&directory.join(KEYS));
+    let kine = directory.join(KINE_DATABASE);
+    if !(directory.join(ETCD_SNAPSHOT).is_file() || kine.is_file() && sqlite_has_data(&kine)) {
+        problems.push(format!("{ETCD_SNAPSHOT}, the cluster's data, is missing"));
+    }
+    let is_file = |name: &&&str| directory.join(name).is_file();
+    problems.extend(SHARED.iter().filter(is_file).map(|name| format!("{name} is not a directory")));
+    let configuration = match fs::read(directory.join(CONFIGURATION)) {
+        Ok(text) => Some(text),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            tracing::warn!(
+                "the archive contains no {CONFIGURATION}: start the controller with the configuration that the cluster had"
+            );
+            None
+        }
+        Err(error) => {
+            problems.push(format!("{CONFIGURATION} cannot be read: {error}"));
+            None
+        }
+    };
+    if let (Some(text), Ok(host)) = (&configuration, HostAddresses::detect()) {
+        let overrides = Overrides { storage: None, default_storage: StorageType::Etcd, data_dir: directory };
+        match config::parse(text, &overrides, &host).map(|loaded| loaded.config.spec.datastore(directory)) {
+            Err(ParseError::Document(error)) => problems.push(format!("{CONFIGURATION} is damaged: {error}")),
+            Err(ParseError::Invalid(_)) => tracing::warn!(
+                "{CONFIGURATION} has settings that this k0s refuses: `k0s config validate` names them, correct them before the start"
+            ),
+            Ok(Ok(Datastore::Raft { .. }))
+                if !authorities::has_datastore_authority(&directory.join(KEYS)) =>
+            {
+                tracing::warn!(
+                    "the archive contains neither pki/etcd/ca.crt nor pki/etcd/ca.key: the start makes a new CA for the datastore's members"
+                )
+            }
+            Ok(_) => {}
+        }
+    }
+    if problems.is_empty() { Ok(configuration) } else { Err(RestoreError::Incomplete(problems)) }
+}
+
+/// Checks that `move_into` will meet no file in the place of a directory, and no directory in the place of a file.
+fn check_fits(from: &Path, to: &Path) -> Result<(), RestoreError> {
+    if !from.exists() || to.symlink_metadata().is_err() {
+        return Ok(());
+    }
+    if from.is_dir() != to.is_dir() {
+        return Err(RestoreError::InTheWay(to.to_owned()));
+    }
+    if from.is_dir() {
+        for entry in fs::read_dir(from).map_err(FileError::on("read", from))? {
+            let entry = entry.map_err(FileError::on("read", from))?;
+            check_fits(&entry.path(), &to.join(entry.file_name()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Restores the SQLite file of upstream's kine.
+fn restore_database(file: &Path, database: &Endpoint) -> Result<(), RestoreError> {
+    let failed = |error| RestoreError::Database(Box::new(error));
+    conversion::copy(&Endpoint::sqlite(file), database, BUMP_REVISION).map_err(failed)?;
+    // A file without tables opens as a new store.
+    match database.open().map_err(|error| failed(error.into()))?.state.keys() {
+        0 => Err(RestoreError::Incomplete(vec![format!("{KINE_DATABASE} contains no keys")])),
+        _ => Ok(()),
     }
 }
 

@@ -7,17 +7,27 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
 use flate2::{Compression, write::GzEncoder};
 use kine_rs::snapshot::Arriving;
+use serde_json::json;
+use sha2::{Digest, Sha256};
 use tar::{Builder, Header};
 use time::OffsetDateTime;
 use worker::host::files::FileError;
 use worker::host::paths::Paths;
 
 use super::{CONFIGURATION, ETCD_SNAPSHOT, KEYS, SHARED};
+use crate::datastore::gateway;
+use crate::datastore::members::MembersError;
+use crate::pki::authorities;
 
 const SECRET_MODE: u32 = 0o600;
+/// Time for this controller to learn the newest write and catch up with it; longer than an election.
+const CURRENT_WITHIN: Duration = Duration::from_secs(20);
+/// A snapshot ends with the SHA-256 of everything before.
+const DIGEST_BYTES: u64 = 32;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -25,8 +35,24 @@ pub enum BackupError {
     Datastore(#[source] io::Error),
     #[error("cannot write the archive")]
     Write(#[source] io::Error),
+    #[error(
+        "this controller cannot confirm that it has the newest data, as when most controllers are unreachable"
+    )]
+    NotCurrent(#[source] MembersError),
+    #[error("the backup could not be restored, because of this controller's keys: {}", .0.join("; "))]
+    Keys(Vec<String>),
     #[error(transparent)]
     File(#[from] FileError),
+}
+
+/// Waits until this controller has every write that was acknowledged so far, so that a snapshot after this has them, too.
+pub async fn check_current(paths: &Paths) -> Result<(), BackupError> {
+    let read = json!({"key": "AA==", "count_only": true});
+    match gateway::call(&paths.datastore_socket(), "kv/range", read, CURRENT_WITHIN).await {
+        Ok(_) => Ok(()),
+        Err(MembersError::Ask(error)) => Err(BackupError::Datastore(io::Error::other(error))),
+        Err(error) => Err(BackupError::NotCurrent(error)),
+    }
 }
 
 /// Writes the archive. Blocks.
@@ -47,6 +73,37 @@ pub fn write(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), 
     finished.and_then(|mut out| out.flush()).map_err(BackupError::Write)
 }
 
+/// A snapshot that is compared with its digest while it is read.
+struct Digested {
+    snapshot: Arriving,
+    /// Bytes before the digest that were not read yet.
+    left: u64,
+    hash: Sha256,
+    /// The digest that the datastore has sent.
+    sent: Vec<u8>,
+}
+
+impl Read for Digested {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.snapshot.read(buffer)?;
+        let (content, digest) = buffer[..read].split_at(self.left.min(read as u64) as usize);
+        self.hash.update(content);
+        self.left -= content.len() as u64;
+        self.sent.extend(digest);
+        Ok(read)
+    }
+}
+
+impl Digested {
+    /// Also reads the end of the stream, where the datastore reports an error that it has found last.
+    fn check(mut self) -> io::Result<()> {
+        if self.snapshot.read(&mut [0])? == 0 && self.hash.finalize()[..] == self.sent {
+            return Ok(());
+        }
+        Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot does not match its digest"))
+    }
+}
+
 struct Archive<W: Write> {
     builder: Builder<GzEncoder<W>>,
     /// Of all files.
@@ -57,7 +114,19 @@ impl<W: Write> Archive<W> {
     fn fill(&mut self, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
         tracing::info!("Backup step: datastore");
         let snapshot = Arriving::from_socket(&paths.datastore_socket()).map_err(BackupError::Datastore)?;
-        self.add(Path::new(ETCD_SNAPSHOT), SECRET_MODE, snapshot.file_len(), snapshot)?;
+        let problems = authorities::problems(&paths.pki_dir());
+        if !problems.is_empty() {
+            return Err(BackupError::Keys(problems));
+        }
+        let len = snapshot.file_len();
+        let mut snapshot = Digested {
+            snapshot,
+            left: len.saturating_sub(DIGEST_BYTES),
+            hash: Sha256::new(),
+            sent: Vec::new(),
+        };
+        self.add(Path::new(ETCD_SNAPSHOT), SECRET_MODE, len, &mut snapshot)?;
+        snapshot.check().map_err(BackupError::Datastore)?;
         for name in [KEYS].iter().chain(&SHARED) {
             let directory = paths.data_dir.join(name);
             tracing::info!("Backup step: filesystem path `{}`", directory.display());
@@ -92,7 +161,15 @@ impl<W: Write> Archive<W> {
             let entry = entry.map_err(FileError::on("read", directory))?;
             let (path, name) = (entry.path(), name.join(entry.file_name()));
             // k0s replaces files by renaming temporary ones, which may be gone by now.
-            let Some(found) = existing(fs::metadata(&path), &path)? else { continue };
+            let Some(found) = existing(fs::metadata(&path), &path)? else {
+                if path.is_symlink() {
+                    tracing::warn!(
+                        "{} is left out: it is a link to a file that does not exist",
+                        path.display()
+                    );
+                }
+                continue;
+            };
             if found.is_dir() {
                 self.add_directory(&path, &name)?;
             } else if found.is_file()

@@ -8,12 +8,15 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
-use flate2::read::GzDecoder;
 use tar::EntryType;
 use worker::host::files::FileError;
 
+use super::gzip::{Gzip, zeros};
+
 /// Neither set-uid nor writable by others than the owner.
 const MODE_MAX: u32 = 0o755;
+/// A tar file ends with two blocks of zeros.
+const BLOCK_BYTES: u64 = 512;
 const COPY_BYTES: usize = 256 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -28,9 +31,13 @@ pub enum UnpackError {
 
 /// Unpacks everything into an empty directory. After an error, some of the files may exist.
 pub fn unpack(archive: impl Read, directory: &Path) -> Result<(), UnpackError> {
-    let mut archive = tar::Archive::new(GzDecoder::new(archive));
+    let mut archive = tar::Archive::new(Gzip::new(archive));
     for entry in archive.entries()? {
         let mut entry = entry?;
+        // Comments and defaults of the program that made the archive.
+        if entry.header().entry_type() == EntryType::XGlobalHeader {
+            continue;
+        }
         let name = entry.path()?.into_owned();
         let refused = |problem| UnpackError::Refused { path: name.clone(), problem };
         let is_inside = |part| matches!(part, Component::Normal(_) | Component::CurDir);
@@ -42,7 +49,7 @@ pub fn unpack(archive: impl Read, directory: &Path) -> Result<(), UnpackError> {
             EntryType::Directory => {
                 fs::create_dir_all(&path).map_err(FileError::on("create directory", &path))?;
             }
-            EntryType::Regular => {
+            EntryType::Regular | EntryType::Continuous => {
                 let parent = path.parent().unwrap_or(directory);
                 fs::create_dir_all(parent).map_err(FileError::on("create directory", parent))?;
                 let mode = entry.header().mode()? & MODE_MAX;
@@ -51,23 +58,34 @@ pub fn unpack(archive: impl Read, directory: &Path) -> Result<(), UnpackError> {
                     io::ErrorKind::AlreadyExists => refused("there twice"),
                     _ => FileError::on("create", &path)(error).into(),
                 })?;
-                copy(&mut entry, file, &path)?;
+                if copy(&mut entry, file, &path)? < entry.size() {
+                    return Err(cut_off(format!("it ends in the middle of {}", name.display())));
+                }
             }
             _ => return Err(refused("neither a file nor a directory")),
         }
     }
-    // The checksum comes last.
-    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    // The library stops at the first block of zeros, and also where the data just ends. gzip's checksum comes last.
+    if zeros(io::BufReader::new(archive.into_inner()))? < BLOCK_BYTES {
+        return Err(cut_off("it lacks the end of a tar file, so files may be missing".to_owned()));
+    }
     Ok(())
 }
 
+fn cut_off(problem: String) -> UnpackError {
+    io::Error::new(io::ErrorKind::UnexpectedEof, problem).into()
+}
+
 /// `io::copy` that tells damage of the archive from a full disk.
-fn copy(content: &mut impl Read, mut file: File, path: &Path) -> Result<(), UnpackError> {
-    let mut buffer = vec![0; COPY_BYTES];
+fn copy(content: &mut impl Read, mut file: File, path: &Path) -> Result<u64, UnpackError> {
+    let (mut buffer, mut copied) = (vec![0; COPY_BYTES], 0);
     loop {
         match content.read(&mut buffer)? {
-            0 => return Ok(()),
-            read => file.write_all(&buffer[..read]).map_err(FileError::on("write", path))?,
+            0 => return Ok(copied),
+            read => {
+                file.write_all(&buffer[..read]).map_err(FileError::on("write", path))?;
+                copied += read as u64;
+            }
         }
     }
 }

@@ -14,7 +14,7 @@ use worker::host::files::{self, Access, Owner};
 
 use super::worker::STDIN;
 use super::{LogFlags, PathFlags, instance, status};
-use crate::backup;
+use crate::backup::{self, BackupError};
 use crate::config::{Datastore, HostAddresses, Source};
 
 const MODE: u32 = 0o600;
@@ -28,6 +28,9 @@ pub struct Backup {
     /// Directory for the archive; - writes it to standard output
     #[arg(long, value_name = "DIR", default_value = ".")]
     save_path: PathBuf,
+    /// Save this controller's data even if it cannot reach a majority; the newest writes may be missing then
+    #[arg(long)]
+    without_quorum: bool,
 }
 
 impl Backup {
@@ -53,6 +56,15 @@ impl Backup {
             _ => {}
         }
         let configuration = config.to_portable_yaml(&HostAddresses::detect()?);
+        match super::runtime()?.block_on(backup::check_current(&located.paths)) {
+            Err(error @ BackupError::NotCurrent(_)) if self.without_quorum => {
+                tracing::warn!("the backup may lack the newest writes: {error}");
+            }
+            Err(error @ BackupError::NotCurrent(_)) => {
+                return Err(error).context("no backup was taken: use another controller, or save what this one has with --without-quorum");
+            }
+            checked => checked?,
+        }
         if is_stdout {
             let stdout = std::io::stdout();
             ensure!(!stdout.is_terminal(), "the archive is not written to a terminal: use --save-path DIR");

@@ -1,10 +1,11 @@
 //! `k0s restore`.
 
-use std::fs::File;
-use std::io::Read;
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::Args;
 use worker::host::files::{self, Access};
 use worker::host::paths::Paths;
@@ -25,7 +26,7 @@ pub struct Restore {
     /// Archive of `k0s backup`; - is standard input
     #[arg(value_name = "FILE")]
     archive: PathBuf,
-    /// File for the configuration of the cluster; - is standard output [default: ./k0s_<time of the archive>.yaml, or standard output if
+    /// New file for the configuration of the cluster; - is standard output [default: ./k0s_<time of the archive>.yaml, or standard output if
     /// the archive comes from standard input]
     #[arg(long, value_name = "FILE")]
     config_out: Option<PathBuf>,
@@ -52,14 +53,44 @@ impl Restore {
                 )?;
             } else {
                 let file = std::path::absolute(&file).context("cannot find the working directory")?;
-                files::replace(&file, configuration, Access::new(MODE))?;
-                next = format!("{next} --config {}", file.display());
+                save(&file, configuration)?;
+                if file.is_file() {
+                    next = format!("{next} --config {}", file.display());
+                }
             }
         }
         restore.complete()?;
         eprintln!("restored the cluster to {}; start it with: {next}", paths.data_dir.display());
         Ok(())
     }
+}
+
+/// Writes the configuration, and destroys nothing: other content is refused, and a link, a pipe or a device is written through.
+fn save(file: &Path, configuration: &[u8]) -> anyhow::Result<()> {
+    let failed = || format!("cannot write the configuration to {}", file.display());
+    let found = fs::metadata(file).ok();
+    if let Some(found) = &found {
+        let is_filled = found.is_file() && found.len() > 0;
+        // A restore that is repeated finds its own file.
+        if is_filled
+            && found.len() == configuration.len() as u64
+            && fs::read(file).with_context(failed)? == configuration
+        {
+            return Ok(());
+        }
+        if is_filled || found.is_dir() || found.file_type().is_block_device() {
+            bail!(
+                "{} exists and is not the configuration of this archive, so nothing was restored: move it away, or name another file \
+                 with --config-out",
+                file.display()
+            );
+        }
+    }
+    if !file.is_symlink() && found.is_none_or(|found| found.is_file()) {
+        return Ok(files::replace(file, configuration, Access::new(MODE))?);
+    }
+    let opened = File::options().append(true).create(true).mode(MODE).open(file);
+    opened.and_then(|mut opened| opened.write_all(configuration)).with_context(failed)
 }
 
 /// Upstream's name for the configuration of an archive: `k0s_<time>.yaml`.
@@ -75,6 +106,29 @@ fn configuration_file(archive: &Path) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn saving_the_configuration_destroys_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, link, target, pipe] = ["file", "link", "target", "pipe"].map(|name| dir.path().join(name));
+        for _ in 0..2 {
+            save(&file, b"first").unwrap();
+        }
+        assert!(save(&file, b"other").unwrap_err().to_string().contains("--config-out"));
+        assert_eq!(fs::read(&file).unwrap(), b"first");
+
+        std::os::unix::fs::symlink(&target, &link).unwrap();
+        save(&link, b"linked").unwrap();
+        assert!(link.is_symlink() && fs::read(&target).unwrap() == b"linked");
+
+        rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RWXU).unwrap();
+        let mut reader = File::options().read(true).write(true).open(&pipe).unwrap();
+        save(&pipe, b"piped").unwrap();
+        assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo());
+        let mut read = [0; 5];
+        reader.read_exact(&mut read).unwrap();
+        assert_eq!(&read, b"piped");
+    }
 
     #[test]
     fn configuration_is_named_after_the_archive() {

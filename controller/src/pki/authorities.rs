@@ -200,6 +200,51 @@ fn without_blanks(text: &str) -> String {
     text.split_whitespace().collect()
 }
 
+/// Lists what keeps a directory from being the complete set of a cluster's keys. Files are named as in a backup.
+pub fn problems(dir: &Path) -> Vec<String> {
+    let mut problems = Vec::new();
+    let mut text = |name: &str| {
+        let text = std::fs::read_to_string(dir.join(name));
+        let problem = |error: &std::io::Error| match error.kind() {
+            std::io::ErrorKind::NotFound => format!("pki/{name} is missing"),
+            _ => format!("pki/{name} cannot be read: {error}"),
+        };
+        text.inspect_err(|error| problems.push(problem(error))).ok()
+    };
+    let of_datastore = has_datastore_authority(dir).then_some(&DATASTORE_CA);
+    let pairs: Vec<_> = [&CLUSTER_CA, &FRONT_PROXY_CA]
+        .into_iter()
+        .chain(of_datastore)
+        .map(|AuthorityFile { name, .. }| (name, text(&format!("{name}.crt")), text(&format!("{name}.key"))))
+        .collect();
+    let (account_key, account_public) = (text(SERVICE_ACCOUNT_KEY), text(SERVICE_ACCOUNT_PUBLIC_KEY));
+    for (name, certificate, key) in pairs {
+        if let (Some(certificate), Some(key)) = (certificate, key)
+            && let Err(error) = certificate::read_authority(&CertifiedKey { certificate, key })
+        {
+            problems.push(format!("pki/{name}.crt with pki/{name}.key cannot be used: {error}"));
+        }
+    }
+    match (account_key.as_deref().map(certificate::read_key), account_public) {
+        (Some(Err(_)), _) => problems.push(format!("pki/{SERVICE_ACCOUNT_KEY} is not a usable private key")),
+        (Some(Ok(key)), Some(public))
+            if !without_blanks(&public).contains(&without_blanks(&key.public_key_pem())) =>
+        {
+            problems.push(format!(
+                "pki/{SERVICE_ACCOUNT_KEY} does not belong to pki/{SERVICE_ACCOUNT_PUBLIC_KEY}"
+            ));
+        }
+        _ => {}
+    }
+    problems
+}
+
+/// True if a file of the members' CA exists. A cluster that never ran on raft has none.
+pub fn has_datastore_authority(dir: &Path) -> bool {
+    let PairFiles { certificate, key } = PairFiles::new(dir, DATASTORE_CA.name);
+    certificate.exists() || key.exists()
+}
+
 /// Returns true if the directory was prepared for authorities of another controller, which may be missing still.
 pub fn are_imported(dir: &Path) -> bool {
     dir.join(IMPORTED).exists()

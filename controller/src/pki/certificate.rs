@@ -95,6 +95,20 @@ pub fn read_key(pem: &str) -> Result<KeyPair, CertificateError> {
     KeyPair::try_from(&key).map_err(CertificateError::UnusableKey)
 }
 
+/// The key and the certificate's DER of a CA, if the two belong together. Its time of validity is not checked.
+pub fn read_authority(pem: &CertifiedKey) -> Result<(KeyPair, Vec<u8>), CertificateError> {
+    let key = read_key(&pem.key)?;
+    let der = certificate_der(&pem.certificate).ok_or(CertificateError::NotACertificate)?;
+    let (_, parsed) = X509Certificate::from_der(&der).map_err(|_| CertificateError::NotACertificate)?;
+    if parsed.public_key().raw != key.subject_public_key_info() {
+        return Err(CertificateError::KeyMismatch);
+    }
+    if !parsed.is_ca() {
+        return Err(CertificateError::NotAnAuthority);
+    }
+    Ok((key, der))
+}
+
 impl Authority {
     /// Makes a self-signed CA with this key, whose text is kept as it is.
     pub fn create(
@@ -114,15 +128,8 @@ impl Authority {
 
     /// Reads a CA that k0s or its user made.
     pub fn load(pem: CertifiedKey, now: OffsetDateTime) -> Result<Authority, CertificateError> {
-        let key = read_key(&pem.key)?;
-        let der = certificate_der(&pem.certificate).ok_or(CertificateError::NotACertificate)?;
+        let (key, der) = read_authority(&pem)?;
         let (_, parsed) = X509Certificate::from_der(&der).map_err(|_| CertificateError::NotACertificate)?;
-        if parsed.public_key().raw != key.subject_public_key_info() {
-            return Err(CertificateError::KeyMismatch);
-        }
-        if !parsed.is_ca() {
-            return Err(CertificateError::NotAnAuthority);
-        }
         let not_before = parsed.validity().not_before.to_datetime();
         if not_before > now {
             return Err(CertificateError::AuthorityNotYetValid(not_before));

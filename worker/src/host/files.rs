@@ -148,11 +148,12 @@ fn write_temporary<E: From<FileError>>(
     write: impl FnOnce(&mut File) -> Result<(), E>,
 ) -> Result<(), E> {
     let failed = |action| FileError::on(action, temporary);
+    // A file that has this name may belong to another user, who could read it. If it cannot be removed, creating it fails.
+    fs::remove_file(temporary).ok();
     // Created private; it gets its wider mode only when owner and content are in place.
     let mut file = OpenOptions::new()
         .write(true)
-        .create(true)
-        .truncate(true)
+        .create_new(true)
         .mode(0o600)
         .custom_flags(libc::O_NOFOLLOW)
         .open(temporary)
