@@ -576,7 +576,7 @@ mod tests {
                 format!("--initial-advertise-peer-urls={advertise}"),
             ];
             let etcd = etcd(&peers.each_ref().map(String::as_str)).unwrap();
-            let RaftStart::Found { members, .. } = etcd.first_start.found() else {
+            let raftstore::Start::Found { members, .. } = etcd.first_start.found() else {
                 panic!("it founds a cluster")
             };
             members[0].peer_urls.clone()
