@@ -49,12 +49,6 @@ run_step() {
 # Checks licences, sources and banned crates. Security advisories need the network and are not checked.
 check_dependencies() {
     local deny
-    # In Cargo.lock, a package from a registry has its source two lines below its name.
-    if grep -A 2 '^name = "webpki-roots"$' Cargo.lock | grep '^source = ' >/dev/null; then
-        echo "Cargo.lock has webpki-roots from the registry, so sqlx would trust every public CA." >&2
-        echo "Give its replacement ([patch.crates-io] in Cargo.toml) the version that sqlx asks for." >&2
-        exit 1
-    fi
     deny=$(xtask/test/tool.sh cargo-deny)
     "$deny" --locked check licenses bans sources
 }

@@ -369,6 +369,7 @@ async fn loses_commits(engine: Engine) {
     for command in ["stop", "save", "start"] {
         database.command(command).unwrap();
     }
+    database.wait_until_ready().unwrap();
     client.put(put("b")).await.unwrap();
     database.command("stop").unwrap();
     let refused = client.put(put("c")).await.unwrap_err();

@@ -3,12 +3,14 @@
 use std::fs;
 use std::net::TcpListener;
 
+use proto::etcdserverpb::PutRequest;
 use testkit::database::{Database, Durable, Engine};
 use testkit::ports::free_port;
-use testkit::wait::until;
+use testkit::wait::{until, until_async};
 
 use super::{certify, is_refused, openssl, restart, works};
-use crate::on;
+use crate::proxy::Proxy;
+use crate::{kv, on};
 
 #[tokio::test]
 async fn the_primary_is_found_behind_a_silent_host_a_closed_port_and_a_standby() {
@@ -23,6 +25,34 @@ async fn the_primary_is_found_behind_a_silent_host_a_closed_port_and_a_standby()
     let endpoint = format!("postgres://postgres@{hosts}/on_both_hosts?connect_timeout=3600");
     works(primary, on(&endpoint)).await;
     assert_eq!(primary.sql("on_both_hosts", "SELECT COUNT(*) FROM kine_rows").unwrap(), "1");
+}
+
+/// A former primary can come back with older data, and take writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_lacks_commits_is_left_for_the_next() {
+    let (primary, former) =
+        (Database::shared(Engine::Postgres), Database::start(Engine::Postgres, Durable::No).unwrap());
+    let (to_former, to_primary) = (Proxy::before(former.port()).await, Proxy::before(primary.port()).await);
+    to_former.close(true);
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{}", to_former.port, to_primary.port);
+    let server =
+        works(primary, on(&format!("postgres://postgres@{hosts}/left_behind?sslmode=disable"))).await;
+    let mut dump = std::process::Command::new(Engine::Postgres.program("pg_dump").unwrap());
+    dump.args(["-U", "postgres", "-p", &primary.port().to_string(), "-C", "left_behind", "-h"])
+        .arg(primary.dir());
+    former.administer(&String::from_utf8(dump.output().unwrap().stdout).unwrap()).unwrap();
+    let mut client = kv(&server).await;
+    let put = || PutRequest { key: "b".into(), ..Default::default() };
+    client.put(put()).await.unwrap();
+
+    to_former.close(false);
+    to_primary.close(true);
+    let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'left_behind'";
+    primary.administer(end).unwrap();
+    until("the former primary", || server.log().contains("lacks commits").then_some(()));
+    to_primary.close(false);
+    until_async("a write", async || client.put(put()).await.ok()).await;
+    assert_eq!(former.sql("left_behind", "SELECT COUNT(*) FROM kine_rows").unwrap(), "1");
 }
 
 #[tokio::test]

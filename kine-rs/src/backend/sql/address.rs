@@ -36,6 +36,8 @@ pub(super) struct Learned {
     /// Index of the host with the last login, and its IP address. Both are tried first.
     pub last_host: usize,
     pub last_address: Option<SocketAddr>,
+    /// That server did not have the store as this process knows it, so it is tried last instead.
+    pub is_last_doubted: bool,
     /// A login has gone through a pooler.
     pub has_pooler: bool,
     /// The log says that the server's TLS can't be used.
@@ -93,6 +95,11 @@ impl Address {
 
     pub(super) fn learned(&self) -> MutexGuard<'_, Learned> {
         self.0.learned.lock().expect("no holder of the results panics")
+    }
+
+    /// Makes the next connection prefer another host or IP address: a former primary may be back, and take writes.
+    pub(super) fn doubt_server(&self) {
+        self.learned().is_last_doubted = true;
     }
 
     /// True if every transaction may get another session of PostgreSQL.

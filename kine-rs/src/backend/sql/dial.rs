@@ -52,7 +52,11 @@ pub async fn dial(address: &Address, database: &str, max: Duration) -> Result<St
     let connector = needs_tls.then(|| Connector::new(&settings.encryption)).transpose()?;
     let dialer = Dialer { address, database, max: settings.connect_max.unwrap_or(max), connector };
     let mut order: Vec<usize> = (0..settings.hosts.len()).collect();
-    order.rotate_left(address.learned().last_host);
+    let first = {
+        let learned = address.learned();
+        learned.last_host + usize::from(learned.is_last_doubted)
+    };
+    order.rotate_left(first);
     let attempts = order.into_iter().map(|at| (settings.hosts[at].to_string(), dialer.host(at))).collect();
     first_success(attempts, NEXT_HOST_AFTER).await.map_err(|mut cause| {
         for word in &settings.hidden {
@@ -94,9 +98,13 @@ impl Dialer<'_> {
                 found?.map(Some).collect()
             }
         };
-        let last = self.address.learned().last_address;
-        targets.sort_by_key(|target| *target != last);
         targets.dedup();
+        {
+            let learned = self.address.learned();
+            if let Some(last) = targets.iter().position(|target| *target == learned.last_address) {
+                targets.rotate_left(last + usize::from(learned.is_last_doubted));
+            }
+        }
         let password = &password;
         let attempt = |target: Option<SocketAddr>| async move {
             let started = Instant::now();
@@ -104,7 +112,7 @@ impl Dialer<'_> {
             let stream = logged_in.map_err(|_| Cause::outage("no answer in time"))??;
             let mut learned = self.address.learned();
             learned.slowest_login = learned.slowest_login.max(Some(started.elapsed()));
-            (learned.last_host, learned.last_address) = (at, target);
+            (learned.last_host, learned.last_address, learned.is_last_doubted) = (at, target, false);
             Ok(stream)
         };
         let label =

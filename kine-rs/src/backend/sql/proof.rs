@@ -78,6 +78,7 @@ pub async fn prove_order(
     let sight = look(connection, address, shared).await?;
     if sight.known == Known::Lacking {
         shared.doubt();
+        address.doubt_server();
         return Err(Failure::incomplete(address));
     }
     Ok(sight)
@@ -92,6 +93,7 @@ pub async fn look(connection: &mut Connection, address: &Address, shared: &Share
         quick(address, connection.numbers(sql, &[Value::Number(known.seq)])).await?
     else {
         shared.doubt();
+        address.doubt_server();
         return Err(Failure::incomplete(address));
     };
     if is_read_only != 0 {
@@ -100,6 +102,7 @@ pub async fn look(connection: &mut Connection, address: &Address, shared: &Share
     }
     if cluster_id as u64 != shared.cluster_id {
         shared.doubt();
+        address.doubt_server();
         let reason = "it contains another store than at the start; correct the address, or restart all processes to use that store";
         return Err(Cause::outage(reason).at(address));
     }

@@ -71,9 +71,10 @@ CREATE TABLE IF NOT EXISTS kine_head (
 pub async fn connect(address: &Address) -> Result<Connection, Failure> {
     match Connection::open(address).await {
         Err(failure) if failure.kind == Kind::NoDatabase => {
-            let created = create_database(address).await;
+            let created = Connection::create_database(address).await;
             // Another process may have been faster.
             Connection::open(address).await.map_err(|missing| match created {
+                Err(failure) if failure.is_outage() && missing.kind == Kind::NoDatabase => failure,
                 Err(Failure { reason, .. }) if missing.kind == Kind::NoDatabase => Failure::refused(
                     address,
                     format!("the database does not exist and cannot be created: {reason}"),
@@ -83,10 +84,6 @@ pub async fn connect(address: &Address) -> Result<Connection, Failure> {
         }
         outcome => outcome,
     }
-}
-
-async fn create_database(address: &Address) -> Result<(), Failure> {
-    Connection::create_database(address).await
 }
 
 /// Creates the tables if they are missing; returns the ids of the store.

@@ -283,6 +283,7 @@ impl Session {
         if self.at.seq < seen {
             // Another connection leads to a server that is further.
             self.shared.unsee(self.at.seq);
+            address.doubt_server();
             return Err(Failure::incomplete(&address).into());
         }
         self.connection = Some(connection.into());
@@ -320,6 +321,7 @@ impl Session {
                 let since = *self.lacks_since.insert(lacks_since.unwrap_or_else(Instant::now));
                 // Another batch in its place never goes away.
                 let is_lost = !batches.is_empty() || since.elapsed() >= LACKS_MAX;
+                address.doubt_server();
                 let failure =
                     if is_lost { self.halt(connection).await } else { Failure::incomplete(&address) };
                 return Err(failure.into());
