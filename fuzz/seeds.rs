@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use conformance::command::Command;
 use conformance::generate::{Generator, Weights};
+use kine_rs::batch::{Batch, Record, Row, Version};
 
 /// Names the corpus directory of the target; without it nothing is written.
 const SEEDS_VARIABLE: &str = "FUZZ_SEEDS";
@@ -15,10 +16,53 @@ const PROGRAM_LENGTH: usize = 12;
 
 /// Writes `count` inputs.
 pub fn write(count: u64, input: impl Fn(&[Command]) -> Vec<u8>) {
+    write_all(
+        (0..count).map(|seed| input(&Generator::new(seed, Weights::default()).program(PROGRAM_LENGTH))),
+    );
+}
+
+/// Writes inputs that do not come from a program.
+pub fn write_all(inputs: impl IntoIterator<Item = Vec<u8>>) {
     let Some(directory) = std::env::var_os(SEEDS_VARIABLE).map(PathBuf::from) else { return };
     fs::create_dir_all(&directory).expect("the corpus directory");
-    for seed in 0..count {
-        let program = Generator::new(seed, Weights::default()).program(PROGRAM_LENGTH);
-        fs::write(directory.join(format!("program-{seed}")), input(&program)).expect("space for a seed");
+    for (number, input) in inputs.into_iter().enumerate() {
+        fs::write(directory.join(format!("program-{number}")), input).expect("space for a seed");
     }
+}
+
+/// The puts of a program, each of a new key, and its leases.
+pub fn batch(program: &[Command]) -> Batch {
+    let mut batch = Batch {
+        term: 2,
+        records: vec![Record::RevisionFloor(1), Record::AuthEnabled(false)],
+        ..Batch::default()
+    };
+    for command in program {
+        match command {
+            Command::Put(put) => {
+                let location = batch.rows.len() as u64 + 1;
+                let revision = location as i64 + 1;
+                let version = Version {
+                    mod_revision: revision,
+                    create_revision: revision,
+                    version: 1,
+                    lease: 0,
+                    location,
+                    value_len: put.value.len() as u32,
+                };
+                let key = [&put.key[..], location.to_string().as_bytes()].concat().into();
+                batch.rows.push(Row { sub: 0, key, version, value: put.value.clone() });
+            }
+            Command::LeaseGrant(grant) => {
+                batch.records.push(Record::LeaseGranted { id: grant.id, ttl_seconds: 60 })
+            }
+            _ => {}
+        }
+    }
+    batch
+}
+
+/// A new directory, in memory where there is such a file system: for targets that write files at every run.
+pub fn directory() -> tempfile::TempDir {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory")
 }

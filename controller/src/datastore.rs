@@ -128,7 +128,7 @@ impl Datastore {
         }
         let expected = Expected::read(datastore, paths)?;
         if let Some(expected) = &expected {
-            expected.check_not_empty().await?;
+            expected.check(&health).await?;
         }
         let database = paths.database();
         let file = match datastore {

@@ -6,6 +6,8 @@
 pub(crate) mod data_dir;
 mod files;
 pub(crate) mod founding;
+#[doc(hidden)]
+pub mod fuzzing;
 mod gaps;
 pub mod interface;
 pub(crate) mod kept;
@@ -26,8 +28,9 @@ pub use raftstore::identity::Identity as RaftIdentity;
 pub use raftstore::membership::Member as RaftMember;
 pub use raftstore::{Start as RaftStart, TlsFiles};
 pub use sql::{
-    Address as SqlAddress, AddressError as SqlAddressError, Failure as SqlFailure, Health as SqlHealth,
-    HealthReport as SqlHealthReport, Options as SqlOptions, OutageReport as SqlOutageReport, Tls as SqlTls,
+    Address as SqlAddress, AddressError as SqlAddressError, Contents as SqlContents, Failure as SqlFailure,
+    Health as SqlHealth, HealthReport as SqlHealthReport, Options as SqlOptions,
+    OutageReport as SqlOutageReport, Tls as SqlTls,
 };
 pub use sqlite::has_data as sqlite_has_data;
 pub use sqlite::{Durable, OpenError as SqliteError, Options as SqliteOptions};

@@ -29,6 +29,8 @@
 //! Only the leader takes membership changes; a follower's state machine passes them on with [`Handle::request`].
 
 pub mod event;
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod identity;
 pub mod log;
 pub mod machine;

@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use kine_rs::backend::SqlAddress;
-use kine_rs::conversion;
+use kine_rs::backend::{SqlAddress, SqlContents, SqlFailure, SqlHealth, SqlOptions};
 use serde_json::json;
 use worker::host::files::FileError;
 use worker::host::paths::Paths;
@@ -50,6 +49,8 @@ pub enum SharedDatabaseError {
     #[error("cannot find out which cluster the database contains")]
     Read(#[from] MembersError),
     #[error(transparent)]
+    Database(#[from] SqlFailure),
+    #[error(transparent)]
     File(#[from] FileError),
 }
 
@@ -75,16 +76,21 @@ impl Expected {
         }))
     }
 
-    /// Refuses a database without a store before the datastore makes one, which would be in the way of a restore.
-    pub async fn check_not_empty(&self) -> Result<(), SharedDatabaseError> {
+    /// Refuses what it can before the datastore opens the database. That would make a store in an empty one, which is in the way of a
+    /// restore, and would take over the table of another cluster's Go kine.
+    pub async fn check(&self, health: &SqlHealth) -> Result<(), SharedDatabaseError> {
         if self.is_new() {
             return Ok(());
         }
-        let server = self.address.clone().into();
-        match blocking(|| conversion::has_store(server)).await {
-            Ok(false) => Err(self.empty()),
-            // The datastore waits for a database that cannot be reached, and reports other errors. `confirm` follows in any case.
-            Ok(true) | Err(_) => Ok(()),
+        let server = SqlOptions { address: self.address.clone(), health: health.clone() };
+        match blocking(move || server.survey()).await? {
+            SqlContents::Nothing => Err(self.empty()),
+            SqlContents::Store { cluster_id }
+                if self.cluster_id().is_none_or(|known| known == cluster_id) =>
+            {
+                Ok(())
+            }
+            SqlContents::Store { .. } | SqlContents::GoKine => Err(self.foreign()),
         }
     }
 
@@ -93,7 +99,7 @@ impl Expected {
         let request = json!({"key": STANDARD.encode(AUTHORITIES_KEY), "serializable": true});
         let reply = call(socket, "kv/range", request, ANSWER_WITHIN).await?;
         let cluster_id = number(&reply["header"]["cluster_id"]);
-        let is_own = match self.remembered.as_ref().and_then(|known| known.cluster_id) {
+        let is_own = match self.cluster_id() {
             Some(known) => known == cluster_id,
             None if self.is_new() => true,
             None => match reply["kvs"][0]["value"].as_str().and_then(|value| STANDARD.decode(value).ok()) {
@@ -103,9 +109,13 @@ impl Expected {
             },
         };
         if !is_own {
-            return Err(if number(&reply["header"]["revision"]) > 1 { self.foreign() } else { self.empty() });
+            return Err(self.foreign());
         }
         Ok(Remembered { place: self.configured.clone(), cluster_id: Some(cluster_id) }.write(&self.paths)?)
+    }
+
+    fn cluster_id(&self) -> Option<u64> {
+        self.remembered.as_ref()?.cluster_id
     }
 
     fn is_new(&self) -> bool {

@@ -265,7 +265,8 @@ async fn a_controller_that_has_run_refuses_an_empty_database_and_that_of_another
     let place = existing::place(&own, &machine.paths);
     for text in [&recorded, &place, "the PostgreSQL database under its earlier name"] {
         fs::write(&mark, text).unwrap();
-        for (datastore, problem) in [(&empty, "is empty"), (&blank, "is empty"), (&foreign, "another store")]
+        for (datastore, problem) in
+            [(&empty, "is empty"), (&blank, "another store"), (&foreign, "another store")]
         {
             let error = refusal(&machine, datastore).await;
             assert!(error.contains(problem) && error.contains(mark.to_str().unwrap()), "{error}");
@@ -285,7 +286,7 @@ async fn a_controller_that_has_run_refuses_an_empty_database_and_that_of_another
 
     // The refusals have left no store that a restore would refuse.
     let config::Datastore::Postgres(address) = empty.clone() else { panic!() };
-    assert!(!blocking(|| kine_rs::conversion::has_store(address.into())).await.unwrap());
+    assert_eq!(blocking(|| SqlOptions::from(address).survey()).await.unwrap(), backend::SqlContents::Nothing);
     fs::remove_file(&mark).unwrap();
     machine.start(&empty).await.unwrap().stop().await;
 }

@@ -23,6 +23,7 @@ mod proof;
 mod reader;
 mod relay;
 mod schema;
+mod survey;
 mod takeover;
 mod tend;
 mod turns;
@@ -31,6 +32,7 @@ pub use address::{Address, AddressError, Tls};
 pub use failure::Failure;
 pub use fill::Filler;
 pub use health::{Health, HealthReport, OutageReport};
+pub use survey::Contents;
 
 use super::interface::ReadOrder;
 use super::{OpenError, Opened};

@@ -125,20 +125,6 @@ pub fn to_server(database: &Path, server: SqlOptions) -> Result<(), ConversionEr
     Ok(())
 }
 
-/// True if a PostgreSQL or MySQL database contains a store, ours or a Go kine's. Unlike a start, this leaves no store in one that has none.
-/// Blocks.
-///
-/// # Errors
-/// When the database cannot be reached, or this user may not create tables in it.
-pub fn has_store(server: SqlOptions) -> Result<bool, ConversionError> {
-    // A store is begun only where there is none, and nothing of it stays when it is not filled.
-    match Endpoint::Sql(server).create(|_| Err::<(), _>(ConversionError::Members(0))) {
-        Err(ConversionError::Open(OpenError::Occupied(_))) => Ok(true),
-        Ok(()) | Err(ConversionError::Members(_)) => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
 /// Makes a new database of everything that a store has: one of ours, or a database of the Go kine, which becomes ours. The revision is
 /// raised as by [`Restore`](crate::snapshot::Restore). Blocks.
 ///
