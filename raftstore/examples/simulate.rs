@@ -23,7 +23,7 @@ fn main() -> ExitCode {
             scope.spawn(|| {
                 while Instant::now() < end && !failed.load(Ordering::Relaxed) {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let plan = if seed.is_multiple_of(2) { Plan::new(seed) } else { Plan::harsh(seed) };
+                    let plan = [Plan::new, Plan::harsh, Plan::half_dead][(seed % 3) as usize](seed);
                     match run(&plan, None) {
                         Ok(report) => {
                             let mut totals = totals.lock().expect("no holder of the totals panics");

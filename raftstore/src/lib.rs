@@ -58,4 +58,6 @@ pub use request::{Reply, Request, RequestError};
 pub use socket::{Address, Listener, Socket};
 pub use start::Start;
 pub use state_machine::{Measured, StateMachine};
-pub use store::{AppendError, Config, Handle, OpenStoreError, Stopped, open, open_with_segments};
+pub use store::{
+    AppendError, Config, Handle, OpenStoreError, Stopped, open, open_with_segments, stop_diverged,
+};

@@ -8,6 +8,7 @@
 //! - Events come in the order of the log, and no more of them are on their way than [`UNAPPLIED_BYTES_MAX`] allows.
 //! - An append is accepted only for the leadership under which the state machine evaluated it.
 
+mod addresses;
 mod appends;
 mod changes;
 #[cfg(test)]
@@ -15,15 +16,22 @@ mod cluster;
 mod elections;
 mod entries;
 mod history;
+mod lineage;
+mod losses;
+mod progress;
 mod reads;
 mod snapshots;
 mod space;
+mod status;
 mod terms;
 mod writes;
 
 pub use changes::ProposeChangeError;
 pub use entries::Position;
 pub use history::History;
+pub use lineage::Divergence;
+pub use progress::Stall;
+pub use status::{Follower, Status};
 pub use writes::{Write, WriteError, Written, checkpoint, needed, place, quarantine_record, vote_record};
 
 use crate::event::{CommittedEntry, Event, Install, Leadership, ReadTicket, Role, Ticket};
@@ -32,10 +40,13 @@ use crate::membership::Membership;
 use crate::rules::{Rule, broken};
 use crate::vfs::VfsFile;
 use crate::wire;
+use addresses::Addresses;
 use appends::Appends;
 use bytes::Bytes;
-use changes::{Changing, Connections};
+use changes::Changing;
 use entries::{Entries, Offers};
+use lineage::Lineages;
+use progress::Progress;
 use raft::eraftpb::{self, EntryType, MessageType};
 use raft::{ProgressState, RawNode, StateRole};
 use reads::Reads;
@@ -94,6 +105,8 @@ pub struct Settings {
     pub learners_max: usize,
     /// Foresight about the quorum, see [`crate::store::Config::connected_for`].
     pub connected_ticks: Option<u64>,
+    /// Digest of a state that has applied no entry yet, see [`crate::membership::Lineage`]; zero if it is unknown.
+    pub founding: u64,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -153,6 +166,8 @@ pub struct Machine<F: VfsFile> {
     role: Role,
     /// Number of the next call for an election after the end of the leader's process; `None`: none has ended yet.
     call: Option<u32>,
+    /// Ticks for which an election has been due and was put off.
+    put_off: u64,
     /// Term at the start of this member.
     first_term: u64,
     /// Term and index of the last confirmation that was sent since the leader's last heartbeat.
@@ -162,11 +177,12 @@ pub struct Machine<F: VfsFile> {
     ticks: u64,
     /// Tick of the last message from each member whose connection has not ended since.
     heard: BTreeMap<u64, u64>,
-    /// Connections from other members.
-    connections: BTreeMap<u64, Connections>,
+    addresses: Addresses,
     /// Ticks at which members reported last that they miss entries. They can't vote until they have them.
     incomplete: BTreeMap<u64, u64>,
     space: Space,
+    progress: Progress,
+    lineages: Lineages,
 }
 
 impl<F: VfsFile> Machine<F> {
@@ -178,6 +194,7 @@ impl<F: VfsFile> Machine<F> {
     ) -> Result<Machine<F>, StartError> {
         let mut records = Vec::new();
         let contents = installed(contents, applied, &mut records);
+        let is_founder = applied.index == 0 && contents.start.index == FOUNDING_INDEX;
         let applied = place(&contents.start, applied).index;
         let last = contents.start.index + contents.entries.len() as u64;
         if applied < contents.start.index {
@@ -197,6 +214,7 @@ impl<F: VfsFile> Machine<F> {
             applied,
             max_size_per_msg: settings.message_bytes as u64,
             max_inflight_msgs: MESSAGES_IN_FLIGHT_MAX,
+            max_committed_size_per_ready: (WRITE_MESSAGES_MAX * settings.message_bytes) as u64,
             check_quorum: true,
             pre_vote: true,
             batch_append: true,
@@ -230,15 +248,18 @@ impl<F: VfsFile> Machine<F> {
             unapplied_bytes: 0,
             role: Role::NoLeader { term: vote.term },
             call: None,
+            put_off: 0,
             first_term: vote.term,
             confirmed: None,
             changing: None,
             change_result: None,
             ticks: 0,
             heard: BTreeMap::new(),
-            connections: BTreeMap::new(),
+            addresses: Addresses::default(),
             incomplete: BTreeMap::new(),
             space: Space::default(),
+            progress: Progress::default(),
+            lineages: Lineages::new(if is_founder { settings.founding } else { 0 }),
         };
         machine.events.push(Event::Membership { index: applied, membership: machine.history.latest() });
         if machine.is_alone() {
@@ -251,6 +272,7 @@ impl<F: VfsFile> Machine<F> {
     /// Time passes: one heartbeat interval. A member that is alone needs no ticks.
     pub fn tick(&mut self) {
         self.ticks += 1;
+        self.share_addresses();
         if self.answers.is_some() {
             return self.ask_for_terms();
         }
@@ -264,7 +286,9 @@ impl<F: VfsFile> Machine<F> {
         if self.node.raft.state != StateRole::Leader && self.is_unsynced() {
             self.node.raft.election_elapsed = 0;
         }
+        self.mind_progress();
         self.mind_space();
+        self.put_election_off();
         self.node.tick();
         self.ask_for_snapshot();
         self.reads.tick();
@@ -298,36 +322,43 @@ impl<F: VfsFile> Machine<F> {
 
     /// Takes in a message from another member. The caller has verified the sender.
     pub fn receive(&mut self, message: wire::Message) {
-        if message.kind == wire::LOST_ENTRIES {
-            self.incomplete.insert(message.from, self.ticks);
-            self.probe_again(message.from, message.index);
+        if !self.is_of_this_history(&message) {
             return;
         }
         match message.kind {
+            wire::LOST_ENTRIES => return self.note_lost_entries(message.from, message.index),
             wire::FULL => return self.note_full(message.from),
             wire::ASK_TERM => return self.tell_term(message),
             wire::TERM => return self.learn_term(&message),
+            wire::STALLED => return self.note_stalled(message.from, message.index),
+            wire::RECEIVING => return self.note_receiving(message.from),
+            wire::DIVERGED => return self.note_diverged(&message),
+            wire::ADDRESSES => return self.learn_addresses(&message.context),
             _ if self.answers.is_some() => return,
             _ => {}
         }
         let Some(mut message) = message.into_raft().filter(|message| message.to == self.settings.id) else {
             return;
         };
-        self.heard.insert(message.from, self.ticks);
-        let elects = match message.msg_type {
-            MessageType::MsgTimeoutNow => self.is_behind_log() || self.is_unsynced() || self.quarantine > 0,
+        let is_ignored = match message.msg_type {
+            MessageType::MsgTimeoutNow => !self.is_complete(),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.quarantine > 0,
+            MessageType::MsgAppend => {
+                let is_too_much = self.node.store().unwritten_bytes > UNWRITTEN_BYTES_MAX;
+                is_too_much && !message.entries.is_empty() || self.contradicts_committed(&message)
+            }
+            MessageType::MsgAppendResponse => self.confirms_too_much(&message),
             _ => false,
         };
-        let is_too_much = message.msg_type == MessageType::MsgAppend
-            && !message.entries.is_empty()
-            && self.node.store().unwritten_bytes > UNWRITTEN_BYTES_MAX;
-        if elects || is_too_much {
+        // A member that calls for an election shows only that it doesn't hear this one.
+        if !matches!(message.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote) {
+            self.heard.insert(message.from, self.ticks);
+        }
+        if is_ignored {
             return;
         }
         if message.msg_type == MessageType::MsgHeartbeat {
-            // raft-rs panics when a leader believes that this member has more than it has.
-            message.commit = message.commit.min(self.node.raft.raft_log.last_index());
+            message.commit = self.checked_commit(&message);
             // It may have been lost.
             self.confirmed = None;
         }
@@ -338,33 +369,24 @@ impl<F: VfsFile> Machine<F> {
         let _ = self.node.step(message);
     }
 
-    /// Tells the leader that this member has less of the log than it once confirmed. raft-rs doesn't expect that and would wait forever.
-    fn report_lost_entries(&mut self) {
-        let raft = &self.node.raft;
-        if self.quarantine > 0 && raft.leader_id != 0 {
-            let (to, from) = (raft.leader_id, self.settings.id);
-            let index = raft.raft_log.persisted;
-            self.messages.push(wire::Message {
-                kind: wire::LOST_ENTRIES,
-                to,
-                from,
-                index,
-                ..wire::Message::default()
-            });
+    /// Queues a message of a kind that raft-rs doesn't know.
+    fn tell(&mut self, to: u64, kind: u32, index: u64) {
+        let (from, term) = (self.settings.id, self.node.raft.term);
+        self.messages.push(wire::Message { kind, to, from, term, index, ..wire::Message::default() });
+    }
+
+    /// Like [`Machine::tell`], to the leader if another member is known to be that.
+    fn tell_leader(&mut self, kind: u32, index: u64) {
+        let leader = self.node.raft.leader_id;
+        if leader != 0 && leader != self.settings.id {
+            self.tell(leader, kind, index);
         }
     }
 
-    /// A follower has lost the entries after this index. The leader finds out anew where their logs agree.
-    fn probe_again(&mut self, id: u64, last: u64) {
-        if self.node.raft.state != StateRole::Leader {
-            return;
-        }
-        let progress = self.node.raft.mut_prs().get_mut(id);
-        if let Some(progress) = progress.filter(|progress| progress.matched > last) {
-            progress.matched = 0;
-            progress.become_probe();
-            progress.next_idx = last + 1;
-        }
+    /// Ids of the other members.
+    fn others(&self) -> Vec<u64> {
+        let membership = self.history.latest();
+        membership.members.iter().map(|member| member.id).filter(|id| *id != self.settings.id).collect()
     }
 
     /// A message to this member was dropped. raft-rs then probes where the member is.
@@ -453,6 +475,8 @@ impl<F: VfsFile> Machine<F> {
     }
 
     pub fn take_messages(&mut self) -> Vec<wire::Message> {
+        let lineage = Some(self.lineage());
+        self.messages.iter_mut().for_each(|message| message.lineage = lineage);
         std::mem::take(&mut self.messages)
     }
 
@@ -473,6 +497,7 @@ impl<F: VfsFile> Machine<F> {
             }
             self.deliver();
             self.update_role();
+            self.name_history();
             self.ask_for_readers();
             if !self.node.has_ready() {
                 break;
@@ -580,7 +605,10 @@ impl<F: VfsFile> Machine<F> {
         confirms && self.confirmed.replace(place) == Some(place)
     }
 
-    fn send(&mut self, message: eraftpb::Message) {
+    fn send(&mut self, mut message: eraftpb::Message) {
+        if message.msg_type == MessageType::MsgHeartbeat {
+            message.commit_term = self.node.store().term_at(message.commit).unwrap_or_default();
+        }
         if message.msg_type == MessageType::MsgSnapshot {
             let offers = self.node.store().offers.borrow();
             let offer = offers.ready.iter().find(|(member, _)| *member == message.to);
@@ -594,7 +622,10 @@ impl<F: VfsFile> Machine<F> {
 
     /// Hands committed entries to the state machine, as many as it may have at a time.
     fn deliver(&mut self) {
-        while self.delivered < self.committed && self.unapplied_bytes < UNAPPLIED_BYTES_MAX {
+        while self.delivered < self.committed
+            && self.unapplied_bytes < UNAPPLIED_BYTES_MAX
+            && self.may_deliver()
+        {
             let index = self.delivered + 1;
             let term = self.node.store().term_at(index).expect("a committed entry is in the log");
             for ticket in self.appends.lost(index, term) {
@@ -612,6 +643,7 @@ impl<F: VfsFile> Machine<F> {
                 None => self.deliver_other(index, term),
             };
             self.delivered = index;
+            self.lineages.has_applied |= own.is_some() || kind == Kind::Entry && bytes > 0;
             if kind == Kind::Entry && bytes > 0 {
                 self.unapplied.push_back((index, bytes));
                 self.unapplied_bytes += bytes;
@@ -636,14 +668,12 @@ impl<F: VfsFile> Machine<F> {
     }
 
     fn deliver_other(&mut self, index: u64, term: u64) -> (Kind, usize) {
-        let (kind, _, payload) = match self.node.store().read(index) {
-            Ok(entry) => entry,
-            Err(error) => panic!("cannot read entry {index} of the raft log: {error}"),
-        };
+        let (kind, _, payload) = self.node.store().read_needed(index);
         let bytes = payload.len();
         match kind {
             Kind::Change => {
                 let result = self.change_members(index, &payload);
+                self.check_founding_state();
                 if self.changing.take_if(|changing| changing.index == index).is_some() {
                     self.change_result = Some(result.map_err(ProposeChangeError::from));
                 }
@@ -686,54 +716,4 @@ impl<F: VfsFile> Machine<F> {
     pub fn membership(&self) -> Arc<Membership> {
         self.history.latest()
     }
-
-    pub fn status(&self) -> Status {
-        let raft = &self.node.raft;
-        Status {
-            term: raft.term,
-            leader: raft.leader_id,
-            committed: raft.raft_log.committed,
-            delivered: self.delivered,
-            last: raft.raft_log.last_index(),
-        }
-    }
-
-    /// Place in the log that each other member has reached, as this leader knows it.
-    pub fn followers(&self) -> Vec<Follower> {
-        let raft = &self.node.raft;
-        if raft.state != StateRole::Leader {
-            return Vec::new();
-        }
-        let others = raft.prs().iter().filter(|(id, _)| **id != self.settings.id);
-        let follower = |(id, progress): (&u64, &raft::Progress)| Follower {
-            id: *id,
-            matched: progress.matched,
-            active: self.is_active(*id),
-            receives_snapshot: progress.state == ProgressState::Snapshot,
-            is_full: self.reports_full(*id),
-        };
-        let mut followers: Vec<Follower> = others.map(follower).collect();
-        followers.sort_by_key(|follower| follower.id);
-        followers
-    }
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Status {
-    pub term: u64,
-    /// The leader's id; zero if none is known.
-    pub leader: u64,
-    pub committed: u64,
-    pub delivered: u64,
-    pub last: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Follower {
-    pub id: u64,
-    pub matched: u64,
-    pub active: bool,
-    pub receives_snapshot: bool,
-    /// True if the member's disk is full.
-    pub is_full: bool,
 }

@@ -43,6 +43,25 @@ pub struct Membership {
     pub members: Vec<Member>,
     #[prost(uint64, repeated, tag = "2")]
     pub removed: Vec<u64>,
+    /// `None` until the first leader has named the history, and in what a release without lineages has written.
+    #[prost(message, optional, tag = "3")]
+    pub lineage: Option<Lineage>,
+}
+
+/// Tells apart the histories of clusters that have the same ids, because they were founded with the same flags. Zero means unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Lineage {
+    /// Digest of the state that the founders began with.
+    #[prost(fixed64, tag = "1")]
+    pub founding: u64,
+    /// Chosen by the first leader. No other founding has the same name.
+    #[prost(fixed64, tag = "2")]
+    pub name: u64,
+}
+
+impl Lineage {
+    /// The digest of a founding state without data.
+    pub const EMPTY: u64 = 1;
 }
 
 /// A change of the membership. One entry of the log holds one change.
@@ -66,6 +85,8 @@ pub enum Change {
     },
     /// Removes every member but this one: `--force-new-cluster`.
     Keep(u64),
+    /// Names the history, unless it has a name. Releases without lineages skip it.
+    Name(Lineage),
 }
 
 /// Reason for which a change is refused. Etcd has the same reasons.
@@ -90,7 +111,7 @@ pub enum ChangeError {
 impl Membership {
     pub fn new(mut members: Vec<Member>) -> Membership {
         members.sort_by_key(|member| member.id);
-        Membership { members, removed: Vec::new() }
+        Membership { members, ..Membership::default() }
     }
 
     pub fn member(&self, id: u64) -> Option<&Member> {
@@ -149,6 +170,7 @@ impl Membership {
                 next.find(*id)?.learner = false;
                 next.remove(|member| member.id != *id);
             }
+            Change::Name(lineage) => next.lineage = self.lineage.or(Some(*lineage)),
         }
         Ok(next)
     }
@@ -163,7 +185,7 @@ impl Membership {
             Change::Promote(id) => self.member(*id).is_some_and(|member| !member.learner),
             Change::Remove(id) => self.removed.contains(id),
             // These can be made twice.
-            Change::Readdress { .. } | Change::Publish { .. } | Change::Keep(_) => false,
+            Change::Readdress { .. } | Change::Publish { .. } | Change::Keep(_) | Change::Name(_) => false,
         }
     }
 
@@ -218,6 +240,8 @@ struct Encoded {
     kind: u32,
     #[prost(message, optional, tag = "2")]
     member: Option<Member>,
+    #[prost(message, optional, tag = "3")]
+    lineage: Option<Lineage>,
 }
 
 const ADD: u32 = 1;
@@ -226,14 +250,16 @@ const REMOVE: u32 = 3;
 const READDRESS: u32 = 4;
 const PUBLISH: u32 = 5;
 const KEEP: u32 = 6;
+const NAME: u32 = 7;
 
 impl Change {
-    /// Member that the change is about.
+    /// Member that the change is about; zero if there is none.
     pub fn id(&self) -> u64 {
         match self {
             Change::Add(member) => member.id,
             Change::Promote(id) | Change::Remove(id) | Change::Keep(id) => *id,
             Change::Readdress { id, .. } | Change::Publish { id, .. } => *id,
+            Change::Name(_) => 0,
         }
     }
 
@@ -248,13 +274,17 @@ impl Change {
                 (PUBLISH, Member { id, name, client_urls, level, ..Member::default() })
             }
             Change::Keep(id) => (KEEP, only(id)),
+            Change::Name(_) => (NAME, only(0)),
         };
-        Encoded { kind, member: Some(member) }.encode_to_vec()
+        let lineage = if let Change::Name(lineage) = self { Some(*lineage) } else { None };
+        Encoded { kind, member: Some(member), lineage }.encode_to_vec()
     }
 
     /// Reads a change. A newer release may have written one that this release doesn't know.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Change> {
-        let Encoded { kind, member: Some(member) } = Encoded::decode(bytes).ok()? else { return None };
+        let Encoded { kind, member: Some(member), lineage } = Encoded::decode(bytes).ok()? else {
+            return None;
+        };
         Some(match kind {
             ADD => Change::Add(member),
             PROMOTE => Change::Promote(member.id),
@@ -265,6 +295,7 @@ impl Change {
                 Change::Publish { id, name, client_urls, level }
             }
             KEEP => Change::Keep(member.id),
+            NAME => Change::Name(lineage?),
             _ => return None,
         })
     }
@@ -306,6 +337,7 @@ mod tests {
             Change::Readdress { id: 3, peer_urls: vec!["a".to_owned()] },
             Change::Publish { id: 3, name: "n".to_owned(), client_urls: vec!["c".to_owned()], level: 2 },
             Change::Keep(3),
+            Change::Name(Lineage { founding: 4, name: 5 }),
         ];
         for change in changes {
             assert_eq!(Change::decode(&change.encode()), Some(change));

@@ -4,31 +4,36 @@
 //! connection drops them and says so. All tasks run on the thread of the store; a message costs no thread switch.
 
 pub mod connection;
+mod race;
+mod remote;
 pub mod requests;
 pub mod roster;
 pub mod tls;
 pub mod transfer;
 
+pub use remote::Remote;
+
 use crate::event::Install;
 use crate::membership::Membership;
 use crate::request::{Question, RequestError};
-use crate::socket::{Accepting, Address, Listener, Socket};
+use crate::socket::{Accepting, Listener, Socket};
 use crate::state_machine::{Measured, StateMachine};
 use crate::wire;
 use bytes::BytesMut;
 use connection::{
-    Channel, ConnectError, Connection, Frames, Greeting, Refusal, accept, connect, explained, may_be_member,
-    put_frame,
+    Channel, Connection, Frames, Greeting, Refusal, accept, explained, may_be_member, put_frame,
 };
 use prost::Message as _;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tls::Tls;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
+use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// Messages that wait for one member on one channel. Further ones are dropped, which raft repairs.
@@ -57,6 +62,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Size of a buffer after a large message.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
 
+/// Bytes between two ticks from which on entries count as arriving: a packet of full size. Smaller ones also pass a link with a wrong MTU.
+const ARRIVING_BYTES_MIN: usize = 1000;
+
 /// Messages and news from other members.
 pub enum Arrival {
     Message(wire::Message),
@@ -66,14 +74,20 @@ pub enum Arrival {
         url: String,
     },
     /// A connection from this member has ended.
-    Disconnected(u64),
+    Disconnected {
+        from: u64,
+        /// The other side has closed it, as happens when a process exits. An outage ends a connection with an error.
+        was_closed: bool,
+    },
+    /// Nothing answers any more where this member was.
+    Exited(u64),
     /// A message to this member was dropped.
     Unreachable(u64),
     /// Another member says that this one has been removed.
     Removed {
         by: u64,
-        /// The other member has proved by its certificate who it is.
-        is_proved: bool,
+        /// No second member has to say so.
+        is_certain: bool,
     },
     /// The leader has sent a complete snapshot.
     Snapshot {
@@ -104,6 +118,8 @@ pub struct Local {
     snapshot_connected: watch::Sender<()>,
     /// Term of the newest leader that has sent a snapshot. Those of earlier leaders are refused.
     snapshot_term: AtomicU64,
+    /// Bytes that have arrived on connections for entries since the last tick.
+    entry_bytes: AtomicUsize,
     /// When the last warning of a refused connection was logged.
     warned_at: Mutex<Option<Instant>>,
 }
@@ -126,6 +142,8 @@ struct Peer {
     asking: AbortHandle,
     remote: Remote,
     tasks: JoinSet<()>,
+    /// The task that finds out whether the member has exited.
+    checking: JoinSet<()>,
 }
 
 impl Peer {
@@ -137,7 +155,7 @@ impl Peer {
         tasks.spawn(feed(remote.clone(), Channel::Entries, queue));
         let (requests, queue) = mpsc::channel(requests::REQUESTS_MAX);
         let asking = tasks.spawn(requests::ask(remote.clone(), queue));
-        Peer { urgent, entries, requests, asking, remote, tasks }
+        Peer { urgent, entries, requests, asking, remote, tasks, checking: JoinSet::new() }
     }
 
     /// Ends all requests without an answer: their outcome is unknown.
@@ -147,81 +165,6 @@ impl Peer {
         let (requests, queue) = mpsc::channel(requests::REQUESTS_MAX);
         self.requests = requests;
         self.asking = self.tasks.spawn(requests::ask(self.remote.clone(), queue));
-    }
-}
-
-/// Address and identity of another member, as its tasks need them.
-#[derive(Clone)]
-pub struct Remote {
-    pub local: Arc<Local>,
-    pub id: u64,
-    addresses: Arc<Mutex<Addresses>>,
-    /// Ends the pauses between attempts to connect.
-    is_back: Arc<Notify>,
-}
-
-struct Addresses {
-    /// Those of the membership, or the one that the member has named when it connected to here.
-    listed: Vec<String>,
-    /// The one that answered last. It may not be listed any more.
-    reached: Option<String>,
-}
-
-impl Remote {
-    fn new(local: &Arc<Local>, id: u64, listed: Vec<String>) -> Remote {
-        let addresses = Arc::new(Mutex::new(Addresses { listed, reached: None }));
-        Remote { local: Arc::clone(local), id, addresses, is_back: Arc::default() }
-    }
-
-    fn addresses(&self) -> MutexGuard<'_, Addresses> {
-        self.addresses.lock().expect("no holder of the addresses panics")
-    }
-
-    /// Addresses for the next connection. Open ones stay, as in etcd.
-    fn readdress(&self, urls: Vec<String>) {
-        self.addresses().listed = urls;
-    }
-
-    /// Connects to the first listed address that answers, or else to the one that did before: a wrong address in the membership does no
-    /// harm until one of the two members is started again.
-    pub async fn connect(&self, channel: Channel) -> Result<Connection, ConnectError> {
-        let local = &self.local;
-        let greeting = Greeting {
-            channel,
-            cluster: local.cluster,
-            from: local.member,
-            to: self.id,
-            url: local.url.clone(),
-        };
-        let urls = {
-            let Addresses { listed, reached } = &*self.addresses();
-            let before = reached.iter().filter(|url| !listed.contains(url));
-            listed.iter().chain(before).cloned().collect::<Vec<_>>()
-        };
-        let mut failure = None;
-        for url in urls {
-            match connect(&url, &greeting, local.tls.as_ref()).await {
-                Ok(connection) => {
-                    self.addresses().reached = Some(url);
-                    return Ok(connection);
-                }
-                Err(error @ ConnectError::Refused(Refusal::Removed)) => {
-                    if roster::confirms_removal(self, &url).await {
-                        let is_proved = self.proves_itself_at(&url);
-                        let _ = local.arrivals.send(Arrival::Removed { by: self.id, is_proved }).await;
-                    }
-                    return Err(error);
-                }
-                Err(error) => failure = failure.or(Some(error)),
-            }
-        }
-        Err(failure.unwrap_or(ConnectError::Url(String::new())))
-    }
-
-    /// True if the member needs a certificate of the members' authority to answer at this URL.
-    fn proves_itself_at(&self, url: &str) -> bool {
-        let is_secure = Address::parse(url).is_some_and(|(_, is_secure)| is_secure);
-        is_secure && self.local.tls.as_ref().is_some_and(Tls::checks_members)
     }
 }
 
@@ -245,6 +188,7 @@ impl Network {
             partial: Default::default(),
             snapshot_connected: watch::Sender::new(()),
             snapshot_term: AtomicU64::new(0),
+            entry_bytes: AtomicUsize::new(0),
             warned_at: Mutex::default(),
         };
         Network {
@@ -283,6 +227,19 @@ impl Network {
         if let Some(peer) = self.peers.get(&id) {
             peer.remote.is_back.notify_waiters();
         }
+    }
+
+    /// Finds out whether a member that has closed its connection has exited. An arrival says so if it has.
+    pub fn check_for_exit(&mut self, id: u64) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.checking = JoinSet::new();
+            peer.checking.spawn(peer.remote.clone().check_for_exit());
+        }
+    }
+
+    /// True if entries, or parts of one, have arrived since the last call.
+    pub fn entries_arrive(&self) -> bool {
+        self.local.entry_bytes.swap(0, Ordering::Relaxed) >= ARRIVING_BYTES_MIN
     }
 
     /// Ends the requests to a member that leads no more. It may be out of reach, and its answers would never come.
@@ -482,15 +439,17 @@ async fn serve(local: Arc<Local>, greeting: Greeting, connection: Connection) {
         let _ = local.arrivals.send(Arrival::Connected { from, url: greeting.url }).await;
     }
     let result = match greeting.channel {
-        Channel::Urgent | Channel::Entries => read(&local, from, connection).await,
+        Channel::Urgent => read(&local, from, connection).await,
+        Channel::Entries => read(&local, from, Counted { connection, bytes: &local.entry_bytes }).await,
         Channel::Requests => requests::answer(&local, from, connection).await,
         Channel::Roster => roster::answer(&local, connection).await,
         Channel::Snapshots => transfer::receive(&local, from, connection).await,
     };
+    let was_closed = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::UnexpectedEof);
     if let Err(error) = result {
         match greeting.channel {
             // A member that ends its process closes its connections in order.
-            Channel::Urgent | Channel::Entries if error.kind() != ErrorKind::UnexpectedEof => {
+            Channel::Urgent | Channel::Entries if !was_closed => {
                 local.state_machine.observe(Measured::NotReceived { from });
             }
             Channel::Snapshots => local.state_machine.observe(Measured::SnapshotNotReceived { from }),
@@ -500,11 +459,30 @@ async fn serve(local: Arc<Local>, greeting: Greeting, connection: Connection) {
     }
     if is_urgent {
         local.state_machine.observe(Measured::Disconnected { here: local.member, from });
-        let _ = local.arrivals.send(Arrival::Disconnected(from)).await;
+        let _ = local.arrivals.send(Arrival::Disconnected { from, was_closed }).await;
     }
 }
 
-async fn read(local: &Local, from: u64, connection: Connection) -> std::io::Result<()> {
+/// A connection that counts the bytes that are read from it.
+struct Counted<'a> {
+    connection: Connection,
+    bytes: &'a AtomicUsize,
+}
+
+impl AsyncRead for Counted<'_> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        let before = buffer.filled().len();
+        let result = Pin::new(&mut self.connection).poll_read(context, buffer);
+        self.bytes.fetch_add(buffer.filled().len() - before, Ordering::Relaxed);
+        result
+    }
+}
+
+async fn read(local: &Local, from: u64, connection: impl AsyncRead + Unpin) -> std::io::Result<()> {
     let mut frames = Frames::new(connection);
     loop {
         let frame = frames.next().await?;

@@ -62,11 +62,17 @@ pub enum Rule {
     CompleteInstallation,
     /// A state lacks nothing if only membership changes and first entries of leaders are missing.
     KnowNeededState,
+    /// A leader that makes no progress yields to members that can.
+    YieldWhenStalled,
+    /// A heartbeat commits only entries that are known to be the leader's.
+    CommitCheckedEntries,
+    /// Members ignore those with another history.
+    KeepHistoriesApart,
 }
 
 #[cfg(any(test, feature = "simulator"))]
 impl Rule {
-    pub const ALL: [Rule; 28] = [
+    pub const ALL: [Rule; 31] = [
         Rule::SyncVotes,
         Rule::SyncEntries,
         Rule::CommitAfterEntries,
@@ -95,6 +101,9 @@ impl Rule {
         Rule::SnapshotMembership,
         Rule::CompleteInstallation,
         Rule::KnowNeededState,
+        Rule::YieldWhenStalled,
+        Rule::CommitCheckedEntries,
+        Rule::KeepHistoriesApart,
     ];
 }
 

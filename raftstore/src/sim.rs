@@ -4,29 +4,39 @@
 //! breaks things for a while (crashes, power failures, partitions, pauses, slow and full disks, bad clocks, membership changes),
 //! then repairs everything and expects the cluster to agree and to accept writes again. [`checker::Checker`] says what must hold meanwhile.
 //!
+//! Each member keeps a few registers. With [`Data`] it also runs a real state machine with real files, which must agree with them.
+//!
 //! It is compiled for tests and with the feature `simulator` only. `cargo xtask simulate` runs it for hours.
 
 mod checker;
-pub(crate) mod disk;
+mod data;
+pub mod disk;
 mod node;
-pub(crate) mod random;
+mod plan;
+pub mod random;
 mod state;
 #[cfg(test)]
 mod tests;
+mod trouble;
 mod watcher;
 
-use crate::identity::cluster_id;
-use crate::membership::{Change, Member};
+pub use checker::Violation;
+pub use data::{Data, NewData};
+pub use plan::{Plan, Trouble};
+pub use state::{Effect, REGISTERS};
+
+use crate::membership::Member;
 use crate::rules::{Rule, break_rule};
 use crate::start::Start;
 use crate::wire;
-use checker::{Checker, Violation};
+use checker::Checker;
 use node::{Node, Nodes, Parcel, Reply, Request};
 use random::{Random, mix};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::sync::LazyLock;
 use std::time::Duration;
+use trouble::{BETWEEN_EPISODES, Step};
 use watcher::Watcher;
 
 const MILLISECOND: u64 = 1_000;
@@ -35,97 +45,14 @@ const TICK: u64 = 100 * MILLISECOND;
 /// Time that a message takes to a member that is far away.
 const DISTANCE: u64 = 140 * MILLISECOND;
 const SLOW_SYNC: u64 = 50 * MILLISECOND;
+/// Longest time without a write while a majority is sound: an election timeout to yield, two for an election, and the clients' pauses.
+const WRITE_WITHIN: u64 = 4 * SECOND;
+/// Entries of a message that [`Trouble::SmallMessages`] passes.
+const SMALL_BYTES_MAX: usize = 100;
 const CLIENTS: usize = 4;
 const WATCHERS: usize = 2;
 /// Number of members that may exist in one run, founders included.
 const MEMBERS_MAX: u64 = 7;
-
-/// Kinds of trouble. Each seed uses some of them; a failed run is repeated without one after the other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Trouble {
-    Crash,
-    PowerFailure,
-    Partition,
-    OneWayPartition,
-    Loss,
-    Duplicates,
-    Delay,
-    Pause,
-    SlowDisk,
-    SlowState,
-    ClockSkew,
-    Members,
-    Transfer,
-    Damage,
-    FullDisk,
-    /// Much time passes at once.
-    ClockJump,
-    /// The members are far apart.
-    Distance,
-    /// Every disk needs 50 ms for a sync.
-    SlowSyncs,
-}
-
-impl Trouble {
-    pub const ALL: [Trouble; 18] = [
-        Trouble::Crash,
-        Trouble::PowerFailure,
-        Trouble::Partition,
-        Trouble::OneWayPartition,
-        Trouble::Loss,
-        Trouble::Duplicates,
-        Trouble::Delay,
-        Trouble::Pause,
-        Trouble::SlowDisk,
-        Trouble::SlowState,
-        Trouble::ClockSkew,
-        Trouble::Members,
-        Trouble::Transfer,
-        Trouble::Damage,
-        Trouble::FullDisk,
-        Trouble::ClockJump,
-        Trouble::Distance,
-        Trouble::SlowSyncs,
-    ];
-
-    /// True if it doesn't end with the rest. Such trouble is rarer: it leaves time for few writes.
-    fn lasts(self) -> bool {
-        matches!(self, Trouble::Distance | Trouble::SlowSyncs)
-    }
-}
-
-#[derive(Clone, Debug)]
-pub struct Plan {
-    pub seed: u64,
-    pub trouble: BTreeSet<Trouble>,
-    pub founders: u64,
-    /// Virtual time with trouble. A period without trouble follows, at most equally long.
-    pub seconds: u64,
-}
-
-impl Plan {
-    pub fn new(seed: u64) -> Plan {
-        let mut random = Random::new(mix(seed));
-        let mut happens = |trouble: &Trouble| random.percent(if trouble.lasts() { 15 } else { 45 });
-        let trouble = Trouble::ALL.into_iter().filter(&mut happens).collect();
-        Plan { seed, trouble, founders: [1, 3, 3, 3, 5][random.below(5) as usize], seconds: 20 }
-    }
-}
-
-impl Plan {
-    /// A plan with every kind of trouble that ends.
-    pub fn harsh(seed: u64) -> Plan {
-        let plan = Plan::new(seed);
-        let happens = |trouble: &Trouble| !trouble.lasts() || plan.trouble.contains(trouble);
-        Plan { trouble: Trouble::ALL.into_iter().filter(happens).collect(), founders: 5, ..plan }
-    }
-}
-
-impl fmt::Display for Plan {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "seed {}, {} members, {} s, {:?}", self.seed, self.founders, self.seconds, self.trouble)
-    }
-}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
@@ -151,8 +78,16 @@ fn traced() -> bool {
 /// # Errors
 /// The rule that the cluster has broken.
 pub fn run(plan: &Plan, broken: Option<Rule>) -> Result<Report, Violation> {
+    run_with(plan, broken, &|_| None)
+}
+
+/// Like [`run`], with members that have real data.
+///
+/// # Errors
+/// As [`run`], and what the data finds wrong.
+pub fn run_with(plan: &Plan, broken: Option<Rule>, new_data: NewData<'_>) -> Result<Report, Violation> {
     break_rule(broken);
-    let result = std::panic::catch_unwind(|| World::new(plan).run());
+    let result = std::panic::catch_unwind(AssertUnwindSafe(|| World::new(plan, new_data).run()));
     break_rule(None);
     result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -248,6 +183,10 @@ enum Happening {
         node: u64,
     },
     Trouble,
+    Step {
+        node: u64,
+        step: Step,
+    },
     Administration,
 }
 
@@ -257,8 +196,9 @@ struct Client {
     waits: Option<(u64, u64)>,
 }
 
-struct World {
+struct World<'a> {
     plan: Plan,
+    new_data: NewData<'a>,
     random: Random,
     now: u64,
     agenda: BTreeMap<(u64, u64), Happening>,
@@ -275,18 +215,30 @@ struct World {
     /// Members that don't run at the moment, and until when.
     paused: BTreeMap<u64, u64>,
     slow_disks: BTreeSet<u64>,
+    /// Parts of members that answer but don't work.
+    hanging: BTreeSet<(u64, Trouble)>,
+    /// Time of the last acknowledged write.
+    written_at: u64,
     calm: bool,
     report: Report,
 }
 
-impl World {
-    fn new(plan: &Plan) -> World {
+impl<'a> World<'a> {
+    fn new(plan: &Plan, new_data: NewData<'a>) -> World<'a> {
         let mut random = Random::new(plan.seed);
         let members: Vec<Member> = (1..=plan.founders).map(member).collect();
-        let found = |id| Node::new(id, Start::Found { id, members: members.clone() });
+        // The last register has this value at the founding.
+        let founding = |id| match plan.trouble.contains(&Trouble::OtherFounder) {
+            true if id == 1 && plan.founders > 1 => 8 * (plan.seed % 2),
+            true => 7,
+            false => 0,
+        };
+        let start = |id| Start::Found { id, members: members.clone() };
+        let found = |id| Node::new(id, start(id), founding(id), new_data(founding(id)));
         let clients = (0..CLIENTS).map(|_| Client { random: random.fork(), waits: None }).collect();
         World {
             plan: plan.clone(),
+            new_data,
             now: 0,
             agenda: BTreeMap::new(),
             planned: 0,
@@ -300,6 +252,8 @@ impl World {
             cuts: BTreeSet::new(),
             paused: BTreeMap::new(),
             slow_disks: BTreeSet::new(),
+            hanging: BTreeSet::new(),
+            written_at: 0,
             calm: false,
             report: Report::default(),
             random,
@@ -334,6 +288,12 @@ impl World {
                     break;
                 }
                 return Err(self.describe_deadlock());
+            }
+            if self.plan.is_one_at_a_time && !self.calm && now > self.written_at + WRITE_WITHIN {
+                return Err(format!(
+                    "no write since {} ms, although a majority is sound",
+                    self.written_at / MILLISECOND
+                ));
             }
             self.happen(happening)?;
         }
@@ -374,7 +334,9 @@ impl World {
         let waits = self.clients.iter().any(|client| client.waits.is_some());
         let complete = |id| {
             let run = self.nodes[&id].run.as_ref();
-            run.is_some_and(|run| run.state.revision == last && !run.is_damaged && run.reads.is_empty())
+            self.nodes[&id].has_refused
+                || run
+                    .is_some_and(|run| run.state.revision == last && !run.is_damaged && run.reads.is_empty())
         };
         let members = self
             .leader()
@@ -429,7 +391,7 @@ impl World {
             Happening::Parcel { parcel, .. } => (7, parcel.to, 0),
             Happening::Stand { node, run } => (5, *node, *run),
             Happening::Disconnected { node, .. } => (6, *node, 0),
-            Happening::Boot { node } => (8, *node, 0),
+            Happening::Boot { node } | Happening::Step { node, .. } => (8, *node, 0),
             Happening::Reply { request, .. } => (9, request.operation, 0),
             Happening::Ask { .. }
             | Happening::Watch { .. }
@@ -474,6 +436,11 @@ impl World {
                     self.act(message.to, |node, checker| node.receive(message, checker))?;
                 }
             }
+            Happening::Written { node, .. } | Happening::Save { node, .. }
+                if self.hanging.contains(&(node, Trouble::HangingDisk)) =>
+            {
+                self.plan_in(TICK, happening);
+            }
             Happening::Written { node, .. } => self.act(node, Node::finish_write)?,
             Happening::Save { node, run } => {
                 self.act(node, Node::save)?;
@@ -503,17 +470,18 @@ impl World {
                 }
             }
             Happening::SnapshotOpened { node, to, .. } => {
-                self.act(node, |node, _| {
-                    if let Some(run) = &mut node.run {
-                        run.machine.offer_snapshot(to, Some(run.state.applied.index));
-                        run.pins.insert(to, run.state.clone());
-                    }
-                    Ok(())
-                })?;
+                self.act(node, |node, _| node.open_snapshot(to))?;
             }
             Happening::Parcel { parcel, run } => self.deliver_parcel(*parcel, run)?,
             Happening::Boot { node } => self.boot(node)?,
             Happening::Watch { watcher } => self.watch(watcher)?,
+            Happening::Step { node, step } => self.step(node, step)?,
+            Happening::Trouble if self.plan.is_one_at_a_time => {
+                if !self.calm {
+                    self.episode();
+                    self.plan_in(BETWEEN_EPISODES, Happening::Trouble);
+                }
+            }
             Happening::Trouble => {
                 if !self.calm {
                     self.trouble();
@@ -533,7 +501,7 @@ impl World {
     }
 
     fn boot(&mut self, id: u64) -> Result<(), Violation> {
-        if self.nodes[&id].run.is_some() || !self.belongs(id) {
+        if self.nodes[&id].run.is_some() || self.nodes[&id].has_refused || !self.belongs(id) {
             return Ok(());
         }
         self.act(id, Node::boot)?;
@@ -562,7 +530,15 @@ impl World {
         action: impl FnOnce(&mut Node, &mut Checker) -> Result<(), Violation>,
     ) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&id).expect("the caller names a member that exists");
+        node.hangs = self.hanging.contains(&(id, Trouble::HangingState));
         action(node, &mut self.checker)?;
+        if let Some(divergence) = node.run.as_ref().and_then(|run| run.machine.divergence()) {
+            // Only the founder with other data has a reason.
+            if node.founding != 8 {
+                return Err(format!("member {id} refuses to go on: {divergence}"));
+            }
+            (node.run, node.has_refused) = (None, true);
+        }
         let runs = node.runs;
         let Some(run) = &mut node.run else { return Ok(()) };
         let messages = run.machine.take_messages();
@@ -570,8 +546,8 @@ impl World {
         let requests = run.machine.take_snapshot_requests();
         let term = run.machine.status().term;
         let departures = run.machine.take_departures().into_iter().filter_map(|(to, at)| {
-            let state = run.pins.remove(&to)?;
-            Some(Parcel { to, from: id, term, at, state })
+            let content = run.pins.remove(&to)?;
+            Some(Parcel { to, from: id, term, at, content })
         });
         let departures: Vec<Parcel> = departures.collect();
         let installed = std::mem::take(&mut run.just_installed);
@@ -614,8 +590,9 @@ impl World {
 
     fn deliver_parcel(&mut self, parcel: Parcel, run: u64) -> Result<(), Violation> {
         let (from, to) = (parcel.from, parcel.to);
-        let connected =
-            !self.cuts.contains(&(from, to)) && self.nodes.get(&to).is_some_and(|node| node.run.is_some());
+        let connected = !self.hanging.contains(&(from, Trouble::SmallMessages))
+            && !self.cuts.contains(&(from, to))
+            && self.nodes.get(&to).is_some_and(|node| node.run.is_some());
         if connected {
             self.act(to, |node, checker| node.receive_snapshot(parcel, checker))?;
         }
@@ -639,6 +616,10 @@ impl World {
         if message.is_vote() && self.has(Trouble::PowerFailure) && self.random.percent(30) {
             let run = self.nodes[&message.from].runs;
             self.plan_in(1, Happening::Crash { node: message.from, run });
+        }
+        let is_large = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>() > SMALL_BYTES_MAX;
+        if is_large && self.hanging.contains(&(message.from, Trouble::SmallMessages)) {
+            return;
         }
         if self.has(Trouble::Loss) && self.random.percent(3) {
             return;
@@ -670,7 +651,8 @@ impl World {
         self.clients[client].waits = Some((operation, self.checker.answered));
         let request = Request { client, operation, register, writes };
         self.plan_in(delay, Happening::Request { node, request });
-        self.plan_in(3 * SECOND, Happening::Timeout { client, operation });
+        let patience = if self.plan.is_one_at_a_time { 300 * MILLISECOND } else { 3 * SECOND };
+        self.plan_in(patience, Happening::Timeout { client, operation });
     }
 
     /// A watcher gets what its member has for it. Sometimes, and when that member is away, it goes on at another one.
@@ -698,100 +680,13 @@ impl World {
         };
         if let Reply::Done { index } = reply {
             self.checker.answered(request.operation, index, since, request.writes)?;
+            if request.writes {
+                self.written_at = self.now;
+            }
         }
         let pause = self.clients[client].random.range(1..300) * MILLISECOND;
         self.plan_in(pause, Happening::Ask { client });
         Ok(())
-    }
-
-    fn trouble(&mut self) {
-        let kinds: Vec<Trouble> = self.plan.trouble.iter().copied().collect();
-        let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        let (Some(kind), Some(node)) = (self.random.pick(&kinds).copied(), self.random.pick(&ids).copied())
-        else {
-            return;
-        };
-        match kind {
-            Trouble::Crash | Trouble::PowerFailure => {
-                // Sometimes the power fails for everybody.
-                let all = kind == Trouble::PowerFailure && self.random.percent(15);
-                for id in if all { ids } else { vec![node] } {
-                    self.crash(id, kind == Trouble::PowerFailure, 5 * SECOND);
-                }
-            }
-            Trouble::Partition | Trouble::OneWayPartition => {
-                self.cuts.clear();
-                let side = self.random.next();
-                let is_left = |id: u64| side & (1 << id) != 0;
-                let pairs = ids.iter().flat_map(|from| ids.iter().map(|to| (*from, *to)));
-                let both = kind == Trouble::Partition;
-                let apart =
-                    pairs.filter(|(from, to)| is_left(*from) != is_left(*to) && (both || is_left(*from)));
-                self.cuts = if self.random.percent(40) { BTreeSet::new() } else { apart.collect() };
-            }
-            Trouble::Pause => {
-                let until = self.now + self.random.range(100..4000) * MILLISECOND;
-                self.paused.insert(node, until);
-            }
-            Trouble::SlowDisk => {
-                if !self.slow_disks.remove(&node) {
-                    self.slow_disks.insert(node);
-                }
-            }
-            Trouble::FullDisk => {
-                let disk = &self.nodes[&node].disk;
-                disk.fill(!disk.is_full());
-            }
-            Trouble::ClockJump => {
-                let ticks = self.random.range(1..4 * node::ELECTION_TICKS as u64);
-                self.plan_in(0, Happening::ClockJump { node, run: self.nodes[&node].runs, ticks });
-            }
-            Trouble::SlowState => {
-                let delay = self.random.range(1..3000) * MILLISECOND;
-                let node = self.nodes.get_mut(&node).expect("the id was picked from the nodes");
-                if let Some(run) = &mut node.run {
-                    run.lags = true;
-                    let happening = Happening::CatchUp { node: node.id, run: node.runs };
-                    self.plan_in(delay, happening);
-                }
-            }
-            Trouble::Transfer => {
-                let run = self.leader().and_then(|leader| self.nodes.get_mut(&leader)?.run.as_mut());
-                if let Some(run) = run {
-                    run.machine.transfer(node);
-                }
-            }
-            Trouble::Damage => {
-                // A quorum must be whole: only one member at a time fetches what it has lost.
-                let whole = |node: &Node| {
-                    node.run.as_ref().is_some_and(|run| run.machine.may_vote() && !run.is_damaged)
-                };
-                let voters = self.nodes[&node].run.as_ref().map_or(0, |run| run.membership.voters().count());
-                if voters >= 3 && self.nodes.values().all(whole) {
-                    self.report.damaged += 1;
-                    let damaged = self.nodes.get_mut(&node).expect("the id was picked");
-                    match self.random.below(4) {
-                        0 => damaged.lose_state(&mut self.random),
-                        1 => {
-                            let run = damaged.run.as_mut().expect("every member is whole");
-                            run.is_damaged = run.machine.renew_state();
-                            return;
-                        }
-                        _ => damaged.damage(&mut self.random),
-                    }
-                    let delay = self.random.range(MILLISECOND..5 * SECOND);
-                    self.plan_in(delay, Happening::Boot { node });
-                }
-            }
-            // These work all the time.
-            Trouble::Loss
-            | Trouble::Duplicates
-            | Trouble::Delay
-            | Trouble::ClockSkew
-            | Trouble::Members
-            | Trouble::Distance
-            | Trouble::SlowSyncs => {}
-        }
     }
 
     fn disconnected(&mut self, id: u64, from: u64) -> Result<(), Violation> {
@@ -811,64 +706,6 @@ impl World {
         if let Some(delay) = delay {
             self.plan_in(delay.as_micros() as u64, Happening::Stand { node, run });
         }
-    }
-
-    fn crash(&mut self, id: u64, power_fails: bool, pause_max: u64) {
-        let node = self.nodes.get_mut(&id).expect("the caller names a member that exists");
-        if node.run.is_some() {
-            self.report.crashes += 1;
-            if traced() {
-                println!("CRASH {id} power {power_fails}");
-            }
-            node.crash(&mut self.random, power_fails);
-            let delay = self.random.range(MILLISECOND..pause_max);
-            self.plan_in(delay, Happening::Boot { node: id });
-            // Others notice the end of a process at once, but not that of a machine.
-            for other in
-                self.nodes.keys().copied().filter(|other| *other != id && !power_fails).collect::<Vec<_>>()
-            {
-                let delay = self.random.range(50..5000);
-                self.plan_in(delay, Happening::Disconnected { node: other, from: id });
-            }
-        }
-    }
-
-    /// Adds, promotes or removes a member.
-    fn administrate(&mut self) -> Result<(), Violation> {
-        let Some(leader) = self.leader() else { return Ok(()) };
-        let Some(run) = &mut self.nodes.get_mut(&leader).expect("the leader exists").run else {
-            return Ok(());
-        };
-        let members = run.membership.members.clone();
-        let Some(chosen) = self.random.pick(&members) else { return Ok(()) };
-        let learner = members.iter().find(|member| member.learner);
-        let choice = self.random.below(4);
-        let change = match (choice, learner) {
-            (0 | 1, Some(learner)) => Change::Promote(learner.id),
-            (0 | 1, None) if self.members_made < MEMBERS_MAX => {
-                self.members_made += 1;
-                Change::Add(Member { learner: self.random.percent(70), ..member(self.members_made) })
-            }
-            (2, _) if members.len() > 1 => Change::Remove(chosen.id),
-            _ => return Ok(()),
-        };
-        if run.machine.change(&change).is_err() {
-            return Ok(());
-        }
-        if let Change::Add(added) = &change {
-            let founders: Vec<Member> = (1..=self.plan.founders).map(member).collect();
-            let known = members.into_iter().chain([added.clone()]).collect();
-            let start = Start::Join { id: added.id, cluster: cluster_id(&founders), members: known };
-            self.nodes.insert(added.id, Node::new(added.id, start));
-            let delay = self.random.range(10..2000) * MILLISECOND;
-            self.plan_in(delay, Happening::Boot { node: added.id });
-        }
-        self.act(leader, |node, _| {
-            if let Some(run) = &mut node.run {
-                run.machine.turn();
-            }
-            Ok(())
-        })
     }
 }
 

@@ -11,7 +11,7 @@ use std::io;
 pub trait SnapshotSource: Send {
     /// Index of the last entry that the view contains.
     fn index(&self) -> u64;
-    /// The next piece, of at most [`CHUNK_BYTES_MAX`]; nothing at the end.
+    /// The next piece, which is not empty, of at most [`CHUNK_BYTES_MAX`]; nothing at the end.
     fn next(&mut self) -> io::Result<Option<Bytes>>;
 }
 

@@ -22,6 +22,11 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Begins a new file for a snapshot that the leader sends. It may block.
     fn receive_snapshot(&self) -> io::Result<Box<dyn SnapshotSink>>;
 
+    /// Asked at each heartbeat: false if the state machine has stood still since the last call, although it was woken then. It must not block.
+    fn works(&self) -> bool {
+        true
+    }
+
     /// Takes a connection to the members' address that doesn't begin as a member's: the caller speaks something else.
     fn stranger(&self, _socket: Socket) {}
 

@@ -7,7 +7,8 @@ mod task;
 use crate::event::{Leadership, ReadTicket, Ticket};
 use crate::log::{Damage, ENTRY_BYTES_MAX, SEGMENT_BYTES};
 use crate::machine::{
-    Applied, Follower, MESSAGE_BYTES_MAX, Machine, ProposeChangeError, Settings, StartError, Status, needed,
+    Applied, FOUNDING_INDEX, Follower, MESSAGE_BYTES_MAX, Machine, ProposeChangeError, Settings, StartError,
+    Status, needed,
 };
 use crate::membership::{Change, Membership};
 use crate::network::Network;
@@ -20,9 +21,10 @@ use crate::start::{
 use crate::state_machine::StateMachine;
 use crate::vfs::Disk;
 use bytes::Bytes;
+use prost::Message as _;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -95,6 +97,8 @@ struct Shared {
     in_flight: AtomicUsize,
     /// True while the log waits for space on the disk.
     is_stalled: AtomicBool,
+    /// The leader in `view`, for callers that ask with each request.
+    leader: AtomicU64,
     view: Mutex<View>,
     thread: Mutex<Option<JoinHandle<()>>>,
     cluster: u64,
@@ -118,6 +122,7 @@ struct Inbox {
     /// Callers that wait until another member leads.
     resignations: Vec<oneshot::Sender<()>>,
     is_full: bool,
+    suggested: Option<Vec<(Option<String>, String)>>,
     stop: bool,
 }
 
@@ -224,6 +229,17 @@ impl Handle {
         self.shared.is_stalled.load(Ordering::Relaxed)
     }
 
+    /// Names peer URLs at which other members are looked for, besides those that they are known to have: each with the name of the member that
+    /// may be there, or without one if any may. It replaces earlier suggestions, and changes nothing that is stored.
+    pub fn suggest(&self, addresses: Vec<(Option<String>, String)>) {
+        self.tell(|inbox| inbox.suggested = Some(addresses));
+    }
+
+    /// True if this member leads. A state machine that hangs doesn't learn that another one does.
+    pub fn leads(&self) -> bool {
+        self.shared.leader.load(Ordering::Relaxed) == self.shared.member
+    }
+
     pub fn status(&self) -> Status {
         self.view(|view| view.status)
     }
@@ -277,6 +293,8 @@ pub struct Stopped {
     runtime: Runtime,
     disk: Disk,
     prepared: Prepared<Disk>,
+    url: Option<String>,
+    founding: u64,
 }
 
 /// Reads the log.
@@ -307,10 +325,27 @@ pub fn open_with_segments(config: Config, segment_bytes: usize) -> Result<Stoppe
     let network = PeerNetwork { tls: tls.as_ref(), listeners: &config.listeners, election: config.election };
     let start = runtime.block_on(config.start.clone().resolve(&disk, &network))?;
     let prepared = prepare(disk.clone(), &start, segment_bytes)?;
-    Ok(Stopped { config, ticks: ticks as usize, tls, runtime, disk, prepared })
+    Ok(Stopped { config, ticks: ticks as usize, tls, runtime, disk, prepared, url: None, founding: 0 })
 }
 
 impl Stopped {
+    /// Sets the peer URL at which the other members reach this one now. Otherwise it is the one in the membership.
+    pub fn advertise(&mut self, url: Option<String>) {
+        self.url = url;
+    }
+
+    /// True if this member has founded the cluster together with others, and has got no snapshot since.
+    pub fn is_cofounder(&self) -> bool {
+        let start = &self.prepared.contents.start;
+        let founders = Membership::decode(&start.membership[..]).unwrap_or_default().members;
+        start.index == FOUNDING_INDEX && founders.len() > 1
+    }
+
+    /// Sets the digest of a founder's state that has applied no entry, see [`crate::membership::Lineage`].
+    pub fn found_on(&mut self, digest: u64) {
+        self.founding = digest;
+    }
+
     /// The last entry of the state machine that the log has forgotten. The state must have it, and all before it.
     pub fn forgotten(&self) -> u64 {
         needed(&self.prepared.contents.start)
@@ -340,7 +375,7 @@ impl Stopped {
         applied: Option<Applied>,
         state_machine: Arc<dyn StateMachine>,
     ) -> Result<Handle, OpenStoreError> {
-        let Stopped { config, ticks, tls, runtime, disk, prepared } = self;
+        let Stopped { config, ticks, tls, runtime, disk, prepared, url, founding } = self;
         let mut prepared = match applied {
             Some(applied) => repair(disk.clone(), prepared, applied)?,
             None => begin_anew(disk.clone(), prepared)?,
@@ -361,17 +396,19 @@ impl Stopped {
             connected_ticks: config
                 .connected_for
                 .map(|time| time.as_millis().div_ceil(config.heartbeat.as_millis()) as u64),
+            founding,
         };
         let machine = Machine::new(settings, contents, applied)?;
         let membership = machine.membership();
-        let url = membership.member(owner.member).and_then(|member| member.peer_urls.first()).cloned();
-        let url = url.unwrap_or_default();
+        let listed = membership.member(owner.member).and_then(|member| member.peer_urls.first());
+        let url = url.or(listed.cloned()).unwrap_or_default();
         let network = Network::new(owner.cluster, owner.member, url, tls, Arc::clone(&state_machine));
         let shared = Arc::new(Shared {
             inbox: Mutex::default(),
             wake: Notify::new(),
             in_flight: AtomicUsize::new(0),
             is_stalled: AtomicBool::new(false),
+            leader: AtomicU64::new(machine.status().leader),
             view: Mutex::new(View { status: machine.status(), membership, followers: Vec::new() }),
             thread: Mutex::default(),
             cluster: owner.cluster,
@@ -387,4 +424,14 @@ impl Stopped {
         *handle.shared.thread.lock().expect("no holder of the thread panics") = Some(thread);
         Ok(handle)
     }
+}
+
+/// Ends the process of a member whose history is not that of the others. Its data stays as it is.
+pub fn stop_diverged(cause: &dyn std::fmt::Display, member: u64) -> ! {
+    let reason = format!(
+        "{cause}. The data of this member is unchanged. To keep the data of the others, remove this member there (`etcdctl member remove \
+         {member:x}`, or `k0s etcd leave --peer-address ADDRESS`) and let it join again with an empty data directory. To keep the data of \
+         this member, stop the others and start it with force-new-cluster"
+    );
+    console::stop_process("stopping: this member and the others have different histories", &reason)
 }

@@ -4,6 +4,7 @@
 //! network (RUSTSEC-2024-0437), and checked on the way in, because raft-rs panics on messages that no correct member sends.
 
 use crate::log::Kind;
+use crate::membership::Lineage;
 use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{self, EntryType, MessageType};
@@ -33,11 +34,15 @@ pub struct Message {
     pub reject_hint: u64,
     #[prost(bytes = "bytes", tag = "11")]
     pub context: Bytes,
+    /// Term of the entry at `commit`. Heartbeats of older releases have none.
     #[prost(uint64, tag = "12")]
     pub commit_term: u64,
     /// The sender needs a snapshot that goes at least this far, because its data is damaged.
     #[prost(uint64, tag = "13")]
     pub request_snapshot: u64,
+    /// History of the sender. `None`: its release has no lineages.
+    #[prost(message, optional, tag = "14")]
+    pub lineage: Option<Lineage>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -86,6 +91,18 @@ pub const ASK_TERM: u32 = 14;
 /// The answer, with the members that the sender knows as the context. Members of an older release don't answer.
 pub const TERM: u32 = 15;
 
+/// The sender has made no progress for `index` ticks. Older releases ignore this kind and those below.
+pub const STALLED: u32 = 16;
+
+/// Entries are arriving at the sender, if slowly.
+pub const RECEIVING: u32 = 17;
+
+/// The receiver has confirmed entries that the leader does not have.
+pub const DIVERGED: u32 = 18;
+
+/// Members that have connected to the sender from addresses that the membership lacks, as the context.
+pub const ADDRESSES: u32 = 19;
+
 impl Message {
     /// Converts a message of raft-rs, or nothing if its kind doesn't travel.
     pub fn from_raft(message: eraftpb::Message) -> Option<Message> {
@@ -110,6 +127,7 @@ impl Message {
             context: message.context,
             commit_term: message.commit_term,
             request_snapshot: message.request_snapshot,
+            lineage: None,
         })
     }
 
@@ -144,11 +162,10 @@ impl Message {
         let reads = matches!(kind, MessageType::MsgReadIndex | MessageType::MsgReadIndexResp);
         let sound = match kind {
             MessageType::MsgAppend => {
-                let indexes = self.index + 1..;
-                self.entries
-                    .iter()
-                    .zip(indexes)
-                    .all(|(entry, index)| entry.index == index && entry.term <= self.term)
+                let follows = |(entry, offset): (&Entry, u64)| {
+                    self.index.checked_add(offset) == Some(entry.index) && entry.term <= self.term
+                };
+                self.entries.iter().zip(1..).all(follows)
             }
             _ if reads => self.entries.len() == 1,
             _ => self.entries.is_empty(),
@@ -190,6 +207,11 @@ impl Message {
 
     pub fn is_heartbeat(&self) -> bool {
         self.kind == 5
+    }
+
+    /// True for entries and heartbeats.
+    pub fn is_from_leader(&self) -> bool {
+        self.kind == 1 || self.is_heartbeat()
     }
 
     pub fn is_heartbeat_response(&self) -> bool {

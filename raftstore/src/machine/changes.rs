@@ -6,14 +6,12 @@
 use super::Machine;
 use crate::event::Event;
 use crate::membership::{Change, ChangeError, Member, Membership};
-use crate::rules::{Rule, broken};
 use crate::vfs::VfsFile;
 use crate::wire;
 use bytes::Bytes;
 use prost::Message as _;
 use raft::StateRole;
 use raft::eraftpb::{self, ConfChangeType, EntryType};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl<F: VfsFile> Machine<F> {
@@ -27,13 +25,17 @@ impl<F: VfsFile> Machine<F> {
         if *change == Change::Remove(self.settings.id) && self.hand_over() {
             return Err(ProposeChangeError::NotLeader);
         }
+        let index = self.propose_change(change).ok_or(ProposeChangeError::NotLeader)?;
+        self.changing = Some(Changing { index, term: self.node.raft.term });
+        Ok(())
+    }
+
+    /// Appends the change to the log of a leader, and returns its index.
+    pub(super) fn propose_change(&mut self, change: &Change) -> Option<u64> {
         let context = Bytes::from(change.encode());
         let data =
             wire::ConfChange { node_id: change.id(), context, ..wire::ConfChange::default() }.encode_to_vec();
-        let index =
-            self.propose(EntryType::EntryConfChange, data.into()).ok_or(ProposeChangeError::NotLeader)?;
-        self.changing = Some(Changing { index, term: self.node.raft.term });
-        Ok(())
+        self.propose(EntryType::EntryConfChange, data.into())
     }
 
     /// True if this member leads, and the members are already as the change would make them.
@@ -67,7 +69,7 @@ impl<F: VfsFile> Machine<F> {
             // A learner counts for no quorum.
             Change::Remove(id) if before.member(*id).is_some_and(|member| member.learner) => return Ok(()),
             Change::Remove(_) | Change::Keep(_) => {}
-            Change::Readdress { .. } | Change::Publish { .. } => return Ok(()),
+            Change::Readdress { .. } | Change::Publish { .. } | Change::Name(_) => return Ok(()),
         }
         self.check_quorum(change, &before, &after)
     }
@@ -100,7 +102,7 @@ impl<F: VfsFile> Machine<F> {
             // The new member isn't there yet, and a learner will be promoted.
             Change::Add(_) => connected(ticks) > before.voters().count().div_ceil(2),
             // A member that is gone is no part of the present quorum.
-            Change::Remove(id) if !self.is_active(*id) => true,
+            Change::Remove(id) if !self.takes_part(*id) => true,
             Change::Remove(_) => connected(ticks) >= after.quorum(),
             _ => connected(0) >= after.quorum(),
         };
@@ -122,48 +124,6 @@ impl<F: VfsFile> Machine<F> {
         tick.is_some_and(|tick| tick + self.settings.election_ticks as u64 >= self.ticks)
     }
 
-    /// True if the member is active and has been connected for this many ticks.
-    fn is_connected(&self, id: u64, ticks: u64) -> bool {
-        let lasts = |connections: &Connections| connections.since + ticks <= self.ticks;
-        let is_old = ticks == 0 || id == self.settings.id || self.connections.get(&id).is_some_and(lasts);
-        is_old && self.is_active(id)
-    }
-
-    /// Another member has connected to this one. It can be reached at `url`.
-    pub fn connected(&mut self, id: u64, url: String) {
-        let new = Connections { count: 0, since: self.ticks, url: String::new() };
-        let connections = self.connections.entry(id).or_insert(new);
-        connections.count += 1;
-        connections.url = url;
-    }
-
-    /// Addresses of the other members. Those that are connected to here are among them, even if this member was away when they were added or
-    /// got another address: it must answer a leader to learn of that.
-    pub fn contacts(&self) -> BTreeMap<u64, Vec<String>> {
-        let Membership { members, removed } = &*self.history.latest();
-        let is_caller = |id: &u64| !removed.contains(id) && !broken(Rule::AnswerNewMembers);
-        let members = members.iter().filter(|member| member.id != self.settings.id);
-        let mut contacts: BTreeMap<_, _> =
-            members.map(|member| (member.id, member.peer_urls.clone())).collect();
-        for (id, Connections { url, .. }) in self.connections.iter().filter(|(id, _)| is_caller(id)) {
-            let urls = contacts.entry(*id).or_default();
-            if !urls.contains(url) {
-                urls.push(url.clone());
-            }
-        }
-        contacts
-    }
-
-    pub(super) fn forget_connection(&mut self, id: u64) {
-        // A member that was restarted can be connected again before the end of its earlier connection is noticed.
-        if let Some(connections) = self.connections.get_mut(&id).filter(|connections| connections.count > 1) {
-            connections.count -= 1;
-        } else {
-            self.connections.remove(&id);
-            self.heard.remove(&id);
-        }
-    }
-
     pub(super) fn change_members(&mut self, index: u64, data: &[u8]) -> Result<(), ChangeError> {
         let before = self.history.latest();
         let change = wire::ConfChange::read(data).and_then(|change| Change::decode(&change.context));
@@ -176,6 +136,7 @@ impl<F: VfsFile> Machine<F> {
         }
         self.heard.retain(|id, _| after.member(*id).is_some());
         self.incomplete.retain(|id, _| after.member(*id).is_some());
+        self.addresses.forget_outdated(&before, &after);
         self.history.push(index, Arc::clone(&after));
         if after.member(self.settings.id).is_none() && before.member(self.settings.id).is_some() {
             self.events.push(Event::Removed);
@@ -186,14 +147,6 @@ impl<F: VfsFile> Machine<F> {
         self.events.push(Event::Membership { index, membership: after });
         Ok(())
     }
-}
-
-/// Connections from one member, which overlap when it connects anew.
-pub struct Connections {
-    count: usize,
-    /// Tick since which there has always been one.
-    since: u64,
-    url: String,
 }
 
 /// Entry of the membership change that this member has proposed.

@@ -1,6 +1,6 @@
 //! Three members for tests of the machine. Their messages arrive at once, and snapshots when a test lets them.
 
-use super::{Applied, Machine, Position, Settings};
+use super::{Applied, Machine, Position, Settings, Stall, Write};
 use crate::event::{Event, Install};
 use crate::log::Log;
 use crate::membership::Member;
@@ -10,6 +10,7 @@ use crate::start::{Prepared, Start, prepare};
 use bytes::Bytes;
 use raft::eraftpb::EntryType;
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::io;
 
 pub fn member(id: u64) -> Member {
@@ -26,6 +27,7 @@ pub fn settings(id: u64) -> Settings {
         message_bytes: 1 << 20,
         learners_max: 1,
         connected_ticks: None,
+        founding: 0,
     }
 }
 
@@ -34,21 +36,43 @@ const ENTRY_BYTES: usize = 1000;
 /// The first member leads at first.
 pub struct Cluster {
     pub members: Vec<(Machine<SimFile>, Log<SimDisk>)>,
+    pub disks: Vec<SimDisk>,
+    /// What stands still at which member. With [`Stall::Links`] its large messages are lost.
+    pub stalls: BTreeMap<u64, Stall>,
+    /// Writes that wait for a disk that hangs.
+    hanging: BTreeMap<u64, Write>,
     /// The member that can't be reached.
     pub away: u64,
     /// Snapshots that were sent and have not arrived, with their receivers.
     pub snapshots: Vec<(u64, Position)>,
 }
 
+fn start(settings: Settings, disk: &SimDisk) -> (Machine<SimFile>, Log<SimDisk>) {
+    let start = Start::Found { id: settings.id, members: (1..=3).map(member).collect() };
+    let Prepared { log, contents, .. } = prepare(disk.clone(), &start, 8 << 10).unwrap();
+    (Machine::new(settings, contents, Applied::default()).unwrap(), log)
+}
+
 impl Cluster {
     pub fn without_leader(connected_ticks: Option<u64>) -> Cluster {
-        let start = |id| {
-            let start = Start::Found { id, members: (1..=3).map(member).collect() };
-            let Prepared { log, contents, .. } = prepare(SimDisk::default(), &start, 8 << 10).unwrap();
-            let settings = Settings { connected_ticks, ..settings(id) };
-            (Machine::new(settings, contents, Applied::default()).unwrap(), log)
-        };
-        Cluster { members: (1..=3).map(start).collect(), away: 0, snapshots: Vec::new() }
+        Cluster::with(|id| Settings { connected_ticks, ..settings(id) })
+    }
+
+    /// Founders without a leader whose states have these digests. Clusters of different runs get different names.
+    pub fn founded_on(founding: [u64; 3], run: u64) -> Cluster {
+        Cluster::with(|id| Settings { founding: founding[id as usize - 1], run, ..settings(id) })
+    }
+
+    fn with(settings: impl Fn(u64) -> Settings) -> Cluster {
+        let disks: Vec<SimDisk> = (1..=3).map(|_| SimDisk::default()).collect();
+        let members = (1..).zip(&disks).map(|(id, disk)| start(settings(id), disk)).collect();
+        let (stalls, hanging) = Default::default();
+        Cluster { members, disks, stalls, hanging, away: 0, snapshots: Vec::new() }
+    }
+
+    /// Starts a member anew on this disk, with a state that has applied nothing.
+    pub fn restart(&mut self, id: u64, disk: &SimDisk) {
+        self.members[id as usize - 1] = start(Settings { run: 9, ..settings(id) }, disk);
     }
 
     pub fn new(connected_ticks: Option<u64>) -> Cluster {
@@ -67,9 +91,13 @@ impl Cluster {
     pub fn settle(&mut self) {
         loop {
             let mut messages = Vec::new();
-            for (machine, log) in &mut self.members {
+            for (id, (machine, log)) in (1..).zip(&mut self.members) {
                 machine.turn();
-                while let Some(write) = machine.take_write() {
+                while let Some(write) = self.hanging.remove(&id).or_else(|| machine.take_write()) {
+                    if self.stalls.get(&id) == Some(&Stall::Disk) {
+                        self.hanging.insert(id, write);
+                        break;
+                    }
                     machine.written(log.perform(write).unwrap());
                 }
                 messages.extend(machine.take_messages());
@@ -82,6 +110,10 @@ impl Cluster {
                 break;
             }
             messages.retain(|message| ![message.from, message.to].contains(&self.away));
+            messages.retain(|message| {
+                let is_large = message.entries.iter().any(|entry| entry.data.len() >= ENTRY_BYTES);
+                !is_large || self.stalls.get(&message.from) != Some(&Stall::Links)
+            });
             for message in messages {
                 if let Some((machine, _)) = self.members.get_mut(message.to as usize - 1) {
                     machine.receive(message);
@@ -92,7 +124,10 @@ impl Cluster {
 
     pub fn pass(&mut self, ticks: u64) {
         for _ in 0..ticks {
-            self.members.iter_mut().for_each(|(machine, _)| machine.tick());
+            for (id, (machine, _)) in (1..).zip(&mut self.members) {
+                machine.state_machine_works(self.stalls.get(&id) != Some(&Stall::StateMachine));
+                machine.tick();
+            }
             self.settle();
         }
     }

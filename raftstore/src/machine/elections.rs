@@ -14,6 +14,10 @@ const FIRST_CALL: Duration = Duration::from_millis(20);
 /// Number of these calls. Then the election timeout has passed, after which members call anyway.
 const CALLS_MAX: u32 = 6;
 
+/// Election timeouts after which an unfit member calls for an election nevertheless: it may be the only one that has every entry. A leader
+/// with a full disk tries as rarely to hand over again.
+const PATIENCE: u64 = 5;
+
 /// Multiplier whose products look random.
 const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -36,12 +40,15 @@ impl<F: VfsFile> Machine<F> {
         let _ = self.node.campaign();
     }
 
-    /// The connection from a member has ended. If it led, its process has probably ended too, and this member needn't wait for the election
-    /// timeout. Returns the time after which it calls for an election, with [`Machine::stand`].
-    ///
-    /// Nothing bad happens if the leader is still there: the others ignore the call while they hear from it.
+    /// The connection from a member has ended with its process: [`Machine::connection_ended`] and [`Machine::exited`].
     pub fn disconnected(&mut self, id: u64) -> Option<Duration> {
-        self.forget_connection(id);
+        self.connection_ended(id);
+        self.exited(id)
+    }
+
+    /// The process of a member has exited. If it led, this member needn't wait for the election timeout. Returns the time after which it calls
+    /// for an election, with [`Machine::stand`].
+    pub fn exited(&mut self, id: u64) -> Option<Duration> {
         if self.node.raft.state != StateRole::Follower || self.node.raft.leader_id != id {
             return None;
         }
@@ -78,12 +85,35 @@ impl<F: VfsFile> Machine<F> {
     }
 
     fn may_stand(&self) -> bool {
-        self.node.raft.promotable()
-            && !self.is_behind_log()
-            && !self.is_unsynced()
-            && self.quarantine == 0
-            && self.answers.is_none()
-            && !self.is_full()
+        self.node.raft.promotable() && self.is_complete() && self.answers.is_none() && !self.is_unfit()
+    }
+
+    /// True if this member has all that it needs to lead.
+    pub(super) fn is_complete(&self) -> bool {
+        !self.is_behind_log() && !self.is_unsynced() && self.quarantine == 0 && self.may_deliver()
+    }
+
+    /// True if another member would be a better leader.
+    fn is_unfit(&self) -> bool {
+        let has_yielded = self.progress.yielded_at.is_some_and(|at| self.ticks < at + self.patience());
+        self.is_full() || self.is_slow() || has_yielded
+    }
+
+    /// [`PATIENCE`] in ticks.
+    pub(super) fn patience(&self) -> u64 {
+        PATIENCE * self.settings.election_ticks as u64
+    }
+
+    /// Lets an unfit member call for an election only if no other has won one for a while. Called before each tick of raft-rs.
+    pub(super) fn put_election_off(&mut self) {
+        // The tick adds one. Time stands still only here, past the timeout after which a member votes for others.
+        let due = self.election_timeout() - 2;
+        if self.node.raft.state == StateRole::Leader || self.node.raft.election_elapsed < due {
+            self.put_off = 0;
+        } else if self.is_unfit() && self.put_off < self.patience() || !self.may_deliver() {
+            self.put_off += 1;
+            self.node.raft.election_elapsed = due;
+        }
     }
 
     /// Position of this member among the voters that remain.
@@ -113,10 +143,11 @@ impl<F: VfsFile> Machine<F> {
     pub(super) fn successor(&self) -> Option<Follower> {
         let membership = self.history.latest();
         let votes = |follower: &Follower| {
-            follower.active && membership.voters().any(|member| member.id == follower.id)
+            self.is_active(follower.id) && membership.voters().any(|member| member.id == follower.id)
         };
         let followers = self.followers().into_iter().filter(votes);
-        followers.max_by_key(|follower| (can_relieve(follower), follower.matched))
+        followers
+            .max_by_key(|follower| (can_relieve(follower), !self.reports_slow(follower.id), follower.matched))
     }
 
     /// True if the member may vote. It may not while it fetches entries that it has lost.
@@ -185,5 +216,18 @@ mod tests {
         machine.written(log.perform(vote).unwrap());
         machine.turn();
         assert!(!machine.take_messages().is_empty());
+    }
+
+    #[test]
+    fn only_the_exit_of_the_leader_cuts_the_election_timeout_short() {
+        let mut cluster = Cluster::new(None);
+        cluster.away = 1;
+        (2..=3).for_each(|id| cluster.machine(id).connection_ended(1));
+        cluster.pass(9);
+        assert_eq!(cluster.machine(2).status().leader, 1);
+        assert!((2..=3).all(|id| cluster.machine(id).exited(1).is_some()));
+        cluster.machine(2).stand();
+        cluster.settle();
+        assert_eq!(cluster.machine(3).status().leader, 2);
     }
 }

@@ -12,7 +12,7 @@ use crate::wire::entry;
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -62,6 +62,10 @@ pub struct Entries<F> {
     bytes: usize,
     /// Size of the payloads that have no place in the files yet.
     pub unwritten_bytes: usize,
+    /// The last entry that the state machine has got. It and those before it are read only for other members.
+    delivered: u64,
+    /// The last entry that could not be read for another member.
+    unreadable: Cell<u64>,
     pub hard_state: HardState,
     /// Members in force at the point from which raft-rs starts.
     pub initial: Arc<Membership>,
@@ -102,6 +106,8 @@ impl<F: VfsFile> Entries<F> {
             cached_from: last + 1,
             cached_bytes: 0,
             unwritten_bytes: 0,
+            delivered: applied,
+            unreadable: Cell::new(0),
             hard_state,
             offers: RefCell::default(),
         }
@@ -161,6 +167,7 @@ impl<F: VfsFile> Entries<F> {
 
     /// Drops payloads from memory that can be read from the files and that the state machine has received.
     pub fn evict(&mut self, delivered: u64) {
+        self.delivered = delivered;
         while self.cached_bytes > CACHED_BYTES_MAX && self.cached_from <= delivered {
             let slot = self.slot(self.cached_from).expect("cached entries follow the log's start");
             let Some(stored) = self.stored.get_mut(slot).filter(|stored| stored.place.is_some()) else {
@@ -181,6 +188,27 @@ impl<F: VfsFile> Entries<F> {
             (None, place) => place.as_ref().expect("an entry is in memory until it has a place").read()?,
         };
         Ok((stored.kind, stored.term, payload))
+    }
+
+    /// Reads an entry without which this member can't go on. If that fails the process exits, and the next start repairs the log.
+    pub fn read_needed(&self, index: u64) -> (Kind, u64, Bytes) {
+        self.read(index).unwrap_or_else(|error| {
+            let reason = format!("cannot read entry {index} of the raft log: {error}");
+            console::stop_process("stopping: the next start repairs the raft log", &reason)
+        })
+    }
+
+    /// Reads an entry for raft-rs, which panics at any error but `Compacted`. After that one it sends a snapshot instead.
+    fn read_for_raft(&self, index: u64) -> raft::Result<(Kind, u64, Bytes)> {
+        if index > self.delivered {
+            return Ok(self.read_needed(index));
+        }
+        self.read(index).map_err(|error| {
+            if self.unreadable.replace(index) != index {
+                tracing::error!(index, %error, "cannot read an entry of the raft log; members that lack it get a snapshot");
+            }
+            StorageError::Compacted.into()
+        })
     }
 
     /// The last entry that may go so that `kept` bytes stay, if at least `step` bytes go with it.
@@ -239,8 +267,7 @@ impl<F: VfsFile> Storage for Entries<F> {
         let (limit, mut size) = (max_size.into().unwrap_or(u64::MAX), 0);
         let mut entries = Vec::with_capacity((high - low).min(64) as usize);
         for index in low..high {
-            let (kind, term, payload) =
-                self.read(index).map_err(|error| StorageError::Other(Box::new(error)))?;
+            let (kind, term, payload) = self.read_for_raft(index)?;
             size += payload.len() as u64 + 32;
             if size > limit && !entries.is_empty() {
                 break;

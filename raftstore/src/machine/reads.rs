@@ -129,6 +129,7 @@ mod tests {
             message_bytes: 1 << 20,
             learners_max: 1,
             connected_ticks: None,
+            founding: 0,
         };
         let mut machine = Machine::new(settings, contents, Applied::default()).unwrap();
         machine.read(ReadTicket(1));

@@ -71,7 +71,7 @@ impl<F: VfsFile> Machine<F> {
 
     /// Takes in a complete snapshot from the leader of this term.
     pub fn receive_snapshot(&mut self, from: u64, leader_term: u64, install: Install) {
-        if self.answers.is_some() {
+        if self.answers.is_some() || self.difference(install.membership.lineage).is_some() {
             return;
         }
         let at = Position {
@@ -122,6 +122,7 @@ impl<F: VfsFile> Machine<F> {
         self.unwritten.push_back(Write { records: reset, release: Some(at.index), ..Write::default() });
         (self.committed, self.delivered) = (at.index, at.index);
         self.installing = true;
+        self.lineages.replace_state();
         self.unapplied.clear();
         self.unapplied_bytes = 0;
         self.history.reset(&at);
@@ -130,7 +131,7 @@ impl<F: VfsFile> Machine<F> {
 
     /// The state machine has switched to the snapshot.
     pub fn installed(&mut self) {
-        (self.busy, self.renewing) = (false, false);
+        (self.busy, self.renewing, self.progress.write_ticks) = (false, false, 0);
         // Another snapshot can have arrived meanwhile.
         self.installing = self.unwritten.iter().any(|write| write.install.is_some());
         self.turn();

@@ -6,23 +6,16 @@
 use super::{Follower, Machine};
 use crate::vfs::VfsFile;
 use crate::wire;
-use raft::StateRole;
 use std::collections::BTreeMap;
-
-/// Election timeouts after which a full member calls for an election nevertheless: it may be the only one that has every entry. A full
-/// leader tries as rarely to hand over again.
-const PATIENCE: u64 = 5;
 
 /// True if the follower could lead instead of a member whose disk is full.
 pub fn can_relieve(follower: &Follower) -> bool {
-    !follower.is_full && !follower.receives_snapshot
+    follower.active && !follower.is_full && !follower.receives_snapshot
 }
 
 #[derive(Default)]
 pub struct Space {
     is_full: bool,
-    /// Ticks for which an election has been due and was put off.
-    put_off: u64,
     /// Tick of the last attempt to hand the leadership over because of the full disk.
     yielded_at: Option<u64>,
     /// Ticks at which other members reported last that they are full.
@@ -57,28 +50,12 @@ impl<F: VfsFile> Machine<F> {
         if !self.space.is_full {
             return;
         }
-        self.put_election_off();
         self.yield_leadership();
-        let (to, from) = (self.node.raft.leader_id, self.settings.id);
-        if to != 0 && to != from {
-            self.messages.push(wire::Message { kind: wire::FULL, to, from, ..wire::Message::default() });
-        }
-    }
-
-    fn put_election_off(&mut self) {
-        // The tick adds one. Time stands still only here, past the timeout after which a member votes for others.
-        let due = self.election_timeout() - 2;
-        if self.node.raft.state == StateRole::Leader || self.node.raft.election_elapsed < due {
-            self.space.put_off = 0;
-        } else if self.space.put_off < PATIENCE * self.settings.election_ticks as u64 {
-            self.space.put_off += 1;
-            self.node.raft.election_elapsed = due;
-        }
+        self.tell_leader(wire::FULL, 0);
     }
 
     fn yield_leadership(&mut self) {
-        let pause = PATIENCE * self.settings.election_ticks as u64;
-        let has_tried = self.space.yielded_at.is_some_and(|at| self.ticks < at + pause);
+        let has_tried = self.space.yielded_at.is_some_and(|at| self.ticks < at + self.patience());
         if !self.space.is_full || has_tried {
             return;
         }

@@ -103,6 +103,7 @@ impl<F: VfsFile> Machine<F> {
 
     /// Takes in members of which this one didn't know, or that have new addresses.
     fn meet(&mut self, membership: Membership) {
+        let membership = Membership { lineage: self.history.latest().lineage, ..membership };
         if *self.history.latest() != membership {
             let membership = Arc::new(membership);
             self.history.reset(&Position { index: 0, term: 0, membership: Arc::clone(&membership) });

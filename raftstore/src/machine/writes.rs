@@ -91,7 +91,7 @@ fn vote_of(record: &Record) -> u64 {
 impl<F: VfsFile> Machine<F> {
     /// Takes in a finished write.
     pub fn written(&mut self, written: Written<F>) {
-        self.busy = written.install.is_some();
+        (self.busy, self.progress.write_ticks) = (written.install.is_some(), 0);
         self.events.extend(written.install.map(Event::Install));
         for (index, term, place) in written.entries {
             self.node.mut_store().placed(index, term, place);

@@ -7,6 +7,7 @@
 //! Every machine that can use a member's address can send a refusal. So a refusal ends the connection and nothing else: a member that reads
 //! that it was removed asks again, see [`super::roster`].
 
+use super::race;
 use super::tls::{Tls, speaks_for};
 use crate::socket::{Address, Socket};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -94,6 +95,8 @@ pub enum ConnectError {
     Url(String),
     #[error("{0} needs TLS, and this member has no certificate for the other members")]
     NoTls(String),
+    #[error("{0} is without TLS, and this member has a certificate: use https in all peer URLs, or in none")]
+    InTheClear(String),
     #[error("its certificate belongs to another member")]
     Certificate,
     #[error(
@@ -120,7 +123,9 @@ async fn connect_now(url: &str, greeting: &Greeting, tls: Option<&Tls>) -> Resul
     let invalid = || ConnectError::Url(url.to_owned());
     let (address, is_secure) = Address::parse(url).ok_or_else(invalid)?;
     let secured = |host: &str| match tls {
-        _ if !is_secure => Ok(None),
+        None if !is_secure => Ok(None),
+        // The URL may come from a greeting, which any machine on the way can change.
+        Some(_) if !is_secure => Err(ConnectError::InTheClear(url.to_owned())),
         None => Err(ConnectError::NoTls(url.to_owned())),
         Some(tls) => {
             let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
@@ -130,7 +135,7 @@ async fn connect_now(url: &str, greeting: &Greeting, tls: Option<&Tls>) -> Resul
     match address {
         Address::Tcp(address) => {
             let secured = secured(address.rsplit_once(':').map_or("", |(host, _)| host))?;
-            let stream = TcpStream::connect(address).await?;
+            let stream = connect_tcp(&address).await?;
             set_up(&stream)?;
             introduce(stream, greeting, secured).await
         }
@@ -138,6 +143,17 @@ async fn connect_now(url: &str, greeting: &Greeting, tls: Option<&Tls>) -> Resul
             introduce(UnixStream::connect(path).await?, greeting, secured(UNIX_HOST)?).await
         }
     }
+}
+
+/// Connects to the address of a host that answers first.
+async fn connect_tcp(host_and_port: &str) -> io::Result<TcpStream> {
+    let addresses = tokio::net::lookup_host(host_and_port).await?;
+    let connected = race::first(addresses.map(TcpStream::connect).collect()).await;
+    connected.map_err(|mut errors| {
+        // A machine that refuses says more than a network that is unreachable.
+        errors.sort_by_key(|error| error.kind() != ErrorKind::ConnectionRefused);
+        errors.into_iter().next().unwrap_or_else(|| ErrorKind::AddrNotAvailable.into())
+    })
 }
 
 /// Sends the greeting, and begins TLS with the member of this name.

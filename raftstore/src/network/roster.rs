@@ -6,7 +6,7 @@ use super::connection::{
     put_frame,
 };
 use super::tls::Tls;
-use super::{Local, Remote};
+use super::{Local, Remote, race};
 use crate::membership::{Member, Membership};
 use crate::socket::{Accepting, Listener};
 use bytes::BytesMut;
@@ -36,31 +36,28 @@ impl Roster {
     }
 }
 
-/// Asks the members at these URLs, one after the other, until one answers.
+/// Asks the members at these URLs, and returns the first answer.
 pub async fn ask(urls: &[String], tls: Option<&Tls>) -> Result<Roster, ConnectError> {
     let greeting = Greeting { channel: Channel::Roster, cluster: 0, from: 0, to: 0, url: String::new() };
-    let mut result = Err(ConnectError::Url(String::new()));
-    for url in urls {
-        result = match connect(url, &greeting, tls).await {
-            Ok(connection) => read(connection).await.map_err(ConnectError::Io),
-            Err(error) => Err(error),
-        };
-        if result.is_ok() {
-            break;
-        }
-    }
-    result
+    let asked = race::first(urls.iter().map(|url| ask_at(url, &greeting, tls)).collect()).await;
+    asked.map_err(|mut errors| errors.pop().unwrap_or(ConnectError::Url(String::new())))
 }
 
-/// True if the member at this URL, which has refused a connection because this member was removed, repeats that in its roster. With TLS
-/// the roster comes from the member itself; the refusal could come from any machine.
-pub async fn confirms_removal(remote: &Remote, url: &str) -> bool {
+async fn ask_at(url: &str, greeting: &Greeting, tls: Option<&Tls>) -> Result<Roster, ConnectError> {
+    let connection = connect(url, greeting, tls).await?;
+    Ok(tokio::time::timeout(GREETING_TIMEOUT, read(connection))
+        .await
+        .map_err(|_| ConnectError::Timeout)??)
+}
+
+/// The roster of the member at this URL, which has refused a connection because this member was removed, if it repeats that. With TLS the
+/// roster comes from the member itself; the refusal could come from any machine.
+pub async fn confirming_removal(remote: &Remote, url: &str) -> Option<Roster> {
     let Local { cluster, member, tls, .. } = &*remote.local;
     let greeting =
         Greeting { channel: Channel::Roster, cluster: *cluster, from: 0, to: remote.id, url: String::new() };
-    let roster = async { read(connect(url, &greeting, tls.as_ref()).await.ok()?).await.ok() };
-    let roster = tokio::time::timeout(GREETING_TIMEOUT, roster).await.ok().flatten();
-    roster.is_some_and(|roster| roster.cluster == *cluster && roster.membership.removed.contains(member))
+    let roster = ask_at(url, &greeting, tls.as_ref()).await.ok();
+    roster.filter(|roster| roster.cluster == *cluster && roster.membership.removed.contains(member))
 }
 
 async fn read(connection: Connection) -> io::Result<Roster> {

@@ -20,11 +20,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 
-/// Chunks that are sent before the first of them is confirmed.
-const CHUNKS_IN_FLIGHT_MAX: usize = 4;
+/// Size of a chunk on the wire. A link that breaks often must be able to carry one between two breaks.
+const CHUNK_BYTES: usize = 128 << 10;
 
-/// Attempts to go on with an interrupted transfer.
-const ATTEMPTS_MAX: u32 = 10;
+/// Chunks that are sent before the first of them is confirmed.
+const CHUNKS_IN_FLIGHT_MAX: usize = 32;
+
+/// Time without a confirmed chunk after which an interrupted transfer is given up.
+const INTERRUPTED_MAX: Duration = Duration::from_secs(45);
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// First frame of a connection.
@@ -68,6 +71,8 @@ struct Chunks {
     /// Number of the first chunk in `kept`.
     first: u64,
     kept: VecDeque<Bytes>,
+    /// When the last chunk was confirmed, or the transfer began.
+    progressed_at: Instant,
     checksum: u32,
     ended: bool,
 }
@@ -98,10 +103,17 @@ pub async fn send(remote: Remote, departure: Departure) {
     let Departure { transfer, leader_term, at, source } = departure;
     let membership = Some((*at.membership).clone());
     let header = Header { transfer, index: at.index, term: at.term, membership, leader_term };
-    let mut chunks =
-        Chunks { source: Some(source), first: 0, kept: VecDeque::new(), checksum: 0, ended: false };
+    let mut chunks = Chunks {
+        source: Some(source),
+        first: 0,
+        kept: VecDeque::new(),
+        progressed_at: started,
+        checksum: 0,
+        ended: false,
+    };
     let mut result = Err(());
-    for _ in 0..ATTEMPTS_MAX {
+    let mut logged = None;
+    while chunks.progressed_at.elapsed() < INTERRUPTED_MAX {
         let sent = match remote.connect(Channel::Snapshots).await {
             Ok(connection) => send_chunks(connection, &header, &mut chunks).await,
             Err(error) => Err(io::Error::other(error)),
@@ -112,9 +124,12 @@ pub async fn send(remote: Remote, departure: Departure) {
                 break;
             }
             Err(error) => {
-                tracing::warn!(member = format_args!("{:x}", remote.id), %error, "sending a snapshot was interrupted");
                 // Only a broken connection can be repaired.
-                if error.kind() == ErrorKind::Unsupported {
+                let is_final = error.kind() == ErrorKind::Unsupported;
+                if logged.replace(chunks.first) != Some(chunks.first) || is_final {
+                    tracing::warn!(member = format_args!("{:x}", remote.id), %error, "sending a snapshot was interrupted");
+                }
+                if is_final {
                     break;
                 }
                 tokio::time::sleep(PAUSE).await;
@@ -136,7 +151,11 @@ async fn send_chunks(connection: Connection, header: &Header, chunks: &mut Chunk
         // Chunks are numbered from zero; the empty one after the last carries the checksum of all.
         while next < chunks.first + CHUNKS_IN_FLIGHT_MAX as u64 {
             let Some(chunk) = chunks.chunk(next).await? else { break };
-            write(&mut writer, |buffer| buffer.put_slice(&chunk)).await?;
+            write(&mut writer, |buffer| {
+                buffer.put_u8(CHUNK);
+                buffer.put_slice(&chunk);
+            })
+            .await?;
             next += 1;
         }
         if chunks.ended && chunks.kept.is_empty() {
@@ -177,11 +196,8 @@ impl Chunks {
             return Ok(None);
         };
         self.checksum = crc32c::crc32c_append(self.checksum, &chunk);
-        let mut framed = BytesMut::with_capacity(chunk.len() + 1);
-        framed.put_u8(CHUNK);
-        framed.put_slice(&chunk);
-        self.kept.push_back(framed.freeze());
-        Ok(self.kept.back().cloned())
+        self.kept.extend(chunk.chunks(CHUNK_BYTES).map(|part| chunk.slice_ref(part)));
+        Ok(self.kept.get((number - self.first) as usize).cloned())
     }
 
     /// Forgets the chunks before this one: the receiver has written them.
@@ -193,7 +209,9 @@ impl Chunks {
             ));
         }
         self.kept.drain(..(count - self.first) as usize);
-        self.first = count;
+        if std::mem::replace(&mut self.first, count) < count {
+            self.progressed_at = Instant::now();
+        }
         Ok(())
     }
 }

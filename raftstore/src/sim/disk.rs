@@ -26,9 +26,28 @@ struct Names {
     is_full: bool,
     /// Operations that still succeed.
     operations_left: Option<u32>,
+    /// Operations until the moment that [`SimDisk::rewind`] goes back to.
+    until_marked: Option<u32>,
+    marked: Option<Box<Names>>,
 }
 
-#[derive(Default)]
+impl Names {
+    /// A copy that shares no content with this one.
+    fn copy(&self) -> Names {
+        let mut copies = BTreeMap::new();
+        let mut copy = |files: &BTreeMap<String, Arc<Mutex<Content>>>| {
+            let file = |(name, content): (&String, &Arc<Mutex<Content>>)| {
+                let new =
+                    || Arc::new(Mutex::new(content.lock().expect("the simulator has one thread").clone()));
+                (name.clone(), Arc::clone(copies.entry(Arc::as_ptr(content)).or_insert_with(new)))
+            };
+            files.iter().map(file).collect()
+        };
+        Names { live: copy(&self.live), earlier: self.earlier.iter().map(copy).collect(), ..Names::default() }
+    }
+}
+
+#[derive(Clone, Default)]
 struct Content {
     bytes: Vec<u8>,
     /// Old bytes of each write since the last sync.
@@ -48,6 +67,10 @@ impl SimDisk {
     /// Counts an operation that changes the disk, and fails after the planned crash.
     fn operate(&self) -> io::Result<MutexGuard<'_, Names>> {
         let mut names = self.names_now();
+        if names.until_marked == Some(0) {
+            names.marked = Some(Box::new(names.copy()));
+        }
+        names.until_marked = names.until_marked.and_then(|left| left.checked_sub(1));
         if let Some(left) = &mut names.operations_left {
             *left = left.checked_sub(1).ok_or_else(|| io::Error::other("simulated crash"))?;
         }
@@ -64,6 +87,34 @@ impl SimDisk {
     /// Lets this many operations succeed and all later ones fail, until the next crash.
     pub fn fail_after(&self, operations: u32) {
         self.names_now().operations_left = Some(operations);
+    }
+
+    /// A copy of the disk as it is now, such as the snapshot of a virtual machine.
+    pub fn copy(&self) -> SimDisk {
+        SimDisk { shared: Arc::new(Mutex::new(self.names_now().copy())) }
+    }
+
+    /// Marks the moment after this many further operations, for code that must see no error: it runs to its end, and [`SimDisk::rewind`] undoes
+    /// what it has done since.
+    pub fn mark_after(&self, operations: u32) {
+        self.names_now().until_marked = Some(operations);
+    }
+
+    /// Goes back to the marked moment, if it has come. No file may be open.
+    pub fn rewind(&self) {
+        let mut names = self.names_now();
+        names.until_marked = None;
+        if let Some(marked) = names.marked.take() {
+            *names = *marked;
+        }
+    }
+
+    /// Gives each file the name that the function returns, or removes it, in one step: as if a directory were renamed.
+    pub fn rename_all(&self, new_name: impl Fn(&str) -> Option<String>) -> io::Result<()> {
+        let mut names = self.changes_names()?;
+        let live = std::mem::take(&mut names.live).into_iter();
+        names.live = live.filter_map(|(name, content)| Some((new_name(&name)?, content))).collect();
+        Ok(())
     }
 
     /// Takes all free space, or gives it back.
@@ -138,6 +189,7 @@ impl Content {
                 let end = ((offset + start) / SECTOR_BYTES + 1) * SECTOR_BYTES - offset;
                 let end = end.min(old.len());
                 if random.percent(lost) {
+                    self.bytes.resize(self.bytes.len().max(offset + end), 0);
                     self.bytes[offset + start..offset + end].copy_from_slice(&old[start..end]);
                 }
                 start = end;
@@ -196,6 +248,17 @@ impl Vfs for SimDisk {
 }
 
 impl SimFile {
+    /// Cuts the file off, or fills it with zeros. A crash may bring back what was cut off.
+    pub fn set_length(&self, length: u64) -> io::Result<()> {
+        self.disk.operate().map(drop)?;
+        let (mut content, length) = (self.content(), length as usize);
+        if let Some(end) = content.bytes.get(length..).map(<[u8]>::to_vec) {
+            content.undo.push((length, end));
+        }
+        content.bytes.resize(length, 0);
+        Ok(())
+    }
+
     fn content(&self) -> MutexGuard<'_, Content> {
         self.content.lock().expect("the simulator has one thread")
     }

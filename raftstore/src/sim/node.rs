@@ -3,18 +3,20 @@
 //! It does what [`crate::store`] and a datastore's driver do, in one thread and without waiting: [`super::World`] says when.
 
 use super::checker::{Checker, Violation};
+use super::data::Data;
 use super::disk::{Damaged, SimDisk, SimFile};
 use super::random::{Random, mix};
-use super::state::{Effect, State};
+use super::state::{EFFECT_BYTES, Effect, State};
 use super::traced;
 use crate::event::{CommittedEntry, Event, Install, Leadership, ReadTicket, Role, Ticket};
 use crate::log::{Log, OpenError};
-use crate::machine::{Applied, Machine, Position, Settings, Write, WriteError};
-use crate::membership::Membership;
+use crate::machine::{Applied, Machine, Position, Settings, Write, WriteError, needed};
+use crate::membership::{Lineage, Membership};
 use crate::rules::{Rule, broken};
 use crate::snapshot::SnapshotSink;
 use crate::start::{PrepareError, Prepared, Start, begin_anew, prepare, repair};
 use crate::wire;
+use bytes::Bytes;
 use prost::Message as _;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -53,6 +55,42 @@ pub struct Node {
     damaged: Option<Damaged>,
     /// The state machine's own file was lost.
     state_is_lost: bool,
+    /// Value of the last register at the founding.
+    pub founding: u64,
+    /// The member has found the others in another history.
+    pub has_refused: bool,
+    /// The state machine stands still.
+    pub hangs: bool,
+    real: Option<Real>,
+    /// An older copy of the disks.
+    copy: Option<(SimDisk, State, Option<Box<dyn Data>>)>,
+}
+
+struct Real {
+    data: Box<dyn Data>,
+    /// Every state that the member has had or was about to install. A start finds one of them in the files.
+    states: Vec<State>,
+}
+
+impl Real {
+    /// The data must have the values of this state.
+    fn compare(&mut self, state: &State) -> Result<(), Violation> {
+        self.states.push(state.clone());
+        match self.data.values()? {
+            values if values == state.values => Ok(()),
+            values => {
+                Err(format!("the files have {values:?} at {:?}, not {:?}", state.applied, state.values))
+            }
+        }
+    }
+
+    fn open(&mut self, needed: u64) -> Result<State, Violation> {
+        let (applied, values) = (self.data.open(needed)?, self.data.values()?);
+        let state = self.states.iter().rfind(|state| (state.applied, state.values) == (applied, values));
+        state
+            .cloned()
+            .ok_or_else(|| format!("a start has found {values:?} at {applied:?}, which the member never had"))
+    }
 }
 
 /// State that is lost when the process ends.
@@ -65,7 +103,7 @@ pub struct Run {
     /// State with the effects of appends whose outcome is unknown.
     newest: State,
     leadership: Option<Leadership>,
-    appends: VecDeque<(Ticket, Request, Effect)>,
+    appends: VecDeque<(Ticket, Request, Bytes)>,
     pub reads: VecDeque<(ReadTicket, Request)>,
     last_ticket: u64,
     last_read: u64,
@@ -74,7 +112,7 @@ pub struct Run {
     pub contacts: BTreeSet<u64>,
     pub replies: Vec<(Request, Reply)>,
     /// States that were pinned for snapshots, by receiver.
-    pub pins: BTreeMap<u64, State>,
+    pub pins: BTreeMap<u64, Received>,
     /// Events that the state machine hasn't read.
     mailbox: VecDeque<Event>,
     /// True while the state machine is busy with something else. Clients still reach it, and it answers from what it knows.
@@ -89,8 +127,9 @@ pub struct Run {
     pub began_write: bool,
 }
 
-/// A received snapshot: the sender's state.
-pub struct Received(pub State);
+/// A snapshot: the sender's state, and its real data.
+#[derive(Clone, Debug)]
+pub struct Received(pub State, pub Vec<Bytes>);
 
 impl SnapshotSink for Received {
     fn write(&mut self, _: &[u8]) -> io::Result<()> {
@@ -117,16 +156,22 @@ pub struct Parcel {
     pub from: u64,
     pub term: u64,
     pub at: Position,
-    pub state: State,
+    pub content: Received,
 }
 
 impl Node {
-    pub fn new(id: u64, start: Start) -> Node {
+    pub fn new(id: u64, start: Start, founding: u64, data: Option<Box<dyn Data>>) -> Node {
+        let saved = State::founded_on(founding);
         Node {
             id,
             disk: SimDisk::default(),
             start,
-            saved: State::default(),
+            real: data.map(|data| Real { data, states: vec![State::default(), saved.clone()] }),
+            saved,
+            founding,
+            has_refused: false,
+            hangs: false,
+            copy: None,
             runs: 0,
             run: None,
             damaged: None,
@@ -137,6 +182,11 @@ impl Node {
     /// Starts the process. It ends again at once if the disk is full.
     pub fn boot(&mut self, checker: &mut Checker) -> Result<(), Violation> {
         self.runs += 1;
+        if let Some(real) = &mut self.real {
+            let log =
+                prepare(self.disk.clone(), &self.start, SEGMENT_BYTES).ok().filter(|_| !self.state_is_lost);
+            self.saved = real.open(log.map_or(0, |log| needed(&log.contents.start)))?;
+        }
         let mut repaired = self.prepare();
         if let (Some(damaged), Err(PrepareError::Unrepairable { .. } | PrepareError::Alone)) =
             (&self.damaged, &repaired)
@@ -164,6 +214,7 @@ impl Node {
             message_bytes: MESSAGE_BYTES,
             learners_max: 1,
             connected_ticks: Some(0),
+            founding: self.saved.hash.max(Lineage::EMPTY),
         };
         let machine = Machine::new(settings, contents, self.saved.applied)
             .map_err(|error| format!("member {} can't start: {error}", self.id))?;
@@ -196,7 +247,10 @@ impl Node {
     fn prepare(&mut self) -> Result<Prepared<SimDisk>, PrepareError> {
         let prepared = prepare(self.disk.clone(), &self.start, SEGMENT_BYTES)?;
         if prepared.damage(self.saved.applied).is_some() && prepared.has_others() {
-            (self.saved, self.state_is_lost) = (State::default(), true);
+            self.remove_state();
+            if let Some(real) = &mut self.real {
+                real.open(0).map_err(io::Error::other)?;
+            }
         }
         if self.state_is_lost && self.saved.applied.index == 0 {
             return begin_anew(self.disk.clone(), prepared);
@@ -216,7 +270,34 @@ impl Node {
     /// Ends the process, and removes the state machine's own file.
     pub fn lose_state(&mut self, random: &mut Random) {
         self.crash(random, false);
+        self.remove_state();
+    }
+
+    fn remove_state(&mut self) {
         (self.saved, self.state_is_lost) = (State::default(), true);
+        self.real.iter_mut().for_each(|real| real.data.lose());
+    }
+
+    pub fn copy_disks(&mut self) {
+        let state = self.run.as_ref().map_or(&self.saved, |run| &run.state);
+        self.copy = Some((self.disk.copy(), state.clone(), self.real.as_ref().map(|real| real.data.copy())));
+    }
+
+    /// The process has ended.
+    pub fn put_copy_back(&mut self) {
+        let Some((disk, saved, data)) = self.copy.take() else { return };
+        (self.disk, self.saved) = (disk, saved);
+        if let (Some(real), Some(data)) = (&mut self.real, data) {
+            real.data = data;
+        }
+    }
+
+    pub fn open_snapshot(&mut self, to: u64) -> Result<(), Violation> {
+        let Some(run) = &mut self.run else { return Ok(()) };
+        let real = self.real.as_ref().map(|real| real.data.snapshot()).transpose()?;
+        run.machine.offer_snapshot(to, Some(run.state.applied.index));
+        run.pins.insert(to, Received(run.state.clone(), real.unwrap_or_default()));
+        Ok(())
     }
 
     /// Ends the process. If the power fails too, the disk loses what was not synced, and the state machine's file may fall back.
@@ -228,6 +309,16 @@ impl Node {
             let _ = log.perform(write);
         }
         drop(run.log);
+        if let Some(real) = &mut self.real {
+            let installing = match run.mailbox.pop_front() {
+                Some(Event::Install(install)) if run.installs => {
+                    install.snapshot.into_any().downcast::<Received>().ok()
+                }
+                _ => None,
+            };
+            real.states.extend(installing.as_ref().map(|received| received.0.clone()));
+            real.data.crash(random, power_fails, installing.as_ref().map(|received| &received.1[..]));
+        }
         if power_fails {
             self.disk.crash(random);
         } else {
@@ -240,13 +331,14 @@ impl Node {
     pub fn save(&mut self, checker: &mut Checker) -> Result<(), Violation> {
         let Some(run) = &mut self.run else { return Ok(()) };
         self.saved = run.state.clone();
-        run.machine.durable(self.saved.applied.index);
+        run.machine.durable(self.real.as_mut().map_or(self.saved.applied.index, |real| real.data.save()));
         self.settle(checker)
     }
 
     pub fn tick(&mut self, checker: &mut Checker) -> Result<(), Violation> {
         let Some(run) = &mut self.run else { return Ok(()) };
         if run.machine.needs_ticks() {
+            run.machine.state_machine_works(!self.hangs);
             run.machine.tick();
         }
         self.settle(checker)
@@ -291,7 +383,7 @@ impl Node {
     pub fn request(&mut self, request: Request, checker: &mut Checker) -> Result<(), Violation> {
         let Some(run) = &mut self.run else { return Ok(()) };
         if request.writes {
-            run.write(request);
+            run.write(request, self.real.as_mut());
         } else if broken(Rule::AskBeforeReading) {
             run.replies.push((request, Reply::Done { index: run.state.revision }));
         } else {
@@ -307,7 +399,7 @@ impl Node {
     pub fn receive_snapshot(&mut self, parcel: Parcel, checker: &mut Checker) -> Result<(), Violation> {
         let Some(run) = &mut self.run else { return Ok(()) };
         let Position { index, term, membership } = parcel.at;
-        let install = Install { index, term, membership, snapshot: Box::new(Received(parcel.state)) };
+        let install = Install { index, term, membership, snapshot: Box::new(parcel.content) };
         run.machine.receive_snapshot(parcel.from, parcel.term, install);
         self.settle(checker)
     }
@@ -329,12 +421,12 @@ impl Node {
             for event in run.machine.take_events() {
                 match event {
                     Event::Readable { index, .. } if index <= run.state.applied.index => {
-                        run.take(self.id, event, checker)?;
+                        run.take(self.id, event, self.real.as_mut(), checker)?;
                     }
                     event => run.mailbox.push_back(event),
                 }
             }
-            while let Some(event) = run.mailbox.pop_front_if(|_| !run.lags) {
+            while let Some(event) = run.mailbox.pop_front_if(|_| !run.lags && !self.hangs) {
                 if let Event::Install(install) = event {
                     run.installs = !run.installs;
                     if run.installs {
@@ -345,6 +437,10 @@ impl Node {
                     let Ok(received) = install.snapshot.into_any().downcast::<Received>() else {
                         return Err("a snapshot has changed its type".to_owned());
                     };
+                    if let Some(real) = &mut self.real {
+                        real.data.install(&received.1)?;
+                        real.compare(&received.0)?;
+                    }
                     run.install(received.0);
                     self.saved = run.state.clone();
                     checker.members(self.id, install.index, hash(&install.membership))?;
@@ -352,7 +448,7 @@ impl Node {
                     run.machine.installed();
                     (run.just_installed, run.is_damaged) = (true, false);
                 } else {
-                    run.take(self.id, event, checker)?;
+                    run.take(self.id, event, self.real.as_mut(), checker)?;
                 }
             }
             run.machine.applied(run.state.applied.index);
@@ -373,7 +469,7 @@ impl Run {
         self.contacts = self.machine.contacts().into_keys().collect();
     }
 
-    fn write(&mut self, request: Request) {
+    fn write(&mut self, request: Request, real: Option<&mut Real>) {
         let Some(leadership) = self.leadership else {
             self.replies.push((request, Reply::Refused));
             return;
@@ -382,8 +478,9 @@ impl Run {
         self.newest.values[effect.register as usize] = effect.after;
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        self.appends.push_back((ticket, request, effect));
-        self.machine.append(leadership, ticket, effect.encode());
+        let entry = effect.encode(real.map(|real| real.data.evaluate(leadership.term, effect)));
+        self.appends.push_back((ticket, request, entry.clone()));
+        self.machine.append(leadership, ticket, entry);
         if broken(Rule::AcknowledgeAfterCommit) {
             self.replies.push((request, Reply::Done { index: self.machine.status().last }));
         }
@@ -394,7 +491,13 @@ impl Run {
         self.newest = self.state.clone();
     }
 
-    fn take(&mut self, id: u64, event: Event, checker: &mut Checker) -> Result<(), Violation> {
+    fn take(
+        &mut self,
+        id: u64,
+        event: Event,
+        real: Option<&mut Real>,
+        checker: &mut Checker,
+    ) -> Result<(), Violation> {
         if traced() {
             println!("  member {id}: {}, {:?}", describe(&event), self.machine.status());
         }
@@ -403,17 +506,17 @@ impl Run {
                 let at = Applied { index, term };
                 match entry {
                     CommittedEntry::Own(ticket) => {
-                        let (expected, request, effect) =
+                        let (expected, request, entry) =
                             self.appends.pop_front().ok_or("an append came back twice")?;
                         if expected != ticket {
                             return Err(format!("member {id} got append {ticket:?} instead of {expected:?}"));
                         }
-                        self.absorb(id, at, effect, checker)?;
+                        self.absorb(id, at, &entry, real, checker)?;
                         if !broken(Rule::AcknowledgeAfterCommit) {
                             self.replies.push((request, Reply::Done { index }));
                         }
                     }
-                    CommittedEntry::Other(bytes) => self.absorb(id, at, Effect::decode(&bytes), checker)?,
+                    CommittedEntry::Other(bytes) => self.absorb(id, at, &bytes, real, checker)?,
                 }
             }
             Event::Lost(ticket) => {
@@ -432,6 +535,7 @@ impl Run {
             Event::Role(Role::Leader(leadership)) => {
                 checker.leads(id, leadership.term, &self.state)?;
                 self.leadership = Some(leadership);
+                real.into_iter().for_each(|real| real.data.roll_back());
                 self.newest = self.state.clone();
             }
             Event::Role(_) => self.leadership = None,
@@ -454,9 +558,11 @@ impl Run {
         &mut self,
         id: u64,
         at: Applied,
-        effect: Effect,
+        entry: &Bytes,
+        real: Option<&mut Real>,
         checker: &mut Checker,
     ) -> Result<(), Violation> {
+        let effect = Effect::decode(entry);
         if at.index <= self.state.applied.index {
             return Err(format!(
                 "member {id} got entry {} after entry {}",
@@ -467,6 +573,10 @@ impl Run {
             return Err(format!("entry {} was evaluated on a state other than the one before it", at.index));
         }
         self.state.absorb(at, effect);
+        if let Some(real) = real {
+            real.data.absorb(at, entry.slice(EFFECT_BYTES..))?;
+            real.compare(&self.state)?;
+        }
         checker.applied(id, effect, &self.state)
     }
 }

@@ -6,6 +6,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::sync::Arc;
 
 pub const REGISTERS: usize = 5;
+pub const EFFECT_BYTES: usize = 25;
 
 /// Effect of a write, as the leader evaluated it: the register's value before and after.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,21 +39,27 @@ pub struct State {
 }
 
 impl Effect {
-    pub fn encode(self) -> Bytes {
+    /// The entry, which ends with the effects of the real state machine if there is one.
+    pub(super) fn encode(self, real: Option<Bytes>) -> Bytes {
         let mut bytes = BytesMut::with_capacity(64);
         bytes.put_u64(self.operation);
         bytes.put_u8(self.register);
         bytes.put_u64(self.before);
         bytes.put_u64(self.after);
+        if let Some(real) = real {
+            bytes.put(real);
+            return bytes.freeze();
+        }
         // Entries of different sizes, some larger than a sector.
         bytes.resize(
-            25 + (mix(self.operation) % 64) as usize * if self.operation.is_multiple_of(8) { 40 } else { 2 },
+            EFFECT_BYTES
+                + (mix(self.operation) % 64) as usize * if self.operation.is_multiple_of(8) { 40 } else { 2 },
             7,
         );
         bytes.freeze()
     }
 
-    pub fn decode(mut bytes: &[u8]) -> Effect {
+    pub(super) fn decode(mut bytes: &[u8]) -> Effect {
         Effect {
             operation: bytes.get_u64(),
             register: bytes.get_u8(),
@@ -63,6 +70,13 @@ impl Effect {
 }
 
 impl State {
+    /// A state that has applied nothing, with a value in its last register.
+    pub fn founded_on(value: u64) -> State {
+        let mut state = State { hash: value, ..State::default() };
+        state.values[REGISTERS - 1] = value;
+        state
+    }
+
     /// Evaluates a write without applying it: the new value depends on the old one.
     pub fn evaluate(&self, operation: u64, register: u8) -> Effect {
         let before = self.values[register as usize];

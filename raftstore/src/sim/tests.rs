@@ -29,9 +29,23 @@ fn clusters_keep_their_promises_under_trouble() {
 }
 
 #[test]
+fn writes_go_on_while_one_member_is_half_dead() {
+    let seeds = if std::env::var_os("K0S_TEST_LONG").is_some() { SEEDS_LONG } else { SEEDS } / 10;
+    for plan in (0..seeds).map(Plan::half_dead) {
+        if let Err(violation) = run(&plan, None) {
+            panic!("{violation}\n{plan}\nreplay: HALF_DEAD=1 SEED={} and the test replay_a_seed", plan.seed);
+        }
+    }
+}
+
+#[test]
 fn replay_a_seed() {
     let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
-    let plan = if std::env::var_os("HARSH").is_some() { Plan::harsh(seed) } else { Plan::new(seed) };
+    let plan = match ["HARSH", "HALF_DEAD"].map(|name| std::env::var_os(name).is_some()) {
+        [true, _] => Plan::harsh(seed),
+        [_, true] => Plan::half_dead(seed),
+        _ => Plan::new(seed),
+    };
     let first = run(&plan, None);
     println!("{plan}\n{first:?}");
     if first.is_err() {
@@ -63,7 +77,11 @@ fn every_broken_rule_is_noticed() {
         assert!(noticed, "nobody notices that {rule:?} is broken");
     }
     for rule in Rule::ALL.into_iter().filter(|rule| RARE.iter().all(|(rare, _)| rare != rule)) {
-        let mut plans = (0..400).flat_map(|seed| [Plan::new(seed), Plan::harsh(seed)]);
+        let kinds: &[fn(u64) -> Plan] = match rule {
+            Rule::YieldWhenStalled | Rule::CommitCheckedEntries => &[Plan::half_dead],
+            _ => &[Plan::new, Plan::harsh],
+        };
+        let mut plans = (0..400).flat_map(|seed| kinds.iter().map(move |kind| kind(seed)));
         let noticed = plans.find_map(|plan| run(&plan, Some(rule)).err().map(|violation| (plan, violation)));
         let (plan, violation) = noticed.unwrap_or_else(|| panic!("nobody notices that {rule:?} is broken"));
         println!("{rule:?}: {violation}\n{plan}");

@@ -3,7 +3,7 @@
 //! The order is always the same: send, write, answer. While there are other members, another thread writes the log, so that
 //! heartbeats don't wait for the disk. A member that is alone writes in place, which saves two thread switches per batch.
 
-use super::{Shared, View};
+use super::{Shared, View, stop_diverged};
 use crate::event::{CommittedEntry, Event, Install};
 use crate::log::Log;
 use crate::machine::{Machine, ProposeChangeError, Write, WriteError, Written};
@@ -14,6 +14,7 @@ use crate::snapshot::SnapshotSource;
 use crate::socket::Listener;
 use crate::state_machine::{Measured, StateMachine};
 use crate::vfs::Disk;
+use crate::wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
@@ -127,10 +128,7 @@ impl Task {
                 () = sleep_until(self.stand_at) => {
                     self.stand_at = self.machine.stand().map(|delay| Instant::now() + delay);
                 }
-                _ = ticks.tick(), if self.machine.needs_ticks() || self.stop_at.is_some() => {
-                    self.machine.tick();
-                    self.report_awaited();
-                }
+                _ = ticks.tick(), if self.machine.needs_ticks() || self.stop_at.is_some() => self.tick(),
             }
             self.take_inbox(heartbeat);
             self.machine.turn();
@@ -144,6 +142,18 @@ impl Task {
         {
             or_stop(Err(error))
         }
+    }
+
+    fn tick(&mut self) {
+        self.machine.state_machine_works(self.state_machine.works());
+        if self.network.entries_arrive() {
+            self.machine.entries_arrive();
+        }
+        self.machine.tick();
+        if let Some(stall) = self.machine.take_stall() {
+            tracing::error!("this member gives up the leadership: {stall}");
+        }
+        self.report_awaited();
     }
 
     /// Says why this member takes no part yet.
@@ -183,7 +193,11 @@ impl Task {
                     let (to, time) = (message.from, sent.elapsed());
                     self.state_machine.observe(Measured::RoundTrip { to, time });
                 }
+                let has_addresses = message.kind == wire::ADDRESSES;
                 self.machine.receive(message);
+                if has_addresses {
+                    self.network.set_contacts(self.machine.contacts());
+                }
             }
             Arrival::Unreachable(id) => {
                 self.heartbeats.remove(&id);
@@ -196,17 +210,23 @@ impl Task {
                 let first_call = self.machine.first_call().map(|delay| Instant::now() + delay);
                 self.stand_at = self.stand_at.or(first_call);
             }
-            Arrival::Disconnected(id) => {
-                if let Some(delay) = self.machine.disconnected(id) {
-                    self.stand_at = Some(Instant::now() + delay);
+            Arrival::Disconnected { from, was_closed } => {
+                self.machine.connection_ended(from);
+                if was_closed && from == self.leader {
+                    self.network.check_for_exit(from);
                 }
                 self.network.set_contacts(self.machine.contacts());
             }
-            Arrival::Removed { by, is_proved } => {
+            Arrival::Exited(id) => {
+                if let Some(delay) = self.machine.exited(id) {
+                    self.stand_at = Some(Instant::now() + delay);
+                }
+            }
+            Arrival::Removed { by, is_certain } => {
                 self.removed_by.insert(by);
                 // Without certificates one member may be an impostor.
                 let others = self.machine.membership().members.len().saturating_sub(1);
-                if is_proved || self.removed_by.len() > others / 2 {
+                if is_certain || self.removed_by.len() > others / 2 {
                     self.state_machine.deliver(vec![Event::Removed]);
                 }
             }
@@ -225,7 +245,12 @@ impl Task {
         let (installed, damage) = (std::mem::take(&mut inbox.installed), inbox.damage.take());
         let (transfer, stop) = (inbox.transfer.take(), inbox.stop);
         let (resignations, is_full) = (std::mem::take(&mut inbox.resignations), inbox.is_full);
+        let suggested = inbox.suggested.take();
         drop(inbox);
+        if let Some(suggested) = suggested {
+            self.machine.suggest(suggested);
+            self.network.set_contacts(self.machine.contacts());
+        }
         self.machine.set_full(is_full || self.shared.is_stalled.load(Ordering::Relaxed));
         for (leadership, ticket, entry) in appends {
             self.machine.append(leadership, ticket, entry);
@@ -288,6 +313,9 @@ impl Task {
 
     /// Carries out what the machine has decided.
     fn carry_out(&mut self) {
+        if let Some(divergence) = self.machine.divergence() {
+            stop_diverged(&divergence, self.shared.member);
+        }
         loop {
             for message in self.machine.take_messages() {
                 let (to, is_heartbeat) = (message.to, message.is_heartbeat());
@@ -314,6 +342,7 @@ impl Task {
         if status.leader != self.leader {
             self.network.hang_up(self.leader);
             self.leader = status.leader;
+            self.shared.leader.store(status.leader, Ordering::Relaxed);
         }
         if ![0, self.shared.member].contains(&status.leader) {
             self.resignations.clear();

@@ -456,6 +456,8 @@ enum Fault {
     /// The sender's connection ends in the middle, and the receiver's stays open.
     HalfOpen,
     FlippedBit,
+    /// Every connection ends after one chunk.
+    Breaks,
 }
 
 /// Passes connections on. The first one that brings a snapshot has the fault.
@@ -475,6 +477,22 @@ fn proxy(listener: TcpListener, to: SocketAddr, fault: Fault) {
         };
         callee.write_all(&begin).unwrap();
         pass(&callee, &caller);
+        if begin[9] == SNAPSHOTS && matches!(fault, Some(Fault::Breaks)) {
+            // The rest of the greeting, the header and one more frame.
+            let mut rest = [0; 28];
+            caller.read_exact(&mut rest).unwrap();
+            callee.write_all(&rest).unwrap();
+            std::io::copy(&mut (&caller).take(rest[27].into()), &mut callee).unwrap();
+            for _ in 0..2 {
+                let mut header = [0; 8];
+                caller.read_exact(&mut header).unwrap();
+                callee.write_all(&header).unwrap();
+                let length = u32::from_be_bytes(header[..4].try_into().unwrap());
+                std::io::copy(&mut (&caller).take(length.into()), &mut callee).unwrap();
+            }
+            callee.shutdown(Shutdown::Write).unwrap();
+            continue;
+        }
         let Some(fault) = fault.take_if(|_| begin[9] == SNAPSHOTS) else {
             pass(&caller, &callee);
             continue;
@@ -493,17 +511,17 @@ fn proxy(listener: TcpListener, to: SocketAddr, fault: Fault) {
                 caller.shutdown(Shutdown::Both).unwrap();
                 kept_open.push(callee);
             }
-            Fault::FlippedBit => pass(&caller, &callee),
+            Fault::FlippedBit | Fault::Breaks => pass(&caller, &callee),
         }
     }
 }
 
 #[test]
-fn a_snapshot_is_resumed_after_a_broken_connection_or_a_damaged_chunk() {
-    for fault in [Fault::HalfOpen, Fault::FlippedBit] {
+fn a_snapshot_is_resumed_after_broken_connections_or_a_damaged_chunk() {
+    for fault in [Fault::HalfOpen, Fault::FlippedBit, Fault::Breaks] {
         let seats = founders("http", 1, None);
         let members = start(&seats);
-        write(&members, 30);
+        write(&members, 14);
         let ((outside, joiner), (inside, _)) = (address("http"), address("http"));
         let to = inside.local_addr().unwrap();
         std::thread::spawn(move || proxy(outside, to, fault));
@@ -528,4 +546,20 @@ fn a_member_of_another_cluster_is_refused() {
     };
     assert_eq!(answer(member.handle.cluster_id()), WELCOME);
     assert_eq!(answer(member.handle.cluster_id() + 1), OTHER_CLUSTER);
+}
+
+#[test]
+fn a_member_with_a_certificate_never_speaks_in_the_clear() {
+    let dir = tempfile::tempdir().unwrap();
+    let [certificate] = certificates(&dir, "good", [1]);
+    let seats = founders("https", 3, Some(certificate));
+    let mut members = start(&seats);
+    members.pop().unwrap().stop();
+    let [(clear, clear_member), (secure, secure_member)] = ["http", "https"].map(address);
+    let urls = [clear_member, secure_member].map(|member| (None, member.peer_urls[0].clone()));
+    members[0].handle.suggest(urls.into());
+    // Addresses are tried in their order.
+    secure.accept().unwrap();
+    clear.set_nonblocking(true).unwrap();
+    assert!(clear.accept().is_err());
 }

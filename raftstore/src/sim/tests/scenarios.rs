@@ -29,6 +29,7 @@ fn start(disk: &SimDisk, members: Vec<Member>) -> (Machine<SimFile>, Log<SimDisk
         message_bytes: 1 << 20,
         learners_max: 1,
         connected_ticks: Some(0),
+        founding: 0,
     };
     (Machine::new(settings, contents, Applied::default()).unwrap(), log)
 }
@@ -110,7 +111,7 @@ pub fn commits_no_entries_instead_of_a_snapshot() -> bool {
     keeps_commit_index(|mut machine, mut log, _| {
         let membership = machine.membership();
         let applied = Applied { index: 9, term: 3 };
-        let snapshot = Box::new(Received(State { applied, ..State::default() }));
+        let snapshot = Box::new(Received(State { applied, ..State::default() }, Vec::new()));
         machine.receive_snapshot(3, 3, Install { index: 9, term: 3, membership, snapshot });
         let write = machine.take_write().unwrap();
         machine.written(log.perform(write).unwrap());

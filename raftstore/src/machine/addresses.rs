@@ -1,0 +1,154 @@
+//! Where the other members are: at their addresses in the membership, or at those that they have moved to.
+//!
+//! A member with a new address names it when it connects. The others pass it on, so one connection is enough for all to find each other, also
+//! without a leader that could change the membership. An address is only a place to try: the greeting, and the certificate if there is one,
+//! say who answers there.
+
+use super::Machine;
+use crate::membership::{Member, Membership};
+use crate::rules::{Rule, broken};
+use crate::vfs::VfsFile;
+use crate::wire;
+use bytes::Bytes;
+use prost::Message as _;
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub struct Addresses {
+    /// Connections from other members.
+    connections: BTreeMap<u64, Connections>,
+    /// Addresses that third members have passed on.
+    passed_on: BTreeMap<u64, String>,
+    /// Addresses from an operator, each with the name of the member that may be there. Without a name any member may.
+    suggested: Vec<(Option<String>, String)>,
+}
+
+/// Connections from one member, which overlap when it connects anew.
+struct Connections {
+    count: usize,
+    /// Tick since which there has always been one.
+    since: u64,
+    url: String,
+}
+
+impl Addresses {
+    pub fn forget_outdated(&mut self, before: &Membership, after: &Membership) {
+        let urls = |membership: &Membership, id| membership.member(id).map(|member| member.peer_urls.clone());
+        self.passed_on.retain(|id, _| urls(before, *id) == urls(after, *id));
+    }
+}
+
+impl<F: VfsFile> Machine<F> {
+    /// Another member has connected to this one. It can be reached at `url`.
+    pub fn connected(&mut self, id: u64, url: String) {
+        let new = Connections { count: 0, since: self.ticks, url: String::new() };
+        let connections = self.addresses.connections.entry(id).or_insert(new);
+        connections.count += 1;
+        connections.url = url;
+    }
+
+    /// A connection from another member has ended.
+    pub fn connection_ended(&mut self, id: u64) {
+        // A member that was restarted can be connected again before the end of its earlier connection is noticed.
+        match self.addresses.connections.get_mut(&id) {
+            Some(connections) if connections.count > 1 => connections.count -= 1,
+            _ => {
+                self.addresses.connections.remove(&id);
+                self.heard.remove(&id);
+            }
+        }
+    }
+
+    /// True if the member takes part and has been connected for this many ticks.
+    pub(super) fn is_connected(&self, id: u64, ticks: u64) -> bool {
+        let lasts = |connections: &Connections| connections.since + ticks <= self.ticks;
+        let is_old = ticks == 0 || self.addresses.connections.get(&id).is_some_and(lasts);
+        id == self.settings.id || is_old && self.takes_part(id)
+    }
+
+    /// Replaces the addresses that an operator has suggested, see [`crate::Handle::suggest`].
+    pub fn suggest(&mut self, addresses: Vec<(Option<String>, String)>) {
+        self.addresses.suggested = addresses;
+    }
+
+    /// Addresses of the other members, the likeliest first. Those that are connected to here are among them, even if this member was away when
+    /// they were added or got another address: it must answer a leader to learn of that.
+    pub fn contacts(&self) -> BTreeMap<u64, Vec<String>> {
+        let Membership { members, removed, .. } = &*self.history.latest();
+        let Addresses { connections, passed_on, suggested } = &self.addresses;
+        let mut contacts = BTreeMap::<u64, Vec<String>>::new();
+        let mut add = |id: u64, url: &String| {
+            let urls = contacts.entry(id).or_default();
+            if !urls.contains(url) {
+                urls.push(url.clone());
+            }
+        };
+        for member in members.iter().filter(|member| member.id != self.settings.id) {
+            let may_be_here = |name: &Option<String>| name.as_ref().is_none_or(|name| *name == member.name);
+            let suggested = suggested.iter().filter(|(name, _)| may_be_here(name)).map(|(_, url)| url);
+            for url in member.peer_urls.iter().chain(passed_on.get(&member.id)).chain(suggested) {
+                add(member.id, url);
+            }
+        }
+        let is_caller = |id: &u64| !removed.contains(id) && !broken(Rule::AnswerNewMembers);
+        for (id, Connections { url, .. }) in connections.iter().filter(|(id, _)| is_caller(id)) {
+            add(*id, url);
+        }
+        contacts
+    }
+
+    /// Passes on the addresses that the membership lacks, once in each election timeout.
+    pub(super) fn share_addresses(&mut self) {
+        if !self.ticks.is_multiple_of(self.settings.election_ticks as u64) {
+            return;
+        }
+        let membership = self.history.latest();
+        let moved = membership.members.iter().filter_map(|member| {
+            let Connections { url, .. } = self.addresses.connections.get(&member.id)?;
+            let has_moved = !url.is_empty() && !member.peer_urls.contains(url);
+            has_moved.then(|| Member { id: member.id, peer_urls: vec![url.clone()], ..Member::default() })
+        });
+        let moved = Membership::new(moved.collect());
+        if moved.members.is_empty() {
+            return;
+        }
+        let (context, from) = (Bytes::from(moved.encode_to_vec()), self.settings.id);
+        for to in self.others() {
+            let context = context.clone();
+            self.messages.push(wire::Message {
+                kind: wire::ADDRESSES,
+                to,
+                from,
+                context,
+                ..Default::default()
+            });
+        }
+    }
+
+    pub(super) fn learn_addresses(&mut self, context: &[u8]) {
+        let membership = self.history.latest();
+        for Member { id, peer_urls, .. } in Membership::decode(context).unwrap_or_default().members {
+            if let Some(url) = peer_urls.into_iter().next().filter(|_| membership.member(id).is_some()) {
+                self.addresses.passed_on.insert(id, url);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::machine::cluster::Cluster;
+
+    #[test]
+    fn a_new_address_is_passed_on_and_a_suggested_one_is_tried() {
+        let mut cluster = Cluster::without_leader(None);
+        cluster.machine(1).connected(3, "moved".to_owned());
+        cluster.pass(10);
+        cluster
+            .machine(2)
+            .suggest(vec![(Some("1".to_owned()), "named".to_owned()), (None, "any".to_owned())]);
+        let contacts = cluster.machine(2).contacts();
+        assert_eq!(contacts[&1], ["1", "named", "any"]);
+        assert_eq!(contacts[&3], ["3", "moved", "any"]);
+    }
+}

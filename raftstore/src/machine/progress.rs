@@ -1,0 +1,247 @@
+//! Leading means making progress: a leader whose disk, links or state machine stand still for an election timeout yields.
+//!
+//! It yields only to members that can do better. So each member reports when it is slow itself: if all disks hang at once, an election would
+//! gain nothing, and reads go on. A follower also reports that entries are arriving, because a large one takes long on a slow link, whoever
+//! leads.
+
+use super::Machine;
+use crate::rules::{Rule, broken};
+use crate::vfs::VfsFile;
+use crate::wire;
+use raft::StateRole;
+use raft::eraftpb::{self, MessageType};
+use std::collections::BTreeMap;
+
+/// A member reports that it is slow after this part of an election timeout: a commit can wait for two writes of a follower.
+const SLOW_PART: u64 = 3;
+
+/// Why a leader has yielded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Stall {
+    #[error("its disk does not complete a write of the raft log")]
+    Disk,
+    #[error("it does not apply committed entries")]
+    StateMachine,
+    #[error(
+        "its entries do not reach the other members, although heartbeats do (check the MTU of the network)"
+    )]
+    Links,
+}
+
+#[derive(Default)]
+pub struct Progress {
+    /// Ticks that the write under way has taken.
+    pub write_ticks: u64,
+    /// Ticks since the state machine was seen working.
+    state_ticks: u64,
+    commit: Wait,
+    followers: BTreeMap<u64, Wait>,
+    /// The last report of each member that is slow: its tick, and the ticks for which the member had made no progress.
+    reports: BTreeMap<u64, (u64, u64)>,
+    /// Tick at which this member yielded because of its links. Only leading again would show whether they work.
+    pub yielded_at: Option<u64>,
+    yielded: Option<Stall>,
+}
+
+/// Counts the ticks for which an index has been behind without growing.
+#[derive(Default)]
+struct Wait {
+    index: u64,
+    ticks: u64,
+}
+
+impl Wait {
+    fn tick(&mut self, index: u64, target: u64) {
+        self.ticks = if index < target && index == self.index { self.ticks + 1 } else { 0 };
+        self.index = index;
+    }
+}
+
+impl<F: VfsFile> Machine<F> {
+    /// Says before a tick whether the state machine has worked since the last one, or would have if there had been work.
+    pub fn state_machine_works(&mut self, works: bool) {
+        self.progress.state_ticks = if works { 0 } else { self.progress.state_ticks + 1 };
+    }
+
+    /// Parts of entries have arrived since the last tick.
+    pub fn entries_arrive(&mut self) {
+        self.tell_leader(wire::RECEIVING, 0);
+    }
+
+    /// The reason, once, after this member has yielded.
+    pub fn take_stall(&mut self) -> Option<Stall> {
+        self.progress.yielded.take()
+    }
+
+    /// Called before each tick of raft-rs.
+    pub(super) fn mind_progress(&mut self) {
+        let (raft, progress) = (&self.node.raft, &mut self.progress);
+        progress.write_ticks += u64::from(self.busy);
+        if raft.state != StateRole::Leader {
+            (progress.commit, progress.followers) = Default::default();
+            if self.is_slow() {
+                self.tell_leader(wire::STALLED, self.own_ticks());
+            }
+            return;
+        }
+        let last = raft.raft_log.last_index();
+        progress.commit.tick(raft.raft_log.committed, last);
+        progress.followers.retain(|id, _| raft.prs().get(*id).is_some());
+        for (id, follower) in raft.prs().iter() {
+            progress.followers.entry(*id).or_default().tick(follower.matched, last);
+        }
+        if let Some(stall) = self.stall()
+            && !self.yield_because(stall)
+        {
+            for id in self.others() {
+                self.tell(id, wire::STALLED, self.timeout());
+            }
+        }
+    }
+
+    fn timeout(&self) -> u64 {
+        self.settings.election_ticks as u64
+    }
+
+    fn own_ticks(&self) -> u64 {
+        self.progress.write_ticks.max(self.progress.state_ticks)
+    }
+
+    /// True if this member's disk or state machine would make it a bad leader now.
+    pub(super) fn is_slow(&self) -> bool {
+        self.own_ticks() > self.timeout() / SLOW_PART
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stall().is_some()
+    }
+
+    fn stall(&self) -> Option<Stall> {
+        let Progress { write_ticks, state_ticks, commit, .. } = &self.progress;
+        let waits =
+            [(*write_ticks, Stall::Disk), (*state_ticks, Stall::StateMachine), (commit.ticks, Stall::Links)];
+        waits.into_iter().find(|(ticks, _)| *ticks > self.timeout()).map(|(_, stall)| stall)
+    }
+
+    /// Steps down if the other members can go on, and makes the one with most of the log call for an election. A transfer of raft-rs would
+    /// wait until that one has all entries.
+    fn yield_because(&mut self, stall: Stall) -> bool {
+        let membership = self.history.latest();
+        let mut able = self.followers();
+        able.retain(|follower| {
+            let votes = membership.voters().any(|voter| voter.id == follower.id);
+            votes
+                && self.is_active(follower.id)
+                && !self.reports_slow(follower.id)
+                && !follower.receives_snapshot
+        });
+        // The log of a member whose state machine hangs still counts for a quorum.
+        let is_quorum = able.len() + usize::from(stall == Stall::StateMachine) >= membership.quorum();
+        let successor = able.iter().max_by_key(|follower| (follower.matched, !follower.is_full));
+        let Some(successor) = successor.filter(|_| is_quorum && !broken(Rule::YieldWhenStalled)) else {
+            return false;
+        };
+        let (to, from, term) = (successor.id, self.settings.id, self.node.raft.term);
+        self.node.raft.become_follower(term, 0);
+        let call =
+            eraftpb::Message { msg_type: MessageType::MsgTimeoutNow, to, from, term, ..Default::default() };
+        self.send(call);
+        self.progress.yielded = Some(stall);
+        self.progress.yielded_at = (stall == Stall::Links).then_some(self.ticks);
+        true
+    }
+
+    pub(super) fn note_stalled(&mut self, id: u64, ticks: u64) {
+        self.progress.reports.insert(id, (self.ticks, ticks));
+    }
+
+    pub(super) fn note_receiving(&mut self, id: u64) {
+        self.progress.followers.entry(id).or_default().ticks = 0;
+        if self.history.latest().voters().any(|voter| voter.id == id) {
+            self.progress.commit.ticks = 0;
+        }
+    }
+
+    /// Ticks without progress that another member has reported lately.
+    fn reported(&self, id: u64) -> Option<u64> {
+        let (at, ticks) = self.progress.reports.get(&id)?;
+        (at + self.timeout() / 2 >= self.ticks).then_some(*ticks)
+    }
+
+    pub(super) fn reports_slow(&self, id: u64) -> bool {
+        self.reported(id).is_some()
+    }
+
+    pub(super) fn reports_stalled(&self, id: u64) -> bool {
+        self.reported(id).is_some_and(|ticks| ticks >= self.timeout())
+    }
+
+    /// True if a follower of this leader answers, confirms new entries, and applies them.
+    pub(super) fn takes_part(&self, id: u64) -> bool {
+        let lags = self.progress.followers.get(&id).is_some_and(|wait| wait.ticks > self.timeout());
+        self.is_active(id) && !lags && !self.reports_stalled(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::cluster::Cluster;
+
+    /// Two election timeouts.
+    const YIELDS_WITHIN: u64 = 20;
+
+    fn active(cluster: &mut Cluster, leader: u64) -> Vec<bool> {
+        cluster.machine(leader).followers().iter().map(|follower| follower.active).collect()
+    }
+
+    #[test]
+    fn a_leader_that_stands_still_yields_and_the_next_one_commits() {
+        for stall in [Stall::Disk, Stall::StateMachine, Stall::Links] {
+            let mut cluster = Cluster::new(None);
+            cluster.stalls.insert(1, stall);
+            cluster.write(1, 1);
+            cluster.pass(9);
+            assert_eq!(cluster.machine(2).status().leader, 1, "{stall:?}: a short stall changes nothing");
+            cluster.pass(YIELDS_WITHIN - 9);
+            assert_eq!(cluster.machine(1).take_stall(), Some(stall));
+            let status = cluster.machine(2).status();
+            assert!(status.leader > 1, "{stall:?}");
+            cluster.write(status.leader, 1);
+            assert!(cluster.machine(2).status().delivered > status.last, "{stall:?}");
+            cluster.pass(100);
+            assert_eq!(cluster.machine(2).status().term, status.term, "{stall:?}");
+            assert_eq!(active(&mut cluster, status.leader), [stall == Stall::Links, true], "{stall:?}");
+        }
+    }
+
+    #[test]
+    fn a_leader_stays_if_no_member_can_do_better_and_all_show_the_stall() {
+        for hanging in [&[1, 2, 3][..], &[2, 3], &[1, 2]] {
+            let mut cluster = Cluster::new(None);
+            cluster.stalls.extend(hanging.iter().map(|id| (*id, Stall::Disk)));
+            cluster.write(1, 1);
+            cluster.pass(100);
+            for id in 1..=3 {
+                let status = cluster.machine(id).status();
+                assert_eq!((status.leader, status.is_stalled), (1, true), "{hanging:?}");
+            }
+            cluster.stalls.clear();
+            cluster.pass(10);
+            assert!((1..=3).all(|id| !cluster.machine(id).status().is_stalled));
+        }
+    }
+
+    #[test]
+    fn a_large_entry_on_a_slow_link_is_progress() {
+        let mut cluster = Cluster::new(None);
+        cluster.stalls.insert(1, Stall::Links);
+        cluster.write(1, 1);
+        for _ in 0..100 {
+            cluster.machine(2).entries_arrive();
+            cluster.pass(1);
+        }
+        assert_eq!(cluster.machine(3).status().leader, 1);
+        assert_eq!(active(&mut cluster, 1), [true, false]);
+    }
+}

@@ -1,0 +1,112 @@
+//! Another member as the tasks that talk to it see it: its addresses, and connecting to one of them.
+
+use super::connection::{Channel, ConnectError, Connection, Greeting, Refusal, connect};
+use super::roster::{self, Roster};
+use super::tls::Tls;
+use super::{Arrival, Local, race};
+use crate::socket::Address;
+use std::io::ErrorKind;
+use std::sync::{Arc, Mutex, MutexGuard};
+use tokio::sync::Notify;
+
+#[derive(Clone)]
+pub struct Remote {
+    pub local: Arc<Local>,
+    pub id: u64,
+    addresses: Arc<Mutex<Addresses>>,
+    /// Ends the pauses between attempts to connect.
+    pub(super) is_back: Arc<Notify>,
+}
+
+struct Addresses {
+    /// See [`crate::machine::Machine::contacts`].
+    listed: Vec<String>,
+    /// The one that answered last. It may not be listed any more.
+    reached: Option<String>,
+}
+
+impl Remote {
+    pub(super) fn new(local: &Arc<Local>, id: u64, listed: Vec<String>) -> Remote {
+        let addresses = Arc::new(Mutex::new(Addresses { listed, reached: None }));
+        Remote { local: Arc::clone(local), id, addresses, is_back: Arc::default() }
+    }
+
+    fn addresses(&self) -> MutexGuard<'_, Addresses> {
+        self.addresses.lock().expect("no holder of the addresses panics")
+    }
+
+    /// Addresses for the next connection. Open ones stay, as in etcd.
+    pub(super) fn readdress(&self, urls: Vec<String>) {
+        self.addresses().listed = urls;
+    }
+
+    fn greeting(&self, channel: Channel) -> Greeting {
+        let Local { cluster, member, url, .. } = &*self.local;
+        Greeting { channel, cluster: *cluster, from: *member, to: self.id, url: url.clone() }
+    }
+
+    /// Connects to the first listed address that answers, or else to the one that did before: a wrong address in the membership does no
+    /// harm until one of the two members is started again.
+    pub async fn connect(&self, channel: Channel) -> Result<Connection, ConnectError> {
+        let urls = {
+            let Addresses { listed, reached } = &*self.addresses();
+            let before = reached.iter().filter(|url| !listed.contains(url));
+            listed.iter().chain(before).cloned().collect::<Vec<_>>()
+        };
+        let greeting = self.greeting(channel);
+        let attempts = urls.into_iter().map(|url| self.connect_to(url, &greeting));
+        let connected = race::first(attempts.collect()).await;
+        connected.map_err(|errors| errors.into_iter().next().unwrap_or(ConnectError::Url(String::new())))
+    }
+
+    async fn connect_to(&self, url: String, greeting: &Greeting) -> Result<Connection, ConnectError> {
+        let connected = connect(&url, greeting, self.local.tls.as_ref()).await;
+        match &connected {
+            Ok(_) => self.addresses().reached = Some(url),
+            Err(ConnectError::Refused(Refusal::Removed)) => {
+                if let Some(roster) = roster::confirming_removal(self, &url).await {
+                    let is_certain = self.proves_itself_at(&url) || self.goes_on_alone(&roster);
+                    let _ = self.local.arrivals.send(Arrival::Removed { by: self.id, is_certain }).await;
+                }
+            }
+            Err(_) => {}
+        }
+        connected
+    }
+
+    /// True if the member needs a certificate of the members' CA to answer at this URL.
+    fn proves_itself_at(&self, url: &str) -> bool {
+        let is_secure = Address::parse(url).is_some_and(|(_, is_secure)| is_secure);
+        is_secure && self.local.tls.as_ref().is_some_and(Tls::checks_members)
+    }
+
+    /// True if the member has removed all others that this one knows, as force-new-cluster does. No second one can confirm that, and they must
+    /// not go on beside it.
+    fn goes_on_alone(&self, Roster { membership, .. }: &Roster) -> bool {
+        let known = self.local.membership.lock().expect("no holder of the membership panics");
+        let mut others = known.voters().filter(|member| member.id != self.id);
+        membership.member(self.id).is_some() && others.all(|member| membership.removed.contains(&member.id))
+    }
+
+    /// Reports the member's exit if its machine answers and the member doesn't. After anything else the election timeout decides.
+    pub(super) async fn check_for_exit(self) {
+        let url = {
+            let Addresses { listed, reached } = &*self.addresses();
+            reached.as_ref().or(listed.first()).cloned().unwrap_or_default()
+        };
+        let has_exited = match connect(&url, &self.greeting(Channel::Roster), self.local.tls.as_ref()).await {
+            Err(ConnectError::Io(error)) => matches!(
+                error.kind(),
+                ErrorKind::ConnectionRefused
+                    | ErrorKind::ConnectionReset
+                    | ErrorKind::BrokenPipe
+                    | ErrorKind::UnexpectedEof
+                    | ErrorKind::NotFound
+            ),
+            _ => false,
+        };
+        if has_exited {
+            let _ = self.local.arrivals.send(Arrival::Exited(self.id)).await;
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! A real state machine with real files, which a simulated member runs beside its registers.
+//!
+//! This crate knows no keys, so the owner of the state implements it, on a [`super::disk::SimDisk`] of its own. The registers are the model:
+//! after each entry, start and snapshot both must have the same values.
+
+use super::checker::Violation;
+use super::random::Random;
+use super::state::{Effect, REGISTERS};
+use crate::machine::Applied;
+use bytes::Bytes;
+
+/// Makes the data of a member that has never started. Its last register has the given value.
+pub type NewData<'a> = &'a dyn Fn(u64) -> Option<Box<dyn Data>>;
+
+pub trait Data {
+    /// Reads the files at a start, and returns the last entry that they have. The log has forgotten its entries up to `needed`.
+    fn open(&mut self, needed: u64) -> Result<Applied, Violation>;
+
+    /// Ends the process in the middle of its upkeep, or of the installation of a snapshot.
+    fn crash(&mut self, random: &mut Random, power_fails: bool, installing: Option<&[Bytes]>);
+
+    /// Removes all files. The process has ended.
+    fn lose(&mut self);
+
+    /// The files as they are now, without a process.
+    fn copy(&self) -> Box<dyn Data>;
+
+    /// Evaluates a write on top of those that were evaluated before, and returns its effects.
+    fn evaluate(&mut self, term: u64, effect: Effect) -> Bytes;
+
+    /// Forgets the writes that were evaluated and not absorbed.
+    fn roll_back(&mut self);
+
+    fn absorb(&mut self, at: Applied, effects: Bytes) -> Result<(), Violation>;
+
+    /// Reads the registers from the files.
+    fn values(&self) -> Result<[u64; REGISTERS], Violation>;
+
+    /// Does the upkeep, and returns the last entry that is synced.
+    fn save(&mut self) -> u64;
+
+    fn snapshot(&self) -> Result<Vec<Bytes>, Violation>;
+
+    fn install(&mut self, snapshot: &[Bytes]) -> Result<(), Violation>;
+}
