@@ -22,7 +22,9 @@ pub use data_dir::{DataDirError, DataDirState};
 pub use files::paths::rows_directory;
 pub(crate) use files::paths::{beside, directory_of, sync_directory};
 pub use interface::{ImageStore, Images};
-pub use raft::{Options as RaftOptions, Removal, found_alone, identity as raft_identity, mark_joining};
+pub use raft::{
+    Options as RaftOptions, Removal, Suggestions, found_alone, identity as raft_identity, mark_joining,
+};
 /// Types with which an embedding program describes a member.
 pub use raftstore::identity::Identity as RaftIdentity;
 pub use raftstore::membership::Member as RaftMember;
@@ -117,6 +119,7 @@ pub struct Group {
     /// The shortest time to live of a lease.
     pub ttl_min_seconds: i64,
     pub metrics: Arc<Members>,
+    pub disk: crate::os::probe::DiskProbe,
     /// Connections from callers that are not members, to the addresses for members. `None`: the receiver was taken already.
     pub strangers: Mutex<Option<mpsc::Receiver<raftstore::Socket>>>,
 }

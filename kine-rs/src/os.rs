@@ -4,6 +4,7 @@ pub mod background;
 pub mod fatal;
 pub mod park;
 pub mod priority;
+pub mod probe;
 pub mod space;
 pub mod tcp_socket;
 pub mod timestamp;

@@ -210,7 +210,7 @@ impl Store {
 
     /// True if this process leads: it may append, and it decides when leases end.
     pub fn leads(&self) -> bool {
-        self.inner.signals.leads()
+        self.inner.signals.leads() && self.group().is_none_or(raftstore::Handle::leads)
     }
 
     /// Sessions of users with simple tokens, and the switch of authentication.

@@ -67,6 +67,14 @@ impl Disk {
         unsafe { ioctl(&root, Setter::<SHUTDOWN, u32>::new(WITHOUT_JOURNAL)) }.context("shut the disk down")
     }
 
+    /// Makes every write to the disk hang, until the returned value is dropped.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub fn freeze(&self) -> Result<Frozen> {
+        run("fsfreeze", [OsStr::new("--freeze"), self.at.as_os_str()]).map(|()| Frozen(self.at.clone()))
+    }
+
     /// Mounts the disk again after its power was cut. All processes that used it must have been killed.
     ///
     /// # Errors
@@ -89,6 +97,17 @@ impl Disk {
             std::thread::sleep(Duration::from_millis(10));
         }
         Ok(())
+    }
+}
+
+/// Must be dropped before the processes that use the disk: they can't be killed while they wait for it.
+pub struct Frozen(PathBuf);
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        if let Err(error) = run("fsfreeze", [OsStr::new("--unfreeze"), self.0.as_os_str()]) {
+            eprintln!("{}: {error:#}", self.0.display());
+        }
     }
 }
 

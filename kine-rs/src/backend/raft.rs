@@ -9,20 +9,24 @@
 //! refuses new values while the batches on their way still fit. A batch that doesn't fit nevertheless waits in the log, and the driver goes
 //! on without it.
 
+mod founding;
 mod mailbox;
 mod open;
 mod options;
+mod pulse;
 pub(super) mod rowfiles;
+#[cfg(test)]
+mod simulated;
 mod transfer;
 
 pub use open::{OpenError, create, identity, mark_joining, open};
-pub use options::{Options, Removal, found_alone};
+pub use options::{Options, Removal, Suggestions, found_alone};
 
 use super::interface::{
     Appended, BATCHES_IN_FLIGHT_MAX, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, Ticket,
 };
 use crate::apply::Term;
-use crate::batch::{Batch, Location, Version};
+use crate::batch::{Batch, Link, Location, Version};
 use crate::metrics::members::Members;
 use crate::mvcc::State;
 use crate::mvcc::image::ImageId;
@@ -73,8 +77,10 @@ struct Replicated {
     /// The term that answers to clients have.
     term: Term,
     metrics: Arc<Members>,
-    /// Batches that were appended here and whose outcome is not known yet.
-    appended: VecDeque<(raftstore::Ticket, Arc<Batch>)>,
+    /// What the next final batch must continue.
+    link: Link,
+    /// Batches that were appended here and whose outcome is not known yet, each with the link after it.
+    appended: VecDeque<(raftstore::Ticket, Arc<Batch>, Link)>,
     /// Events behind the batches that are not stored.
     events: VecDeque<raftstore::Event>,
     /// Final batches that are not stored yet. They stay only while the disk has no space for them.
@@ -120,7 +126,9 @@ impl Replicated {
         let Some(last) = self.unstored.last() else { return true };
         let applied = last.applied;
         let batches: Vec<Arc<Batch>> = self.unstored.iter().map(|one| one.batch.clone()).collect();
-        match self.rows().store(&batches, applied) {
+        // No other member can bring another history.
+        let checksum = self.link.checksum.filter(|_| !self.is_alone);
+        match self.rows().store(&batches, applied, checksum) {
             Ok(()) => {}
             Err(CommitError::Full) => return false,
             Err(error) => stop_process(&error.to_string()),
@@ -181,6 +189,7 @@ impl Replicated {
         let open = |lock| rowfiles::open(&self.options, &self.database, self.files.clone(), lock, 0);
         let replaced = incoming.replace().and_then(|()| rowfiles::lock(&self.options.dir));
         let opened = replaced.and_then(open).unwrap_or_else(|error| failed(&error));
+        self.link = opened.link;
         self.rows = Some(opened.writer);
         self.group.installed();
         opened.state
@@ -214,6 +223,7 @@ impl Log for Replicated {
     fn begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), NotNow> {
         // Now the published state has every batch that was stored.
         let mailbox = self.mailbox.clone();
+        mailbox.pulse.turn();
         if let Err(error) = self.rows().rotate(|| mailbox.records()) {
             stop_process(&error.to_string());
         }
@@ -247,9 +257,12 @@ impl Log for Replicated {
         if self.is_stuck() || self.is_full && batch.has_values() && !may_hand_over {
             return Err(CommitError::Full);
         }
-        match self.group.append(leadership, batch.encode_for(self.level)) {
+        let follows = self.appended.back().map_or(self.link, |(.., link)| *link);
+        let encoded = batch.encode_after(self.level, Some(follows));
+        let link = follows.after(batch, &encoded);
+        match self.group.append(leadership, encoded) {
             Ok(ticket) => {
-                self.appended.push_back((ticket, batch.clone()));
+                self.appended.push_back((ticket, batch.clone(), link));
                 Ok(Appended::Pending(Ticket(ticket.0)))
             }
             Err(raftstore::AppendError::Full) => unreachable!("the driver has fewer batches in flight"),
@@ -272,30 +285,26 @@ impl Replicated {
                 raftstore::Event::Committed { index, term, entry } => {
                     let (batch, ticket) = match entry {
                         CommittedEntry::Own(ticket) => {
-                            let (first, batch) = self.appended.pop_front().expect("an own batch is kept");
+                            let (first, batch, link) =
+                                self.appended.pop_front().expect("an own batch is kept");
                             assert_eq!(first, ticket, "batches become final in their order");
+                            self.link = link;
                             (batch, Some(Ticket(ticket.0)))
                         }
-                        CommittedEntry::Other(bytes) => {
-                            self.unreported_bytes += bytes.len();
-                            match Batch::decode(bytes, self.own_level) {
-                                Ok(batch) => (Arc::new(batch), None),
-                                Err(error) => stop_process(&format!("entry {index} of the log: {error}")),
-                            }
-                        }
+                        CommittedEntry::Other(bytes) => (Arc::new(self.follow(index, bytes)), None),
                     };
                     self.unstored.push(Final { applied: Applied { index, term }, batch, ticket });
                 }
                 raftstore::Event::Lost(ticket) => {
                     // The driver gives up all later ones with it, and they are reported one by one afterwards.
-                    let lost = self.appended.partition_point(|(appended, _)| *appended < ticket);
-                    if self.appended.get(lost).is_some_and(|(appended, _)| *appended == ticket) {
+                    let lost = self.appended.partition_point(|(appended, ..)| *appended < ticket);
+                    if self.appended.get(lost).is_some_and(|(appended, ..)| *appended == ticket) {
                         self.appended.truncate(lost);
                         report(Event::Lost(Ticket(ticket.0)));
                     }
                 }
                 raftstore::Event::Unresolved(ticket) => {
-                    let unresolved = self.appended.partition_point(|(appended, _)| *appended < ticket);
+                    let unresolved = self.appended.partition_point(|(appended, ..)| *appended < ticket);
                     if unresolved < self.appended.len() {
                         self.appended.truncate(unresolved);
                         report(Event::Unresolved(Ticket(ticket.0)));
@@ -317,6 +326,21 @@ impl Replicated {
                 }
             }
         }
+    }
+
+    /// Reads a batch of another leader. The process exits if the batch belongs to another history.
+    fn follow(&mut self, index: u64, bytes: Bytes) -> Batch {
+        self.unreported_bytes += bytes.len();
+        let decoded = Batch::decode_linked(bytes.clone(), self.own_level);
+        let (batch, follows) =
+            decoded.unwrap_or_else(|error| stop_process(&format!("entry {index} of the log: {error}")));
+        if let Err(error) = self.link.check(&batch, follows) {
+            let cause =
+                format!("entry {index} of the raft log does not continue the data of this member: {error}");
+            raftstore::stop_diverged(&cause, self.group.member_id());
+        }
+        self.link = self.link.after(&batch, &bytes);
+        batch
     }
 
     /// Takes in what needn't wait behind a batch that doesn't fit.
@@ -364,7 +388,7 @@ impl Rows for Replicated {
     fn defragment(&mut self) -> Result<(), CommitError> {
         let mailbox = self.mailbox.clone();
         self.rows().set_garbage_apart(|| mailbox.records())?;
-        self.rows().defragment()
+        mailbox.pulse.away(|| self.rows().defragment())
     }
 
     fn tidies_when_full(&self) -> bool {

@@ -139,6 +139,8 @@ pub struct Work {
     quiet_at: Instant,
     /// When a full disk is tried again; `None`: the last write fitted.
     probe_at: Option<Instant>,
+    /// The last lease whose revocation was too large for the log.
+    oversized_lease: Option<i64>,
     /// Term in which this process has led last.
     led_in: Option<u64>,
 }
@@ -160,6 +162,7 @@ impl Default for Work {
             compactions: [0; 2],
             quiet_at: Instant::now(),
             probe_at: None,
+            oversized_lease: None,
             led_in: None,
         }
     }
@@ -368,6 +371,7 @@ impl Driver {
         let crowded = self.replies.is_overdrawn()
             || forwarded.as_ref().is_some_and(|forwarded| forwarded.wants_small_reply);
         self.machine.reply_bytes_max = if crowded { UNCOUNTED_BYTES_MAX } else { REPLY_BYTES_MAX };
+        self.machine.oversized_lease = self.work.oversized_lease;
         let before = match command {
             Command::Compact { revision } => self.before_compaction(*revision),
             _ => None,
@@ -388,6 +392,7 @@ impl Driver {
         // repetition: then the client may have this reply before another copy of the request arrives.
         if let Some(forwarded) = forwarded
             && (self.machine.has_changed() || forwarded.is_repeated)
+            && !command.is_unfinished(&self.machine.state)
         {
             self.machine.answered(forwarded.request, &reply);
             self.work.underway.insert(forwarded.request);
@@ -439,6 +444,8 @@ impl Driver {
         if matches!(appended, Err(CommitError::Full)) {
             self.note_space(false);
         }
+        // A command with large effects is the last of its batch.
+        let revoked = round.answers.last().and_then(|(proposal, _)| proposal.command.revoked_lease());
         match appended {
             Ok(appended) => {
                 let ticket = match appended {
@@ -449,6 +456,11 @@ impl Driver {
                 self.work.in_flight.push_back(Flight { ticket, state, effects, round });
                 self.work.commands_max = BATCH_COMMANDS_MAX.get().min(2 * self.work.commands_max);
                 self.complete_durable();
+            }
+            Err(CommitError::TooLarge) if revoked.is_some() && revoked != self.work.oversized_lease => {
+                self.work.oversized_lease = revoked;
+                self.roll_back();
+                self.order_again(round);
             }
             Err(CommitError::Full | CommitError::TooLarge) if round.answers.len() > 1 => {
                 // Halved until the command that doesn't fit has a batch of its own: then only this command is refused. On a full disk there
@@ -538,6 +550,13 @@ impl Driver {
         let mut answers = Vec::with_capacity(round.answers.len());
         for (proposal, outcome) in round.answers {
             match (outcome, proposal) {
+                // The next step waits behind the commands that have come meanwhile.
+                (Ok(_), proposal) if proposal.command.is_unfinished(&self.published.load()) => {
+                    self.work.next.extend(
+                        std::iter::from_fn(|| self.mailbox.try_recv().ok()).take(BATCH_COMMANDS_MAX.get()),
+                    );
+                    self.work.next.push_back(proposal);
+                }
                 (Ok(reply), Proposal { answer: AnswerAt::Removal, reply: Some(waiter), .. }) => {
                     self.work.waiting.push((waiter, reply))
                 }
@@ -595,7 +614,10 @@ impl Driver {
                         self.lessor.checkpointed(*id, granted);
                     }
                 }
-                Record::LeaseRevoked { id } => self.lessor.revoke(*id),
+                Record::LeaseRevoked { id } => {
+                    self.work.oversized_lease.take_if(|oversized| oversized == id);
+                    self.lessor.revoke(*id);
+                }
                 Record::CompactRevision(_) => {
                     self.work.compactions = [self.work.compactions[1], state.next_location];
                     self.work.compacted_at.get_or_insert(now);

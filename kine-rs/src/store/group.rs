@@ -80,6 +80,13 @@ impl Store {
         self.inner.group.as_ref().is_none_or(|group| *group.has_leader.borrow())
     }
 
+    /// Completes when the disk of this member of a group has answered a write.
+    pub async fn disk_answers(&self) {
+        if let Some(group) = &self.inner.group {
+            group.disk.answers().await;
+        }
+    }
+
     /// Completes when no leader has been known for three elections.
     pub fn leader_lost(&self) -> impl Future<Output = ()> + Send + 'static {
         let group = self.inner.group.as_ref();

@@ -4,6 +4,9 @@
 //! any write, and names the leases that are due; each of them is then revoked by an ordinary command, which names the grant it
 //! means. After a restart, and with a new leader, every lease starts with its full time to live, or with what it had left at its
 //! last checkpoint, if checkpoints are switched on. No I/O; the clock comes in as an argument.
+//!
+//! No lease expires while renewals can't be answered. A renewal waits until a quorum confirms this leader, so an expiry does, too. After an
+//! outage, in which that took long or the whole process stood still, clients get time to renew.
 
 pub use crate::apply::Checkpoint;
 
@@ -11,7 +14,7 @@ use crate::invariant::{Broken, enforce_in_tests, ensure};
 use crate::mvcc::Granted;
 use crate::threshold::Threshold;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Condvar, Mutex};
+use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 /// Shortest lease, as in etcd: 1.5 default election timeouts, rounded up.
@@ -22,6 +25,11 @@ const DUE_MAX: Threshold = Threshold::new(512, 2);
 /// When a due lease is named again if its revoke has not been applied by then.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 
+/// Time without answers that counts as an outage, unless the store has an election timeout.
+const OUTAGE: Duration = Duration::from_secs(1);
+/// Time that every lease has left after an outage, or its time to live if that is shorter.
+const GRACE: Duration = Duration::from_secs(30);
+
 /// etcd's pause between two checkpoints.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Leases of one command, as in etcd.
@@ -31,6 +39,36 @@ pub const CHECKPOINTS_TOGETHER_MAX: usize = 1000;
 pub struct Lessor {
     table: Mutex<Table>,
     changed: Condvar,
+    leadership: OnceLock<Leadership>,
+}
+
+/// How a store with other members finds out that it still leads.
+struct Leadership {
+    election: Duration,
+    confirm: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+/// A question to the quorum that is under way, see [`Lessor::confirming`].
+pub struct Confirming<'a> {
+    lessor: &'a Lessor,
+    asked_at: Instant,
+}
+
+impl Confirming<'_> {
+    pub fn confirmed(self, now: Instant) {
+        let mut table = self.lessor.lock();
+        if table.unconfirmed_since.take().is_some_and(|since| since + self.lessor.outage() <= now) {
+            table.give_grace(now);
+        }
+    }
+}
+
+impl Drop for Confirming<'_> {
+    /// A client that goes away after a moment is no sign of an outage.
+    fn drop(&mut self) {
+        let is_early = self.asked_at.elapsed() < self.lessor.outage();
+        self.lessor.lock().unconfirmed_since.take_if(|since| *since == self.asked_at && is_early);
+    }
 }
 
 #[derive(Default)]
@@ -41,6 +79,8 @@ struct Table {
     rests: bool,
     /// `None`: no checkpoints are made.
     checkpoints: Option<Checkpoints>,
+    /// When the oldest question to the quorum was asked after which none has been answered.
+    unconfirmed_since: Option<Instant>,
     closed: bool,
 }
 
@@ -77,6 +117,29 @@ pub struct Remaining {
 }
 
 impl Lessor {
+    /// From now on leases expire only after `confirm` has returned true. It blocks for an election timeout at most.
+    pub fn confirm_with(&self, election: Duration, confirm: impl Fn() -> bool + Send + Sync + 'static) {
+        let set = self.leadership.set(Leadership { election, confirm: Box::new(confirm) });
+        assert!(set.is_ok(), "a store has one log");
+    }
+
+    /// Notes that a renewal or an expiry waits for the quorum.
+    pub fn confirming(&self, now: Instant) -> Confirming<'_> {
+        self.lock().unconfirmed_since.get_or_insert(now);
+        Confirming { lessor: self, asked_at: now }
+    }
+
+    fn outage(&self) -> Duration {
+        self.leadership.get().map_or(OUTAGE, |leadership| leadership.election)
+    }
+
+    /// Blocks until it is known whether this process may end leases.
+    fn confirm(&self) -> bool {
+        let Some(Leadership { confirm, .. }) = self.leadership.get() else { return true };
+        let confirming = self.confirming(Instant::now());
+        confirm().then(|| confirming.confirmed(Instant::now())).is_some()
+    }
+
     /// Makes checkpoints from now on.
     pub fn make_checkpoints(&self, interval: Duration, now: Instant) {
         self.lock().checkpoints = Some(Checkpoints { interval, next: now + interval });
@@ -91,17 +154,25 @@ impl Lessor {
         }
     }
 
-    /// Takes in what a checkpoint has stored. It doesn't change the deadline.
+    /// Takes in what a checkpoint has stored. It doesn't change the deadline, unless it marks a lease that is being revoked in steps.
     pub fn checkpointed(&self, id: i64, granted: Granted) {
-        if let Some(lease) = self.lock().leases.get_mut(&id) {
-            lease.granted = granted;
+        let mut table = self.lock();
+        let Some(lease) = table.leases.get_mut(&id) else { return };
+        lease.granted = granted;
+        if granted.left == 0 {
+            table.grant(id, granted, Instant::now() + RETRY_AFTER);
+            self.changed.notify_one();
         }
     }
 
     /// A lease that a new leader would give less than its full time.
     pub fn with_checkpoint(&self, id: i64) -> Option<Granted> {
         let table = self.lock();
-        table.leases.get(&id).map(|lease| lease.granted).filter(|granted| granted.left < granted.ttl)
+        table
+            .leases
+            .get(&id)
+            .map(|lease| lease.granted)
+            .filter(|granted| (1..granted.ttl).contains(&granted.left))
     }
 
     /// Takes over all leases of a store, each with the time that the store knows of.
@@ -113,7 +184,7 @@ impl Lessor {
     /// Decides from now on when leases end, by the time that the store knows of; or leaves that to another process.
     pub fn keep(&self, keeps: bool, now: Instant) {
         let mut table = self.lock();
-        table.rests = !keeps;
+        (table.rests, table.unconfirmed_since) = (!keeps, None);
         if keeps {
             let leases = table.leases.iter().map(|(id, deadline)| (*id, deadline.granted)).collect();
             table.replace(leases, now);
@@ -140,7 +211,7 @@ impl Lessor {
     /// Gives a lease so much time from now on: another process has renewed it, or the clock that is shared with others says so.
     pub fn extend(&self, id: i64, left: Duration, now: Instant) {
         let mut table = self.lock();
-        let Some(lease) = table.leases.get_mut(&id) else { return };
+        let Some(lease) = table.leases.get_mut(&id).filter(|lease| lease.granted.left > 0) else { return };
         let before = std::mem::replace(&mut lease.at, now + left);
         lease.expired = false;
         let after = lease.at;
@@ -174,8 +245,14 @@ impl Lessor {
                 return None;
             }
             let now = Instant::now();
-            let due = table.take_due(now);
-            if !due.is_empty() {
+            if !table.rests && table.by_deadline.first().is_some_and(|(at, _)| *at <= now) {
+                drop(table);
+                let is_confirmed = self.confirm();
+                table = self.lock();
+                let due = if is_confirmed { table.take_due(now) } else { Vec::new() };
+                if due.is_empty() {
+                    continue;
+                }
                 return Some(Task::Expire(due));
             }
             let checkpoints = table.take_checkpoints(now);
@@ -184,9 +261,16 @@ impl Lessor {
             }
             table = match table.by_deadline.first().filter(|_| !table.rests) {
                 Some(&(at, _)) => {
-                    let at = table.checkpoints.as_ref().map_or(at, |checkpoints| at.min(checkpoints.next));
+                    // Short waits before a deadline show whether the process has stood still.
                     let wait = at.saturating_duration_since(now);
-                    self.changed.wait_timeout(table, wait).expect("no holder of the lease table panics").0
+                    let at = now + wait.min(self.outage()).max(wait.saturating_sub(GRACE));
+                    let at = table.checkpoints.as_ref().map_or(at, |checkpoints| at.min(checkpoints.next));
+                    let waited = self.changed.wait_timeout(table, at.saturating_duration_since(now));
+                    let mut table = waited.expect("no holder of the lease table panics").0;
+                    if at.elapsed() >= self.outage() {
+                        table.give_grace(Instant::now());
+                    }
+                    table
                 }
                 None => self.changed.wait(table).expect("no holder of the lease table panics"),
             };
@@ -215,7 +299,7 @@ impl Table {
     fn grant(&mut self, id: i64, granted: Granted, now: Instant) {
         self.remove(id);
         let at = now + Duration::from_secs(granted.left as u64);
-        self.leases.insert(id, Deadline { granted, at, expired: false });
+        self.leases.insert(id, Deadline { granted, at, expired: granted.left == 0 });
         self.by_deadline.insert((at, id));
     }
 
@@ -229,6 +313,18 @@ impl Table {
     fn remove(&mut self, id: i64) {
         if let Some(lease) = self.leases.remove(&id) {
             self.by_deadline.remove(&(lease.at, id));
+        }
+    }
+
+    fn give_grace(&mut self, now: Instant) {
+        let soon = self.by_deadline.range(..(now + GRACE, i64::MIN));
+        for (at, id) in soon.copied().collect::<Vec<_>>() {
+            let lease = self.leases.get_mut(&id).expect("the order lists what the table holds");
+            if !lease.expired {
+                lease.at = at.max(now + GRACE.min(Duration::from_secs(lease.granted.ttl as u64)));
+                self.by_deadline.remove(&(at, id));
+                self.by_deadline.insert((lease.at, id));
+            }
         }
     }
 
@@ -332,5 +428,33 @@ mod tests {
             }
         });
         assert_eq!(lessor.lock().check(), Ok(()));
+    }
+
+    #[test]
+    fn clients_get_time_to_renew_after_an_outage_only() {
+        let (lessor, start) = (Lessor::default(), Instant::now());
+        let after = |milliseconds| start + Duration::from_millis(milliseconds);
+        let left = |now| [7, 8, 9].map(|id| lessor.remaining(id, now).unwrap().seconds);
+        for (id, ttl) in [(7, 10), (8, 100), (9, 1000)] {
+            lessor.grant(id, granted(ttl), start);
+        }
+        lessor.confirming(after(8500)).confirmed(after(9000));
+        assert_eq!(left(after(9000)), [1, 91, 991]);
+        // The first answer ends the outage, whoever has asked.
+        let waiting = lessor.confirming(after(9000));
+        lessor.confirming(after(89_900)).confirmed(after(90_000));
+        assert_eq!(left(after(90_000)), [10, 30, 910]);
+        drop(waiting);
+    }
+
+    #[test]
+    fn a_lease_that_is_being_revoked_in_steps_is_over_for_every_leader() {
+        let (lessor, now) = (Lessor::default(), Instant::now());
+        lessor.grant(7, granted(60), now);
+        lessor.checkpointed(7, Granted { left: 0, ..granted(60) });
+        assert_eq!((lessor.with_checkpoint(7), lessor.renew(7, now)), (None, None));
+        lessor.keep(true, now);
+        assert_eq!(lessor.renew(7, now), None);
+        assert_eq!(lessor.wait(), Some(Task::Expire(vec![Due { id: 7, grant: 1 }])));
     }
 }

@@ -84,9 +84,11 @@ impl Store {
         if confirmed().is_some_and(|at| at.elapsed() < CONFIRMED_FOR) {
             return true;
         }
+        let confirming = self.inner.lessor.confirming(asked);
         if self.read(Freshness::Linearizable).await.is_err() {
             return false;
         }
+        confirming.confirmed(Instant::now());
         *confirmed() = Some(asked);
         true
     }

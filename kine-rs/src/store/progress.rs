@@ -41,7 +41,11 @@ impl Progress {
                 active: follower.active,
             })
             .collect();
-        members.push(MemberProgress { id: group.member_id(), matched: status.last, active: true });
+        members.push(MemberProgress {
+            id: group.member_id(),
+            matched: status.last,
+            active: !status.is_stalled,
+        });
         Progress { leader: group.member_id(), term: status.term, last: status.last, members }
     }
 }

@@ -18,6 +18,7 @@ use crate::backend::{Endpoint, OpenError, Opened};
 use crate::metrics::Metrics;
 use crate::metrics::requests::Applied;
 use crate::metrics::rows::{MeasuredReader, MeasuredStorage, SlowAccess};
+use crate::os::park::block_on;
 use arc_swap::ArcSwap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -127,6 +128,12 @@ impl Store {
         let now = Instant::now();
         for (id, granted) in state.lease_ids() {
             lessor.grant(id, granted, now);
+        }
+        if let (Some(group), Some(reads)) = (&group, reads.clone()) {
+            let (election, signals) = (group.election, signals.clone());
+            lessor.confirm_with(election, move || {
+                block_on(signals.readable(reads.ask()), Some(election)).is_some()
+            });
         }
         if options.lease_checkpoints && deadlines.is_none() {
             lessor.make_checkpoints(CHECKPOINT_INTERVAL, now);

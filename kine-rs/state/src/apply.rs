@@ -27,6 +27,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Size of a reply up to which it is replicated with the effects of its command, for a request that is sent again.
 pub const KEPT_REPLY_BYTES_MAX: usize = 4 << 10;
 
+/// Memory of the tombstones of one step, when a lease is revoked in steps.
+const REVOKED_BYTES_MAX: usize = 2 << 20;
+
 /// A change to be ordered. Requests have passed the checks that need no state.
 #[derive(Clone, Debug)]
 pub enum Command {
@@ -119,6 +122,19 @@ impl Command {
             | Command::Alarm(_)
             | Command::Downgrade { .. } => 0,
         }
+    }
+
+    /// The lease that the command ends.
+    pub fn revoked_lease(&self) -> Option<i64> {
+        match self {
+            Command::LeaseRevoke { id } | Command::LeaseExpire { id, .. } => Some(*id),
+            _ => None,
+        }
+    }
+
+    /// True if the command has done only a step of its work, given a state after it.
+    pub fn is_unfinished(&self, state: &State) -> bool {
+        self.revoked_lease().and_then(|id| state.lease(id)).is_some_and(|granted| granted.left == 0)
     }
 
     /// Lowest `batch::LEVEL` with which all members can read the records that the command writes.
@@ -317,6 +333,8 @@ pub struct Machine {
     pub state: State,
     /// Memory that the reply of the next command may take.
     pub reply_bytes_max: usize,
+    /// A lease whose keys are too many for one batch of the log.
+    pub oversized_lease: Option<i64>,
     /// Effects of the commands applied since the last `take_effects`.
     batch: Batch,
     changesets: Changesets,
@@ -339,6 +357,7 @@ impl Machine {
         Machine {
             state,
             reply_bytes_max: REPLY_BYTES_MAX,
+            oversized_lease: None,
             batch: Batch::default(),
             changesets: Vec::new(),
             row_bytes: 0,
@@ -478,25 +497,32 @@ impl Machine {
         Ok(Reply::LeaseGrant(LeaseGrantResponse { header: self.header(), id, ttl, error: String::new() }))
     }
 
+    /// Deletes the keys of a lease in one revision, and then the lease. An oversized lease loses only some of its keys, and is marked as having
+    /// no time left: the command is repeated while [`Command::is_unfinished`], and any later leader goes on with it.
     fn revoke<V>(&mut self, id: i64, stored: &mut V) -> Result<Reply, ApplyError>
     where
         V: Values<Error = ReadError>,
     {
-        if self.state.lease(id).is_none() {
-            return Err(ApplyError::LeaseNotFound(id));
-        }
-        let keys = self.state.lease_keys(id);
+        let granted = self.state.lease(id).ok_or(ApplyError::LeaseNotFound(id))?;
+        let in_steps = granted.left == 0 || self.oversized_lease == Some(id);
+        let (keys, has_more) =
+            self.state.first_lease_keys(id, if in_steps { REVOKED_BYTES_MAX } else { usize::MAX });
         self.transact(stored, |txn| {
             txn.delete_keys(keys);
             Ok(())
         })?;
-        self.set(Record::LeaseRevoked { id });
+        self.set(match has_more {
+            true => Record::LeaseCheckpoint { id, ttl_seconds: granted.ttl, left_seconds: 0 },
+            false => Record::LeaseRevoked { id },
+        });
         Ok(Reply::LeaseRevoke(LeaseRevokeResponse { header: self.header() }))
     }
 
     fn checkpoint(&mut self, leases: &[Checkpoint]) -> Reply {
         for &Checkpoint { id, grant, left_seconds } in leases {
-            if let Some(granted) = self.state.lease(id).filter(|granted| granted.grant == grant) {
+            if let Some(granted) =
+                self.state.lease(id).filter(|granted| granted.grant == grant && granted.left > 0)
+            {
                 self.set(Record::LeaseCheckpoint { id, ttl_seconds: granted.ttl, left_seconds });
             }
         }

@@ -6,9 +6,11 @@
 //!
 //! This module is a leaf: it knows no state, no storage and no requests.
 
+mod link;
 mod record;
 mod wire;
 
+pub use link::{Discontinuity, Link};
 pub use record::{Bucket, LEVEL, MalformedRecord, Record, Release, StoredRecord, TTL_MAX_SECONDS};
 pub use wire::MalformedBatch;
 

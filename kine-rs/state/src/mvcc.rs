@@ -28,6 +28,7 @@ pub use live::Granted;
 pub use rebuild::Rebuild;
 
 use crate::auth::Accounts;
+use crate::batch::{Link, Row};
 use bytes::{Bytes, BytesMut};
 use history::{history_bound, history_key, history_key_into, history_span};
 use std::collections::BTreeSet;
@@ -97,6 +98,11 @@ impl Default for State {
 impl State {
     pub fn get(&self, key: &[u8]) -> Option<Version> {
         self.live.get(key)
+    }
+
+    /// What the next batch continues, as far as a state knows it.
+    pub fn link(&self) -> Link {
+        Link { revision: self.revision, location: self.next_location, checksum: None }
     }
 
     pub fn keys(&self) -> u64 {
@@ -261,15 +267,24 @@ impl State {
 
     /// Keys attached to a lease, in order.
     pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
+        self.first_lease_keys(id, usize::MAX).0
+    }
+
+    /// The first keys of a lease, up to the one whose row reaches this much memory, and whether there are more.
+    pub fn first_lease_keys(&self, id: i64, bytes_max: usize) -> (Vec<Bytes>, bool) {
         let start = id.to_be_bytes();
         let end = (id as u64).checked_add(1).map(u64::to_be_bytes);
         let mut cursor =
             self.attached.iter(Span { start: &start, end: end.as_ref().map(<[u8; 8]>::as_slice) });
-        let mut keys = Vec::new();
+        let (mut keys, mut bytes) = (Vec::new(), 0);
         while cursor.next().is_some() {
+            if bytes >= bytes_max {
+                return (keys, true);
+            }
+            bytes += size_of::<Row>() + cursor.key().len();
             keys.push(Bytes::copy_from_slice(&cursor.key()[8..]));
         }
-        keys
+        (keys, false)
     }
 
     /// Versions known, live and past.

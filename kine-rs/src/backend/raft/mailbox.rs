@@ -1,5 +1,6 @@
 //! Connects `raftstore` to the driver: keeps events until the driver asks for them, and opens and receives copies of the whole store.
 
+use super::pulse::Pulse;
 use super::rowfiles::{self, Receiver, RowFiles};
 use super::transfer::{Incoming, Outgoing};
 use crate::backend::interface::{Listener, PeerRequest};
@@ -19,6 +20,7 @@ pub struct Mailbox {
     listener: OnceLock<Listener>,
     metrics: Arc<Members>,
     strangers: mpsc::Sender<Socket>,
+    pub pulse: Pulse,
 }
 
 impl Mailbox {
@@ -28,7 +30,8 @@ impl Mailbox {
         metrics: Arc<Members>,
         strangers: mpsc::Sender<Socket>,
     ) -> Self {
-        Mailbox { rows, files, events: Mutex::default(), listener: OnceLock::new(), metrics, strangers }
+        let (events, listener, pulse) = Default::default();
+        Mailbox { rows, files, events, listener, metrics, strangers, pulse }
     }
 
     pub fn listen(&self, listener: Listener) {
@@ -75,6 +78,10 @@ impl StateMachine for Mailbox {
             let Request { body, reply, .. } = request;
             (listener.serve)(PeerRequest { body, answer: Box::new(|answer| reply.send(answer)) });
         }
+    }
+
+    fn works(&self) -> bool {
+        self.listener.get().is_none_or(|listener| self.pulse.works(|| (listener.wake)()))
     }
 
     fn stranger(&self, socket: Socket) {

@@ -13,6 +13,7 @@ use crate::backend::interface::ReadOrder;
 use crate::backend::{DataDirError, DataDirState, Group, Opened, data_dir, founding};
 use crate::metrics::members::Members;
 use crate::mvcc::State;
+use crate::os::probe::DiskProbe;
 use crate::os::{tcp_socket, unix_socket};
 use raftstore::vfs::Disk;
 use raftstore::{Address, Handle, Role};
@@ -85,7 +86,7 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
         learners_max: options.learners_max,
         connected_for: options.connected_for,
     };
-    let (opened, applied, log) = if found == DataDirState::Member {
+    let (opened, applied, mut log) = if found == DataDirState::Member {
         restore_identity(&options.log_dir)?;
         rowfiles::complete_earlier(&rows.dir)?;
         // The log says what the rows must have.
@@ -99,12 +100,18 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
         (opened, Some(applied), log)
     };
     rowfiles::import::unmark(&rows.dir)?;
-    let rowfiles::Opened { writer, state, images } = opened;
+    let rowfiles::Opened { writer, state, link, images } = opened;
+    log.advertise(options.advertised.clone());
+    if applied.is_some_and(|applied| applied.index == 0) && log.is_cofounder() {
+        let unreadable = |error| rowfiles::OpenError::io(&rows.dir, io::Error::other(error));
+        log.found_on(super::founding::digest(&state, &*files).map_err(unreadable)?);
+    }
     let metrics = Arc::<Members>::default();
     let (has_leader, leader) = watch::channel(false);
     let (stranger, strangers) = mpsc::channel(STRANGERS_MAX);
     let mailbox = Arc::new(Mailbox::new(rows.clone(), files.clone(), metrics.clone(), stranger));
     let group = log.start(applied, mailbox.clone())?;
+    options.suggestions.pass_to(&group);
     let store = group.clone();
     files.on_damage(move |damage| store.damaged(damage.to_owned()));
     let identity = Identity {
@@ -112,6 +119,7 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
         member_id: group.member_id(),
         term: Term::new(state.term),
     };
+    let rows_dir = rows.dir.clone();
     let mut storage = Replicated {
         group: group.clone(),
         mailbox,
@@ -126,6 +134,7 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
         has_leader,
         term: identity.term.clone(),
         metrics: metrics.clone(),
+        link,
         appended: VecDeque::new(),
         events: VecDeque::new(),
         unstored: Vec::new(),
@@ -156,6 +165,7 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
             election: options.election,
             ttl_min_seconds: ttl_min_seconds(options.heartbeat, options.election),
             metrics,
+            disk: DiskProbe::of([options.log_dir.clone(), rows_dir]),
             strangers: Mutex::new(Some(strangers)),
         }),
     })

@@ -3,9 +3,9 @@
 use crate::batch::LEVEL;
 use raftstore::identity::member_id;
 use raftstore::membership::Member;
-use raftstore::{Start, TlsFiles};
+use raftstore::{Handle, Start, TlsFiles};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -28,6 +28,10 @@ pub struct Options {
     pub force_new_cluster: bool,
     /// Peer URLs to listen on: `https://HOST:PORT`, `unix://PATH`.
     pub listen: Vec<String>,
+    /// Peer URL at which the other members reach this one now. `None`: the one in the membership.
+    pub advertised: Option<String>,
+    /// Addresses at which other members are looked for, besides those in the membership.
+    pub suggestions: Suggestions,
     /// Start without an address for other members if another process has it.
     pub may_be_unreachable: bool,
     /// Certificate for the other members.
@@ -61,6 +65,48 @@ impl PartialEq for Removal {
     }
 }
 
+/// Peer URLs at which members may be, before and after this member has started. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Suggestions(Arc<Mutex<Suggested>>);
+
+#[derive(Default)]
+struct Suggested {
+    addresses: Vec<(Option<String>, String)>,
+    group: Option<Handle>,
+}
+
+impl std::fmt::Debug for Suggested {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.addresses.fmt(out)
+    }
+}
+
+impl Suggestions {
+    /// See [`Handle::suggest`].
+    pub fn replace(&self, addresses: Vec<(Option<String>, String)>) {
+        let mut suggested = self.lock();
+        suggested.group.iter().for_each(|group| group.suggest(addresses.clone()));
+        suggested.addresses = addresses;
+    }
+
+    pub(super) fn pass_to(&self, group: &Handle) {
+        let mut suggested = self.lock();
+        group.suggest(suggested.addresses.clone());
+        suggested.group = Some(group.clone());
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Suggested> {
+        self.0.lock().expect("no holder of the suggestions panics")
+    }
+}
+
+impl PartialEq for Suggestions {
+    fn eq(&self, other: &Suggestions) -> bool {
+        let own = self.lock().addresses.clone();
+        own == other.lock().addresses
+    }
+}
+
 impl Options {
     /// A member with etcd's timing, which the others can't reach yet.
     pub fn new(database: &Path, log_dir: &Path, start: Start) -> Self {
@@ -71,6 +117,8 @@ impl Options {
             start,
             force_new_cluster: false,
             listen: Vec::new(),
+            advertised: None,
+            suggestions: Suggestions::default(),
             may_be_unreachable: false,
             tls: None,
             heartbeat: HEARTBEAT,

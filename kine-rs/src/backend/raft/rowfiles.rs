@@ -7,6 +7,7 @@
 //! `mvcc` knows the meaning of keys and leases.
 
 mod content;
+pub(super) mod disk;
 mod error;
 mod files;
 mod fill;

@@ -1,14 +1,14 @@
 //! A whole store on its way to another member.
 //!
 //! The stream begins with the store's place in the log: index and term, 8 bytes each. Encoded batches follow, each behind its length
-//! in 4 bytes: first one with all records, then those with the rows, in the order of their locations. Numbers are big endian. Pieces of
+//! in 4 bytes: first one with all records and the end of the history as its link, then those with the rows, in the order of their locations. Numbers are big endian. Pieces of
 //! the stream are cut without regard to where a batch ends.
 
 use super::rowfiles::{Applied, OpenError, Receiver};
 use crate::backend::interface::RowReader;
 use crate::backend::kept::KeptRows;
 use crate::backend::pin::Pin;
-use crate::batch::{Batch, LEVEL};
+use crate::batch::{Batch, LEVEL, Link};
 use crate::mvcc::ReadView;
 use crate::threshold::Threshold;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -38,12 +38,13 @@ impl Outgoing {
             Outgoing { view, pin, reader, pass: Some(KeptRows::default()), pending: BytesMut::new() };
         outgoing.pending.put_u64(outgoing.view.index);
         outgoing.pending.put_u64(outgoing.view.term);
-        outgoing.put(&Batch { records: outgoing.view.records(), ..Batch::default() });
+        outgoing
+            .put(&Batch { records: outgoing.view.records(), ..Batch::default() }, Some(outgoing.view.link()));
         outgoing
     }
 
-    fn put(&mut self, batch: &Batch) {
-        let bytes = batch.encode();
+    fn put(&mut self, batch: &Batch, end: Option<Link>) {
+        let bytes = batch.encode_after(1, end);
         self.pending.put_u32(bytes.len() as u32);
         self.pending.extend_from_slice(&bytes);
     }
@@ -59,7 +60,7 @@ impl Outgoing {
         BYTES_MAX.note(rows.iter().map(|row| row.value.len()).sum::<usize>());
         // A batch has rows with consecutive locations only.
         for run in rows.chunk_by(|a, b| a.version.location + 1 == b.version.location) {
-            self.put(&Batch { rows: run.to_vec(), ..Batch::default() });
+            self.put(&Batch { rows: run.to_vec(), ..Batch::default() }, None);
         }
         Ok(())
     }
@@ -86,12 +87,14 @@ pub struct Incoming {
     receiver: Receiver,
     /// `None` until the beginning of the stream has come.
     applied: Option<Applied>,
+    /// The end of the history. Older releases don't send it.
+    end: Option<Link>,
     pending: BytesMut,
 }
 
 impl Incoming {
     pub fn new(receiver: Receiver) -> Self {
-        Incoming { receiver, applied: None, pending: BytesMut::new() }
+        Incoming { receiver, applied: None, end: None, pending: BytesMut::new() }
     }
 
     /// Puts the files, which are complete, in the place of the rows.
@@ -114,7 +117,8 @@ impl SnapshotSink for Incoming {
                 break;
             }
             let batch = self.pending.split_to(end).freeze().slice(LENGTH_BYTES..);
-            let batch = Batch::decode(batch, LEVEL).map_err(io::Error::other)?;
+            let (batch, end) = Batch::decode_linked(batch, LEVEL).map_err(io::Error::other)?;
+            self.end = self.end.or(end);
             self.receiver.add(&batch).map_err(io::Error::other)?;
         }
         Ok(())
@@ -123,6 +127,8 @@ impl SnapshotSink for Incoming {
     fn finish(&mut self) -> io::Result<()> {
         match self.applied {
             Some(applied) if self.pending.is_empty() => {
+                // The newest rows may have been compacted.
+                self.receiver.skip_to(self.end.map_or(0, |end| end.location));
                 self.receiver.finish(applied).map_err(io::Error::other)
             }
             _ => Err(io::ErrorKind::UnexpectedEof.into()),

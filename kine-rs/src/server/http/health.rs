@@ -1,13 +1,13 @@
 //! `/health`, `/livez` and `/readyz`: reports whether this member can serve, in etcd's format.
 //!
 //! A linearizable read needs a leader that a majority of the members has confirmed, and a writer that is not stuck. A serializable one
-//! needs only the published state, which is always there.
+//! needs only the published state, which is always there. A member of a group is ready only while it takes part in writes.
 
 use super::{answer, text};
 use crate::about::REQUEST_TIMEOUT;
 use crate::api::Api;
 use crate::api::error::TIMEOUT;
-use crate::store::Freshness;
+use crate::store::{Freshness, ProposeError};
 use ::http::{Response, StatusCode};
 use proto::etcdserverpb::AlarmType;
 use serde_json::json;
@@ -128,11 +128,17 @@ fn raised(api: &Api) -> impl Iterator<Item = AlarmType> {
 
 async fn read_newest(api: &Api) -> Result<(), String> {
     let read = async {
+        if api.store.group().is_some_and(|group| group.status().is_stalled) {
+            return Ok(false);
+        }
         api.store.read(Freshness::Linearizable).await?;
-        api.store.size().await
+        api.store.size().await?;
+        api.store.disk_answers().await;
+        Ok::<_, ProposeError>(true)
     };
     match tokio::time::timeout(REQUEST_TIMEOUT, read).await {
-        Ok(Ok(_)) => Ok(()),
+        Ok(Ok(true)) => Ok(()),
+        Ok(Ok(false)) => Err("this member or its leader makes no progress with writes".to_owned()),
         Ok(Err(error)) => Err(Status::from(error).message().to_owned()),
         Err(_) => Err(TIMEOUT.to_owned()),
     }

@@ -7,7 +7,8 @@
 //! million keys fit into one entry of a log.
 
 use super::{
-    Answered, Batch, Bucket, MalformedRecord, Record, RequestId, Row, SessionChange, StoredRecord, Version,
+    Answered, Batch, Bucket, Link, MalformedRecord, Record, RequestId, Row, SessionChange, StoredRecord,
+    Version,
 };
 use crate::threshold::Threshold;
 use bytes::Bytes;
@@ -30,6 +31,8 @@ pub enum MalformedBatch {
     UnknownRecord { bucket: i64 },
     #[error("a short key refers to more bytes than the key before it has")]
     ShortKey,
+    #[error("the rows begin at location {0}, which no store reaches")]
+    Location(u64),
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -47,6 +50,8 @@ struct WireBatch {
     sessions: Vec<WireSession>,
     #[prost(message, repeated, tag = "6")]
     answered: Vec<WireAnswered>,
+    #[prost(message, optional, tag = "7")]
+    follows: Option<Link>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -133,6 +138,11 @@ impl Batch {
 
     /// The encoding for members that know the kinds of records up to `level`.
     pub fn encode_for(&self, level: u32) -> Bytes {
+        self.encode_after(level, None)
+    }
+
+    /// Like `encode_for`, with what the batch continues. Releases that don't check that skip it.
+    pub fn encode_after(&self, level: u32, follows: Option<Link>) -> Bytes {
         let row = |row: &Row| WireRow {
             mod_revision: row.version.mod_revision,
             create_revision: row.version.create_revision,
@@ -164,6 +174,7 @@ impl Batch {
             records: self.records.iter().map(record).collect(),
             sessions: self.sessions.iter().map(session).collect(),
             answered: self.answered.iter().map(answered).collect(),
+            follows,
         };
         if level >= SHORT_KEYS_LEVEL && SHORT_KEYS_ROWS.is_reached(self.rows.len()) {
             shorten(&mut batch.rows);
@@ -175,8 +186,16 @@ impl Batch {
     /// Reads a batch with records up to `level`, which is `LEVEL`, or lower if this member stands for one of an older release. Keys and
     /// values of the batch are slices of `bytes`.
     pub fn decode(bytes: Bytes, level: u32) -> Result<Batch, MalformedBatch> {
+        Batch::decode_linked(bytes, level).map(|(batch, _)| batch)
+    }
+
+    /// Like `decode`, with what the batch continues, if it says so.
+    pub fn decode_linked(bytes: Bytes, level: u32) -> Result<(Batch, Option<Link>), MalformedBatch> {
         let batch = WireBatch::decode(bytes)?;
-        let WireBatch { term, first_location, mut rows, mut records, sessions, answered } = batch;
+        let WireBatch { term, first_location, mut rows, mut records, sessions, answered, follows } = batch;
+        if first_location.checked_add(rows.len() as u64 + 1).is_none() {
+            return Err(MalformedBatch::Location(first_location));
+        }
         if level >= SHORT_KEYS_LEVEL && records.last() == Some(&short_keys()) {
             records.pop();
             lengthen(&mut rows)?;
@@ -210,13 +229,14 @@ impl Batch {
             request: RequestId { member, number },
             reply,
         };
-        Ok(Batch {
+        let batch = Batch {
             term,
             rows: (first_location..).zip(rows).map(row).collect(),
             records: records.into_iter().map(record).collect::<Result<_, _>>()?,
             sessions: sessions.into_iter().map(session).collect(),
             answered: answered.into_iter().map(answer).collect(),
-        })
+        };
+        Ok((batch, follows))
     }
 }
 

@@ -3,10 +3,9 @@
 use super::segment::Segment;
 use crate::backend::files::row_format::{self, Commit, Header};
 use crate::batch::RowRef;
-use crate::os::background::{begin_write_out, uncache, write_out};
+use crate::os::background::{begin_write_out, uncache};
 use crate::threshold::Threshold;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 /// Bytes written at a time.
@@ -58,9 +57,9 @@ impl Filler {
     fn write(&mut self) -> io::Result<()> {
         self.segment.file.write_all_at(&self.buffer, self.offset)?;
         let (file, bytes) = (&self.segment.file, self.buffer.len() as u64);
-        match self.speed {
-            WriteSpeed::Gentle => write_out(file, self.offset, bytes)?,
-            WriteSpeed::Full => {
+        match (self.speed, file.of_system()) {
+            (WriteSpeed::Gentle, _) | (_, None) => file.write_out(self.offset, bytes)?,
+            (WriteSpeed::Full, Some(file)) => {
                 begin_write_out(file, self.offset, bytes)?;
                 uncache(file, self.offset.saturating_sub(CACHED_BYTES_MAX))?;
             }
@@ -77,7 +76,7 @@ impl Filler {
         let Filler { segment, offset, .. } = self;
         segment.write(|table| table.extend_to(offset));
         if fsync {
-            segment.file.sync_data()?;
+            segment.file.sync()?;
         }
         segment.seal(commit, replaces, fsync)?;
         Ok(segment)

@@ -1,6 +1,7 @@
 //! Opening a directory of row files: lock, recovery, and building the state from rows and records.
 
 use super::Options;
+use super::disk::disk;
 use super::error::OpenError;
 use super::files::RowFiles;
 use super::receive;
@@ -15,7 +16,7 @@ use crate::backend::files::row_format::{Header, Record as Stored};
 use crate::backend::gaps::compact_past_gaps;
 use crate::backend::interface::{ReadError, RowReader, ScanFrom};
 use crate::backend::sqlite::{self, stub};
-use crate::batch::{Location, Record, RowRef};
+use crate::batch::{Link, Location, Record, RowRef};
 use crate::mvcc::image::{ImageError, ImageId};
 use crate::mvcc::{Rebuild, State};
 use std::io;
@@ -29,6 +30,8 @@ const SAMPLES: u64 = 32;
 pub struct Opened {
     pub writer: RowWriter,
     pub state: State,
+    /// What the next batch must continue.
+    pub link: Link,
     pub images: Images,
 }
 
@@ -50,10 +53,8 @@ pub fn open(
     let Options { dir, fsync, .. } = options;
     receive::complete(dir).map_err(|error| OpenError::io(dir, error))?;
     let failed = |error| OpenError::io(dir, error);
-    if !dir.exists() {
-        std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700)
-            .create(dir)
-            .map_err(failed)?;
+    if !disk().exists(dir) {
+        disk().create_directory(dir).map_err(failed)?;
     }
     let recovered = match recover(dir, needed)? {
         Some(recovered) => recovered,
@@ -66,7 +67,7 @@ pub fn open(
     {
         tracing::warn!(file = %database.display(), %error, "cannot write the file that keeps older releases from starting here");
     }
-    let Recovered { segments, tail, records, unsealed } = recovered;
+    let Recovered { segments, tail, records, unsealed, checksum } = recovered;
     files.replace(segments);
     let images = ImageFiles::new(dir.join("index"), dir.join("index.next"), *fsync);
     let (mut state, covered) = load(&files, &images, tail.image, &records, tail.commit.next_location)?;
@@ -76,8 +77,9 @@ pub fn open(
     if state.index > 0 {
         receive::forget_damaged(dir).map_err(failed)?;
     }
+    let link = Link { checksum, ..state.link() };
     let writer = RowWriter::new(options, files, tail, unsealed, state.clone(), lock);
-    Ok(Opened { writer, state, images: Images { store: Box::new(images), covered } })
+    Ok(Opened { writer, state, link, images: Images { store: Box::new(images), covered } })
 }
 
 /// The first file of a new store.
@@ -92,7 +94,7 @@ fn begin(dir: &Path) -> io::Result<Recovered> {
     let (segment, offset) = segment::begin(dir, header, &records, None, commit)?;
     let current = Arc::new(segment);
     let tail = Tail { current: current.clone(), offset, commit, image: None };
-    Ok(Recovered { segments: vec![current], tail, records, unsealed: Vec::new() })
+    Ok(Recovered { segments: vec![current], tail, records, unsealed: Vec::new(), checksum: None })
 }
 
 /// The state, and the first location after the image that it was read from, if there is one.

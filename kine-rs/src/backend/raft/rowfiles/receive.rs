@@ -4,18 +4,16 @@
 //! goes with it.
 
 use super::Options;
+use super::disk::disk;
 use super::error::OpenError;
 use super::fill::{Filler, WriteSpeed};
 use super::segment;
-use crate::backend::files::paths::{beside, directory_of, sync_directory};
+use crate::backend::files::paths::{beside, directory_of};
 use crate::backend::files::row_format::{Applied, Commit, Header};
 use crate::batch::{Batch, Location, Record, RowRef};
 use crate::mvcc::State;
-use crate::os::background;
 use crate::os::priority;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// Part of the names of directories that stores are written to.
@@ -44,7 +42,7 @@ impl Receiver {
         let next_location = State::default().next_location;
         let next = Header { id: rand::random(), sequence: 1, first: next_location };
         let new = beside(&options.dir, &format!("{RECEIVED}.{:016x}", next.id));
-        let created = std::fs::DirBuilder::new().mode(0o700).create(&new);
+        let created = disk().create_directory(&new);
         created.map_err(|error| OpenError::io(&new, error))?;
         Ok(Receiver {
             options: options.clone(),
@@ -68,6 +66,11 @@ impl Receiver {
     pub fn append(&mut self, mut row: RowRef<'_>) -> Result<(), OpenError> {
         row.version.location = self.next_location;
         self.add_row(&row).map_err(|error| OpenError::io(&self.new, error))
+    }
+
+    /// Makes the next row of the store have at least this location.
+    pub fn skip_to(&mut self, location: Location) {
+        self.next_location = self.next_location.max(location);
     }
 
     pub fn record(&mut self, record: Record) {
@@ -116,8 +119,8 @@ impl Receiver {
         let commit = Commit { applied, next_location: self.next_location };
         let (segment, _) = segment::begin(&self.new, self.next, &self.records, None, commit)?;
         if self.options.fsync {
-            segment.file.sync_data()?;
-            sync_directory(&self.new)?;
+            segment.file.sync()?;
+            disk().sync_directory(&self.new)?;
         }
         Ok(())
     }
@@ -126,12 +129,12 @@ impl Receiver {
     pub fn replace(self) -> Result<(), OpenError> {
         let dir = &self.options.dir;
         let exchange = || {
-            if dir.exists() {
-                std::fs::rename(dir, beside(dir, REPLACED))?;
+            if disk().exists(dir) {
+                disk().rename(dir, &beside(dir, REPLACED))?;
             }
-            std::fs::rename(&self.new, dir)?;
+            disk().rename(&self.new, dir)?;
             if self.options.fsync {
-                sync_directory(directory_of(dir))?;
+                disk().sync_directory(directory_of(dir))?;
             }
             remove(&beside(dir, REPLACED))
         };
@@ -146,7 +149,7 @@ impl Drop for Receiver {
         if self.speed == WriteSpeed::Full {
             // If this fails, the next start removes it.
             remove(&dir).ok();
-        } else if dir.exists() {
+        } else if disk().exists(&dir) {
             // If no thread can be started, the next start removes it.
             std::thread::Builder::new().name("kine-discard".into()).spawn(move || discard(&dir)).ok();
         }
@@ -156,10 +159,8 @@ impl Drop for Receiver {
 /// Removes a directory of files, slowly: commits would have to wait for it.
 fn discard(dir: &Path) {
     priority::yield_to_others();
-    let free = |entry: io::Result<std::fs::DirEntry>| {
-        background::free(&File::options().write(true).open(entry?.path())?)
-    };
-    let freed = std::fs::read_dir(dir).and_then(|mut entries| entries.try_for_each(free));
+    let freed =
+        disk().list(dir).and_then(|files| files.iter().try_for_each(|file| disk().open(file)?.free()));
     if let Err(error) = freed.and_then(|()| remove(dir)) {
         tracing::warn!(dir = %dir.display(), %error, "cannot remove an unused copy of the store; the next start tries again");
     }
@@ -168,9 +169,9 @@ fn discard(dir: &Path) {
 /// Ends a `replace` that a crash has interrupted. If the new rows were not in their place yet, the old ones are valid.
 pub fn complete(dir: &Path) -> io::Result<()> {
     let old = beside(dir, REPLACED);
-    if old.exists() && !dir.exists() {
-        std::fs::rename(&old, dir)?;
-        sync_directory(directory_of(dir))?;
+    if disk().exists(&old) && !disk().exists(dir) {
+        disk().rename(&old, dir)?;
+        disk().sync_directory(directory_of(dir))?;
     }
     remove(&old)
 }
@@ -178,16 +179,16 @@ pub fn complete(dir: &Path) -> io::Result<()> {
 /// Like [`complete`], for a member that an earlier release has left in the middle of `replace`.
 pub fn complete_earlier(dir: &Path) -> Result<(), OpenError> {
     let old = beside(dir, REPLACED_EARLIER);
-    if !old.exists() || dir.exists() || has_earlier(dir) {
+    if !disk().exists(&old) || disk().exists(dir) || has_earlier(dir) {
         return Ok(());
     }
-    let renamed = std::fs::rename(&old, dir).and_then(|()| sync_directory(directory_of(dir)));
+    let renamed = disk().rename(&old, dir).and_then(|()| disk().sync_directory(directory_of(dir)));
     renamed.map_err(|error| OpenError::io(dir, error))
 }
 
 /// True if a member's rows are under another name: they were set aside, or `replace` was interrupted.
 pub fn has_earlier(dir: &Path) -> bool {
-    is_set_aside(dir) || (!dir.exists() && beside(dir, REPLACED).exists())
+    is_set_aside(dir) || (!disk().exists(dir) && disk().exists(&beside(dir, REPLACED)))
 }
 
 /// Removes the directories of receivers that an earlier process had. There must be no receiver now.
@@ -195,10 +196,9 @@ pub fn remove_received(dir: &Path) -> Result<(), OpenError> {
     let begin = beside(dir, RECEIVED);
     let begin = begin.file_name().unwrap_or_default().as_encoded_bytes();
     let remove_all = || {
-        for entry in std::fs::read_dir(directory_of(dir))? {
-            let entry = entry?;
-            if entry.file_name().as_encoded_bytes().starts_with(begin) {
-                remove(&entry.path())?;
+        for path in disk().list(directory_of(dir))? {
+            if path.file_name().unwrap_or_default().as_encoded_bytes().starts_with(begin) {
+                remove(&path)?;
             }
         }
         Ok(())
@@ -213,16 +213,16 @@ pub fn set_aside(dir: &Path) -> Result<(), OpenError> {
             // An earlier start has done it, and nothing has come since.
             remove(dir)?;
         } else {
-            std::fs::rename(dir, beside(dir, ".damaged"))?;
+            disk().rename(dir, &beside(dir, ".damaged"))?;
         }
-        sync_directory(directory_of(dir))
+        disk().sync_directory(directory_of(dir))
     };
     exchange().map_err(|error| OpenError::io(dir, error))
 }
 
 /// True if damaged rows were set aside, and nothing of another member has taken their place yet.
 pub fn is_set_aside(dir: &Path) -> bool {
-    beside(dir, ".damaged").exists()
+    disk().exists(&beside(dir, ".damaged"))
 }
 
 /// Removes the damaged rows that were set aside, if there are any.
@@ -231,7 +231,7 @@ pub fn forget_damaged(dir: &Path) -> io::Result<()> {
 }
 
 fn remove(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(dir) {
+    match disk().remove_directory(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }

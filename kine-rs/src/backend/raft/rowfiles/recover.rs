@@ -4,17 +4,16 @@
 //! from the first record on that does not verify is cut off, and the log gives it again. Damage before a complete file, or in what the log
 //! has forgotten, is never cut off; the start is refused then, and the files stay as they are.
 
+use super::disk::disk;
 use super::error::OpenError;
 use super::segment::{self, Segment};
-use super::writer::Tail;
+use super::writer::{CHECKSUM, Tail};
 use crate::backend::files::row_format::{self, Commit, HEADER_BYTES, Header, Record as Stored, Trailer};
-use crate::batch::{Record, StoredRecord};
+use crate::batch::{Bucket, Record, StoredRecord};
 use crate::mvcc::image::ImageId;
 use crate::threshold::Threshold;
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,6 +27,8 @@ pub struct Recovered {
     pub records: Vec<Record>,
     /// Complete files without a table.
     pub unsealed: Vec<(Arc<Segment>, Commit)>,
+    /// That of the link after the last batch, if it is stored.
+    pub checksum: Option<u32>,
 }
 
 /// Reads the records of a file one after the other.
@@ -94,7 +95,7 @@ struct Scan {
 
 /// Reads a file, and fills its table if it has none. `None`: its first records are incomplete.
 fn scan(segment: &Segment) -> io::Result<Option<Scan>> {
-    let length = segment.file.metadata()?.len();
+    let length = segment.file.length()?;
     let has_table = segment.is_sealed.load(Ordering::Acquire);
     let end = if has_table { segment.read(|table| table.end) } else { length };
     let mut scanner = Scanner::new(segment, HEADER_BYTES as u64, end);
@@ -186,6 +187,11 @@ pub fn recover(dir: &Path, needed: u64) -> Result<Option<Recovered>, OpenError> 
     if !last.is_sealed.load(Ordering::Acquire) {
         cut(&last)?;
     }
+    // An older release may have stored batches since, without their checksum.
+    let checksum = scan.records.get(&(Bucket::Meta as i64, CHECKSUM.to_vec()));
+    let checksum = checksum
+        .and_then(|value| value.strip_prefix(&scan.last.applied.index.to_be_bytes())?.try_into().ok());
+    let checksum = checksum.map(u32::from_be_bytes);
     let records = scan.records.into_iter().map(|((bucket, key), value)| {
         Record::from_stored(&StoredRecord { bucket, key, value: Some(value) })
             .map_err(|_| OpenError::Damaged { path: last.path.clone() })
@@ -201,7 +207,7 @@ pub fn recover(dir: &Path, needed: u64) -> Result<Option<Recovered>, OpenError> 
         segments.push(tail.current.clone());
     }
     unsealed.retain(|(segment, _)| segment.header.sequence < tail.current.header.sequence);
-    Ok(Some(Recovered { segments, tail, records, unsealed }))
+    Ok(Some(Recovered { segments, tail, records, unsealed, checksum }))
 }
 
 /// The last commit and the records of the last file, if that can be read. Changes nothing.
@@ -252,7 +258,7 @@ fn follow(files: Vec<Listed>) -> Result<Followed, OpenError> {
             followed.superfluous.push(path);
             continue;
         };
-        if scan.end < segment.file.metadata().map_err(failed)?.len() {
+        if scan.end < segment.file.length().map_err(failed)? {
             followed.torn = Some(path);
         }
         if let Some((segment, scan)) = followed.last.replace((Arc::new(segment), scan)) {
@@ -263,7 +269,7 @@ fn follow(files: Vec<Listed>) -> Result<Followed, OpenError> {
 }
 
 fn remove(files: &[PathBuf]) -> Result<(), OpenError> {
-    files.iter().try_for_each(|path| std::fs::remove_file(path).map_err(|error| OpenError::io(path, error)))
+    files.iter().try_for_each(|path| disk().remove_file(path).map_err(|error| OpenError::io(path, error)))
 }
 
 /// Ends a file after its last commit. The file grows if only the padding after the last record is missing.
@@ -277,7 +283,7 @@ fn list(dir: &Path) -> Result<Vec<Listed>, OpenError> {
     let (mut files, mut replaced) = (Vec::new(), 0);
     for path in paths(dir).map_err(|error| OpenError::io(dir, error))? {
         if sequence(&path).is_some_and(|sequence| sequence <= replaced) {
-            std::fs::remove_file(&path).map_err(|error| OpenError::io(&path, error))?;
+            disk().remove_file(&path).map_err(|error| OpenError::io(&path, error))?;
             continue;
         }
         let file = open(&path)?;
@@ -291,12 +297,11 @@ fn list(dir: &Path) -> Result<Vec<Listed>, OpenError> {
 
 fn paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
+    for path in disk().list(dir)? {
         if sequence(&path).is_some() {
             paths.push(path);
         } else if path.extension().is_some_and(|extension| extension == "new") {
-            std::fs::remove_file(path)?;
+            disk().remove_file(&path)?;
         }
     }
     paths.sort_unstable();
@@ -312,7 +317,7 @@ fn sequence(path: &Path) -> Option<u64> {
 /// `None`: the file has no header.
 fn open(path: &Path) -> Result<Option<(Segment, Option<Trailer>)>, OpenError> {
     let failed = |error| OpenError::io(path, error);
-    let file = File::options().read(true).write(true).open(path).map_err(failed)?;
+    let file = disk().open(path).map_err(failed)?;
     let mut bytes = [0; HEADER_BYTES];
     match file.read_exact_at(&mut bytes, 0) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),

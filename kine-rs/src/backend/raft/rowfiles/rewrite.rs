@@ -5,15 +5,15 @@
 //! of an image); that record is made durable before the rows go.
 
 use super::Options;
+use super::disk::disk;
 use super::files::RowFiles;
 use super::fill::{Filler, WriteSpeed};
 use super::segment::{self, Segment};
 use super::sync::Progress;
 use super::table::{Entry, Usage};
-use crate::backend::files::paths::{directory_of, sync_directory};
+use crate::backend::files::paths::directory_of;
 use crate::backend::files::row_format::Commit;
 use crate::mvcc::State;
-use crate::os::background;
 use crate::os::priority;
 use crate::threshold::Threshold;
 use std::collections::VecDeque;
@@ -90,11 +90,10 @@ impl Rewriter {
                 of_thread.rewrite(Goal::Worthwhile);
             }
         };
-        let thread = std::thread::Builder::new()
-            .name("kine-rewrite".into())
-            .spawn(run)
-            .expect("a thread can be started while the process starts");
-        Rewriter { asker: Asker(requests), shared, thread: Some(thread) }
+        let thread =
+            disk().has_threads().then(|| std::thread::Builder::new().name("kine-rewrite".into()).spawn(run));
+        let thread = thread.transpose().expect("a thread can be started while the process starts");
+        Rewriter { asker: Asker(requests), shared, thread }
     }
 
     pub fn asker(&self) -> Asker {
@@ -107,7 +106,10 @@ impl Rewriter {
     }
 
     pub fn ask(&self) {
-        self.asker.ask();
+        match self.thread {
+            Some(_) => self.asker.ask(),
+            None => self.shared.rewrite(Goal::Worthwhile),
+        }
     }
 
     /// Rewrites all complete files that have dead rows, on the calling thread. All writes wait meanwhile, and on a busy machine the thread
@@ -157,7 +159,7 @@ impl Shared {
             }
             // A reader that still has one frees it when it closes the file.
             for old in run.segments.into_iter().filter_map(Arc::into_inner) {
-                if let Err(error) = background::free(&old.file) {
+                if let Err(error) = old.file.free() {
                     tracing::debug!(file = %old.path.display(), %error, "the file is freed at once");
                 }
             }
@@ -263,7 +265,7 @@ impl Task {
         if self.fsync {
             // Makes the records durable that made the other rows dead.
             let newest = self.files.read().last().cloned();
-            newest.map_or(Ok(()), |newest| newest.file.sync_data())?;
+            newest.map_or(Ok(()), |newest| newest.file.sync())?;
         }
         let new = if kept.iter().all(Vec::is_empty) {
             None
@@ -271,7 +273,7 @@ impl Task {
             let written = self.write(run, &kept);
             if written.is_err() {
                 // The next start removes it otherwise.
-                std::fs::remove_file(temporary(&run.segments[0])).ok();
+                disk().remove_file(&temporary(&run.segments[0])).ok();
             }
             Some(Arc::new(written?))
         };
@@ -284,7 +286,7 @@ impl Task {
     /// In their order: a tombstone never goes before the older values of its key.
     fn remove_replaced(&mut self) -> io::Result<()> {
         while let Some(path) = self.replaced.front() {
-            match std::fs::remove_file(path) {
+            match disk().remove_file(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => self.sync_name(path)?,
             }
@@ -294,7 +296,7 @@ impl Task {
     }
 
     fn sync_name(&self, path: &Path) -> io::Result<()> {
-        if self.fsync { sync_directory(directory_of(path)) } else { Ok(()) }
+        if self.fsync { disk().sync_directory(directory_of(path)) } else { Ok(()) }
     }
 
     /// Writes the new file, and gives it the name of the first that it replaces.
@@ -311,7 +313,7 @@ impl Task {
         let replaces = run.segments[run.segments.len() - 1].header.sequence;
         // The place in the log comes from the last file.
         let mut new = filler.finish(Commit::default(), replaces, self.fsync)?;
-        std::fs::rename(&new.path, &first.path)?;
+        disk().rename(&new.path, &first.path)?;
         self.sync_name(&first.path)?;
         new.path.clone_from(&first.path);
         Ok(new)

@@ -3,6 +3,7 @@
 //! Invariants: rows are in the order of their locations. Bytes of a file never change once they were written; only the last file
 //! grows.
 
+use super::disk::{File, disk};
 use super::table::{ENTRY_BYTES, Entry, Table};
 use crate::backend::files::row_format::{self, Commit, HEADER_BYTES, Header, Record, TRAILER_BYTES, Trailer};
 use crate::backend::interface::ReadError;
@@ -10,10 +11,8 @@ use crate::batch::{Location, Record as StoreRecord, RowRef};
 use crate::invariant::enforce_in_tests;
 use crate::mvcc::image::ImageId;
 use crate::threshold::Threshold;
-use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,8 +36,7 @@ pub struct Segment {
 impl Segment {
     /// Makes a new file; its name is not durable yet.
     pub fn create(path: PathBuf, header: Header) -> io::Result<Segment> {
-        let file =
-            File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+        let file = disk().create(&path)?;
         Ok(Segment {
             header,
             path,
@@ -96,7 +94,7 @@ impl Segment {
         });
         self.file.write_all_at(&bytes, end)?;
         if fsync {
-            self.file.sync_data().map_err(io::Error::other)?;
+            self.file.sync().map_err(io::Error::other)?;
         }
         self.is_sealed.store(true, Ordering::Release);
         Ok(())
@@ -202,7 +200,7 @@ impl Segment {
 
 /// The table of a complete file; `None`: the file has none, or it does not verify.
 fn read_table(file: &File, seed: u32) -> io::Result<Option<(Table, Trailer)>> {
-    let length = file.metadata()?.len();
+    let length = file.length()?;
     let Some(trailer_at) = length.checked_sub(TRAILER_BYTES as u64) else { return Ok(None) };
     let mut bytes = vec![0; TRAILER_BYTES];
     file.read_exact_at(&mut bytes, trailer_at)?;

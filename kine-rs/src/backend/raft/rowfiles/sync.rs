@@ -4,19 +4,18 @@
 //! nothing before it can be missing. A failed sync stops the process. A table for which there is no space is written later; until then
 //! nothing after it counts as durable, and the log keeps it.
 
+use super::disk::{File, disk};
 use super::segment::Segment;
 use crate::backend::files::paths::directory_of;
 use crate::backend::files::row_format::Commit;
-use crate::os::background::write_out;
 use crate::os::fatal::stop_process;
 use raftstore::log::is_temporary;
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, channel, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -54,6 +53,8 @@ pub struct Syncer {
     /// `None` ends the thread.
     requests: Option<SyncSender<Request>>,
     thread: Option<JoinHandle<()>>,
+    /// Requests that wait for `wait`, on a disk without threads.
+    deferred: Mutex<Vec<Request>>,
 }
 
 impl Syncer {
@@ -61,21 +62,34 @@ impl Syncer {
     pub fn start(fsync: bool, sealed: impl Fn() + Send + 'static) -> Syncer {
         let (requests, asked) = sync_channel(REQUESTS_MAX);
         let progress = Arc::<Progress>::default();
+        if !disk().has_threads() {
+            return Syncer { progress, requests: None, thread: None, deferred: Mutex::default() };
+        }
         let told = progress.clone();
         let thread = std::thread::Builder::new()
             .name("kine-sync".into())
             .spawn(move || run(fsync, &asked, &told, &sealed))
             .expect("a thread can be started while the process starts");
-        Syncer { progress, requests: Some(requests), thread: Some(thread) }
+        Syncer { progress, requests: Some(requests), thread: Some(thread), deferred: Mutex::default() }
     }
 
     pub fn ask(&self, request: Request) {
-        let requests = self.requests.as_ref().expect("open until dropped");
-        requests.send(request).expect("the thread ends after its channel");
+        match &self.requests {
+            Some(requests) => requests.send(request).expect("the thread ends after its channel"),
+            None => self.deferred.lock().expect("there is one writer").push(request),
+        }
     }
 
     /// Waits until everything that was asked for is done.
     pub fn wait(&self) {
+        if self.thread.is_none() {
+            let (requests, asked) = channel();
+            for request in self.deferred.lock().expect("there is one writer").drain(..) {
+                requests.send(request).expect("the receiver is here");
+            }
+            drop(requests);
+            return run(true, &asked, &self.progress, &|| ());
+        }
         let (done, is_done) = sync_channel(1);
         self.ask(Request::Wait(done));
         is_done.recv().expect("the thread answers before it ends");
@@ -92,7 +106,7 @@ impl Drop for Syncer {
 }
 
 fn run(fsync: bool, asked: &Receiver<Request>, progress: &Progress, sealed: &dyn Fn()) {
-    let mut disk = Disk { fsync, written: (0, 0), names: None };
+    let mut files = Syncing { fsync, written: (0, 0), names: None };
     let mut waiting = VecDeque::new();
     loop {
         match asked.recv_timeout(if waiting.is_empty() { Duration::MAX } else { RETRY_AFTER }) {
@@ -117,7 +131,7 @@ fn run(fsync: bool, asked: &Receiver<Request>, progress: &Progress, sealed: &dyn
                     waiting.extend(asked.recv_timeout(PAUSE));
                 }
             };
-            match disk.make_durable(segment, is_new, seals.then_some(commit), pause) {
+            match files.make_durable(segment, is_new, seals.then_some(commit), pause) {
                 Ok(()) => {}
                 Err(error) if is_temporary(&error) => {
                     tracing::warn!(file = %segment.path.display(), %error, "cannot complete a row file yet; trying again");
@@ -149,7 +163,7 @@ fn answer_waiters(waiting: &mut VecDeque<Request>) {
     });
 }
 
-struct Disk {
+struct Syncing {
     fsync: bool,
     /// Sequence number of the last file, and the offset up to which it was written out.
     written: (u64, u64),
@@ -157,7 +171,7 @@ struct Disk {
     names: Option<File>,
 }
 
-impl Disk {
+impl Syncing {
     /// Makes a file durable, and then its table if it is complete. Only an error of writing the table can be temporary.
     fn make_durable(
         &mut self,
@@ -186,16 +200,16 @@ impl Disk {
     fn sync_names(&mut self, segment: &Segment) -> io::Result<()> {
         let names = match &mut self.names {
             Some(names) => names,
-            none => none.insert(File::open(directory_of(&segment.path))?),
+            none => none.insert(disk().open_directory(directory_of(&segment.path))?),
         };
-        names.sync_all().map_err(io::Error::other)
+        names.sync().map_err(io::Error::other)
     }
 }
 
 fn sync(segment: &Segment, new: Range<u64>, mut pause: impl FnMut()) -> io::Result<()> {
     for begin in new.clone().step_by(PART_BYTES as usize) {
-        write_out(&segment.file, begin, PART_BYTES.min(new.end - begin))?;
+        segment.file.write_out(begin, PART_BYTES.min(new.end - begin))?;
         pause();
     }
-    segment.file.sync_data()
+    segment.file.sync()
 }

@@ -6,6 +6,7 @@
 #[cfg(test)]
 mod tests;
 
+use super::disk::disk;
 use super::files::RowFiles;
 use super::rewrite::Rewriter;
 use super::segment::{Segment, begin, name};
@@ -14,15 +15,13 @@ use super::{FILE_BYTES, Options};
 use crate::backend::files::lock::LockFile;
 use crate::backend::files::row_format::{self, Applied, Commit, Header};
 use crate::backend::interface::{CommitError, ReadError, RowReader, Rows, Size};
-use crate::batch::{Batch, Location, Record, Version};
+use crate::batch::{Batch, Bucket, Location, Record, StoredRecord, Version};
 use crate::mvcc::State;
 use crate::mvcc::image::ImageId;
 use crate::threshold::Threshold;
 use bytes::Bytes;
 use raftstore::log::is_temporary;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -34,6 +33,9 @@ const BUFFER_BYTES_KEPT: usize = 1 << 20;
 const PROBE_BYTES: usize = 64 << 10;
 /// Growth of the last file after which it is tried again to begin the next one.
 const OVERRUN_BYTES: u64 = 1 << 20;
+
+/// Name of a record of these files: the index of an entry, 8 bytes, and the checksum of the link after it, 4 bytes; both big endian.
+pub const CHECKSUM: &[u8] = b"link";
 
 pub struct RowWriter {
     options: Options,
@@ -112,7 +114,13 @@ impl RowWriter {
     }
 
     /// Stores batches that are final in the log. A power cut may take them away again until `synced` has reached them.
-    pub fn store(&mut self, batches: &[Arc<Batch>], applied: Applied) -> Result<(), CommitError> {
+    /// `checksum` is that of the link after the last one.
+    pub fn store(
+        &mut self,
+        batches: &[Arc<Batch>],
+        applied: Applied,
+        checksum: Option<u32>,
+    ) -> Result<(), CommitError> {
         self.buffer.clear();
         let (mut rows, mut next_location) = (Vec::new(), self.commit.next_location);
         for batch in batches {
@@ -126,12 +134,22 @@ impl RowWriter {
                 row_format::put_stored(&mut self.buffer, self.current.seed, &record.to_stored());
             }
         }
+        if let Some(checksum) = checksum {
+            let value = Some([&applied.index.to_be_bytes()[..], &checksum.to_be_bytes()].concat());
+            let record = StoredRecord { bucket: Bucket::Meta as i64, key: CHECKSUM.to_vec(), value };
+            row_format::put_stored(&mut self.buffer, self.current.seed, &record);
+        }
         self.append(&rows, Commit { applied, next_location })
     }
 
     /// The last place in the log whose effects survive a power cut.
     pub fn synced(&self) -> u64 {
         self.syncer.progress.applied.load(Ordering::Acquire)
+    }
+
+    /// Waits for the syncs that were asked for.
+    pub fn wait_for_syncs(&self) {
+        self.syncer.wait();
     }
 
     /// Writes the buffer, which has `rows`, and a commit behind it.
@@ -171,7 +189,7 @@ impl RowWriter {
             // The last file can grow until there is space, or a free descriptor.
             Err(error) if is_temporary(&error) => {
                 // It may not exist. The next attempt or the next start replaces it otherwise.
-                std::fs::remove_file(self.options.dir.join(name(header.sequence))).ok();
+                disk().remove_file(&self.options.dir.join(name(header.sequence))).ok();
                 self.complete_at = self.offset + OVERRUN_BYTES;
                 return Ok(());
             }
@@ -221,7 +239,7 @@ impl Rows for RowWriter {
     }
 
     fn defragment(&mut self) -> Result<(), CommitError> {
-        self.syncer.wait();
+        self.wait_for_syncs();
         self.rewriter.rewrite_all();
         Ok(())
     }
@@ -229,12 +247,12 @@ impl Rows for RowWriter {
     fn probe_space(&mut self) -> Result<(), CommitError> {
         let path = self.options.dir.join("probe");
         let probe = || {
-            let file = File::create(&path)?;
+            let file = disk().create(&path)?;
             file.write_all_at(&[0; PROBE_BYTES], 0)?;
-            file.sync_all()
+            file.sync()
         };
         let result = probe();
-        match std::fs::remove_file(&path) {
+        match disk().remove_file(&path) {
             // Without space there may be no file.
             Err(error) if result.is_ok() => Err(failed(error)),
             _ => result.map_err(failed),

@@ -3,7 +3,7 @@
 use super::first_start::FirstStart;
 use super::listeners::MADE_FOR_PEERS;
 use super::{Flags, VerifyError};
-use crate::backend::RaftOptions;
+use crate::backend::{RaftOptions, Suggestions};
 use crate::config::Tls;
 use raftstore::{Address, AllowedNames, TlsFiles};
 use std::path::{Path, PathBuf};
@@ -67,7 +67,16 @@ pub fn options(
         }
         _ => return Err(VerifyError::NoPeerCertificate(flags.0.text("listen-peer-urls").to_owned())),
     };
+    // A member that has moved names its new address by these flags, and the others' if they have moved, too.
+    let advertised = flags.list("initial-advertise-peer-urls").into_iter().next();
+    let suggestions = Suggestions::default();
+    let members = flags.list("initial-cluster");
+    let members = members.iter().filter_map(|member| member.split_once('='));
+    suggestions
+        .replace(members.map(|(name, url)| (Some(name.trim().to_owned()), url.trim().to_owned())).collect());
     Ok(RaftOptions {
+        advertised: advertised.filter(|_| flags.0.is_given("initial-advertise-peer-urls")),
+        suggestions,
         fsync: !flags.bool("unsafe-no-fsync"),
         force_new_cluster: flags.bool("force-new-cluster"),
         listen,

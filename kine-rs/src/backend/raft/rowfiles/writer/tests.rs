@@ -124,7 +124,7 @@ impl Store {
         let Opened { writer, state, .. } = self.opened.as_mut().unwrap();
         writer.rotate(|| state.records()).unwrap();
         let (applied, start) = (Applied { index: state.index + 1, term: 1 }, writer.offset);
-        writer.store(std::slice::from_ref(&batch), applied).unwrap();
+        writer.store(std::slice::from_ref(&batch), applied, None).unwrap();
         state.absorb(&batch);
         state.index += 1;
         self.places.truncate(state.index as usize - 1);
@@ -142,7 +142,7 @@ impl Store {
     }
 
     fn take_image(&mut self) {
-        let Opened { writer, state, images } = self.opened.as_mut().unwrap();
+        let Opened { writer, state, images, .. } = self.opened.as_mut().unwrap();
         let image = images.store.write(state, &Default::default()).unwrap();
         writer.name_image(image).unwrap();
         images.store.adopt().unwrap();
@@ -163,7 +163,7 @@ impl Store {
             for (later, _) in self.places[kept as usize..].iter().filter(|(later, _)| later > next) {
                 std::fs::remove_file(later).ok();
             }
-            let torn = File::options().write(true).open(next).unwrap();
+            let torn = std::fs::File::options().write(true).open(next).unwrap();
             torn.set_len(self.random.random_range(place.clone())).unwrap();
         }
         if self.random.random_bool(0.3) {

@@ -1,0 +1,104 @@
+//! Shows the log whether the driver works, so that a leader whose driver hangs yields.
+//!
+//! The driver works if it takes turns. During one long turn it works while it uses the processor: deleting a million keys takes seconds, and
+//! would take as long on the next leader.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+/// Longest turn that counts as work.
+const TURN_MAX: Duration = Duration::from_secs(60);
+/// Questions without a sign of the driver after which it is woken, in case it is only idle.
+const QUIET_QUESTIONS: u32 = 3;
+
+#[derive(Default)]
+pub struct Pulse {
+    turns: AtomicU64,
+    /// Clock of the driver's processor time. It is set at the first turn.
+    clock: OnceLock<Option<libc::clockid_t>>,
+    is_away: AtomicBool,
+    seen: Mutex<Option<Seen>>,
+}
+
+struct Seen {
+    turns: u64,
+    turned_at: Instant,
+    processor_time: Option<Duration>,
+    quiet_questions: u32,
+}
+
+impl Pulse {
+    /// Called by the driver at each turn.
+    pub fn turn(&self) {
+        self.clock.get_or_init(clock_of_this_thread);
+        self.turns.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Runs upkeep that keeps the driver from its commands, and that another leader would not have to do.
+    pub fn away<T>(&self, upkeep: impl FnOnce() -> T) -> T {
+        self.is_away.store(true, Ordering::Relaxed);
+        let result = upkeep();
+        self.is_away.store(false, Ordering::Relaxed);
+        result
+    }
+
+    /// False if the driver has not worked since the last call, although `wake` was called before.
+    pub fn works(&self, wake: impl FnOnce()) -> bool {
+        let Some(clock) = self.clock.get() else { return true };
+        let (turns, now) = (self.turns.load(Ordering::Relaxed), Instant::now());
+        let mut seen = self.seen.lock().expect("no holder of the pulse panics");
+        let seen =
+            seen.get_or_insert(Seen { turns, turned_at: now, processor_time: None, quiet_questions: 0 });
+        let mut works = std::mem::replace(&mut seen.turns, turns) != turns;
+        if works {
+            (seen.turned_at, seen.processor_time) = (now, None);
+        } else if now < seen.turned_at + TURN_MAX && !self.is_away.load(Ordering::Relaxed) {
+            let before = std::mem::replace(&mut seen.processor_time, clock.and_then(processor_time));
+            works = before.is_some() && before != seen.processor_time;
+        }
+        seen.quiet_questions = if works { 0 } else { seen.quiet_questions.saturating_add(1) };
+        if seen.quiet_questions == QUIET_QUESTIONS {
+            wake();
+        }
+        seen.quiet_questions <= QUIET_QUESTIONS
+    }
+}
+
+fn clock_of_this_thread() -> Option<libc::clockid_t> {
+    let mut clock = 0;
+    // SAFETY: the thread is the calling one, and the pointer is to a local variable.
+    (unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut clock) } == 0).then_some(clock)
+}
+
+/// `None`: the thread has ended.
+fn processor_time(clock: libc::clockid_t) -> Option<Duration> {
+    // SAFETY: zero is a value of each field.
+    let mut time: libc::timespec = unsafe { std::mem::zeroed() };
+    // SAFETY: the pointer is to a local variable, and the kernel refuses a clock that does not exist.
+    let status = unsafe { libc::clock_gettime(clock, &raw mut time) };
+    (status == 0).then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_driver_works_while_it_turns_or_computes_and_not_while_it_waits() {
+        let pulse = Pulse::default();
+        let stands_still = || (0..2 * QUIET_QUESTIONS).map(|_| pulse.works(|| ())).last() == Some(false);
+        pulse.turn();
+        // This thread computes.
+        assert!(!stands_still());
+        assert!(pulse.away(stands_still));
+        std::thread::scope(|scope| {
+            let asker = scope.spawn(|| while !stands_still() {});
+            asker.join().unwrap();
+        });
+        let mut wakes = 0;
+        pulse.turn();
+        assert!(pulse.away(|| (0..=QUIET_QUESTIONS).all(|_| pulse.works(|| wakes += 1))));
+        assert_eq!(wakes, 1);
+    }
+}

@@ -1,0 +1,34 @@
+//! Members that are started again at other addresses.
+
+use crate::{keys, pairs, put};
+use testkit::group::Group;
+use testkit::ports::free_port;
+
+#[tokio::test]
+async fn members_that_have_moved_find_each_other() {
+    let mut group = Group::start(3).await;
+    // Only the member that moves knows of it.
+    group.stop(2).await;
+    group.ports[2].1 = free_port().unwrap();
+    group.start_again(2);
+    put(&group, 2, "one", "moved").await;
+
+    // All move, and only the first is told where the others are.
+    let before = group.ports.clone();
+    for member in 0..3 {
+        group.stop(member).await;
+        group.ports[member].1 = free_port().unwrap();
+    }
+    group.start_again(0);
+    let after = group.ports.clone();
+    for member in 1..3 {
+        group.ports.clone_from(&before);
+        group.ports[member] = after[member];
+        group.start_again(member);
+    }
+    group.ports = after;
+    group.ready(1).await;
+    group.let_lead(1).await;
+    put(&group, 1, "all", "moved").await;
+    assert_eq!(keys(&group, 2).await, pairs([("all", "moved"), ("one", "moved")]));
+}
