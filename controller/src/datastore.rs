@@ -8,6 +8,7 @@
 pub mod existing;
 pub mod gateway;
 pub mod members;
+pub mod reconnect;
 mod shared_database;
 #[cfg(test)]
 pub mod tests;
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 use kine_rs::backend::{
     self, DataDirState, Endpoint, RaftMember, RaftOptions, RaftStart, Removal, SqlHealth, SqlHealthReport,
-    SqlOptions, TlsFiles,
+    SqlOptions, Suggestions, TlsFiles,
 };
 use kine_rs::config::{Config, Listen};
 use kine_rs::embed;
@@ -60,6 +61,7 @@ pub struct Datastore {
     /// `None`: the datastore is an external etcd.
     running: Option<embed::Datastore>,
     removal: Removal,
+    suggestions: Suggestions,
 }
 
 /// Earlier name of [`StartOptions`].
@@ -138,7 +140,11 @@ impl Datastore {
             }
             config::Datastore::ExternalEtcd(external) => {
                 check_files(external, &paths.data_dir)?;
-                return Ok(Datastore { running: None, removal: Removal::default() });
+                return Ok(Datastore {
+                    running: None,
+                    removal: Removal::default(),
+                    suggestions: Suggestions::default(),
+                });
             }
         };
         let client = accounts.owner(Account::KubeApiserver);
@@ -151,12 +157,17 @@ impl Datastore {
         }
         let is_forced = must_force(datastore, paths, place.as_ref())?;
         let socket = paths.datastore_socket();
-        let removal = Removal::default();
+        let (removal, suggestions) = (Removal::default(), Suggestions::default());
         let endpoint = match datastore {
             config::Datastore::Raft { peer_address, .. } => {
                 let member = member(paths, peer_address, place)?;
-                let removal = Some(removal.clone());
-                Endpoint::Raft(Box::new(RaftOptions { force_new_cluster: is_forced, removal, ..member }))
+                let (removal, suggestions) = (Some(removal.clone()), suggestions.clone());
+                Endpoint::Raft(Box::new(RaftOptions {
+                    force_new_cluster: is_forced,
+                    removal,
+                    suggestions,
+                    ..member
+                }))
             }
             config::Datastore::Postgres(address) | config::Datastore::Mysql(address) => {
                 Endpoint::Sql(SqlOptions { address: address.clone(), health })
@@ -184,12 +195,17 @@ impl Datastore {
                 return Err(DatastoreError::NotSingle(others));
             }
         }
-        Ok(Datastore { running: Some(running), removal })
+        Ok(Datastore { running: Some(running), removal, suggestions })
     }
 
     /// Tells when the other controllers have removed this one from the datastore.
     pub fn removal(&self) -> Removal {
         self.removal.clone()
+    }
+
+    /// Where a member looks for the others, see [`reconnect`].
+    pub fn suggestions(&self) -> Suggestions {
+        self.suggestions.clone()
     }
 
     /// Completes when the datastore has ended: by itself, or because `stop` was sent the time that requests under way may take.
@@ -258,7 +274,8 @@ fn member(paths: &Paths, peer_address: &str, place: Option<Place>) -> Result<Raf
         names: Default::default(),
     };
     Ok(RaftOptions {
-        listen: vec![peer_url],
+        listen: vec![peer_url.clone()],
+        advertised: Some(peer_url),
         tls: Some(tls),
         ..RaftOptions::new(&paths.database(), &log_dir(paths), start)
     })

@@ -22,6 +22,8 @@ use crate::datastore::{self, Standing};
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(5);
 /// Time for this controller to notice that it was removed.
 const LEFT_WITHIN: Duration = Duration::from_secs(5);
+/// Time for the controllers to find each other and elect a leader.
+const RECONNECTED_WITHIN: Duration = Duration::from_secs(60);
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 
 /// Shown by `k0s etcd --help`.
@@ -55,6 +57,12 @@ enum EtcdCommand {
         /// Peer address of the controller to remove [default: this controller's]
         #[arg(long, value_name = "ADDRESS")]
         peer_address: Option<String>,
+    },
+    /// Find the other controllers after all of them have got new addresses; run it on one controller
+    Reconnect {
+        /// New peer addresses of the other controllers
+        #[arg(required = true, value_name = "ADDRESS", value_parser = host)]
+        addresses: Vec<String>,
     },
     /// Show the state of this controller's member of the datastore
     Status {
@@ -149,6 +157,7 @@ impl Etcd {
                     let address = peer_address.unwrap_or(own_address);
                     leave(&members, &address, &datastore, &located.paths).await
                 }
+                EtcdCommand::Reconnect { addresses } => reconnect(&members, &addresses, &located.paths).await,
                 EtcdCommand::Status { output } => status(&members, output).await,
                 EtcdCommand::Health => health(&members).await,
                 EtcdCommand::Maintenance(command) => command.run(&located.paths.datastore_socket()).await,
@@ -256,6 +265,33 @@ async fn leave(members: &Members, address: &str, datastore: &Datastore, paths: &
     }
     tracing::info!("removed member {:x}", member.id);
     eprintln!("{} has left the datastore", if member.name.is_empty() { address } else { &member.name });
+    Ok(())
+}
+
+/// An IP address or a DNS name.
+fn host(text: &str) -> Result<String, &'static str> {
+    let is_name = !text.is_empty()
+        && text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-.".contains(letter));
+    let is_host = is_name || text.parse::<std::net::IpAddr>().is_ok();
+    is_host.then(|| text.to_owned()).ok_or("give an IP address or a DNS name, without a scheme or a port")
+}
+
+async fn reconnect(members: &Members, addresses: &[String], paths: &Paths) -> anyhow::Result<()> {
+    // The controller must run.
+    members.status().await?;
+    let urls: Vec<String> = addresses.iter().map(|address| config::peer_url(address)).collect();
+    datastore::reconnect::suggest(paths, &urls)?;
+    let has_quorum = async {
+        while members.list().await.is_err() {
+            tokio::time::sleep(ASK_AGAIN).await;
+        }
+    };
+    tokio::time::timeout(RECONNECTED_WITHIN, has_quorum).await.ok().with_context(|| {
+        format!("no quorum yet: check that the other controllers run and can be reached at {}. This one keeps trying", urls.join(", "))
+    })?;
+    eprintln!(
+        "the datastore has a quorum; each controller now records its new address (`k0s etcd member-list`)"
+    );
     Ok(())
 }
 

@@ -5,7 +5,7 @@
 //! join API and `k0s etcd`.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -17,6 +17,8 @@ use worker::status::client::{self, AskError};
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Time without a leader after which waiting is logged.
 const LOGGED_AFTER: Duration = Duration::from_secs(5);
+/// Time for another member to give up the address that this one has now.
+const ADDRESS_FREED_WITHIN: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone)]
 pub struct Members {
@@ -88,7 +90,7 @@ pub struct MemberProgress {
     pub id: u64,
     /// The last entry that the member has on disk.
     pub matched: u64,
-    /// The leader has heard from it lately.
+    /// It takes part in writes.
     pub active: bool,
 }
 
@@ -221,18 +223,26 @@ impl Members {
     /// Waits until this member votes and the group has a leader. A member that has just joined is promoted when it has caught up.
     /// Its address is corrected if it has changed since the last start.
     pub async fn wait_until_voter(&self, peer_url: &str) {
-        let begun = tokio::time::Instant::now();
+        let begun = Instant::now();
         let mut is_logged = false;
-        while let Err(error) = self.become_voter(peer_url).await {
+        let mut taken_since = None;
+        while let Err(error) = self.become_voter(peer_url, &mut taken_since).await {
             if !is_logged && begun.elapsed() >= LOGGED_AFTER {
-                tracing::warn!("waiting for the other members of the datastore: {error}");
+                tracing::warn!(
+                    "waiting for the other members of the datastore: {error}. If all controllers have new addresses, name those of the \
+                     others: `k0s etcd reconnect ADDRESS...`"
+                );
                 is_logged = true;
             }
             tokio::time::sleep(ASK_AGAIN).await;
         }
     }
 
-    async fn become_voter(&self, peer_url: &str) -> Result<(), MembersError> {
+    async fn become_voter(
+        &self,
+        peer_url: &str,
+        taken_since: &mut Option<Instant>,
+    ) -> Result<(), MembersError> {
         let id = self.status().await?.member_id();
         let group = self.list().await?;
         let own = group.member(id).ok_or_else(|| MembersError::Refused("member not found".to_owned()))?;
@@ -240,12 +250,30 @@ impl Members {
             self.change("cluster/member/promote", json!({"ID": own.id.to_string()})).await?;
             tracing::info!("this controller's member of the datastore has caught up and is now a voter");
         }
-        if own.peer_urls != [peer_url] {
-            tracing::info!("the other controllers reach this one at {peer_url} from now on");
-            let update = json!({"ID": own.id.to_string(), "peerURLs": [peer_url]});
-            self.change("cluster/member/update", update).await?;
+        if own.peer_urls == [peer_url] {
+            return Ok(());
         }
+        let Some(other) = group.at(peer_url).filter(|other| other.id != id) else {
+            tracing::info!("the other controllers reach this one at {peer_url} from now on");
+            return self.readdress(id, peer_url).await;
+        };
+        // Two controllers may have swapped their addresses, so this one frees its old one. The others know the new one from its connections.
+        let unlisted = format!("https://member-{id:x}.invalid:2380");
+        if own.peer_urls != [unlisted.as_str()] {
+            self.readdress(id, &unlisted).await?;
+        }
+        let taken = format!("{peer_url} is still listed as the address of {}", other.name);
+        if taken_since.get_or_insert_with(Instant::now).elapsed() < ADDRESS_FREED_WITHIN {
+            return Err(MembersError::Refused(taken));
+        }
+        tracing::warn!(
+            "{taken}: start that controller or remove it (`k0s etcd leave --peer-address`), then restart this one"
+        );
         Ok(())
+    }
+
+    async fn readdress(&self, id: u64, peer_url: &str) -> Result<(), MembersError> {
+        self.change("cluster/member/update", json!({"ID": id.to_string(), "peerURLs": [peer_url]})).await
     }
 
     async fn change(&self, path: &str, document: serde_json::Value) -> Result<(), MembersError> {

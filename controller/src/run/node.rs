@@ -105,7 +105,7 @@ impl Node {
             serving_nice: options.datastore_nice,
         };
         let datastore = Datastore::start(&options.datastore, start_options).await?;
-        let removal = datastore.removal();
+        let (removal, suggestions) = (datastore.removal(), datastore.suggestions());
         let (stop, stopped) = oneshot::channel();
         self.stop_datastore = Some(stop);
         self.tasks.spawn(DATASTORE, datastore.run(stopped));
@@ -128,7 +128,11 @@ impl Node {
         let components = async {
             if let config::Datastore::Raft { peer_address, .. } = &options.datastore {
                 let members = Members::of(&options.paths.datastore_socket());
-                members.wait_until_voter(&config::peer_url(peer_address)).await;
+                let peer_url = config::peer_url(peer_address);
+                tokio::select! {
+                    () = members.wait_until_voter(&peer_url) => {}
+                    never = datastore::reconnect::pass_on(&options.paths, &suggestions) => match never {},
+                }
             }
             datastore::existing::remember(&options.datastore, &options.paths)?;
             components::run(group, cluster, options, prepared).await

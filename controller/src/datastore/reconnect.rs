@@ -1,0 +1,37 @@
+//! New addresses of other controllers, on their way from `k0s etcd reconnect` to a controller that waits for a quorum.
+//!
+//! A controller that has moved tells the others itself. That fails only if none of them is where it was. The addresses pass through a file in the
+//! run directory, which only root can write.
+
+use std::convert::Infallible;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kine_rs::backend::Suggestions;
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
+
+const READ_EVERY: Duration = Duration::from_millis(500);
+
+fn file(paths: &Paths) -> PathBuf {
+    paths.run_dir.join("peer-urls")
+}
+
+/// Names the peer URLs at which the running controller is to look for the others.
+pub fn suggest(paths: &Paths, peer_urls: &[String]) -> Result<(), FileError> {
+    files::replace(&file(paths), peer_urls.join("\n").as_bytes(), Access::new(super::FILE_MODE))
+}
+
+/// Hands suggested addresses to the datastore.
+pub async fn pass_on(paths: &Paths, suggestions: &Suggestions) -> Infallible {
+    let mut passed = String::new();
+    loop {
+        if let Some(urls) = fs::read_to_string(file(paths)).ok().filter(|urls| *urls != passed) {
+            tracing::info!("looking for the other controllers at {}", urls.replace('\n', ", "));
+            suggestions.replace(urls.lines().map(|url| (None, url.to_owned())).collect());
+            passed = urls;
+        }
+        tokio::time::sleep(READ_EVERY).await;
+    }
+}
