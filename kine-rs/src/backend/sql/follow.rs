@@ -175,7 +175,7 @@ impl ReadOrder for Shared {
 /// Looks at the order until the store is closed.
 pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
     let mut connection = None;
-    let (mut answered, mut pause, mut has_failed) = (0, LOOK_RARELY, false);
+    let (mut answered, mut pause, mut failures) = (0, LOOK_RARELY, 0);
     let has_notifications = Arc::new(AtomicBool::new(false));
     if address.has_notifications() {
         tokio::spawn(listen(address.clone(), shared.clone(), has_notifications.clone()));
@@ -192,7 +192,7 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
         match newest(&address, &shared, &mut connection).await {
             Ok(seq) => {
                 shared.health.answered();
-                has_failed = false;
+                shared.disturbances.failed(std::mem::take(&mut failures));
                 let is_alone = shared.peers.load(Ordering::Relaxed) == 0;
                 let is_told = is_alone || has_notifications.load(Ordering::Relaxed);
                 let longest = if is_told { LOOK_RARELY } else { LOOK_OFTEN };
@@ -204,10 +204,8 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
             }
             Err(error) => {
                 shared.health.failed(&error);
-                // One failure may be no more than an idle session that the server has ended.
-                if std::mem::replace(&mut has_failed, true) {
-                    shared.disturbances.note();
-                }
+                failures += 1;
+                shared.disturbances.failed(failures);
                 tracing::debug!(%error, "the order of batches cannot be read");
                 connection = None;
                 tokio::time::sleep(RETRY_AFTER).await;

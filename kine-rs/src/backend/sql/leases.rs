@@ -88,23 +88,25 @@ async fn run(address: Arc<Address>, shared: Arc<Shared>, mut requests: mpsc::Rec
     let mut waiting = Vec::new();
     while requests.recv_many(&mut waiting, REQUESTS_MAX).await > 0 {
         let questions: Vec<Question> = waiting.iter().map(|request| request.question).collect();
-        let (started, mut is_first) = (Instant::now(), true);
+        let (started, mut failures) = (Instant::now(), 0);
         let left = loop {
+            shared.disturbances.failed(failures);
             match ask(&address, &shared, &mut idle, &questions).await {
                 Ok(left) => break Some(left),
                 Err(error) => {
                     tracing::debug!(%error, "leases cannot be renewed");
-                    if !std::mem::take(&mut is_first) {
-                        shared.disturbances.note();
-                        if started.elapsed() >= REQUEST_TIMEOUT {
-                            break None;
-                        }
+                    failures += 1;
+                    if failures > 1 && started.elapsed() >= REQUEST_TIMEOUT {
+                        break None;
                     }
                     tokio::time::sleep(RETRY_AFTER).await;
                 }
             }
         };
-        shared.disturbances.waited(started);
+        // The end of very many leases is slow too, and must not delay the next ones.
+        if questions.iter().any(|question| matches!(question, Question::Renew { .. })) {
+            shared.disturbances.waited(started);
+        }
         for Request { question, answer } in waiting.drain(..) {
             if let Some(left) = &left {
                 // Nobody waits for it any more.

@@ -247,13 +247,15 @@ async fn lock_tables(connection: &mut Connection, address: &Address) -> Result<O
         ]
     };
     let tables = words.iter().fold(TABLES.to_owned(), |text, (word, with)| text.replace(word, with));
-    let lock = if is_postgres {
-        "START TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(1802071653)"
-    } else {
-        "SELECT GET_LOCK('kine_tables', 3600)"
-    };
-    let run = connection.run(format!("{lock}; {tables}"));
-    run.await.map_err(|error| address.failure(error))?;
+    let failed = |error| address.failure(error);
+    if is_postgres {
+        let lock =
+            "START TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(1802071653)";
+        connection.run(lock.to_owned()).await.map_err(failed)?;
+    } else if connection.count("SELECT GET_LOCK('kine_tables', 3600) <=> 1").await.map_err(failed)? == 0 {
+        return Err(Failure::timed_out(address));
+    }
+    connection.run(tables).await.map_err(failed)?;
     let format = quick(address, connection.numbers("SELECT format FROM kine_head WHERE id = 1", &[])).await?;
     Ok(format.map(|[format]| format))
 }

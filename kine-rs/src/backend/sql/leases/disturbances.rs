@@ -24,6 +24,13 @@ impl Disturbances {
         self.observed().last = Some(Instant::now());
     }
 
+    /// Notes so many failures in a row. A single one may be no more than an idle session that the server has ended.
+    pub fn failed(&self, failures: u64) {
+        if failures > 1 {
+            self.note();
+        }
+    }
+
     /// Notes the end of a wait for the database that began at `sent`.
     pub fn waited(&self, sent: Instant) {
         if sent.elapsed() > TOLERATED {
