@@ -1,5 +1,6 @@
 //! Everything that a port for clients serves besides gRPC, and how it identifies its callers.
 
+mod authority;
 mod forwarding;
 mod gateway;
 mod logins;

@@ -10,6 +10,7 @@ use crate::api::slow::SlowLog;
 use crate::api::watch::WatchServer;
 use crate::api::{Api, Authority};
 use crate::metrics::grpc::{Call, OfVersion};
+use crate::server::http2::authority::is_masked;
 use crate::store::budget::UNCOUNTED_BYTES_MAX;
 use ::http::{HeaderValue, Request, Response, header::CONTENT_TYPE};
 use prometheus::IntCounter;
@@ -121,7 +122,7 @@ impl Services {
             "etcdserverpb.Maintenance" => answer(self.maintenance.clone().call(request), attached),
             "etcdserverpb.Cluster" => {
                 let mut request = request;
-                if let Some(authority) = request.uri().authority() {
+                if let Some(authority) = request.uri().authority().filter(|authority| !is_masked(authority)) {
                     let scheme = if self.client.secure { "https" } else { "http" };
                     let authority = Authority(format!("{scheme}://{authority}"));
                     request.extensions_mut().insert(authority);

@@ -3,7 +3,9 @@
 //! Looks at nine bytes of each frame and steps over the rest, without copying or keeping any of it. Knows nothing of what
 //! frames mean: `pings` does.
 
-const HEAD_BYTES: usize = 9;
+/// First bytes of a client.
+pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub const HEAD_BYTES: usize = 9;
 pub const DATA: u8 = 0;
 pub const HEADERS: u8 = 1;
 pub const PING: u8 = 6;

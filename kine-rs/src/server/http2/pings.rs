@@ -10,7 +10,7 @@
 //! follows the GOAWAY, and throws away what the client still sends: closing at once would reset the connection, and the client would not
 //! get to read why.
 
-use super::frames::{ACK, DATA, Frames, HEADERS, Head, PING};
+use super::frames::{ACK, DATA, Frames, HEADERS, Head, PING, PREFACE};
 use crate::server::grpc::requests::Connection;
 use std::io;
 use std::pin::Pin;
@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Strikes that are forgiven.
 const STRIKES_MAX: u32 = 2;
 /// The least time between two pings while no request is under way: gRPC's default.

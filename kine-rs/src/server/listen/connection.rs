@@ -9,6 +9,7 @@ use crate::config::Connections;
 use crate::server::grpc::requests;
 use crate::server::grpc::router::Router;
 use crate::server::grpc::services::Client;
+use crate::server::http2::authority::AnyAuthority;
 use crate::server::http2::coalesce;
 use crate::server::http2::pings::Policed;
 use crate::server::http2::stalls::{Draining, Tasks};
@@ -126,6 +127,7 @@ impl ConnectionServer {
         let options = self.options;
         let stream = Draining::new(stream, client.connection.clone(), options.stall_max);
         let stream = Policed::new(stream, client.connection.clone(), self.ping_interval_min(client.secure));
+        let stream = AnyAuthority::new(stream);
         let mut builder = Builder::new(Tasks { stall_max: options.stall_max });
         builder
             .http2()
