@@ -236,6 +236,21 @@ fn a_store_keeps_its_ids_term_and_index_when_it_becomes_a_member() {
 }
 
 #[test]
+fn a_conversion_keeps_the_table_of_a_go_kine_and_replaces_no_earlier_copy() {
+    let machine = Machine::new();
+    fs::write(machine.file("state.db"), decompressed("../go-kine/0.16.4.db.gz")).unwrap();
+    fs::write(machine.file("state.db-wal"), decompressed("../go-kine/0.16.4.db-wal.gz")).unwrap();
+    fs::write(machine.file("state.db.moved"), "an earlier copy").unwrap();
+    let [read, ..] = machine.served(&[]);
+    let kept = rusqlite::Connection::open(machine.file("state.db.moved.2")).unwrap();
+    let last: u64 = kept
+        .query_row("SELECT max(id) FROM kine_before_takeover", [], |row| row.get::<_, i64>(0))
+        .unwrap() as u64;
+    assert_eq!(number(&read["header"]["revision"]), last);
+    assert_eq!(fs::read(machine.file("state.db.moved")).unwrap(), b"an earlier copy");
+}
+
+#[test]
 fn a_conversion_that_fails_leaves_the_database_as_it_was() {
     let machine = Machine::new();
     machine.put_earlier_database();
