@@ -339,10 +339,21 @@ async fn status(members: &Members, output: Document) -> anyhow::Result<()> {
 }
 
 async fn health(members: &Members) -> anyhow::Result<()> {
-    let group = members
-        .list()
-        .await
-        .context("the datastore cannot be written: most of its members are unreachable")?;
+    let group = match members.list().await {
+        Ok(group) => group,
+        Err(error) => {
+            let known = members.known().await?.members;
+            let known: Vec<_> = known
+                .iter()
+                .map(|member| format!("{} ({})", member.name, member.peer_urls.join(",")))
+                .collect();
+            let text = format!(
+                "the datastore cannot be written: most of its members are unreachable. They are {}",
+                known.join(", ")
+            );
+            return Err(anyhow::anyhow!("{error}").context(text));
+        }
+    };
     let alarms = members.alarms().await?;
     let described = described(&group, &members.progress().await?, &alarms);
     let mut text = String::new();

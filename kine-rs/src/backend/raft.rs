@@ -94,6 +94,10 @@ struct Replicated {
     watched_at: Option<Instant>,
     /// The last place in the log that was reported as synced.
     synced: u64,
+    /// The member was started to go on alone with its own data.
+    is_forced: bool,
+    /// It has skipped an entry of another history for that.
+    has_skipped: bool,
     /// There is no other member.
     is_alone: bool,
     /// Kinds of records that this member knows.
@@ -334,7 +338,14 @@ impl Replicated {
         let decoded = Batch::decode_linked(bytes.clone(), self.own_level);
         let (batch, follows) =
             decoded.unwrap_or_else(|error| stop_process(&format!("entry {index} of the log: {error}")));
-        if let Err(error) = self.link.check(&batch, follows) {
+        let checked = self.link.check(&batch, follows);
+        if self.is_forced && self.is_alone && (self.has_skipped || checked.is_err()) {
+            if !std::mem::replace(&mut self.has_skipped, true) {
+                tracing::warn!(index, "skipping the rest of the raft log, which belongs to another history");
+            }
+            return Batch { term: batch.term, ..Batch::default() };
+        }
+        if let Err(error) = checked {
             let cause =
                 format!("entry {index} of the raft log does not continue the data of this member: {error}");
             raftstore::stop_diverged(&cause, self.group.member_id());

@@ -79,6 +79,29 @@ async fn a_founder_with_another_snapshot_refuses_and_keeps_it() {
 }
 
 #[tokio::test]
+async fn rows_of_another_cluster_take_no_batch_of_this_one() {
+    let (mut group, mut other) = (Group::start(3).await, Group::start(3).await);
+    put(&other, 0, "key", "one").await;
+    put(&group, 0, "key", "two").await;
+    keys(&other, 2).await;
+    // The rows must end at an entry that the log has.
+    let reached = other.status(2).await.raft_index;
+    while group.status(0).await.raft_index <= reached {
+        put(&group, 0, "later", "new").await;
+    }
+    keys(&group, 2).await;
+    other.stop(2).await;
+    group.stop(2).await;
+    copy(&data(&other, 2).join("member/state.rows"), &data(&group, 2).join("member/state.rows"));
+    group.start_again(2);
+    put(&group, 0, "later", "new").await;
+    assert_refuses(&mut group, 2, "does not continue the data of this member");
+    group.stop(0).await;
+    group.stop(1).await;
+    assert_eq!(keys_alone(&mut group, 2).await, pairs([("key", "one")]));
+}
+
+#[tokio::test]
 async fn a_forgotten_member_of_an_earlier_cluster_refuses() {
     let mut group = Group::start(3).await;
     // It has the higher term and the longer log.

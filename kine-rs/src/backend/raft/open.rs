@@ -143,6 +143,8 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
         free_bytes: u64::MAX,
         watched_at: None,
         synced: 0,
+        is_forced: options.force_new_cluster,
+        has_skipped: false,
         is_alone: false,
         own_level: options.level,
         level: 0,
