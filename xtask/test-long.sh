@@ -33,7 +33,7 @@ run_part() {
         soak) soak ;;
         upgrade)
             old=${K0S_TEST_OLD_KINE:-$(released_kine)} &&
-                K0S_TEST_LONG=1 K0S_TEST_OLD_KINE=$old xtask/test.sh build upstream tests -- --profile long upgrade::a_group_under_load
+                K0S_TEST_LONG=1 K0S_TEST_OLD_KINE=$old xtask/test.sh build upstream tests -- --profile long upgrade::a_group_under_load forwarding::
             ;;
         suites | scale | conformance) cargo xtask "$1" ;;
         vm) bundle=$(cargo xtask bundle) && xtask/vm.sh systemd "$bundle" && xtask/vm.sh openrc "$bundle" ;;

@@ -90,6 +90,11 @@ pub trait Log: Send {
         LEVEL
     }
 
+    /// Size of the largest encoded batch that the log takes; `None`: it takes any.
+    fn batch_bytes_max(&self) -> Option<usize> {
+        None
+    }
+
     /// Number of batches that may wait for the log at the same time.
     fn in_flight_max(&self) -> usize {
         BATCHES_IN_FLIGHT_MAX

@@ -216,6 +216,10 @@ impl Log for Replicated {
         self.level
     }
 
+    fn batch_bytes_max(&self) -> Option<usize> {
+        Some(raftstore::log::ENTRY_BYTES_MAX)
+    }
+
     /// A member without others has one batch in flight: its log syncs batches one after the other, so more of them gain nothing. With one,
     /// all commands that arrive during a sync share the next batch, and the work that each batch costs.
     fn in_flight_max(&self) -> usize {
@@ -285,6 +289,14 @@ impl Replicated {
                 return false;
             }
             let Some(event) = self.events.pop_front() else { return true };
+            // A batch that was appended after the leadership had ended is reported as lost only behind the next leader's batches.
+            if let raftstore::Event::Committed { entry: CommittedEntry::Other(_), .. }
+            | raftstore::Event::Install(_) = event
+                && let Some(&(first, ..)) = self.appended.front()
+            {
+                self.appended.clear();
+                report(Event::Lost(Ticket(first.0)));
+            }
             match event {
                 raftstore::Event::Committed { index, term, entry } => {
                     let (batch, ticket) = match entry {

@@ -216,6 +216,10 @@ impl Log for MeasuredStorage {
         self.storage.level()
     }
 
+    fn batch_bytes_max(&self) -> Option<usize> {
+        self.storage.batch_bytes_max()
+    }
+
     fn in_flight_max(&self) -> usize {
         self.storage.in_flight_max()
     }

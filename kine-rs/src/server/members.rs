@@ -6,6 +6,3 @@ mod legacy;
 pub mod serve;
 #[cfg(test)]
 mod tests;
-
-use crate::store::hashed;
-use leader as tunnel;

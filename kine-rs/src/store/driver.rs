@@ -139,8 +139,6 @@ pub struct Work {
     quiet_at: Instant,
     /// When a full disk is tried again; `None`: the last write fitted.
     probe_at: Option<Instant>,
-    /// The last lease whose revocation was too large for the log.
-    oversized_lease: Option<i64>,
     /// Term in which this process has led last.
     led_in: Option<u64>,
 }
@@ -162,7 +160,6 @@ impl Default for Work {
             compactions: [0; 2],
             quiet_at: Instant::now(),
             probe_at: None,
-            oversized_lease: None,
             led_in: None,
         }
     }
@@ -358,6 +355,10 @@ impl Driver {
         {
             return Ok(WriteReply { reply, held: None });
         }
+        // Its sender has given up, or has sent it again, and the reply to that copy may be forgotten by now.
+        if forwarded.is_some() && proposal.reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
+            return Err(ApplyError::Unresolved);
+        }
         if let Command::LeaseExpire { id, .. } = command
             && !self.lessor.has_expired(*id)
         {
@@ -371,7 +372,8 @@ impl Driver {
         let crowded = self.replies.is_overdrawn()
             || forwarded.as_ref().is_some_and(|forwarded| forwarded.wants_small_reply);
         self.machine.reply_bytes_max = if crowded { UNCOUNTED_BYTES_MAX } else { REPLY_BYTES_MAX };
-        self.machine.oversized_lease = self.work.oversized_lease;
+        self.machine.encoding =
+            self.storage.batch_bytes_max().map(|bytes_max| (self.storage.level(), bytes_max));
         let before = match command {
             Command::Compact { revision } => self.before_compaction(*revision),
             _ => None,
@@ -444,8 +446,6 @@ impl Driver {
         if matches!(appended, Err(CommitError::Full)) {
             self.note_space(false);
         }
-        // A command with large effects is the last of its batch.
-        let revoked = round.answers.last().and_then(|(proposal, _)| proposal.command.revoked_lease());
         match appended {
             Ok(appended) => {
                 let ticket = match appended {
@@ -456,11 +456,6 @@ impl Driver {
                 self.work.in_flight.push_back(Flight { ticket, state, effects, round });
                 self.work.commands_max = BATCH_COMMANDS_MAX.get().min(2 * self.work.commands_max);
                 self.complete_durable();
-            }
-            Err(CommitError::TooLarge) if revoked.is_some() && revoked != self.work.oversized_lease => {
-                self.work.oversized_lease = revoked;
-                self.roll_back();
-                self.order_again(round);
             }
             Err(CommitError::Full | CommitError::TooLarge) if round.answers.len() > 1 => {
                 // Halved until the command that doesn't fit has a batch of its own: then only this command is refused. On a full disk there
@@ -614,10 +609,7 @@ impl Driver {
                         self.lessor.checkpointed(*id, granted);
                     }
                 }
-                Record::LeaseRevoked { id } => {
-                    self.work.oversized_lease.take_if(|oversized| oversized == id);
-                    self.lessor.revoke(*id);
-                }
+                Record::LeaseRevoked { id } => self.lessor.revoke(*id),
                 Record::CompactRevision(_) => {
                     self.work.compactions = [self.work.compactions[1], state.next_location];
                     self.work.compacted_at.get_or_insert(now);

@@ -124,17 +124,10 @@ impl Command {
         }
     }
 
-    /// The lease that the command ends.
-    pub fn revoked_lease(&self) -> Option<i64> {
-        match self {
-            Command::LeaseRevoke { id } | Command::LeaseExpire { id, .. } => Some(*id),
-            _ => None,
-        }
-    }
-
     /// True if the command has done only a step of its work, given a state after it.
     pub fn is_unfinished(&self, state: &State) -> bool {
-        self.revoked_lease().and_then(|id| state.lease(id)).is_some_and(|granted| granted.left == 0)
+        let (Command::LeaseRevoke { id } | Command::LeaseExpire { id, .. }) = self else { return false };
+        state.lease(*id).is_some_and(|granted| granted.left == 0)
     }
 
     /// Lowest `batch::LEVEL` with which all members can read the records that the command writes.
@@ -333,8 +326,8 @@ pub struct Machine {
     pub state: State,
     /// Memory that the reply of the next command may take.
     pub reply_bytes_max: usize,
-    /// A lease whose keys are too many for one batch of the log.
-    pub oversized_lease: Option<i64>,
+    /// The `batch::LEVEL` at which batches are encoded and their largest size, if the log has one.
+    pub encoding: Option<(u32, usize)>,
     /// Effects of the commands applied since the last `take_effects`.
     batch: Batch,
     changesets: Changesets,
@@ -357,7 +350,7 @@ impl Machine {
         Machine {
             state,
             reply_bytes_max: REPLY_BYTES_MAX,
-            oversized_lease: None,
+            encoding: None,
             batch: Batch::default(),
             changesets: Vec::new(),
             row_bytes: 0,
@@ -497,16 +490,20 @@ impl Machine {
         Ok(Reply::LeaseGrant(LeaseGrantResponse { header: self.header(), id, ttl, error: String::new() }))
     }
 
-    /// Deletes the keys of a lease in one revision, and then the lease. An oversized lease loses only some of its keys, and is marked as having
+    /// Deletes the keys of a lease in one revision, and then the lease. A lease that is too large for the log loses only some of its keys, and is marked as having
     /// no time left: the command is repeated while [`Command::is_unfinished`], and any later leader goes on with it.
     fn revoke<V>(&mut self, id: i64, stored: &mut V) -> Result<Reply, ApplyError>
     where
         V: Values<Error = ReadError>,
     {
         let granted = self.state.lease(id).ok_or(ApplyError::LeaseNotFound(id))?;
-        let in_steps = granted.left == 0 || self.oversized_lease == Some(id);
-        let (keys, has_more) =
-            self.state.first_lease_keys(id, if in_steps { REVOKED_BYTES_MAX } else { usize::MAX });
+        let fit = |keys: &Vec<Bytes>| {
+            self.encoding.is_none_or(|(level, bytes_max)| Batch::tombstones_bytes(keys, level) <= bytes_max)
+        };
+        let (keys, has_more) = match (granted.left > 0).then(|| self.state.lease_keys(id)).filter(fit) {
+            Some(all) => (all, false),
+            None => self.state.first_lease_keys(id, REVOKED_BYTES_MAX),
+        };
         self.transact(stored, |txn| {
             txn.delete_keys(keys);
             Ok(())
@@ -720,5 +717,22 @@ mod tests {
         };
         assert_eq!(Reply::decoded(reply(9).encoded()), Some(reply(9)));
         assert_eq!(reply(KEPT_REPLY_BYTES_MAX).encoded(), Bytes::new());
+    }
+
+    #[test]
+    fn a_lease_is_revoked_in_steps_only_if_it_is_too_large_for_the_log() {
+        for (bytes_max, revisions) in [(5 << 20, 1), (3 << 20, 2)] {
+            let mut machine = Machine::new(State::default());
+            machine.encoding = Some((3, bytes_max));
+            apply(&mut machine, Command::LeaseGrant { id: 7, ttl: 60 }).unwrap();
+            for first in 1..=4 {
+                let put = PutRequest { key: vec![first; 1 << 20].into(), lease: 7, ..Default::default() };
+                apply(&mut machine, Command::Put(put)).unwrap();
+            }
+            let (revoke, before) = (Command::LeaseRevoke { id: 7 }, machine.state.revision);
+            while apply(&mut machine, revoke.clone()).is_ok() && revoke.is_unfinished(&machine.state) {}
+            let state = &machine.state;
+            assert_eq!((state.revision - before, state.keys(), state.lease(7)), (revisions, 0, None));
+        }
     }
 }

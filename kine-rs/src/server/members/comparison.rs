@@ -4,8 +4,8 @@
 //!
 //! Every row is read for that, so a comparison also finds rows that can't be read any more.
 
-use super::hashed::Hashed;
-use super::tunnel;
+use super::leader;
+use crate::store::hashed::Hashed;
 use crate::store::{Freshness, Store};
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ pub async fn run(store: Store, group: raftstore::Handle, interval: Duration) {
         let pieces = (store.allocated() / BYTES_PER_INTERVAL).max(1);
         tokio::time::sleep(interval.saturating_mul(u32::try_from(pieces).unwrap_or(u32::MAX))).await;
         if !store.leads() && differs(&store, &group).await {
-            tunnel::report_corrupt(&group).await;
+            leader::report_corrupt(&group).await;
         }
     }
 }
 
 async fn differs(store: &Store, group: &raftstore::Handle) -> bool {
-    let Some(there) = tunnel::hash_of_leader(group).await else { return false };
+    let Some(there) = leader::hash_of_leader(group).await else { return false };
     // Until this member has what the leader had.
     if store.read(Freshness::Linearizable).await.is_err() {
         return false;

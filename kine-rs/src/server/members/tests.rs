@@ -1,4 +1,4 @@
-//! Members of two releases in one group.
+//! Members of one group in this process: of two releases, or with a driver that hangs.
 
 use crate::api::Api;
 use crate::apply::{ApplyError, Command, Reply};
@@ -23,6 +23,9 @@ use raftstore::identity::member_id;
 use raftstore::membership::Member;
 use std::future::pending;
 use std::path::Path;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, mpsc};
+use std::task::{Context, Wake, Waker};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, yield_now};
@@ -229,6 +232,65 @@ async fn change_twice(members: &[Running]) {
 
 fn put() -> Command {
     Command::Put(PutRequest { key: "k".into(), ..PutRequest::default() })
+}
+
+/// Blocks the thread that wakes it, until the other end of `released` is dropped.
+struct Trap {
+    entered: mpsc::Sender<()>,
+    released: Mutex<mpsc::Receiver<()>>,
+}
+
+impl Wake for Trap {
+    fn wake(self: Arc<Self>) {
+        self.entered.send(()).ok();
+        self.released.lock().unwrap().recv().ok();
+    }
+}
+
+/// Blocks the driver of a store, as a disk that hangs does, until the result is dropped.
+fn hang_driver(store: &Store) -> mpsc::Sender<()> {
+    loop {
+        let ((entered, has_entered), (release, released)) = (mpsc::channel(), mpsc::channel());
+        let waker = Waker::from(Arc::new(Trap { entered, released: released.into() }));
+        // The driver wakes the asker, unless it has answered before the asker waits.
+        let mut asked = pin!(tokio::task::unconstrained(store.size()));
+        if asked.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+            has_entered.recv_timeout(WITHIN).unwrap();
+            return release;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_leave_a_leader_whose_driver_hangs_and_take_effect_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start_group(dir.path()).await;
+    until("a member leads", || running.iter().any(|member| member.store.serves_requests())).await;
+    let leader = running.iter().position(|member| member.store.serves_requests()).unwrap_or(0);
+    let (hung, next) = (running[leader].store.clone(), &running[(leader + 1) % 3].store);
+    let release = hang_driver(&hung);
+    let written = tokio::spawn({
+        let hung = hung.clone();
+        async move { hung.propose(Caller::Server, put()).await }
+    });
+    until("the write waits for the driver", || hung.proposals_pending() > 0 || !hung.serves_requests()).await;
+    let group = hung.group().unwrap();
+    while hung.serves_requests() {
+        group.transfer_leadership(next.identity().member_id);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    until("the next leader has the write", || next.view().get(b"k").is_some()).await;
+    let renewed = hung.keep_alive(Caller::Nobody.into(), LeaseKeepAliveRequest { id: LEASE }).await.unwrap();
+    assert_eq!((renewed.ttl, renewed.header.unwrap().member_id), (600, hung.identity().member_id));
+
+    drop(release);
+    written.await.unwrap().unwrap();
+    until("the driver has seen its copy of the write", || hung.proposals_pending() == 0).await;
+    hung.propose(Caller::Server, put()).await.unwrap();
+    assert_eq!(hung.view().get(b"k").unwrap().version, 2);
+    for member in running {
+        member.stop().await;
+    }
 }
 
 /// Sends a request in the form of the first release until a leader takes it.

@@ -108,12 +108,16 @@ struct WireSession {
     user: Option<String>,
 }
 
+fn shared_bytes(before: &[u8], key: &[u8]) -> usize {
+    before.iter().zip(key).take_while(|(one, other)| one == other).count()
+}
+
 /// Shortens the keys of rows.
 fn shorten(rows: &mut [WireRow]) {
     // From the end, because the key before must still be whole.
     for at in (1..rows.len()).rev() {
         let (before, key) = (&rows[at - 1].key, &rows[at].key);
-        let shared = before.iter().zip(key).take_while(|(one, other)| one == other).count();
+        let shared = shared_bytes(before, key);
         rows[at].key = key.slice(shared..);
         rows[at].shared = shared as u32;
     }
@@ -131,6 +135,16 @@ fn lengthen(rows: &mut [WireRow]) -> Result<(), MalformedBatch> {
 }
 
 impl Batch {
+    /// The most that the tombstones of these keys take in the encoding for `level`.
+    pub fn tombstones_bytes(keys: &[Bytes], level: u32) -> usize {
+        /// Tags, lengths and numbers.
+        const ROW_BYTES: usize = 28;
+        let are_short = level >= SHORT_KEYS_LEVEL && keys.len() >= SHORT_KEYS_ROWS.get();
+        let pairs = keys.windows(2).filter(|_| are_short);
+        let shared: usize = pairs.map(|pair| shared_bytes(&pair[0], &pair[1])).sum();
+        keys.iter().map(|key| ROW_BYTES + key.len()).sum::<usize>() - shared
+    }
+
     /// The encoding that every release can read.
     pub fn encode(&self) -> Bytes {
         self.encode_for(1)
@@ -305,7 +319,12 @@ mod tests {
         let records = vec![Record::LeaseRevoked { id: 7 }];
         let batch = Batch { rows, records, ..Batch::default() };
         let bytes = batch.encode_for(LEVEL);
-        assert!(bytes.len() * PART < raftstore::log::ENTRY_BYTES_MAX, "{} bytes", bytes.len());
+        let keys: Vec<Bytes> = batch.rows.iter().map(|row| row.key.clone()).collect();
+        let at_most = Batch::tombstones_bytes(&keys, LEVEL);
+        assert!(
+            bytes.len() <= at_most && at_most * PART < raftstore::log::ENTRY_BYTES_MAX,
+            "{at_most} bytes"
+        );
         assert!(Batch::decode(bytes.clone(), LEVEL).unwrap() == batch);
         // Members of earlier releases get whole keys, and refuse what they can't read.
         assert!(matches!(Batch::decode(bytes, 2), Err(MalformedBatch::UnknownRecord { bucket: 0 })));
