@@ -80,6 +80,10 @@ pub(super) fn history_key(key: &[u8], location: Location) -> Vec<u8> {
 /// Below every history key of `key` and of all keys above it; above those of all keys below it.
 pub(super) fn history_bound(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 10);
+    if !key.contains(&0) {
+        out.extend_from_slice(key);
+        return out;
+    }
     for &byte in key {
         out.push(byte);
         if byte == 0 {
