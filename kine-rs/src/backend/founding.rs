@@ -1,9 +1,11 @@
 //! Begins the raft log of a lone member that continues another store: a SQLite database, or a real etcd.
 //!
 //! Invariant: clients see the same cluster and member as before, and neither the term nor the index goes back. Other groups are founded by
-//! `raftstore` itself. Called before the member's first start.
+//! `raftstore` itself. Called before the member's first start. The log of any member that began with data also gets a mark.
 
-use super::{RaftIdentity, RaftMember};
+use super::raft::rowfiles::{self, Content};
+use super::{RaftIdentity, RaftMember, sync_directory};
+use crate::mvcc::State;
 use crate::threshold;
 use raftstore::log::{self, Condition, Kind, Log, Owner, Vote};
 use raftstore::machine::{Position, checkpoint, vote_record};
@@ -12,6 +14,9 @@ use raftstore::vfs::{Disk, Vfs};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+
+/// File beside the log of a member that began with data. That data is in no entry, so the log cannot replace lost rows.
+const BEGAN_WITH_DATA: &str = "began-with-data";
 
 /// The ids of a store, and the last term and index that its clients have seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +42,22 @@ pub fn continue_from(past: Past, member: RaftMember, log_dir: &Path) -> io::Resu
         log.write(&[start, vote_record(Vote { term, member: 0, commit: index })])?;
     }
     RaftIdentity::Member(owner).write(&disk)
+}
+
+/// Marks the log if the rows have data although they have applied no entry.
+pub(super) fn mark(log_dir: &Path, state: &State) -> io::Result<()> {
+    let mark = log_dir.join(BEGAN_WITH_DATA);
+    if state.index > 0 || state.revision == State::default().revision || mark.exists() {
+        return Ok(());
+    }
+    std::fs::File::create(mark)?;
+    sync_directory(log_dir)
+}
+
+/// True if a member that began with data has no rows.
+pub(super) fn has_lost_rows(log_dir: &Path, rows: &Path) -> bool {
+    let has_files = std::fs::read_dir(rows).map_or(rows.exists(), |mut files| files.next().is_some());
+    !has_files && log_dir.join(BEGAN_WITH_DATA).exists() && rowfiles::content(rows) == Content::Nothing
 }
 
 /// Removes the log of a member that has never served, and its identity.

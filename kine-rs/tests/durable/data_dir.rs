@@ -251,6 +251,20 @@ fn a_conversion_keeps_the_table_of_a_go_kine_and_replaces_no_earlier_copy() {
 }
 
 #[test]
+fn a_lone_member_that_began_with_data_does_not_start_without_its_rows() {
+    for part in ["database", "restored"] {
+        let machine = Machine::new();
+        machine.add(part);
+        let [before, ..] = machine.served(&[]);
+        fs::rename(machine.file("state.rows"), machine.file("moved")).unwrap();
+        assert!(machine.refusal(&[]).contains("state.rows is missing or empty"), "{part}");
+        fs::rename(machine.file("moved"), machine.file("state.rows")).unwrap();
+        let [after, ..] = machine.served(&[]);
+        assert_eq!((&after["kvs"], &after["message"]), (&before["kvs"], &before["message"]));
+    }
+}
+
+#[test]
 fn a_conversion_that_fails_leaves_the_database_as_it_was() {
     let machine = Machine::new();
     machine.put_earlier_database();

@@ -55,6 +55,10 @@ pub enum OpenError {
     Founding { dir: PathBuf, error: io::Error },
     #[error("{0} contains data, which joining a cluster would replace: move it away to join")]
     JoinWithData(PathBuf),
+    #[error(
+        "{0} is missing or empty, and no other member has its data: bring it back (is its disk mounted?), or restore a backup"
+    )]
+    RowsMissing(PathBuf),
     #[error("cannot listen on {url} for the other members: {error}")]
     Listen { url: String, error: io::Error },
 }
@@ -100,6 +104,10 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
         (opened, Some(applied), log)
     };
     rowfiles::import::unmark(&rows.dir)?;
+    // A member starts on a full disk, too.
+    if let Err(error) = founding::mark(&options.log_dir, &opened.state) {
+        tracing::warn!(dir = %options.log_dir.display(), %error, "cannot note that this member began with data");
+    }
     let rowfiles::Opened { writer, state, link, images } = opened;
     log.advertise(options.advertised.clone());
     if applied.is_some_and(|applied| applied.index == 0) && log.is_cofounder() {
@@ -236,10 +244,16 @@ fn open_rows(
     log: &raftstore::Stopped,
 ) -> Result<(rowfiles::Opened, Option<raftstore::Applied>), OpenError> {
     let open = |lock| rowfiles::open(rows, &options.database, files.clone(), lock, log.forgotten());
+    let is_lost = founding::has_lost_rows(&options.log_dir, &rows.dir);
+    if is_lost && !log.has_others() {
+        return Err(OpenError::RowsMissing(rows.dir.clone()));
+    }
     let opened = open(lock);
     let problem = match &opened {
         Err(rowfiles::OpenError::Damaged { path }) => Some(format!("{} is damaged", path.display())),
-        Ok(opened) if opened.state.index < log.forgotten() || rowfiles::is_set_aside(&rows.dir) => {
+        Ok(opened)
+            if is_lost || opened.state.index < log.forgotten() || rowfiles::is_set_aside(&rows.dir) =>
+        {
             Some(format!("{} lacks a part of the data", rows.dir.display()))
         }
         Ok(opened) => log.damage(applied(&opened.state)),
