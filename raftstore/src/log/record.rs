@@ -87,7 +87,18 @@ impl Header {
         let batch = rest.get_u32_le();
         rest.advance(4);
         let (term, index) = (rest.get_u64_le(), rest.get_u64_le());
-        Some(Header { checksum, previous, payload_checksum, payload_bytes, batch, kind, term, index })
+        // No log gets that far, and counting on from there would overflow.
+        let is_reachable = !kind.is_entry() || index <= i64::MAX as u64;
+        is_reachable.then_some(Header {
+            checksum,
+            previous,
+            payload_checksum,
+            payload_bytes,
+            batch,
+            kind,
+            term,
+            index,
+        })
     }
 
     /// Size of the whole record: header, payload and padding.

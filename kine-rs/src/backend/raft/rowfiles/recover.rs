@@ -102,9 +102,14 @@ fn scan(segment: &Segment) -> io::Result<Option<Scan>> {
     let (mut records, mut image, mut first) = (BTreeMap::new(), None, None);
     let (mut last, mut committed) = (Commit::default(), 0);
     let (mut rows, mut stored) = (Vec::new(), Vec::new());
+    let spans = |location: u64| {
+        location.checked_sub(segment.header.first).is_some_and(|delta| delta <= u32::MAX.into())
+    };
     loop {
         let offset = scanner.offset;
         match scanner.next()? {
+            // A row that does not belong into this file is damage, too.
+            Some((Stored::Row(row), _)) if !spans(row.version.location) => break,
             Some((Stored::Row(row), _)) => rows.push((row.version, offset)),
             Some((Stored::Stored(record), _)) => stored.push(Ok(record)),
             Some((Stored::Image(id), _)) => stored.push(Err(id)),
