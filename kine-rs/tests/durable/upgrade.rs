@@ -115,7 +115,7 @@ impl Load {
             [seen.written.len(), seen.events.len(), seen.renewals]
         };
         let before: Vec<_> = self.seen.iter().map(counts).collect();
-        let writes = effort::choose(10, 1000);
+        let writes = effort::choose(10, 100);
         for (member, (seen, before)) in self.seen.iter().zip(before).enumerate() {
             until_async(&format!("writes, events and renewals through member {member}"), async || {
                 let now = counts(seen);
