@@ -79,6 +79,8 @@ pub struct StartOptions<'a> {
     pub is_single: bool,
     /// Nice value of the threads that serve requests.
     pub serving_nice: i32,
+    /// Heartbeat interval and election timeout of a raft member; `None`: the defaults.
+    pub timing: Option<[Duration; 2]>,
 }
 
 /// Relation of a data directory to a cluster.
@@ -121,7 +123,7 @@ impl Datastore {
     /// When this returns, kube-apiserver can connect.
     pub async fn start(
         datastore: &config::Datastore,
-        StartOptions { paths, accounts, place, health, is_single, serving_nice }: StartOptions<'_>,
+        StartOptions { paths, accounts, place, health, is_single, serving_nice, timing }: StartOptions<'_>,
     ) -> Result<Datastore, DatastoreError> {
         // A controller that joins gets its data from the others.
         if place.is_none() {
@@ -161,11 +163,14 @@ impl Datastore {
         let endpoint = match datastore {
             config::Datastore::Raft { peer_address, .. } => {
                 let member = member(paths, peer_address, place)?;
+                let [heartbeat, election] = timing.unwrap_or([member.heartbeat, member.election]);
                 let (removal, suggestions) = (Some(removal.clone()), suggestions.clone());
                 Endpoint::Raft(Box::new(RaftOptions {
                     force_new_cluster: is_forced,
                     removal,
                     suggestions,
+                    heartbeat,
+                    election,
                     ..member
                 }))
             }

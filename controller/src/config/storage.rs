@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::time::Duration;
 
 use kine_rs::backend::{Endpoint, SqlAddress, SqlOptions, SqlTls};
 use kine_rs::config::parse_endpoint_with;
@@ -50,7 +51,7 @@ section! {
     pub struct Etcd: rules {
         /// Address at which other controllers reach this one's datastore. By default the host's first public address.
         peer_address "peerAddress" (zero_is_default): String = "127.0.0.1".to_owned(),
-        /// Only `force-new-cluster` has an effect.
+        /// Only `force-new-cluster`, `heartbeat-interval` and `election-timeout` have an effect, as in etcd.
         extra_args "extraArgs": BTreeMap<String, String> = BTreeMap::new(),
         /// No effect.
         raw_args "rawArgs": Vec<String> = Vec::new(),
@@ -87,8 +88,10 @@ section! {
 /// Port at which controllers replicate their datastore; etcd's.
 const PEER_PORT: u16 = 2380;
 
-/// The one argument of etcd that means something to our datastore.
+/// The arguments of etcd that mean something to our datastore. Times are in milliseconds, and have etcd's defaults.
 const FORCE_NEW_CLUSTER: &str = "force-new-cluster";
+const TIMES: [(&str, u64); 2] = [("heartbeat-interval", 100), ("election-timeout", 1000)];
+const ELECTION_MS_MAX: u64 = 50_000;
 
 /// Arguments of kine for the connection to the database. The others have no meaning for our datastore.
 const KINE_TLS: [&str; 4] = ["ca-file", "cert-file", "key-file", "skip-verify"];
@@ -311,6 +314,15 @@ fn sqlite_file(source: &str, data_dir: &Path, path: FieldPath) -> Result<Datasto
 }
 
 impl Etcd {
+    /// The heartbeat interval and the election timeout. `None`: etcd would refuse them.
+    pub fn timing(&self) -> Option<[Duration; 2]> {
+        let given =
+            |(name, default)| self.extra_args.get(name).map_or(Some(default), |value| value.parse().ok());
+        let [Some(heartbeat), Some(election)] = TIMES.map(given) else { return None };
+        let is_valid = (1..=election / 5).contains(&heartbeat) && election <= ELECTION_MS_MAX;
+        is_valid.then(|| [heartbeat, election].map(Duration::from_millis))
+    }
+
     /// Returns true if it contains only what `config create` writes: the address is that of the host where it ran.
     fn is_plain(&self) -> bool {
         *self == Self { peer_address: self.peer_address.clone(), ..Self::default() }
@@ -327,7 +339,14 @@ impl Etcd {
     }
 
     fn warn_of_arguments(&self, at: &FieldPath, report: &mut Report) {
-        let without_effect = self.extra_args.keys().filter(|name| *name != FORCE_NEW_CLUSTER);
+        if self.timing().is_none() {
+            report.warn(format!(
+                "{at}.extraArgs.heartbeat-interval and election-timeout have no effect: give milliseconds, with a timeout of at least five \
+                 intervals and at most {ELECTION_MS_MAX}"
+            ));
+        }
+        let is_known = |name: &str| name == FORCE_NEW_CLUSTER || TIMES.iter().any(|(time, _)| name == *time);
+        let without_effect = self.extra_args.keys().filter(|name| !is_known(name));
         warn_of_arguments(without_effect, &self.raw_args, at, report);
     }
 }
@@ -486,5 +505,20 @@ mod tests {
         let etcd = Etcd { external_cluster: Some(ExternalCluster::default()), ..Etcd::default() };
         assert!(choose(Storage { etcd, ..Storage::default() }, "raft").is_err());
         assert!("redis".parse::<StorageType>().is_err());
+    }
+
+    #[test]
+    fn the_times_of_elections_are_those_that_etcd_accepts() {
+        let timing = |name: &str, value: &str| {
+            let etcd = Etcd { extra_args: [(name.to_owned(), value.to_owned())].into(), ..Etcd::default() };
+            etcd.timing().map(|times| times.map(|time| time.as_millis()))
+        };
+        assert_eq!(timing("election-timeout", "5000"), Some([100, 5000]));
+        assert_eq!(timing("heartbeat-interval", "200"), Some([200, 1000]));
+        for (name, value) in
+            [("heartbeat-interval", "0"), ("heartbeat-interval", "201"), ("election-timeout", "5s")]
+        {
+            assert_eq!(timing(name, value), None, "{name}={value}");
+        }
     }
 }

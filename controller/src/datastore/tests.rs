@@ -114,6 +114,7 @@ impl Machine {
             health: SqlHealth::default(),
             is_single: self.is_single,
             serving_nice: 0,
+            timing: None,
         };
         let running = Datastore::start(datastore, start_options).await?.running.expect("it runs here");
         Ok(Running { running, socket: self.paths.datastore_socket() })

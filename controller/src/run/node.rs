@@ -103,6 +103,7 @@ impl Node {
             health: self.health.clone(),
             is_single: options.single,
             serving_nice: options.datastore_nice,
+            timing: options.config.spec.storage.etcd.timing(),
         };
         let datastore = Datastore::start(&options.datastore, start_options).await?;
         let (removal, suggestions) = (datastore.removal(), datastore.suggestions());

@@ -15,6 +15,9 @@ use std::collections::BTreeMap;
 /// A member reports that it is slow after this part of an election timeout: a commit can wait for two writes of a follower.
 const SLOW_PART: u64 = 3;
 
+/// Ticks within which a member that is reachable answers a heartbeat.
+const HEARD_TICKS: u64 = 2;
+
 /// Why a leader has yielded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stall {
@@ -75,6 +78,7 @@ impl<F: VfsFile> Machine<F> {
 
     /// Called before each tick of raft-rs.
     pub(super) fn mind_progress(&mut self) {
+        let hears_quorum = self.hears_quorum();
         let (raft, progress) = (&self.node.raft, &mut self.progress);
         progress.write_ticks += u64::from(self.busy);
         if raft.state != StateRole::Leader {
@@ -85,7 +89,10 @@ impl<F: VfsFile> Machine<F> {
             return;
         }
         let last = raft.raft_log.last_index();
-        progress.commit.tick(raft.raft_log.committed, last);
+        // An outage that also stops the heartbeats is for the election timeout to judge.
+        if hears_quorum {
+            progress.commit.tick(raft.raft_log.committed, last);
+        }
         progress.followers.retain(|id, _| raft.prs().get(*id).is_some());
         for (id, follower) in raft.prs().iter() {
             progress.followers.entry(*id).or_default().tick(follower.matched, last);
@@ -97,6 +104,15 @@ impl<F: VfsFile> Machine<F> {
                 self.tell(id, wire::STALLED, self.timeout());
             }
         }
+    }
+
+    /// True if a quorum has answered within the last ticks.
+    fn hears_quorum(&self) -> bool {
+        let membership = self.history.latest();
+        let answers = |id| {
+            id == self.settings.id || self.heard.get(&id).is_some_and(|at| at + HEARD_TICKS >= self.ticks)
+        };
+        membership.voters().filter(|voter| answers(voter.id)).count() >= membership.quorum()
     }
 
     fn timeout(&self) -> u64 {
@@ -243,5 +259,17 @@ mod tests {
         }
         assert_eq!(cluster.machine(3).status().leader, 1);
         assert_eq!(active(&mut cluster, 1), [true, false]);
+    }
+
+    #[test]
+    fn an_outage_does_not_count_for_entries_that_arrive_later_than_heartbeats() {
+        let mut cluster = Cluster::new(None);
+        cluster.stalls.insert(1, Stall::Links);
+        cluster.away = 1;
+        cluster.write(1, 1);
+        cluster.pass(8);
+        cluster.away = 0;
+        cluster.pass(6);
+        assert_eq!(cluster.machine(2).status().leader, 1);
     }
 }
