@@ -21,9 +21,9 @@ async fn members_that_have_moved_find_each_other() {
     }
     group.start_again(0);
     let after = group.ports.clone();
-    for member in 1..3 {
+    for (member, ports) in after.iter().enumerate().skip(1) {
         group.ports.clone_from(&before);
-        group.ports[member] = after[member];
+        group.ports[member] = *ports;
         group.start_again(member);
     }
     group.ports = after;

@@ -62,8 +62,13 @@ pub struct Node {
     /// The state machine stands still.
     pub hangs: bool,
     real: Option<Real>,
-    /// An older copy of the disks.
-    copy: Option<(SimDisk, State, Option<Box<dyn Data>>)>,
+    copy: Option<OlderCopy>,
+}
+
+struct OlderCopy {
+    disk: SimDisk,
+    saved: State,
+    data: Option<Box<dyn Data>>,
 }
 
 struct Real {
@@ -280,12 +285,13 @@ impl Node {
 
     pub fn copy_disks(&mut self) {
         let state = self.run.as_ref().map_or(&self.saved, |run| &run.state);
-        self.copy = Some((self.disk.copy(), state.clone(), self.real.as_ref().map(|real| real.data.copy())));
+        let data = self.real.as_ref().map(|real| real.data.copy());
+        self.copy = Some(OlderCopy { disk: self.disk.copy(), saved: state.clone(), data });
     }
 
     /// The process has ended.
     pub fn put_copy_back(&mut self) {
-        let Some((disk, saved, data)) = self.copy.take() else { return };
+        let Some(OlderCopy { disk, saved, data }) = self.copy.take() else { return };
         (self.disk, self.saved) = (disk, saved);
         if let (Some(real), Some(data)) = (&mut self.real, data) {
             real.data = data;

@@ -85,7 +85,7 @@ impl World<'_> {
             }
             Trouble::Partition | Trouble::OneWayPartition => {
                 self.cuts.clear();
-                let side = self.random.next();
+                let side = self.random.number();
                 let is_left = |id: u64| side & (1 << id) != 0;
                 let pairs = ids.iter().flat_map(|from| ids.iter().map(|to| (*from, *to)));
                 let both = kind == Trouble::Partition;
