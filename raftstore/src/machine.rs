@@ -18,6 +18,7 @@ mod entries;
 mod history;
 mod lineage;
 mod losses;
+mod probes;
 mod progress;
 mod reads;
 mod snapshots;
@@ -46,6 +47,7 @@ use bytes::Bytes;
 use changes::Changing;
 use entries::{Entries, Offers};
 use lineage::Lineages;
+use probes::Probes;
 use progress::Progress;
 use raft::eraftpb::{self, EntryType, MessageType};
 use raft::{ProgressState, RawNode, StateRole};
@@ -182,6 +184,7 @@ pub struct Machine<F: VfsFile> {
     incomplete: BTreeMap<u64, u64>,
     space: Space,
     progress: Progress,
+    probes: Probes,
     lineages: Lineages,
 }
 
@@ -259,6 +262,7 @@ impl<F: VfsFile> Machine<F> {
             incomplete: BTreeMap::new(),
             space: Space::default(),
             progress: Progress::default(),
+            probes: Probes::default(),
             lineages: Lineages::new(if is_founder { settings.founding } else { 0 }),
         };
         machine.events.push(Event::Membership { index: applied, membership: machine.history.latest() });
@@ -286,6 +290,7 @@ impl<F: VfsFile> Machine<F> {
         if self.node.raft.state != StateRole::Leader && self.is_unsynced() {
             self.node.raft.election_elapsed = 0;
         }
+        self.mind_probes();
         self.mind_progress();
         self.mind_space();
         self.put_election_off();
@@ -332,6 +337,8 @@ impl<F: VfsFile> Machine<F> {
             wire::TERM => return self.learn_term(&message),
             wire::STALLED => return self.note_stalled(message.from, message.index),
             wire::RECEIVING => return self.note_receiving(message.from),
+            wire::WAITING => return self.note_waiting(message.index == 1),
+            wire::PROBE => return self.take_probe(&message),
             wire::DIVERGED => return self.note_diverged(&message),
             wire::ADDRESSES => return self.learn_addresses(&message.context),
             _ if self.answers.is_some() => return,

@@ -21,7 +21,7 @@ use crate::state_machine::{Measured, StateMachine};
 use crate::wire;
 use bytes::BytesMut;
 use connection::{
-    Channel, Connection, Frames, Greeting, Refusal, accept, explained, may_be_member, put_frame,
+    Channel, ConnectError, Connection, Frames, Greeting, Refusal, accept, explained, may_be_member, put_frame,
 };
 use prost::Message as _;
 use std::collections::{BTreeMap, VecDeque};
@@ -137,11 +137,10 @@ pub struct Network {
 struct Peer {
     urgent: mpsc::Sender<wire::Message>,
     entries: mpsc::Sender<wire::Message>,
-    requests: mpsc::Sender<Question>,
-    /// Ends the task that sends requests.
-    asking: AbortHandle,
+    /// Ordinary requests and urgent ones.
+    requests: [Asking; 2],
     remote: Remote,
-    tasks: JoinSet<()>,
+    _tasks: JoinSet<()>,
     /// The task that finds out whether the member has exited.
     checking: JoinSet<()>,
 }
@@ -153,18 +152,29 @@ impl Peer {
         tasks.spawn(feed(remote.clone(), Channel::Urgent, queue));
         let (entries, queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
         tasks.spawn(feed(remote.clone(), Channel::Entries, queue));
-        let (requests, queue) = mpsc::channel(requests::REQUESTS_MAX);
-        let asking = tasks.spawn(requests::ask(remote.clone(), queue));
-        Peer { urgent, entries, requests, asking, remote, tasks, checking: JoinSet::new() }
+        let requests = Asking::both(&remote);
+        Peer { urgent, entries, requests, remote, _tasks: tasks, checking: JoinSet::new() }
     }
 
     /// Ends all requests without an answer: their outcome is unknown.
     fn hang_up(&mut self) {
-        self.asking.abort();
-        while self.tasks.try_join_next().is_some() {}
-        let (requests, queue) = mpsc::channel(requests::REQUESTS_MAX);
-        self.requests = requests;
-        self.asking = self.tasks.spawn(requests::ask(self.remote.clone(), queue));
+        self.requests = Asking::both(&self.remote);
+    }
+}
+
+/// A queue of requests. The task that sends them ends when it is dropped.
+struct Asking {
+    queue: mpsc::Sender<Question>,
+    _task: JoinSet<()>,
+}
+
+impl Asking {
+    fn both(remote: &Remote) -> [Asking; 2] {
+        std::array::from_fn(|_| {
+            let ((queue, questions), mut task) = (mpsc::channel(requests::REQUESTS_MAX), JoinSet::new());
+            task.spawn(requests::ask(remote.clone(), questions));
+            Asking { queue, _task: task }
+        })
     }
 }
 
@@ -257,10 +267,12 @@ impl Network {
     }
 
     /// Queues a request to another member. Its result says if it wasn't sent.
-    pub fn request(&self, to: u64, question: Question) {
+    pub fn request(&self, to: u64, question: Question, is_urgent: bool) {
         match self.peers.get(&to) {
             Some(peer) => {
-                if let Err(mpsc::error::TrySendError::Full(question)) = peer.requests.try_send(question) {
+                if let Err(mpsc::error::TrySendError::Full(question)) =
+                    peer.requests[usize::from(is_urgent)].queue.try_send(question)
+                {
                     question.fail(RequestError::NotSent);
                 }
             }
@@ -286,7 +298,8 @@ impl Network {
 /// Sends the queue's messages, connecting as often as necessary.
 async fn feed(remote: Remote, channel: Channel, mut queue: mpsc::Receiver<wire::Message>) {
     let mut pause = FIRST_PAUSE;
-    let mut silent = false;
+    // The failure that was logged last.
+    let mut logged = None;
     loop {
         let refused = match remote.connect(channel).await {
             Ok(connection) => {
@@ -301,10 +314,20 @@ async fn feed(remote: Remote, channel: Channel, mut queue: mpsc::Receiver<wire::
             Err(error) => Some(error),
         };
         match refused {
-            None => (pause, silent) = (FIRST_PAUSE, false),
-            Some(error) if !silent && channel == Channel::Urgent => {
-                tracing::warn!(member = format_args!("{:x}", remote.id), %error, "cannot reach another member");
-                silent = true;
+            None => (pause, logged) = (FIRST_PAUSE, None),
+            Some(error) if channel == Channel::Urgent => {
+                let is_of_network = match &error {
+                    ConnectError::Io(error) => {
+                        !matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidData)
+                    }
+                    error => matches!(error, ConnectError::Timeout),
+                };
+                let error = error.to_string();
+                // A refusal says more than the failure before it. Failures of the network take turns.
+                if logged.as_ref().is_none_or(|logged| *logged != error && !is_of_network) {
+                    tracing::warn!(member = format_args!("{:x}", remote.id), error = %error, "cannot reach another member");
+                    logged = Some(error);
+                }
             }
             Some(_) => {}
         }
@@ -488,6 +511,10 @@ async fn read(local: &Local, from: u64, connection: impl AsyncRead + Unpin) -> s
         let frame = frames.next().await?;
         local.state_machine.observe(Measured::Received { from, bytes: frame.len() });
         let message = wire::Message::decode(frame)?;
+        if message.kind == wire::PROBE {
+            // It is no part of an entry.
+            local.entry_bytes.store(0, Ordering::Relaxed);
+        }
         // Each message must come from the member that the connection belongs to. A member that was removed learns it when it
         // connects again.
         if message.from != from

@@ -1,6 +1,7 @@
 //! A request from one member to another, as its sender and its receiver see it. `network::requests` carries it.
 
 use bytes::Bytes;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::{mpsc, oneshot};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,5 +76,38 @@ impl Reply {
 impl Drop for Reply {
     fn drop(&mut self) {
         self.finish(None);
+    }
+}
+
+/// Shows whether requests of one kind get answers.
+#[derive(Default)]
+pub struct Watch {
+    waiting: AtomicUsize,
+    has_asked: AtomicBool,
+    has_answer: AtomicBool,
+}
+
+impl Watch {
+    pub async fn of(
+        &self,
+        request: impl Future<Output = Result<Bytes, RequestError>>,
+    ) -> Result<Bytes, RequestError> {
+        struct Waiting<'a>(&'a AtomicUsize);
+        impl Drop for Waiting<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        let _waiting = Waiting(&self.waiting);
+        self.has_asked.store(true, Ordering::Relaxed);
+        request.await.inspect(|_| self.has_answer.store(true, Ordering::Relaxed))
+    }
+
+    /// True if requests have waited since the last call, and none was answered.
+    pub fn is_unanswered(&self) -> bool {
+        let [has_asked, has_answer] =
+            [&self.has_asked, &self.has_answer].map(|flag| flag.swap(false, Ordering::Relaxed));
+        (has_asked || self.waiting.load(Ordering::Relaxed) > 0) && !has_answer
     }
 }

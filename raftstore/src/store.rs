@@ -13,7 +13,7 @@ use crate::machine::{
 use crate::membership::{Change, Membership};
 use crate::network::Network;
 use crate::network::tls::{Tls, TlsError, TlsFiles};
-use crate::request::{Question, RequestError};
+use crate::request::{Question, RequestError, Watch};
 use crate::socket::Listener;
 use crate::start::{
     PeerNetwork, PrepareError, Prepared, Start, begin_anew, force_new_cluster, prepare, repair,
@@ -99,6 +99,8 @@ struct Shared {
     is_stalled: AtomicBool,
     /// The leader in `view`, for callers that ask with each request.
     leader: AtomicU64,
+    /// Ordinary requests and urgent ones.
+    requests: [Watch; 2],
     view: Mutex<View>,
     thread: Mutex<Option<JoinHandle<()>>>,
     cluster: u64,
@@ -116,7 +118,8 @@ struct Inbox {
     installed: bool,
     /// Damage that the state machine has found in its data.
     damage: Option<String>,
-    questions: Vec<Question>,
+    /// Each with whether it is urgent.
+    questions: Vec<(Question, bool)>,
     changes: Vec<(Change, oneshot::Sender<Result<(), ProposeChangeError>>)>,
     transfer: Option<u64>,
     /// Callers that wait until another member leads.
@@ -190,9 +193,23 @@ impl Handle {
     /// # Errors
     /// The error tells whether the request was certainly not sent, or its outcome is unknown.
     pub async fn request(&self, body: Bytes) -> Result<Bytes, RequestError> {
+        self.ask(body, false).await
+    }
+
+    /// Like [`Handle::request`], for a small request with a small answer. It has another connection, so it waits behind no large one.
+    ///
+    /// # Errors
+    /// As [`Handle::request`].
+    pub async fn request_urgently(&self, body: Bytes) -> Result<Bytes, RequestError> {
+        self.ask(body, true).await
+    }
+
+    async fn ask(&self, body: Bytes, is_urgent: bool) -> Result<Bytes, RequestError> {
         let (answer, answered) = oneshot::channel();
-        self.tell(|inbox| inbox.questions.push(Question { body, answer }));
-        answered.await.unwrap_or(Err(RequestError::Unknown))
+        self.tell(|inbox| inbox.questions.push((Question { body, answer }, is_urgent)));
+        self.shared.requests[usize::from(is_urgent)]
+            .of(async { answered.await.unwrap_or(Err(RequestError::Unknown)) })
+            .await
     }
 
     /// Changes the membership. Only the leader can; it returns when the change is in force.
@@ -410,6 +427,7 @@ impl Stopped {
             is_stalled: AtomicBool::new(false),
             leader: AtomicU64::new(machine.status().leader),
             view: Mutex::new(View { status: machine.status(), membership, followers: Vec::new() }),
+            requests: Default::default(),
             thread: Mutex::default(),
             cluster: owner.cluster,
             member: owner.member,

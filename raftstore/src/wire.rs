@@ -103,6 +103,15 @@ pub const DIVERGED: u32 = 18;
 /// Members that have connected to the sender from addresses that the membership lacks, as the context.
 pub const ADDRESSES: u32 = 19;
 
+/// The sender's requests to the leader get no answers. With index 1 its urgent ones don't.
+pub const WAITING: u32 = 20;
+
+/// A large message that tests a link. The leader's has index 0; a follower sends it back with index 1.
+pub const PROBE: u32 = 21;
+
+/// Says nothing but the sender's lineage.
+pub const LINEAGE: u32 = 22;
+
 impl Message {
     /// Converts a message of raft-rs, or nothing if its kind doesn't travel.
     pub fn from_raft(message: eraftpb::Message) -> Option<Message> {
@@ -218,9 +227,9 @@ impl Message {
         self.kind == 6
     }
 
-    /// True if the message must not wait behind large ones: everything but entries and their confirmations.
+    /// True if the message must not wait behind large ones: everything but entries, their confirmations, and probes.
     pub fn is_urgent(&self) -> bool {
-        self.kind > 2
+        self.kind > 2 && self.kind != PROBE
     }
 }
 

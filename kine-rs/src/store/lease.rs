@@ -117,7 +117,7 @@ pub struct Remaining {
 }
 
 impl Lessor {
-    /// From now on leases expire only after `confirm` has returned true. It blocks for an election timeout at most.
+    /// From now on leases expire only after `confirm` has returned true. It must not block for long.
     pub fn confirm_with(&self, election: Duration, confirm: impl Fn() -> bool + Send + Sync + 'static) {
         let set = self.leadership.set(Leadership { election, confirm: Box::new(confirm) });
         assert!(set.is_ok(), "a store has one log");

@@ -1,12 +1,13 @@
 //! Leases as the API uses them: renewals and the time left, and the thread that revokes leases when they expire.
 
-use super::driver::{AnswerAt, Proposal, QueuedBytes, Waiting};
+use super::driver::{AnswerAt, Proposal, QueuedBytes, Signals, Waiting};
 use super::forward::{LeaderAnswer, LeaderRequest, Requester};
 use super::lease::{CHECKPOINTS_TOGETHER_MAX, Checkpoint, Due, Lessor, Remaining, TTL_MIN_SECONDS, Task};
 use super::{Freshness, Inner, ProposeError, Store, Unavailable};
 use crate::apply::{ApplyError, Command};
 use crate::auth::Caller;
-use crate::backend::interface::{Deadlines, NotNow};
+use crate::backend::Group;
+use crate::backend::interface::{Deadlines, NotNow, ReadOrder};
 use crate::metrics::Metrics;
 use crate::mvcc::Granted;
 use crate::os::park::block_on;
@@ -116,6 +117,26 @@ impl Store {
             Some(granted) => Ok(Some(granted)),
             None => Ok(self.read(Freshness::Linearizable).await?.lease(id)),
         }
+    }
+}
+
+/// A function that waits for two election timeouts at most until renewals can be answered: a quorum confirms the leader, and no follower's
+/// renewals are stuck on their way.
+pub(super) fn confirmation(
+    group: &Group,
+    reads: Arc<dyn ReadOrder>,
+    signals: Arc<Signals>,
+) -> impl Fn() -> bool + use<> {
+    let (group, election) = (group.handle.clone(), group.election);
+    move || {
+        let end = Instant::now() + election;
+        while group.status().urgent_requests_wait {
+            if Instant::now() >= end {
+                return false;
+            }
+            std::thread::sleep(CONFIRMED_FOR);
+        }
+        block_on(signals.readable(reads.ask()), Some(election)).is_some()
     }
 }
 

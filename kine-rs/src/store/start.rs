@@ -7,7 +7,7 @@ use super::driver::indexer::Indexer;
 use super::driver::{Driver, Gauges, Signals, Waiting, Work};
 use super::forward::Forwarding;
 use super::lease::{CHECKPOINT_INTERVAL, Lessor};
-use super::leases::expire;
+use super::leases::{confirmation, expire};
 use super::watch::{Hub, WatchBudget};
 use super::{Inner, Store, pin};
 use crate::apply::Machine;
@@ -18,7 +18,6 @@ use crate::backend::{Endpoint, OpenError, Opened};
 use crate::metrics::Metrics;
 use crate::metrics::requests::Applied;
 use crate::metrics::rows::{MeasuredReader, MeasuredStorage, SlowAccess};
-use crate::os::park::block_on;
 use arc_swap::ArcSwap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -130,10 +129,7 @@ impl Store {
             lessor.grant(id, granted, now);
         }
         if let (Some(group), Some(reads)) = (&group, reads.clone()) {
-            let (election, signals) = (group.election, signals.clone());
-            lessor.confirm_with(election, move || {
-                block_on(signals.readable(reads.ask()), Some(election)).is_some()
-            });
+            lessor.confirm_with(group.election, confirmation(group, reads, signals.clone()));
         }
         if options.lease_checkpoints && deadlines.is_none() {
             lessor.make_checkpoints(CHECKPOINT_INTERVAL, now);

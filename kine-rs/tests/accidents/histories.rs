@@ -124,6 +124,23 @@ async fn a_forgotten_member_of_an_earlier_cluster_refuses() {
 }
 
 #[tokio::test]
+async fn the_first_member_of_a_grown_cluster_does_not_found_a_second_one() {
+    let mut group = Group::start(1).await;
+    group.grow().await;
+    group.grow().await;
+    put(&group, 2, "earlier", "yes").await;
+    group.stop(0).await;
+    put(&group, 2, "earlier", "yes").await;
+    fs::remove_dir_all(data(&group, 0)).unwrap();
+    // Its flags are still those of a cluster of one.
+    let others = group.ports.split_off(1);
+    group.start_again(0);
+    group.ports.extend(others);
+    assert_refuses(&mut group, 0, "an earlier cluster with the same ids still runs");
+    assert_eq!(keys(&group, 1).await, pairs([("earlier", "yes")]));
+}
+
+#[tokio::test]
 async fn a_disk_that_was_put_back_commits_nothing_that_the_cluster_has_dropped() {
     let mut group = Group::new(3);
     // The leader takes writes for this long after the others are gone.

@@ -111,7 +111,8 @@ impl Cluster {
             }
             messages.retain(|message| ![message.from, message.to].contains(&self.away));
             messages.retain(|message| {
-                let is_large = message.entries.iter().any(|entry| entry.data.len() >= ENTRY_BYTES);
+                let is_large = message.context.len() >= ENTRY_BYTES
+                    || message.entries.iter().any(|entry| entry.data.len() >= ENTRY_BYTES);
                 !is_large || self.stalls.get(&message.from) != Some(&Stall::Links)
             });
             for message in messages {

@@ -35,6 +35,11 @@ pub enum Divergence {
          or they were founded anew"
     )]
     Entries,
+    #[error(
+        "this member has founded a cluster of its own, but an earlier cluster with the same ids still runs and counts it as a member: its \
+         directory was emptied or restored"
+    )]
+    Refounded,
 }
 
 #[derive(Default)]
@@ -84,6 +89,11 @@ impl<F: VfsFile> Machine<F> {
         !self.awaits_founding_state() && self.lineages.divergence.is_none()
     }
 
+    /// False for a member of an older release.
+    pub(super) fn answers_probes(&self, id: u64) -> bool {
+        self.lineages.heard.get(&id).is_some_and(Option::is_some)
+    }
+
     /// How another lineage differs from this member's, as far as both are known.
     pub(super) fn difference(&self, other: Option<Lineage>) -> Option<Divergence> {
         let (own, other) = (self.lineage(), other.filter(|_| !broken(Rule::KeepHistoriesApart))?);
@@ -115,12 +125,21 @@ impl<F: VfsFile> Machine<F> {
                 Divergence::Founding => {
                     tracing::warn!(member, "ignoring a member that was founded with other data")
                 }
-                _ => tracing::warn!(member, "ignoring a member of another cluster with the same ids"),
+                _ => tracing::warn!(
+                    member,
+                    "ignoring a member of another cluster with the same ids: one of the two was founded anew, or restored"
+                ),
             }
         }
         let has_searched = self.ticks >= SEARCHED_TIMEOUTS * self.settings.election_ticks as u64;
         if message.is_from_leader() && has_searched && !self.lineages.has_had_leader {
             self.lineages.divergence = Some(difference);
+        } else if message.is_from_leader() && self.is_alone() {
+            // It has needed nobody's vote, so two clusters would take writes.
+            self.lineages.divergence = Some(Divergence::Refounded);
+        } else if message.kind != wire::LINEAGE && !message.is_from_leader() {
+            // A member without a leader may hear nothing else that explains it.
+            self.tell(message.from, wire::LINEAGE, 0);
         }
         false
     }

@@ -23,10 +23,10 @@ const HEARD_TICKS: u64 = 2;
 pub enum Stall {
     #[error("its disk does not complete a write of the raft log")]
     Disk,
-    #[error("it does not apply committed entries")]
+    #[error("it does not apply committed entries, or does not serve requests")]
     StateMachine,
     #[error(
-        "its entries do not reach the other members, although heartbeats do (check the MTU of the network)"
+        "large messages do not pass between it and the other members, although heartbeats do (check the MTU of the network)"
     )]
     Links,
 }
@@ -109,13 +109,18 @@ impl<F: VfsFile> Machine<F> {
     /// True if a quorum has answered within the last ticks.
     fn hears_quorum(&self) -> bool {
         let membership = self.history.latest();
-        let answers = |id| {
-            id == self.settings.id || self.heard.get(&id).is_some_and(|at| at + HEARD_TICKS >= self.ticks)
-        };
-        membership.voters().filter(|voter| answers(voter.id)).count() >= membership.quorum()
+        membership.voters().filter(|voter| self.answers_heartbeats(voter.id)).count() >= membership.quorum()
     }
 
-    fn timeout(&self) -> u64 {
+    pub(super) fn answers_heartbeats(&self, id: u64) -> bool {
+        id == self.settings.id || self.heard.get(&id).is_some_and(|at| at + HEARD_TICKS >= self.ticks)
+    }
+
+    pub(super) fn slow_ticks(&self) -> u64 {
+        self.timeout() / SLOW_PART
+    }
+
+    pub(super) fn timeout(&self) -> u64 {
         self.settings.election_ticks as u64
     }
 
@@ -125,7 +130,7 @@ impl<F: VfsFile> Machine<F> {
 
     /// True if this member's disk or state machine would make it a bad leader now.
     pub(super) fn is_slow(&self) -> bool {
-        self.own_ticks() > self.timeout() / SLOW_PART
+        self.own_ticks() > self.slow_ticks()
     }
 
     pub(super) fn is_stalled(&self) -> bool {
@@ -136,7 +141,8 @@ impl<F: VfsFile> Machine<F> {
         let Progress { write_ticks, state_ticks, commit, .. } = &self.progress;
         let waits =
             [(*write_ticks, Stall::Disk), (*state_ticks, Stall::StateMachine), (commit.ticks, Stall::Links)];
-        waits.into_iter().find(|(ticks, _)| *ticks > self.timeout()).map(|(_, stall)| stall)
+        let stall = waits.into_iter().find(|(ticks, _)| *ticks > self.timeout()).map(|(_, stall)| stall);
+        stall.or_else(|| self.lacks_links().then_some(Stall::Links))
     }
 
     /// Steps down if the other members can go on, and makes the one with most of the log call for an election. A transfer of raft-rs would
@@ -173,6 +179,8 @@ impl<F: VfsFile> Machine<F> {
 
     pub(super) fn note_receiving(&mut self, id: u64) {
         self.progress.followers.entry(id).or_default().ticks = 0;
+        // A probe waits behind the entries.
+        self.probes.unanswered.entry(id).and_modify(|ticks| *ticks = 0);
         if self.history.latest().voters().any(|voter| voter.id == id) {
             self.progress.commit.ticks = 0;
         }
@@ -195,7 +203,7 @@ impl<F: VfsFile> Machine<F> {
     /// True if a follower of this leader answers, confirms new entries, and applies them.
     pub(super) fn takes_part(&self, id: u64) -> bool {
         let lags = self.progress.followers.get(&id).is_some_and(|wait| wait.ticks > self.timeout());
-        self.is_active(id) && !lags && !self.reports_stalled(id)
+        self.is_active(id) && !lags && !self.reports_stalled(id) && !self.fails_probe(id)
     }
 }
 

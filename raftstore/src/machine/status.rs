@@ -14,6 +14,8 @@ pub struct Status {
     pub last: u64,
     /// True if this member, or its leader, has made no progress for an election timeout.
     pub is_stalled: bool,
+    /// True at a leader while urgent requests of a follower get no answers, see [`crate::Handle::request_urgently`].
+    pub urgent_requests_wait: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +39,7 @@ impl<F: VfsFile> Machine<F> {
             delivered: self.delivered,
             last: raft.raft_log.last_index(),
             is_stalled: self.is_stalled() || self.reports_stalled(raft.leader_id),
+            urgent_requests_wait: self.urgent_requests_wait(),
         }
     }
 

@@ -10,6 +10,7 @@ use crate::machine::{Machine, ProposeChangeError, Write, WriteError, Written};
 use crate::membership::{Change, Member};
 use crate::network::transfer::Departure;
 use crate::network::{Arrival, Network};
+use crate::request::Watch;
 use crate::snapshot::SnapshotSource;
 use crate::socket::Listener;
 use crate::state_machine::{Measured, StateMachine};
@@ -149,6 +150,7 @@ impl Task {
         if self.network.entries_arrive() {
             self.machine.entries_arrive();
         }
+        self.machine.requests_wait(self.shared.requests.each_ref().map(Watch::is_unanswered));
         self.machine.tick();
         if let Some(stall) = self.machine.take_stall() {
             tracing::error!("this member gives up the leadership: {stall}");
@@ -266,12 +268,12 @@ impl Task {
         {
             tracing::error!(%damage, "fetching all data again from another member");
         }
-        for question in questions {
+        for (question, is_urgent) in questions {
             match self.machine.status().leader {
                 leader if leader == self.shared.member => {
                     self.state_machine.request(question.ask_here(leader))
                 }
-                leader => self.network.request(leader, question),
+                leader => self.network.request(leader, question, is_urgent),
             }
         }
         self.changes.extend(changes);

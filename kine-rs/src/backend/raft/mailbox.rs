@@ -1,6 +1,6 @@
 //! Connects `raftstore` to the driver: keeps events until the driver asks for them, and opens and receives copies of the whole store.
 
-use super::pulse::Pulse;
+use super::pulse::{Pings, Pulse};
 use super::rowfiles::{self, Receiver, RowFiles};
 use super::transfer::{Incoming, Outgoing};
 use crate::backend::interface::{Listener, PeerRequest};
@@ -21,6 +21,7 @@ pub struct Mailbox {
     metrics: Arc<Members>,
     strangers: mpsc::Sender<Socket>,
     pub pulse: Pulse,
+    pings: Pings,
 }
 
 impl Mailbox {
@@ -30,8 +31,8 @@ impl Mailbox {
         metrics: Arc<Members>,
         strangers: mpsc::Sender<Socket>,
     ) -> Self {
-        let (events, listener, pulse) = Default::default();
-        Mailbox { rows, files, events, listener, metrics, strangers, pulse }
+        let (events, listener, pulse, pings) = Default::default();
+        Mailbox { rows, files, events, listener, metrics, strangers, pulse, pings }
     }
 
     pub fn listen(&self, listener: Listener) {
@@ -81,7 +82,9 @@ impl StateMachine for Mailbox {
     }
 
     fn works(&self) -> bool {
-        self.listener.get().is_none_or(|listener| self.pulse.works(|| (listener.wake)()))
+        let Some(listener) = self.listener.get() else { return true };
+        let drives = self.pulse.works(|| (listener.wake)());
+        self.pings.are_answered(|ping| (listener.serve)(ping)) && drives
     }
 
     fn stranger(&self, socket: Socket) {

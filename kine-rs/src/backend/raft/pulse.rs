@@ -1,10 +1,12 @@
-//! Shows the log whether the driver works, so that a leader whose driver hangs yields.
+//! Shows the log whether the driver and the threads that serve requests work, so that a leader yields if they hang.
 //!
 //! The driver works if it takes turns. During one long turn it works while it uses the processor: deleting a million keys takes seconds, and
 //! would take as long on the next leader.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock};
+use crate::backend::interface::PeerRequest;
+use bytes::Bytes;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 /// Longest turn that counts as work.
@@ -65,6 +67,29 @@ impl Pulse {
     }
 }
 
+/// Sends empty requests to the threads that serve those of other members.
+#[derive(Default)]
+pub struct Pings {
+    /// True once one was answered. A request that waits holds a clone.
+    has_answered: Arc<AtomicBool>,
+    questions: AtomicU32,
+}
+
+impl Pings {
+    /// False while a request waits for threads that have served before.
+    pub fn are_answered(&self, serve: impl FnOnce(PeerRequest)) -> bool {
+        if Arc::strong_count(&self.has_answered) > 1 {
+            return !self.has_answered.load(Ordering::Relaxed);
+        }
+        if self.questions.fetch_add(1, Ordering::Relaxed).is_multiple_of(QUIET_QUESTIONS + 1) {
+            let has_answered = self.has_answered.clone();
+            let answer = Box::new(move |_| has_answered.store(true, Ordering::Relaxed));
+            serve(PeerRequest { body: Bytes::new(), answer });
+        }
+        true
+    }
+}
+
 fn clock_of_this_thread() -> Option<libc::clockid_t> {
     let mut clock = 0;
     // SAFETY: the thread is the calling one, and the pointer is to a local variable.
@@ -87,7 +112,7 @@ mod tests {
     #[test]
     fn a_driver_works_while_it_turns_or_computes_and_not_while_it_waits() {
         let pulse = Pulse::default();
-        let stands_still = || (0..2 * QUIET_QUESTIONS).map(|_| pulse.works(|| ())).last() == Some(false);
+        let stands_still = || (0..2 * QUIET_QUESTIONS).fold(false, |_, _| !pulse.works(|| ()));
         pulse.turn();
         // This thread computes.
         assert!(!stands_still());
@@ -100,5 +125,15 @@ mod tests {
         pulse.turn();
         assert!(pulse.away(|| (0..=QUIET_QUESTIONS).all(|_| pulse.works(|| wakes += 1))));
         assert_eq!(wakes, 1);
+    }
+
+    #[test]
+    fn serving_threads_stand_still_while_a_ping_waits() {
+        let (pings, mut waiting) = (Pings::default(), Vec::new());
+        for has_served in [false, true] {
+            let are_answered = (0..9).fold(true, |_, _| pings.are_answered(|ping| waiting.push(ping)));
+            assert_eq!((are_answered, waiting.len()), (!has_served, 1));
+            (waiting.remove(0).answer)(Bytes::new());
+        }
     }
 }

@@ -20,6 +20,11 @@ pub async fn run(api: Api, mut requests: mpsc::Receiver<PeerRequest>) {
     let (api, mut tasks) = (Arc::new(api), JoinSet::new());
     while let Some(PeerRequest { body, answer }) = requests.recv().await {
         while tasks.try_join_next().is_some() {}
+        if body.is_empty() {
+            // The log asks whether these threads work.
+            answer(body);
+            continue;
+        }
         let api = api.clone();
         tasks.spawn(async move {
             tokio::select! {

@@ -70,23 +70,27 @@ impl Link {
     ) -> Result<Received, ProposeError> {
         let term = self.group.status().term;
         if !self.legacy.leads_in(term) {
-            let answer = self.send(wire::encode_request(requester, request, origin)?).await?;
+            let answer = self.send(request, wire::encode_request(requester, request, origin)?).await?;
             if let Some((outcome, index)) = wire::decode_answer(request, answer.clone())? {
                 return Ok(Received { outcome, index });
             }
             self.legacy.note(term, answer)?;
         }
-        let answer = self.send(legacy::encode_request(requester, request, origin)?).await?;
+        let answer = self.send(request, legacy::encode_request(requester, request, origin)?).await?;
         let (outcome, index) = legacy::decode_answer(request, answer)?;
         Ok(Received { outcome, index })
     }
 
-    async fn send(&self, mut body: Bytes) -> Result<Bytes, ProposeError> {
+    async fn send(&self, request: &LeaderRequest, mut body: Bytes) -> Result<Bytes, ProposeError> {
         if body.len() > UNCOUNTED_BYTES_MAX {
             let reserved = self.unsent.try_take(body.len()).ok_or(ProposeError::TooMany)?;
             body = Bytes::from_owner(Unsent { body, _reserved: reserved });
         }
-        self.group.request(body).await.map_err(|error| match error {
+        let answer = match request {
+            LeaderRequest::Renew(_) => self.group.request_urgently(body).await,
+            _ => self.group.request(body).await,
+        };
+        answer.map_err(|error| match error {
             RequestError::NotSent => ApplyError::NotNow(NotNow::NoLeader).into(),
             RequestError::Unknown => ProposeError::Unanswered,
         })
