@@ -24,7 +24,7 @@ const RECORD_HEADER: usize = 40;
 
 fuzz_target!(init: fuzz::write(SEEDS, segment), |data: &[u8]| {
     let mut bytes = data.to_vec();
-    if bytes.len() % 2 == 0 {
+    if bytes.len().is_multiple_of(2) {
         mend(&mut bytes);
     }
     bytes.resize(bytes.len().max(SEGMENT_BYTES), 0);

@@ -28,7 +28,7 @@ fuzz_target!(init: fuzz::write(SEEDS, files), |data: &[u8]| {
     let bounds: Vec<usize> = starts.chain([data.len()]).collect();
     for (sequence, bounds) in (1u64..).zip(bounds.windows(2)) {
         let mut file = data[bounds[0]..bounds[1]].to_vec();
-        if data.len() % 2 == 0 {
+        if data.len().is_multiple_of(2) {
             mend(&mut file);
         }
         fs::write(rows.join(format!("{sequence:016x}.rows")), file).expect("space for a small file");

@@ -52,7 +52,7 @@ fn every_flag_of_kine_is_there_with_its_variable() {
     }
     let own: BTreeSet<_> =
         ours.keys().filter(|name| !theirs.contains_key(*name)).map(String::as_str).collect();
-    assert_eq!(own, BTreeSet::from(["cache-mib", "quota-backend-bytes", "unsafe-no-fsync"]));
+    assert_eq!(own, BTreeSet::from(["cache-mib", "quota-backend-bytes", "serving-nice", "unsafe-no-fsync"]));
 }
 
 #[test]
