@@ -725,3 +725,19 @@ async fn assert_refused(group: &Group, kv: &mut KvClient<Channel>) {
     let found = kv.range(RangeRequest { key: "k001".into(), ..Default::default() }).await.unwrap();
     assert_eq!(found.into_inner().count, 1);
 }
+
+#[tokio::test]
+async fn a_second_downgrade_is_refused_by_every_member() {
+    use proto::etcdserverpb::DowngradeRequest;
+    use proto::etcdserverpb::downgrade_request::DowngradeAction::{Enable, Validate};
+    let group = Group::start(2).await;
+    let downgrade = async |member, action| {
+        let request = DowngradeRequest { action, version: "3.6".to_owned() };
+        MaintenanceClient::new(group.channel(member).await).downgrade(request).await
+    };
+    downgrade(0, Enable as i32).await.unwrap();
+    for (member, action) in [(0, Enable), (0, Validate), (1, Enable), (1, Validate)] {
+        let refusal = downgrade(member, action as i32).await.unwrap_err();
+        assert_eq!(refusal.message(), "etcdserver: cluster has a downgrade job in progress");
+    }
+}

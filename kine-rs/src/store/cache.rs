@@ -1,6 +1,6 @@
 //! Values by location, within a byte budget: what was written or read lately is served without the disk.
 //!
-//! A value never changes (a location is written once), so there is nothing to invalidate. Sharded to keep the writer and
+//! A value never changes (a location is written once), so only another member's whole store invalidates it. Sharded to keep the writer and
 //! the readers out of each other's way; each shard evicts in insertion order, with a second chance for what was read.
 
 use crate::mvcc::{Location, Version};
@@ -41,6 +41,12 @@ impl ValueCache {
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             shard_bytes_max: bytes_max / SHARDS,
             replies: Mutex::default(),
+        }
+    }
+
+    pub fn clear(&self) {
+        for shard in &self.shards {
+            *shard.lock().expect("no holder of a shard panics") = Shard::default();
         }
     }
 

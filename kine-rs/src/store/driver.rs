@@ -503,6 +503,8 @@ impl Driver {
     fn replace(&mut self, state: State) {
         assert!(self.work.in_flight.is_empty(), "the log has reported the outcome of every batch");
         self.machine = Machine::new(state.clone());
+        // A leader of an older release doesn't say which history its store has.
+        self.cache.clear();
         self.work.sweep = Sweep::new();
         self.work.answers = Answers::after(state.index);
         self.work.underway.clear();

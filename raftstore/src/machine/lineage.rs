@@ -37,7 +37,7 @@ pub enum Divergence {
     Entries,
     #[error(
         "this member has founded a cluster of its own, but an earlier cluster with the same ids still runs and counts it as a member: its \
-         directory was emptied or restored"
+         directory was emptied, restored or put back"
     )]
     Refounded,
 }
@@ -108,6 +108,11 @@ impl<F: VfsFile> Machine<F> {
     /// False if the message is to be ignored.
     pub(super) fn is_of_this_history(&mut self, message: &wire::Message) -> bool {
         self.lineages.has_had_leader |= self.node.raft.leader_id != 0;
+        let leads_alone = matches!(self.role, Role::Leader(_)) && self.is_alone();
+        if message.is_from_leader() && leads_alone && !self.history.latest().removed.contains(&message.from) {
+            // This member has needed nobody's vote, so two clusters take writes.
+            self.lineages.divergence = Some(Divergence::Refounded);
+        }
         let mut difference = self.difference(message.lineage);
         // Its own entries may be committed by other founders without data, unless those with data have a quorum.
         let is_free = message.is_from_leader() || self.node.raft.raft_log.last_index() == FOUNDING_INDEX;
@@ -134,9 +139,6 @@ impl<F: VfsFile> Machine<F> {
         let has_searched = self.ticks >= SEARCHED_TIMEOUTS * self.settings.election_ticks as u64;
         if message.is_from_leader() && has_searched && !self.lineages.has_had_leader {
             self.lineages.divergence = Some(difference);
-        } else if message.is_from_leader() && self.is_alone() {
-            // It has needed nobody's vote, so two clusters would take writes.
-            self.lineages.divergence = Some(Divergence::Refounded);
         } else if message.kind != wire::LINEAGE && !message.is_from_leader() {
             // A member without a leader may hear nothing else that explains it.
             self.tell(message.from, wire::LINEAGE, 0);
@@ -233,7 +235,10 @@ impl<F: VfsFile> Machine<F> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::cluster::Cluster;
+    use crate::machine::Applied;
+    use crate::machine::cluster::{Cluster, member, settings};
+    use crate::sim::disk::SimDisk;
+    use crate::start::{Prepared, Start, prepare};
 
     const EMPTY: u64 = Lineage::EMPTY;
 
@@ -317,5 +322,18 @@ mod tests {
             cluster.pass(5);
             assert_eq!(divergences(&mut cluster), [None, None, Some(Divergence::Entries)], "{reuses_term}");
         }
+    }
+
+    #[test]
+    fn a_member_that_leads_alone_follows_no_other_leader_even_of_an_older_release() {
+        let start = Start::Found { id: 1, members: vec![member(1)] };
+        let Prepared { mut log, contents, .. } = prepare(SimDisk::default(), &start, 8 << 10).unwrap();
+        let mut machine = Machine::new(settings(1), contents, Applied::default()).unwrap();
+        while let Some(write) = machine.take_write() {
+            machine.written(log.perform(write).unwrap());
+        }
+        // A heartbeat without a lineage.
+        machine.receive(wire::Message { kind: 5, to: 1, from: 2, term: 9, ..Default::default() });
+        assert_eq!((machine.divergence(), machine.status().leader), (Some(Divergence::Refounded), 1));
     }
 }

@@ -123,7 +123,7 @@ async fn settings_change_no_answer(database: &Database, own: &str) {
     const KEYS: usize = 12;
     const VALUE_BYTES: usize = 100_000;
     let common = "sql_safe_updates = 1, max_join_size = 3, sql_select_limit = 2, max_prepared_stmt_count = 0, autocommit = 0, \
-        completion_type = 2, innodb_stats_auto_recalc = 0, init_connect = 'SET NAMES latin1'";
+        completion_type = 2, default_storage_engine = MyISAM, innodb_stats_auto_recalc = 0, init_connect = 'SET NAMES latin1'";
     let settings: Vec<_> =
         common.split(", ").chain([own]).map(|setting| format!("GLOBAL {setting}")).collect();
     database.administer(&format!("SET {}", settings.join(", "))).unwrap();

@@ -227,6 +227,7 @@ pub const MYSQL_SESSION: &[(&str, &str)] = &[
     ("sql_safe_updates", "0"),
     ("sql_auto_is_null", "0"),
     ("unique_checks", "1"),
+    ("default_storage_engine", "InnoDB"),
     ("time_zone", "'+00:00'"),
 ];
 
