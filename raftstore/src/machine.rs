@@ -398,6 +398,7 @@ impl<F: VfsFile> Machine<F> {
 
     /// A message to this member was dropped. raft-rs then probes where the member is.
     pub fn unreachable(&mut self, id: u64) {
+        self.progress.large_appends.remove(&id);
         self.node.report_unreachable(id);
     }
 
@@ -620,7 +621,7 @@ impl<F: VfsFile> Machine<F> {
             let offers = self.node.store().offers.borrow();
             let offer = offers.ready.iter().find(|(member, _)| *member == message.to);
             self.departures.extend(offer.cloned());
-        } else if !self.is_repetition(&message) {
+        } else if !self.is_repetition(&message) && !self.is_on_its_way(&message) {
             // raft-rs joins all entries that it has for a follower to one message.
             let messages = wire::Message::from_raft(message);
             self.messages.extend(messages.into_iter().flat_map(|one| one.split(self.settings.message_bytes)));

@@ -48,10 +48,11 @@ impl<F: VfsFile> Machine<F> {
             if !self.hears(id) {
                 continue;
             }
-            let ticks = ticks + u64::from(self.answers_heartbeats(id));
+            let answers = self.answers_heartbeats(id);
+            let ticks = ticks + u64::from(answers);
             self.probes.unanswered.insert(id, ticks);
-            // The probe may have been lost with a connection.
-            if self.ticks.is_multiple_of(self.slow_ticks() + 1) {
+            // The probe may have been lost with a connection. While it waits behind entries, its ticks don't grow.
+            if answers && ticks.is_multiple_of(self.slow_ticks() + 1) {
                 self.send_probe(id, 0);
             }
             if self.fails_probe(id) {
@@ -73,8 +74,8 @@ impl<F: VfsFile> Machine<F> {
         }
         self.probes.sent_at = Some(self.ticks);
         for id in self.others() {
-            if self.answers_probes(id) {
-                self.probes.unanswered.entry(id).or_default();
+            if self.answers_probes(id) && !self.probes.unanswered.contains_key(&id) {
+                self.probes.unanswered.insert(id, 0);
                 self.send_probe(id, 0);
             }
         }

@@ -15,6 +15,9 @@ use std::collections::BTreeMap;
 /// A member reports that it is slow after this part of an election timeout: a commit can wait for two writes of a follower.
 const SLOW_PART: u64 = 3;
 
+/// An append is large from this part of the largest message on.
+const LARGE_PART: usize = 16;
+
 /// Ticks within which a member that is reachable answers a heartbeat.
 const HEARD_TICKS: u64 = 2;
 
@@ -39,6 +42,8 @@ pub struct Progress {
     state_ticks: u64,
     commit: Wait,
     followers: BTreeMap<u64, Wait>,
+    /// The last large append to each follower: its term and index, and the tick at which it was sent or last seen arriving.
+    pub large_appends: BTreeMap<u64, ((u64, u64), u64)>,
     /// The last report of each member that is slow: its tick, and the ticks for which the member had made no progress.
     reports: BTreeMap<u64, (u64, u64)>,
     /// Tick at which this member yielded because of its links. Only leading again would show whether they work.
@@ -179,11 +184,29 @@ impl<F: VfsFile> Machine<F> {
 
     pub(super) fn note_receiving(&mut self, id: u64) {
         self.progress.followers.entry(id).or_default().ticks = 0;
+        self.progress.large_appends.entry(id).and_modify(|(_, tick)| *tick = self.ticks);
         // A probe waits behind the entries.
         self.probes.unanswered.entry(id).and_modify(|ticks| *ticks = 0);
         if self.history.latest().voters().any(|voter| voter.id == id) {
             self.progress.commit.ticks = 0;
         }
+    }
+
+    /// True for a copy of a large append that is still on its way. While raft-rs probes a follower, it sends one with every heartbeat, which
+    /// would clog a slow link for minutes.
+    pub(super) fn is_on_its_way(&mut self, message: &eraftpb::Message) -> bool {
+        let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
+        if message.msg_type != MessageType::MsgAppend || bytes < self.settings.message_bytes / LARGE_PART {
+            return false;
+        }
+        let place = (message.term, message.index);
+        let last = self.progress.large_appends.get(&message.to);
+        let is_copy =
+            last.is_some_and(|(last, tick)| *last == place && tick + self.slow_ticks() >= self.ticks);
+        if !is_copy {
+            self.progress.large_appends.insert(message.to, (place, self.ticks));
+        }
+        is_copy
     }
 
     /// Ticks without progress that another member has reported lately.
@@ -279,5 +302,31 @@ mod tests {
         cluster.away = 0;
         cluster.pass(6);
         assert_eq!(cluster.machine(2).status().leader, 1);
+    }
+
+    #[test]
+    fn a_large_append_is_sent_again_only_when_it_has_stopped_arriving() {
+        for arrives in [true, false] {
+            let mut cluster = Cluster::new(None);
+            let leader = cluster.machine(1);
+            leader.unreachable(2);
+            leader.propose(eraftpb::EntryType::EntryNormal, vec![7; 1 << 20].into()).unwrap();
+            let (term, mut copies) = (leader.status().term, 0);
+            for _ in 0..9 {
+                leader.tick();
+                // The answer to a heartbeat.
+                leader.receive(wire::Message { kind: 6, from: 2, to: 1, term, ..Default::default() });
+                if arrives {
+                    leader.note_receiving(2);
+                }
+                leader.turn();
+                copies += leader
+                    .take_messages()
+                    .iter()
+                    .filter(|sent| sent.to == 2 && !sent.entries.is_empty())
+                    .count();
+            }
+            assert_eq!(copies == 1, arrives, "{copies} copies");
+        }
     }
 }
