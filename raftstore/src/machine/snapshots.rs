@@ -188,7 +188,8 @@ impl<F: VfsFile> Machine<F> {
 /// Completes the installation of a snapshot that a crash interrupted after the state machine had switched to it.
 pub fn installed<F>(mut contents: Contents<F>, applied: Applied, records: &mut Vec<Record>) -> Contents<F> {
     let Some(incoming) = contents.incoming.take() else { return contents };
-    let is_installed = (needed(&incoming)..=incoming.index).contains(&applied.index);
+    // A founding state has applied no entry, so it can't be told from the empty one that it was to replace. The member gets it again.
+    let is_installed = applied.index > 0 && (needed(&incoming)..=incoming.index).contains(&applied.index);
     // If the log has this entry, it needs no new beginning: after an earlier crash the member got the entries instead of the snapshot.
     let is_in_log = contents.term_at(incoming.index) == Some(incoming.term);
     if is_installed && !is_in_log && !broken(Rule::CompleteInstallation) {

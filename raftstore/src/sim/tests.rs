@@ -56,7 +56,7 @@ fn replay_a_seed() {
 }
 
 /// Rules that hundreds of seeds don't break visibly, with a scenario for each.
-const RARE: [(Rule, fn() -> bool); 8] = [
+const RARE: [(Rule, fn() -> bool); 9] = [
     (Rule::RememberVote, scenarios::votes_once),
     (Rule::AskForTerms, scenarios::follows_no_earlier_leader),
     (Rule::VoteWithCompleteLog, scenarios::votes_with_complete_log),
@@ -64,6 +64,7 @@ const RARE: [(Rule, fn() -> bool); 8] = [
     (Rule::CommitAfterEntries, scenarios::commits_no_entries_instead_of_a_snapshot),
     (Rule::AppendUnderOwnLeadership, scenarios::refuses_old_leadership),
     (Rule::CheckChain, scenarios::keeps_torn_records_dead),
+    (Rule::SyncStartBeforeRelease, scenarios::survives_a_crash_during_a_purge),
     (Rule::LearnersDoNotVote, scenarios::commits_without_learners),
 ];
 

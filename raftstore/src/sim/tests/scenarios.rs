@@ -2,10 +2,11 @@
 
 use crate::event::{CommittedEntry, Event, Install, Leadership, Role, Ticket};
 use crate::log::{Kind, Log, Owner, Record};
-use crate::machine::{Applied, Machine, Settings, quarantine_record};
+use crate::machine::{Applied, Machine, Settings, Write, quarantine_record};
 use crate::membership::{Member, Membership};
 use crate::sim::disk::{SimDisk, SimFile};
 use crate::sim::node::Received;
+use crate::sim::random::Random;
 use crate::sim::state::State;
 use crate::start::{Prepared, Start, begin_anew, prepare};
 use crate::vfs::{Vfs, VfsFile};
@@ -194,4 +195,26 @@ pub fn keeps_torn_records_dead() -> bool {
     assert!(contents.entries.is_empty());
     log.write(&[entry(1, b"new one!")]).unwrap();
     Log::open_with(disk, owner, 8 << 10).unwrap().1.entries.len() == 1
+}
+
+/// The power fails at each step of a purge: the log opens whole, from its old start or its new one.
+pub fn survives_a_crash_during_a_purge() -> bool {
+    const ENTRIES: u64 = 40;
+    let owner = Owner { cluster: 1, member: 1 };
+    let record = |kind, index, bytes| Record { kind, term: 1, index, payload: vec![0; bytes].into() };
+    (0..20).all(|operations| {
+        let disk = SimDisk::default();
+        let (mut log, _) = Log::open_with(disk.clone(), owner, 8 << 10).unwrap();
+        for index in 1..=ENTRIES {
+            log.write(&[record(Kind::Entry, index, 1_000)]).unwrap();
+        }
+        let mut purge = Write::default();
+        purge.records.push(record(Kind::Start, ENTRIES - 1, 0));
+        purge.release = Some(ENTRIES - 1);
+        disk.fail_after(operations);
+        drop(log.perform(purge));
+        disk.crash(&mut Random::new(operations.into()));
+        Log::open_with(disk, owner, 8 << 10)
+            .is_ok_and(|(_, contents)| contents.hole.is_none() && contents.term_at(ENTRIES) == Some(1))
+    })
 }
