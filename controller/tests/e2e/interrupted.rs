@@ -20,8 +20,8 @@ fn a_start_can_be_interrupted() {
     assert_eq!(cluster.process_names(), [""; 0]);
 }
 
-/// k0s writes each file through a temporary one beside it. A named pipe in its place
-/// holds k0s up exactly there, until it is killed.
+/// k0s writes each file through a temporary one beside it. A directory in its place ends the start exactly there. With a torn
+/// temporary file instead of the directory, that is what a kill leaves.
 #[test]
 fn a_start_completes_what_a_killed_one_has_left() {
     let cluster = Cluster::new();
@@ -35,14 +35,13 @@ fn a_start_completes_what_a_killed_one_has_left() {
         ("ca.crt", "front-proxy-ca.crt"),
         ("server.key", "server.crt"),
     ] {
-        let pipe = pki.join(format!(".{blocked}.new"));
-        rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, 0o600.into()).unwrap();
-        let mut process = init().stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        until(written, || pki.join(written).exists().then_some(()));
+        let temporary = pki.join(format!(".{blocked}.new"));
+        fs::create_dir(&temporary).unwrap();
+        let output = init().output().unwrap();
+        assert!(!output.status.success(), "{blocked}: {output:?}");
         assert!(!pki.join(blocked).exists(), "{blocked}");
-        process.kill().unwrap();
-        process.wait().unwrap();
-        fs::remove_file(&pipe).unwrap();
+        fs::remove_dir(&temporary).unwrap();
+        fs::write(&temporary, "-----BEGIN").unwrap();
         for (path, content) in &kept {
             assert_eq!(fs::read(path).unwrap(), *content, "{}", path.display());
         }
