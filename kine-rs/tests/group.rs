@@ -17,7 +17,7 @@ use proto::etcdserverpb::{
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest, WatchCreateRequest, WatchRequest,
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,14 +86,13 @@ async fn a_leader_that_ends_or_pauses_costs_time_but_no_write_is_lost_or_done_tw
             }
         }
         let term = group.status((leader + 1) % MEMBERS).await.raft_term;
-        let process = Pid::from_child(&group.members[leader]);
         let survivor = (leader + 1) % MEMBERS;
         match accident {
             Accident::Kill => {
                 group.members[leader].kill().and_then(|()| group.members[leader].wait()).unwrap();
             }
             // Its connections stay, and nothing answers on them.
-            Accident::Pause => kill_process(process, Signal::STOP).unwrap(),
+            Accident::Pause => group.members[leader].signal(Signal::STOP),
             Accident::Stop => {
                 let mut leases = LeaseClient::new(group.channel(leader).await);
                 let grant = LeaseGrantRequest { ttl: 600, id: 0 };
@@ -102,7 +101,7 @@ async fn a_leader_that_ends_or_pauses_costs_time_but_no_write_is_lost_or_done_tw
                 renew.unbounded_send(LeaseKeepAliveRequest { id }).unwrap();
                 let mut renewed = leases.lease_keep_alive(renewals).await.unwrap().into_inner();
                 renewed.message().await.unwrap().unwrap();
-                kill_process(process, Signal::TERM).unwrap();
+                group.members[leader].signal(Signal::TERM);
                 while group.status(survivor).await.raft_term == term {}
                 // It still serves the clients that it has: it hands over before it closes anything.
                 renew.unbounded_send(LeaseKeepAliveRequest { id }).unwrap();
@@ -125,7 +124,7 @@ async fn a_leader_that_ends_or_pauses_costs_time_but_no_write_is_lost_or_done_tw
             acknowledged[number] = version;
         }
         if accident == Accident::Pause {
-            kill_process(process, Signal::CONT).unwrap();
+            group.members[leader].signal(Signal::CONT);
         } else {
             group.start_again(leader);
             // Its first answer is no older than what it knew before.

@@ -6,7 +6,7 @@
 use conformance::soak::{self, Config, Length, Storage};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::{PutRequest, RangeRequest};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 use std::fs;
 use std::path::Path;
 use testkit::database::{Database, Engine};
@@ -68,7 +68,7 @@ async fn catch_up_with_another_process() {
     let writer = Server::start(Flavor::KinePostgres, options.clone()).await.unwrap();
     let reader = Server::start(Flavor::KinePostgres, options).await.unwrap();
     let paused = Pid::from_raw(reader.pid().unwrap() as i32).unwrap();
-    kill_process(paused, Signal::STOP).unwrap();
+    testkit::process::send(paused, Signal::STOP).unwrap();
     let mut kv = KvClient::connect(writer.endpoint()).await.unwrap();
     let put = |number| {
         let request =
@@ -77,7 +77,7 @@ async fn catch_up_with_another_process() {
         async move { kv.put(request).await }
     };
     futures::future::try_join_all((0..WRITES).map(put)).await.unwrap();
-    kill_process(paused, Signal::CONT).unwrap();
+    testkit::process::send(paused, Signal::CONT).unwrap();
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     let written = kv.range(all.clone()).await.unwrap().into_inner().kvs;
     let read = KvClient::connect(reader.endpoint()).await.unwrap().range(all).await.unwrap().into_inner().kvs;

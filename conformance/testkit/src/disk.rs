@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::ioctl::{Opcode, Setter, ioctl, opcode};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 use tempfile::TempPath;
 
 use crate::dir::Dir;
+use crate::process::send;
 use crate::requirement;
 
 const BYTES: u64 = 512 << 20;
@@ -61,7 +62,7 @@ impl Disk {
     pub fn cut_power(&self, users: impl IntoIterator<Item = u32>) -> Result<()> {
         let root = File::open(&self.at).context("the disk's directory")?;
         for process in users.into_iter().filter_map(|id| Pid::from_raw(id as i32)) {
-            kill_process(process, Signal::STOP).context("SIGSTOP")?;
+            send(process, Signal::STOP).context("SIGSTOP")?;
         }
         // SAFETY: the kernel reads a `u32` for this operation.
         unsafe { ioctl(&root, Setter::<SHUTDOWN, u32>::new(WITHOUT_JOURNAL)) }.context("shut the disk down")

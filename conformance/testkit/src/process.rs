@@ -13,6 +13,25 @@ use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal
 
 use crate::wait::until;
 
+/// Sends a signal. After SIGSTOP it waits until every thread has stopped: Linux tells one thread, and the others go on until that one runs.
+///
+/// # Errors
+/// When the process does not exist.
+pub fn send(process: Pid, signal: Signal) -> rustix::io::Result<()> {
+    kill_process(process, signal)?;
+    if signal == Signal::STOP {
+        until("all threads to stop", || (!has_running_thread(process)).then_some(()));
+    }
+    Ok(())
+}
+
+fn has_running_thread(process: Pid) -> bool {
+    let threads = fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero())).into_iter().flatten();
+    threads
+        .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok())
+        .any(|stat| stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['R', 'S', 'D'])))
+}
+
 pub struct Process(Child);
 
 impl Process {
@@ -47,7 +66,7 @@ impl Process {
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).expect("the process exists");
+        send(Pid::from_child(&self.0), signal).expect("the process exists");
     }
 
     /// Sends SIGTERM, and waits until the process has exited.

@@ -30,7 +30,7 @@ use proto::etcdserverpb::{
     LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
     WatchRequest,
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 use testkit::database::{Database, Engine};
 use testkit::server::{Flavor, Options, Server, connect};
 use testkit::wait::until_async;
@@ -62,7 +62,7 @@ async fn kv(server: &Server) -> KvClient<Channel> {
 
 fn send(server: &Server, signal: Signal) {
     let pid = Pid::from_raw(server.pid().unwrap() as i32).unwrap();
-    kill_process(pid, signal).unwrap();
+    testkit::process::send(pid, signal).unwrap();
 }
 
 /// Puts a key if it was put `version` times before; the revision if so.
