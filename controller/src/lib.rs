@@ -15,7 +15,6 @@ pub mod datastore;
 #[cfg(test)]
 mod generated_page;
 pub mod join;
-mod netlink;
 pub mod pki;
 pub mod plan;
 pub mod release;

@@ -15,5 +15,7 @@ pub mod kubeconfig;
 pub mod logs;
 pub mod memory;
 pub mod mounts;
+pub mod netlink;
 pub mod paths;
 pub mod ports;
+pub mod text;

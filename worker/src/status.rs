@@ -5,6 +5,7 @@
 
 pub mod client;
 mod connection;
+pub mod problems;
 pub mod server;
 
 use std::collections::BTreeMap;

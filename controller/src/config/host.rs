@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::netlink::{ROUTE, dump, find};
+use worker::host::netlink::{ROUTE, dump, find};
 
 /// The addresses the defaults are made of.
 #[derive(Clone, Debug, PartialEq, Eq)]

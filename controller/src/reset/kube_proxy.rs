@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::netlink::{GENERIC, NETFILTER, attribute, change, change_nftables, dump, find};
+use worker::host::netlink::{GENERIC, NETFILTER, attribute, change, change_nftables, dump, find};
 
 /// Has the addresses of all services in mode ipvs.
 pub const IPVS_INTERFACE: &str = "kube-ipvs0";

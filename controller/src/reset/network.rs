@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use super::kube_proxy;
 use super::mounts::{self, MountError};
 use super::problems::Problems;
-use crate::netlink::{NETFILTER, ROUTE, attribute, change, dump, find};
+use worker::host::netlink::{NETFILTER, ROUTE, attribute, change, dump, find};
 
 /// The bridge of the pods, and interfaces that have the addresses of services.
 const INTERFACES: [&str; 3] = ["kube-bridge", "kube-dummy-if", kube_proxy::IPVS_INTERFACE];
