@@ -168,6 +168,9 @@ fn kubelet_configuration(config: &ClusterConfig) -> Value {
     let mut kubelet = json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
+        // The kubelet's defaults, written out for tools that audit its file.
+        "authentication": {"anonymous": {"enabled": false}},
+        "authorization": {"mode": "Webhook"},
         "clusterDNS": [dns.to_string()],
         "clusterDomain": network.cluster_domain,
         "eventRecordQPS": 0,
@@ -198,6 +201,7 @@ fn data(
     if has_konnectivity {
         konnectivity["enabled"] = true.into();
     }
+    let service_cidrs: Vec<String> = spec.service_cidrs().iter().map(ToString::to_string).collect();
     let mut data = BTreeMap::from([
         ("apiServerAddresses", json!(api_servers).to_string()),
         // This release has no Autopilot, and a worker of upstream k0s would wait for its objects.
@@ -210,6 +214,7 @@ fn data(
         ),
         ("pauseImage", profile.pause_image.to_string()),
         ("primaryAddressFamily", json!(spec.primary_address_family().as_str()).to_string()),
+        ("serviceCIDRs", json!(service_cidrs).to_string()),
     ]);
     if spec.network.dual_stack.enabled {
         data.insert("dualStackEnabled", "true".to_owned());
@@ -259,6 +264,7 @@ mod tests {
             ("konnectivity", json!({"enabled": true, "agentPort": 8132})),
             ("pauseImage", json!({"image": "quay.io/k0sproject/pause", "version": "3.10.2-0"})),
             ("primaryAddressFamily", json!("IPv4")),
+            ("serviceCIDRs", json!(["10.96.0.0/12"])),
             ("dualStackEnabled", Value::Null),
         ] {
             assert_eq!(entry(&objects, "default", key), expected, "{key}");
