@@ -58,7 +58,7 @@ struct Counts {
 }
 
 impl Queue {
-    /// `notice` makes the line that says how many were lost.
+    /// `output` gets each line in one `write_all`. `notice` makes the line that says how many were lost.
     pub fn start(
         output: impl Write + Send + 'static,
         notice: impl Fn(u64) -> String + Send + 'static,
@@ -73,11 +73,17 @@ impl Queue {
         Queue { lines, counts }
     }
 
-    fn push(&self, line: Vec<u8>) -> bool {
+    /// Returns false if the queue is full and the line is lost.
+    pub fn push(&self, line: Vec<u8>) -> bool {
         let queued = self.lines.try_send(line).is_ok();
         let count = if queued { &self.counts.queued } else { &self.counts.lost };
         count.fetch_add(1, Ordering::Relaxed);
         queued
+    }
+
+    /// Returns true if no line waits.
+    pub fn is_idle(&self) -> bool {
+        self.counts.written.load(Ordering::Relaxed) >= self.counts.queued.load(Ordering::Relaxed)
     }
 
     /// Waits until every line logged so far is written. It polls, because it also runs while the process exits, when a thread
@@ -102,7 +108,7 @@ fn write_all(
         counts.written.fetch_add(1, Ordering::Relaxed);
         let lost = counts.lost.swap(0, Ordering::Relaxed);
         if lost > 0 {
-            writeln!(output, "{}", notice(lost)).ok();
+            output.write_all((notice(lost) + "\n").as_bytes()).ok();
         }
     }
 }

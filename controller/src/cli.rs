@@ -12,6 +12,7 @@ mod install;
 mod instance;
 mod kubeconfig;
 mod kubectl;
+mod logs;
 #[cfg(test)]
 mod reference;
 mod reset;
@@ -40,7 +41,7 @@ use tracing::Level;
 
 use crate::run::RunError;
 use ::worker::host::causes::with_causes;
-use ::worker::host::logs::{self, Console};
+use ::worker::host::logs::{self as log, Console};
 use ::worker::host::paths::{self, PathChoices};
 
 /// Flags whose empty value means the default, as scripts with an unset variable write them. `--data-dir` is not among them: `k0s reset`
@@ -110,6 +111,8 @@ enum Command {
     },
     /// Show the status of the running k0s
     Status(status::Status),
+    /// Show the log of k0s and its components
+    Logs(logs::Logs),
     /// Collect the images of a cluster for nodes without a registry
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Airgap(airgap::Airgap),
@@ -176,10 +179,10 @@ struct LogFlags {
 /// Log level of a command that keeps running, which logs at level info by default.
 #[derive(Debug, Clone, Copy, Args)]
 struct LongRunningLogFlags {
-    /// Log at level info; --verbose=false shows warnings and errors only
+    /// Show the components' lines on a terminal, too; --verbose=false shows warnings and errors only
     #[arg(short, long, action = ArgAction::Set, value_name = "BOOL", num_args = 0..=1, require_equals = true,
-          default_value = "true", default_missing_value = "true", value_parser = usage::parse_bool)]
-    verbose: bool,
+          default_missing_value = "true", value_parser = usage::parse_bool)]
+    verbose: Option<bool>,
     /// Log at level debug
     #[arg(short, long)]
     debug: bool,
@@ -195,13 +198,15 @@ fn level(verbose: bool, debug: bool) -> Level {
 
 impl LogFlags {
     fn install(self) {
-        logs::install(Console::Short, level(self.verbose, self.debug));
+        log::install(Console::Short, level(self.verbose, self.debug));
     }
 }
 
 impl LongRunningLogFlags {
     fn install(self) {
-        logs::install(Console::LongRunning, level(self.verbose, self.debug));
+        let shows_all = self.debug || self.verbose == Some(true);
+        let console = if shows_all { Console::LongRunning } else { Console::Steps };
+        log::install(console, level(self.verbose.unwrap_or(true), self.debug));
     }
 }
 
@@ -209,7 +214,10 @@ pub fn main() -> ExitCode {
     let started = Instant::now();
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let ended = run(arguments, started);
-    logs::flush();
+    if let Err(error) = &ended {
+        log::keep_failure(&chain(error));
+    }
+    log::flush();
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -251,6 +259,7 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
             config::Config::Validate { config }.run(flags)
         }
         Command::Status(status) => status.run(),
+        Command::Logs(logs) => logs.run(),
         Command::Airgap(airgap) => airgap.run(),
         Command::Install(install) => install.run(&mut command, &arguments),
         Command::Start(start) => start.run(),

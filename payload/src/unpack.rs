@@ -19,6 +19,8 @@ const RUNTIME: [&str; 3] = ["containerd", "containerd-shim-runc-v2", "runc"];
 const RUNTIME_LABEL: &[u8] = b"system_u:object_r:container_runtime_exec_t:s0";
 const SELINUX: &str = "/sys/fs/selinux/enforce";
 
+/// Progress is reported after this many bytes.
+const PIECE_BYTES: u64 = 1024 * 1024;
 const TRAILER_BYTES: usize = 64;
 /// An index has about 200 bytes for each file.
 const INDEX_BYTES_MAX: u64 = 1024 * 1024;
@@ -94,10 +96,20 @@ impl Payload {
     /// # Errors
     /// When `dir` cannot be written or the payload is damaged. Files that were complete before stay.
     pub fn unpack(&self, dir: &Path) -> Result<(), PayloadError> {
+        self.unpack_with_progress(dir, &|_| ())
+    }
+
+    /// Size of all files.
+    pub fn unpacked_bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.size).sum()
+    }
+
+    /// Like [`Payload::unpack`], and calls `progress` with the size of each piece that it has written.
+    pub fn unpack_with_progress(&self, dir: &Path, progress: &dyn Fn(u64)) -> Result<(), PayloadError> {
         if self.is_unpacked(dir) {
             return Ok(());
         }
-        let bytes = self.files.iter().map(|file| file.size).sum();
+        let bytes = self.unpacked_bytes();
         let write = |path: &Path, source| PayloadError::Write { path: path.to_owned(), bytes, source };
         let lock =
             fs::create_dir_all(dir).and_then(|()| File::open(dir)).map_err(|error| write(dir, error))?;
@@ -110,7 +122,7 @@ impl Payload {
             self.check_name(&file.name)?;
             let parent = path.parent().unwrap_or(dir);
             fs::create_dir_all(parent).map_err(|error| write(parent, error))?;
-            let digest = self.write_file(file, &path).map_err(|error| write(&path, error))?;
+            let digest = self.write_file(file, &path, progress).map_err(|error| write(&path, error))?;
             self.check_digest(file, &digest)?;
             fs::rename(partial(&path), &path).map_err(|error| write(&path, error))?;
             for link in &file.links {
@@ -141,30 +153,32 @@ impl Payload {
         let Some(file) = self.files.iter().find(|file| file.name == Path::new(name)) else { return Ok(None) };
         let failed = |source| PayloadError::Memory { name, source };
         let memory = executable_memory(name).map_err(failed)?;
-        let digest = self.copy(file, &memory).map_err(failed)?;
+        let digest = self.copy(file, &memory, &|_| ()).map_err(failed)?;
         self.check_digest(file, &digest)?;
         Ok(Some(memory))
     }
 
     /// Writes a file beside its final path and returns the SHA-256 of what was written.
-    fn write_file(&self, file: &Entry, path: &Path) -> io::Result<String> {
+    fn write_file(&self, file: &Entry, path: &Path, progress: &dyn Fn(u64)) -> io::Result<String> {
         let partial = partial(path);
         let output = OpenOptions::new().write(true).create(true).truncate(true).mode(0o755).open(&partial)?;
         if RUNTIME.iter().any(|name| file.name == Path::new(name)) && Path::new(SELINUX).exists() {
             // Refused where the policy for containers is not installed.
             rustix::fs::fsetxattr(&output, "security.selinux", RUNTIME_LABEL, XattrFlags::empty()).ok();
         }
-        let digest = self.copy(file, &output)?;
+        let digest = self.copy(file, &output, progress)?;
         output.sync_data()?;
         Ok(digest)
     }
 
-    fn copy(&self, file: &Entry, output: &File) -> io::Result<String> {
+    fn copy(&self, file: &Entry, output: &File, progress: &dyn Fn(u64)) -> io::Result<String> {
         let compressed = Section { file: &self.executable, at: file.offset, end: file.offset + file.length };
         let mut output = Hashed { hash: Sha256::new(), out: BufWriter::new(output) };
         // One byte more than stated, so that a longer file fails its checksum instead of filling the disk.
         let mut content = zstd::Decoder::new(compressed)?.take(file.size + 1);
-        io::copy(&mut content, &mut output)?;
+        while let written @ 1.. = io::copy(&mut (&mut content).take(PIECE_BYTES), &mut output)? {
+            progress(written);
+        }
         output.flush()?;
         Ok(hex::encode(output.hash.finalize()))
     }

@@ -18,4 +18,5 @@ pub mod mounts;
 pub mod netlink;
 pub mod paths;
 pub mod ports;
+pub mod progress;
 pub mod text;

@@ -41,6 +41,7 @@ pub(super) fn claim_directories(paths: &Paths, is_repeatable: bool) -> Result<Ru
     let lock = RuntimeLock::take(paths)?;
     backup::check_complete(paths)?;
     executables::stage(paths, is_repeatable)?;
+    worker::host::logs::keep_in(paths);
     Ok(lock)
 }
 

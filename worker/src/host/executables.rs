@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 pub use payload::LAUNCHED_FROM;
 use payload::{MARKER, PROGRAM, Payload, PayloadError};
 
-use crate::host::files;
 use crate::host::paths::{self, Paths};
+use crate::host::{files, logs, progress};
 
 /// This program, also after an upgrade has replaced the file that it was started from.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
@@ -103,7 +103,8 @@ pub fn stage(paths: &Paths, is_repeatable: bool) -> Result<(), StageError> {
     if !is_repeatable || !payload.has(PROGRAM) || runs_staged {
         return Ok(());
     }
-    let source = payload::in_place_of_this(&program).exec();
+    logs::flush();
+    let source = payload::in_place_of_this(&program).env(logs::REPEATS_START, "1").exec();
     Err(StageError::Restart { program, source })
 }
 
@@ -120,10 +121,12 @@ fn check_owners(data_dir: &Path, staged: &Path) -> Result<(), UntrustedDirectory
 }
 
 fn unpack(payload: &Payload, dir: &Path) -> Result<(), PayloadError> {
-    if !payload.is_unpacked(dir) {
-        tracing::info!("unpacking the programs of this release to {}", dir.display());
+    if payload.is_unpacked(dir) {
+        return Ok(());
     }
-    payload.unpack(dir)
+    tracing::info!("unpacking the programs of this release to {}", dir.display());
+    let bar = progress::bytes("unpacking", Some(payload.unpacked_bytes()));
+    payload.unpack_with_progress(dir, &|bytes| bar.inc(bytes))
 }
 
 /// Finds a tool of the host.

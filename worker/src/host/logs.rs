@@ -1,67 +1,121 @@
-//! The log of k0s and its components on the console.
+//! The log of k0s and its components: on the console, and in files.
 //!
-//! Each event is one line: time, level, origin, message, then fields. Invariant: colours only on a terminal and not with
-//! NO_COLOR. A long-running command logs to stdout from level info on, any other to stderr from level warning on, as upstream
-//! does. `cli` installs it once; everything logs through `tracing`. In a long-running command logging never blocks, even when
-//! the terminal is stopped: see [`Queue`].
+//! ```text
+//! tracing ──► Output ──┬─► console: every line, or on a terminal only k0s's own steps, above the progress bar
+//!                      └─► <data>/logs/<component>.log, which `k0s logs` reads (long-running commands only)
+//! ```
+//! A long-running command logs to stdout from level info on, any other to stderr from level warning on, as upstream does. Colours
+//! are used only on a terminal and not with NO_COLOR. `cli` installs the log once. Invariant: in a long-running command logging never
+//! blocks, even when the terminal is stopped or the disk hangs: see [`Queue`].
 
-use std::fmt::{self, Write};
-use std::io::{self, IsTerminal};
+mod files;
+mod line;
+pub mod reader;
+mod terminal;
+
+use std::env;
+use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use console::Queue;
-use tracing::field::{Field, Visit};
-use tracing::{Event, Level, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
-use tracing_subscriber::fmt::format::Writer;
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
+
+use self::files::Files;
+use self::line::{Colours, Line};
+use self::terminal::Terminal;
+use crate::host::paths::Paths;
+
+/// Variable for a k0s that repeats the start of the process it has replaced. Its console is quiet until [`keep_in`], because those lines
+/// were printed already.
+pub const REPEATS_START: &str = "K0S_REPEATS_START";
 
 /// Crates whose debug output drowns ours.
 const QUIET_CRATES: [&str; 6] = ["h2", "hyper", "hyper_util", "rustls", "tonic", "tower"];
+/// Target of the lines that components write.
+const COMPONENT: &str = "component";
+/// Modules whose lines of level info are steps of k0s.
+const STEPS: [&str; 2] = ["controller", "worker"];
+/// Modules among those whose lines of level info are details.
+const DETAILS: [&str; 1] = ["worker::supervise"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Console {
     /// The log is the command's output.
     LongRunning,
+    /// Like `LongRunning`, but a terminal shows only k0s's own steps and problems.
+    Steps,
     /// The command's output is something else.
     Short,
 }
 
-static LONG_RUNNING: OnceLock<Queue> = OnceLock::new();
+static OUTPUT: OnceLock<Output> = OnceLock::new();
+
+struct Output {
+    console: Console,
+    /// Of the console. Files get level info at least.
+    level: Level,
+    is_terminal: bool,
+    colours: Colours,
+    is_quiet: AtomicBool,
+    /// A short command has none until its first progress bar.
+    queue: OnceLock<Queue>,
+    files: Files,
+}
 
 /// # Panics
 /// When called twice in a process.
 pub fn install(console: Console, level: Level) {
+    let is_short = console == Console::Short;
+    let is_terminal = if is_short { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
+    let no_color = env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
+    let output = OUTPUT.get_or_init(|| Output {
+        console,
+        level,
+        is_terminal,
+        colours: if is_terminal && !no_color { Colours::On } else { Colours::Off },
+        is_quiet: AtomicBool::new(!is_short && env::var_os(REPEATS_START).is_some()),
+        queue: OnceLock::new(),
+        files: Files::default(),
+    });
+    if !is_short {
+        output.queue();
+        // SAFETY: the function takes no arguments, does not panic and stays valid for the life of the process.
+        unsafe { libc::atexit(flush_at_exit) };
+    }
     let filter = Targets::new()
-        .with_default(level)
+        .with_default(if is_short { level } else { level.max(Level::INFO) })
         .with_targets(QUIET_CRATES.map(|name| (name, LevelFilter::from_level(level.min(Level::INFO)))))
         // It logs every failed request as an error. Its callers know which failures matter.
         .with_target("kube_client", LevelFilter::OFF);
-    let no_color = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
-    let registry = tracing_subscriber::registry().with(filter);
-    // A closed console must not end k0s, and there is no other place to report it.
-    let layer = tracing_subscriber::fmt::layer().log_internal_errors(false);
-    match console {
-        Console::LongRunning => {
-            let coloured = io::stdout().is_terminal() && !no_color;
-            let queue = LONG_RUNNING.get_or_init(|| Queue::start(io::stdout(), notice));
-            // SAFETY: the function takes no arguments, does not panic and stays valid for the life of the process.
-            unsafe { libc::atexit(flush_at_exit) };
-            registry.with(layer.event_format(Line { coloured }).with_writer(queue.clone())).init();
-        }
-        Console::Short => {
-            let coloured = io::stderr().is_terminal() && !no_color;
-            registry.with(layer.event_format(Line { coloured }).with_writer(io::stderr)).init();
-        }
+    tracing_subscriber::registry().with(filter).with(output).init();
+}
+
+/// Writes the log to files from now on, beginning with the lines so far. The caller has locked the data directory.
+pub fn keep_in(paths: &Paths) {
+    let Some(output) = OUTPUT.get().filter(|output| output.console != Console::Short) else { return };
+    output.is_quiet.store(false, Ordering::Relaxed);
+    let directory = paths.logs_dir();
+    if let Err(error) = output.files.start(&directory) {
+        tracing::warn!("cannot create {}, so `k0s logs` will show nothing: {error}", directory.display());
     }
 }
 
-fn notice(lost: u64) -> String {
-    format!("k0s: the console was not read, so {lost} log lines were lost")
+/// Prints plain text between the lines of the log, on a terminal only.
+pub fn show(text: &str) {
+    if let Some(output) = OUTPUT.get().filter(|output| output.is_terminal) {
+        output.print(format!("{}\n", text.strip_suffix('\n').unwrap_or(text)));
+    }
+}
+
+/// Adds the error that ends the process to the files. The caller prints it.
+pub fn keep_failure(message: &str) {
+    if let Some(output) = OUTPUT.get() {
+        output.files.push(Line::new(Level::ERROR, message.to_owned()).stored());
+    }
 }
 
 /// Flushes the log at exit, so that it has the reason also when the datastore ends the process.
@@ -69,151 +123,127 @@ extern "C" fn flush_at_exit() {
     flush();
 }
 
-/// Waits a moment for the log to be written. Called before the process ends.
+/// Waits a moment for the log to be written. Called before the process ends or is replaced.
 pub fn flush() {
-    if let Some(queue) = LONG_RUNNING.get() {
+    let Some(output) = OUTPUT.get() else { return };
+    output.files.flush();
+    if let Some(queue) = output.queue.get() {
+        if output.is_terminal {
+            queue.push(terminal::last_line(""));
+        }
         queue.flush();
     }
 }
 
-struct Line {
-    coloured: bool,
+/// Returns true if the console is a terminal that can redraw a line.
+pub(super) fn can_draw() -> bool {
+    OUTPUT.get().is_some_and(|output| output.is_terminal)
+        && env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
-const RESET: &str = "\x1b[0m";
-/// Tags get a colour by name, so that a component keeps its own over restarts. Red and yellow are left to the levels.
-const TAG_COLOURS: [&str; 6] = ["\x1b[36m", "\x1b[32m", "\x1b[35m", "\x1b[34m", "\x1b[96m", "\x1b[95m"];
+/// Keeps `text` below the log, in place of the text before. An empty one removes it.
+pub(super) fn draw(text: &str) {
+    let Some(output) = OUTPUT.get() else { return };
+    let queue = output.queue();
+    // A stopped terminal must not fill the queue with pictures of a bar.
+    if text.is_empty() || queue.is_idle() {
+        queue.push(terminal::last_line(text));
+    }
+    if text.is_empty() && output.console == Console::Short {
+        // The command's own output follows.
+        queue.flush();
+    }
+}
 
-impl<S, N> FormatEvent<S, N> for Line
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        _: &FmtContext<'_, S, N>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        let mut fields = Fields::default();
-        event.record(&mut fields);
-        let level = *event.metadata().level();
-        let tag = fields.component.as_deref().unwrap_or("k0s");
-        let (level_colour, tag_colour, reset) = match self.coloured {
-            true => (colour_of(level), TAG_COLOURS[tag_number(tag) % TAG_COLOURS.len()], RESET),
-            false => ("", "", ""),
+impl Output {
+    fn queue(&self) -> &Queue {
+        let notice = |lost| format!("k0s: the console was not read, so {lost} log lines were lost");
+        self.queue.get_or_init(|| match (self.console, self.is_terminal) {
+            (Console::Short, _) => Queue::start(Terminal::new(io::stderr()), notice),
+            (_, true) => Queue::start(Terminal::new(io::stdout()), notice),
+            (_, false) => Queue::start(io::stdout(), notice),
+        })
+    }
+
+    fn print(&self, text: String) {
+        let Some(queue) = self.queue.get() else {
+            // A closed console must not end k0s, and there is no other place to report it.
+            io::stderr().write_all(text.as_bytes()).ok();
+            return;
         };
-        let time = local_time(SystemTime::now());
-        writeln!(
-            writer,
-            "{time} {level_colour}{level:<5}{reset} {tag_colour}{tag}:{reset} {}{}",
-            fields.message, fields.others
-        )
-    }
-}
-
-fn colour_of(level: Level) -> &'static str {
-    match level {
-        Level::ERROR => "\x1b[31m",
-        Level::WARN => "\x1b[33m",
-        Level::INFO => "",
-        _ => "\x1b[2m",
-    }
-}
-
-fn tag_number(tag: &str) -> usize {
-    tag.bytes().map(usize::from).sum()
-}
-
-/// The fields of one event. Message and component have a place of their own in the line.
-#[derive(Default)]
-struct Fields {
-    message: String,
-    component: Option<String>,
-    others: String,
-}
-
-impl Visit for Fields {
-    fn record_str(&mut self, field: &Field, value: &str) {
-        match field.name() {
-            "message" => self.message.push_str(value),
-            "component" => self.component = Some(value.to_owned()),
-            // The pipe that a component's line came from does not matter to an administrator.
-            "stream" => {}
-            name => write_field(&mut self.others, name, format_args!("{value:?}")),
+        queue.push(text.into_bytes());
+        if self.console == Console::Short {
+            queue.flush();
         }
     }
 
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        match field.name() {
-            "message" => self.message.push_str(&format!("{value:?}")),
-            "component" => self.component = Some(format!("{value:?}")),
-            "stream" => {}
-            // Records of the `log` crate have these besides their message.
-            name if name.starts_with("log.") => {}
-            name => write_field(&mut self.others, name, format_args!("{value:?}")),
+    fn on_console(&self, line: &Line, metadata: &Metadata<'_>) -> Option<String> {
+        if *metadata.level() > self.level || self.is_quiet.load(Ordering::Relaxed) {
+            return None;
+        }
+        match self.console == Console::Steps && self.is_terminal {
+            true => is_step(metadata.target(), *metadata.level()).then(|| line.brief(self.colours)),
+            false => Some(line.full(self.colours)),
         }
     }
 }
 
-fn write_field(text: &mut String, name: &str, value: fmt::Arguments<'_>) {
-    write!(text, " {name}={value}").expect("writing to a string cannot fail");
-}
-
-struct LocalTime(libc::tm);
-
-fn local_time(now: SystemTime) -> LocalTime {
-    let seconds = now.duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs()) as libc::time_t;
-    // SAFETY: a tm is plain numbers and a pointer, for which all zeros are valid.
-    let mut broken_down: libc::tm = unsafe { std::mem::zeroed() };
-    // SAFETY: both point to live values of the right type; k0s never changes its own environment (TZ) after the start.
-    unsafe { libc::localtime_r(&seconds, &mut broken_down) };
-    LocalTime(broken_down)
-}
-
-impl fmt::Display for LocalTime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let t = &self.0;
-        let (year, month, day) = (t.tm_year + 1900, t.tm_mon + 1, t.tm_mday);
-        write!(f, "{year}-{month:02}-{day:02} {:02}:{:02}:{:02}", t.tm_hour, t.tm_min, t.tm_sec)
+impl<S: Subscriber> Layer<S> for &'static Output {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let line = Line::of(event);
+        if self.console != Console::Short {
+            self.files.push(line.stored());
+        }
+        if let Some(text) = self.on_console(&line, event.metadata()) {
+            self.print(text);
+        }
     }
+}
+
+fn is_step(target: &str, level: Level) -> bool {
+    let is_in = |modules: &[&str]| modules.iter().any(|module| target.starts_with(module));
+    target != COMPONENT && (level <= Level::WARN || is_in(&STEPS) && !is_in(&DETAILS))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::{Arc, Mutex};
 
-    #[derive(Clone, Default)]
-    struct Sink(Arc<Mutex<Vec<u8>>>);
+    use super::*;
 
-    impl io::Write for Sink {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().extend_from_slice(bytes);
-            Ok(bytes.len())
-        }
+    struct Sink(&'static Output, Arc<Mutex<String>>);
 
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
+    impl<S: Subscriber> Layer<S> for Sink {
+        fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+            self.1.lock().unwrap().extend(self.0.on_console(&Line::of(event), event.metadata()));
         }
     }
 
-    fn logged(coloured: bool, log: impl FnOnce()) -> String {
-        let sink = Sink::default();
-        let writer = sink.clone();
-        let layer = tracing_subscriber::fmt::layer()
-            .event_format(Line { coloured })
-            .with_writer(move || writer.clone());
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), log);
-        let bytes = sink.0.lock().unwrap().clone();
-        String::from_utf8(bytes).unwrap()
+    fn output(console: Console) -> Output {
+        Output {
+            console,
+            level: Level::INFO,
+            is_terminal: false,
+            colours: Colours::Off,
+            is_quiet: AtomicBool::new(false),
+            queue: OnceLock::new(),
+            files: Files::default(),
+        }
+    }
+
+    fn logged(output: Output, log: impl FnOnce()) -> String {
+        let text = Arc::new(Mutex::default());
+        let sink = Sink(Box::leak(Box::new(output)), Arc::clone(&text));
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(sink), log);
+        text.lock().unwrap().clone()
     }
 
     #[test]
     fn line_has_time_level_origin_and_message() {
-        let line = logged(false, || {
-            tracing::warn!(component = "kube-apiserver", stream = "stderr", "it {}", "said")
-        });
+        let line = logged(
+            output(Console::Steps),
+            || tracing::warn!(target: COMPONENT, component = "kube-apiserver", stream = "stderr", "it {}", "said"),
+        );
         let (time, rest) = line.split_at("2026-11-21 04:30:00".len());
         assert!(time.bytes().all(|b| b.is_ascii_digit() || b"- :".contains(&b)), "{time}");
         assert_eq!(rest, " WARN  kube-apiserver: it said\n");
@@ -221,8 +251,24 @@ mod tests {
 
     #[test]
     fn other_fields_follow_and_colours_only_when_asked() {
-        let line = logged(false, || tracing::info!(restarts = 3, reason = "x y", "again"));
+        let line = logged(output(Console::Steps), || tracing::info!(restarts = 3, reason = "x y", "again"));
         assert!(line.ends_with(" INFO  k0s: again restarts=3 reason=\"x y\"\n"), "{line}");
-        assert!(logged(true, || tracing::error!("bad")).contains("\x1b[31mERROR\x1b[0m"));
+        let coloured = Output { colours: Colours::On, ..output(Console::Short) };
+        assert!(logged(coloured, || tracing::error!("bad")).contains("\x1b[31mERROR\x1b[0m"));
+    }
+
+    #[test]
+    fn terminal_shows_only_steps_and_problems_unless_all_is_asked_for() {
+        let log = || {
+            tracing::error!(target: COMPONENT, component = "kubelet", "noise");
+            tracing::info!(target: "kine_rs::backend", "detail");
+            tracing::warn!(target: "kine_rs::backend", "slow disk");
+            tracing::info!(target: "controller::run", "step");
+        };
+        let steps = logged(Output { is_terminal: true, ..output(Console::Steps) }, log);
+        let steps: Vec<&str> = steps.lines().map(|line| &line["04:30:00 ".len()..]).collect();
+        assert_eq!(steps, ["warning: slow disk", "step"]);
+        let all = logged(Output { is_terminal: true, ..output(Console::LongRunning) }, log);
+        assert_eq!(all.lines().count(), 4);
     }
 }

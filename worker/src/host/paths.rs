@@ -122,6 +122,10 @@ impl Paths {
         self.data_dir.join("images")
     }
 
+    pub fn logs_dir(&self) -> PathBuf {
+        self.data_dir.join("logs")
+    }
+
     pub fn kubelet_dir(&self) -> PathBuf {
         self.data_dir.join("kubelet")
     }
