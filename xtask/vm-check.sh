@@ -64,6 +64,13 @@ first_boot() {
     ln ./*.tar /var/lib/k0s/images
     k0s start
     eventually serves
+    [ "$(cat "/proc/$(pid_of_k0s)/oom_score_adj")" = -999 ]
+    grep -E '^Max open files +1048576' "/proc/$(pid_of_k0s)/limits"
+    if [ -d /run/systemd/system ]; then
+        [ "$(systemctl show --value -p Type k0scontroller)" = exec ]
+        [ "$(systemctl show --value -p TimeoutStopUSec k0scontroller)" = 2min ]
+        systemctl show --value -p RequiresMountsFor k0scontroller | grep -w /var/lib/k0s
+    fi
     local pod
     pod=$(pgrep -ox httpd)
 

@@ -150,12 +150,13 @@ impl Datastore {
             }
         };
         let client = accounts.owner(Account::KubeApiserver);
-        files::ensure_directory(&paths.datastore_socket_dir(), Access::owned_by(DIRECTORY_MODE, client))?;
+        // The client gets the directory last: until then it could replace the socket with a link.
+        let (socket_dir, root) = (paths.datastore_socket_dir(), accounts.owner(Account::Root));
+        files::ensure_directory(&socket_dir, Access::owned_by(DIRECTORY_MODE, root))?;
         // Upstream's kine runs as kube-apiserver's user and leaves a directory of that user. A directory elsewhere was chosen by
         // the user and keeps its access.
         if file.parent() == Some(&paths.database_dir()) {
-            let owner = accounts.owner(Account::Root);
-            files::ensure_directory(&paths.database_dir(), Access::owned_by(DIRECTORY_MODE, owner))?;
+            files::ensure_directory(&paths.database_dir(), Access::owned_by(DIRECTORY_MODE, root))?;
         }
         let is_forced = must_force(datastore, paths, place.as_ref())?;
         let socket = paths.datastore_socket();
@@ -190,6 +191,7 @@ impl Datastore {
             return Err(error.into());
         }
         files::set_access(&socket, Access::owned_by(SOCKET_MODE, client))?;
+        files::set_access(&socket_dir, Access::owned_by(DIRECTORY_MODE, client))?;
         if is_forced {
             files::replace(&paths.database_dir().join(FORCED), b"", Access::new(FILE_MODE))?;
         }

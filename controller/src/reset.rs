@@ -5,7 +5,7 @@
 //! ```
 //! Invariant: no file is deleted while something is still mounted below the directory, because that could be a volume with data. A step
 //! that fails is reported at the end, and the steps that do not need it still run. The service goes last, because its definition is the
-//! only record of where the directories are. Called by `k0s reset`.
+//! only record of where the directories are. `owned` decides which parts of them belong to k0s. Called by `k0s reset`.
 
 #[cfg(test)]
 mod apart;
@@ -16,42 +16,27 @@ mod kube_proxy;
 mod leftovers;
 mod mounts;
 mod network;
+mod owned;
 mod problems;
 mod processes;
 
-use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use worker::host::executables::{self, SearchPath};
+use worker::host::files::{Access, FileError};
 use worker::host::instance::{self, Instance, RuntimeConfigError, RuntimeLock};
+use worker::host::ownership::Purpose;
 use worker::host::paths::Paths;
 use worker::role::containerd::client::Client;
 
 use crate::config::SystemUsers;
 use crate::service::{Service, ServiceError, users};
+use owned::Owned;
 use problems::Problems;
 
-/// Every start makes this directory in the data directory.
-const OF_EVERY_START: &str = "manifests";
-/// Everything else that k0s makes in it. A reset that failed or was interrupted may have left any part.
-const OF_DATA_DIR: [&str; 14] = [
-    "bin",
-    "containerd",
-    "datastore",
-    "db",
-    "helmhome",
-    "images",
-    "konnectivity.conf",
-    "kubelet",
-    "kubelet-bootstrap.conf",
-    "kubelet.conf",
-    "pki",
-    "restoring",
-    "run",
-    "worker-profile.yaml",
-];
+const DIRECTORY: Access = Access::new(0o755);
 
 #[derive(Debug)]
 pub struct Options {
@@ -72,6 +57,8 @@ pub enum ResetError {
     Running(#[from] RuntimeConfigError),
     #[error("{0} contains files but is not a data directory of k0s, so it is not deleted: check --data-dir")]
     ForeignDirectory(PathBuf),
+    #[error("{path} is not a directory, so it is not deleted: check {flag}")]
+    NotDirectory { path: PathBuf, flag: &'static str },
     #[error(transparent)]
     Service(#[from] ServiceError),
     #[error("not everything could be removed; correct this and run the command again:\n{}", .0.join("\n"))]
@@ -83,18 +70,41 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
     if let Some(running) = service.filter(|service| service.is_active().unwrap_or(false)) {
         return Err(ResetError::ServiceRuns(running.role.service_name()));
     }
-    let _locks = claim(paths)?;
+    let directories =
+        [(kubelet_dir, "--kubelet-root-dir"), (&paths.run_dir, "--run-dir"), (&paths.data_dir, "--data-dir")];
+    if let Some((path, flag)) = directories.iter().rfind(|(path, _)| path.exists() && !path.is_dir()) {
+        return Err(ResetError::NotDirectory { path: path.to_path_buf(), flag });
+    }
+    let data = Owned::data_dir(&paths.data_dir, service.map(|_| paths.data_dir.as_path()));
+    let has_files = |path: &Path| path.exists() && !owned::is_empty(path);
+    // A service is removed even if its directory stays.
+    if data.is_none() && has_files(&paths.data_dir) && service.is_none() {
+        return Err(ResetError::ForeignDirectory(paths.data_dir.clone()));
+    }
+    let (run, _locks) = claim(paths, data.as_ref())?;
+    let kubelet = Owned::kubelet_dir(kubelet_dir, paths, data.as_ref());
     // Its rules, interfaces and logs may belong to another Kubernetes if no pods ran here.
-    let mark_of_pods = paths.data_dir.join("containerd");
-    let ran_pods = kubelet_dir.exists() || mark_of_pods.exists();
+    let mark_of_pods = paths.containerd_dir();
+    let ran_pods = kubelet.is_some()
+        || mark_of_pods.exists() && data.as_ref().is_some_and(|data| data.contains(&mark_of_pods));
+    let run_trees = run.as_ref().map(Owned::trees).unwrap_or_default();
+    let own = [kubelet, run, data];
+    for ((path, flag), _) in
+        directories.iter().zip(&own).filter(|((path, _), own)| own.is_none() && has_files(path))
+    {
+        if !own.iter().flatten().any(|other| other.contains(path)) {
+            tracing::warn!("{} ({flag}) has no sign of k0s, so it is left as it is", path.display());
+        }
+    }
 
     let mut problems = Problems::default();
-    problems.note("processes", processes::end_all(paths));
+    problems.note("processes", processes::end_all(paths, &run_trees));
     if let Some(socket) = own_runtime {
         problems.note("pods", remove_pods(socket));
     }
-    let own = [kubelet_dir, &paths.run_dir, &paths.data_dir];
-    let unmounted = problems.note("mounts", mounts::remove_below(&own.map(PathBuf::as_path)));
+    let trees: Vec<PathBuf> = own.iter().flatten().flat_map(Owned::trees).collect();
+    let unmounted = problems
+        .note("mounts", mounts::remove_below(&trees.iter().map(PathBuf::as_path).collect::<Vec<_>>()));
     problems.note("cgroups", cgroups::remove_components(&paths.processes_dir()));
     let problems_before = problems.0.len();
     if ran_pods {
@@ -106,16 +116,18 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
     let has_traces = problems.0.len() > problems_before;
     problems.note("system users", users::remove(users, &paths.data_dir));
     let mut is_gone = unmounted && !has_traces;
-    for directory in own.into_iter().filter(|directory| unmounted && directory.exists()) {
-        is_gone &= problems.note("directories", directories::remove(directory));
+    for directory in own.iter().flatten().filter(|_| unmounted) {
+        is_gone &= problems.note("directories", directory.remove());
     }
     if has_traces {
         // The next reset must know that pods ran here.
+        problems.note("directories", Purpose::Data.of(&paths.data_dir).claim(DIRECTORY));
         problems.note("directories", fs::create_dir_all(&mark_of_pods));
     }
     if let Some(unpacked) = executables::cache_directory() {
-        let directory = unpacked.parent().unwrap_or(&unpacked);
-        problems.note("unpacked programs", directories::remove(directory));
+        problems.note("unpacked programs", directories::remove(&unpacked));
+        // It stays if it has files of other programs.
+        unpacked.parent().map(fs::remove_dir);
     }
     if let Some(service) = service.filter(|_| is_gone) {
         problems.note("service", service.uninstall());
@@ -126,28 +138,30 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
     }
 }
 
-/// Locks the directories, so that no k0s starts while they are deleted.
-fn claim(paths: &Paths) -> Result<Option<RuntimeLock>, ResetError> {
-    let Ok(entries) = fs::read_dir(&paths.data_dir) else {
+/// Locks the directories, so that no k0s starts while they are deleted. Returns the share of k0s in the run directory, too.
+fn claim<'a>(
+    paths: &'a Paths,
+    data: Option<&Owned>,
+) -> Result<(Option<Owned<'a>>, Option<RuntimeLock>), RuntimeConfigError> {
+    if data.is_none() {
         // A k0s with another data directory may run.
         return match instance::of_running_instance(paths)? {
-            Instance::Running(_) => {
-                Err(RuntimeConfigError::AlreadyRunning { lock: paths.runtime_lock() }.into())
-            }
-            _ => Ok(None),
+            Instance::Running(_) => Err(RuntimeConfigError::AlreadyRunning { lock: paths.runtime_lock() }),
+            _ => Ok((Owned::run_dir(paths), None)),
         };
-    };
-    let is_known = |name: &OsStr| OF_DATA_DIR.iter().any(|known| name == *known);
-    let is_data_dir = paths.data_dir.join(OF_EVERY_START).exists()
-        || entries.flatten().all(|entry| is_known(&entry.file_name()));
-    if !is_data_dir {
-        return Err(ResetError::ForeignDirectory(paths.data_dir.clone()));
     }
-    let created = fs::create_dir_all(&paths.run_dir);
-    created
-        .map_err(worker::host::files::FileError::on("create directory", &paths.run_dir))
-        .map_err(RuntimeConfigError::from)?;
-    Ok(Some(RuntimeLock::take(paths)?))
+    if !paths.run_dir.exists() {
+        fs::create_dir_all(&paths.run_dir).map_err(FileError::on("create directory", &paths.run_dir))?;
+        let lock = RuntimeLock::take(paths)?;
+        return Ok((Owned::run_dir(paths), Some(lock)));
+    }
+    // The lock file would pass for a sign that k0s has used the directory.
+    let run = Owned::run_dir(paths);
+    let lock = RuntimeLock::take(paths);
+    if run.is_none() {
+        fs::remove_file(paths.runtime_lock()).ok();
+    }
+    Ok((run, Some(lock?)))
 }
 
 /// Removes the pods of a container runtime that k0s did not start.

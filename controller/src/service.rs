@@ -8,11 +8,13 @@ mod openrc;
 mod systemd;
 pub mod users;
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use rustix::process::Pid;
 use worker::host::files::{self, Access, FileError};
@@ -47,7 +49,14 @@ pub struct Definition {
     /// Arguments of k0s, the command included.
     pub arguments: Vec<String>,
     pub environment: Vec<(String, String)>,
+    /// Files and directories whose file systems must be mounted first. On an empty mount point, k0s would create a new cluster.
+    pub needed_paths: Vec<PathBuf>,
+    /// Time after which a k0s that does not stop is killed.
+    pub stop_within: Duration,
 }
+
+/// Keeps the kernel from killing k0s when memory runs out: its end takes the datastore, the API and the kubelet with it.
+const OOM_SCORE_ADJUST: i32 = -999;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
@@ -59,8 +68,15 @@ pub enum ServiceError {
     Exists { file: PathBuf },
     #[error("{other} is installed on this machine, and one k0s can run here: remove it with `k0s reset`")]
     OtherRole { other: &'static str },
-    #[error("{text:?} contains a line break, which is not allowed in a service definition")]
+    /// `text` names the value without showing it, because it may be a secret.
+    #[error(
+        "{text} contains a line break or another control character, which is not allowed in a service definition: remove it"
+    )]
     LineBreak { text: String },
+    #[error(
+        "systemd does not run {0:?}, because its path has a quote or a backslash: move k0s to another directory"
+    )]
+    Executable(PathBuf),
     #[error("cannot find the command that {file} runs: remove this service with its manager first")]
     NoCommand { file: PathBuf },
     #[error(transparent)]
@@ -85,6 +101,56 @@ impl Role {
             Role::Worker => "k0s worker: a Kubernetes node",
         }
     }
+}
+
+impl Definition {
+    fn check(&self, manager: Manager) -> Result<(), ServiceError> {
+        let flags = self
+            .arguments
+            .iter()
+            .map(|word| (word.split('=').next().unwrap_or_default().to_owned(), word.clone()));
+        let variables =
+            self.environment.iter().map(|(name, value)| (format!("the variable {name}"), value.clone()));
+        let paths =
+            self.mounted_paths().into_iter().map(|path| (format!("{path:?}"), path.display().to_string()));
+        let has_control = |value: &str| value.chars().any(|c| c.is_control() && c != '\t');
+        if let Some((text, _)) = flags.chain(variables).chain(paths).find(|(_, value)| has_control(value)) {
+            return Err(ServiceError::LineBreak { text });
+        }
+        if manager == Manager::Systemd && self.executable.to_string_lossy().contains(['"', '\'', '\\']) {
+            return Err(ServiceError::Executable(self.executable.clone()));
+        }
+        Ok(())
+    }
+
+    /// The program and the needed paths, as given and with their links resolved.
+    fn mounted_paths(&self) -> BTreeSet<PathBuf> {
+        let given = self.needed_paths.iter().chain([&self.executable]);
+        let all = given.flat_map(|path| [path.components().collect(), resolved(path)]);
+        // Service managers refuse a path with `..`.
+        all.filter(|path: &PathBuf| !path.components().any(|part| part == Component::ParentDir)).collect()
+    }
+}
+
+/// An absolute path without links. Unlike `fs::canonicalize`, it works while the target does not exist or is not mounted.
+fn resolved(path: &Path) -> PathBuf {
+    /// As the kernel's limit.
+    const LINKS_MAX: usize = 40;
+    fn follow(mut real: PathBuf, path: &Path, links: &mut usize) -> PathBuf {
+        for part in path.components() {
+            match (part, fs::read_link(real.join(part))) {
+                (Component::CurDir, _) => {}
+                (Component::ParentDir, _) => drop(real.pop()),
+                (_, Ok(target)) if *links < LINKS_MAX => {
+                    *links += 1;
+                    real = follow(real, &target, links);
+                }
+                _ => real.push(part),
+            }
+        }
+        real
+    }
+    follow(PathBuf::new(), path, &mut 0)
 }
 
 impl Manager {
@@ -116,21 +182,17 @@ impl Service {
         if file.exists() && !replace {
             return Err(ServiceError::Exists { file });
         }
-        let environment = definition.environment.iter().flat_map(|(name, value)| [name, value]);
-        if let Some(text) = definition.arguments.iter().chain(environment).find(|text| text.contains('\n')) {
-            return Err(ServiceError::LineBreak { text: text.clone() });
-        }
+        definition.check(manager)?;
         Ok(service)
     }
 
     /// Writes the definition and has it started at every boot.
     pub fn install(self, definition: &Definition) -> Result<(), ServiceError> {
+        // Only root may read it: variables may hold secrets, such as a join token.
         let (text, mode) = match self.manager {
-            Manager::Systemd => (systemd::unit(definition), 0o644),
-            Manager::OpenRc => (openrc::script(definition), 0o755),
+            Manager::Systemd => (systemd::unit(definition), 0o600),
+            Manager::OpenRc => (openrc::script(definition), 0o700),
         };
-        // Variables may hold secrets, such as a join token.
-        let mode = if definition.environment.is_empty() { mode } else { mode & 0o700 };
         files::replace(&self.file(), text.as_bytes(), Access::new(mode))?;
         match self.manager {
             Manager::Systemd => systemd::enable(self.name()),
@@ -247,4 +309,42 @@ fn run(program: &str, arguments: &[&str]) -> Result<(), ServiceError> {
     }
     let reason = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     Err(ServiceError::Failed { command: format!("{program} {}", arguments.join(" ")), reason })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    pub fn definition() -> Definition {
+        Definition {
+            role: Role::Worker,
+            executable: "/usr/bin/k0s".into(),
+            arguments: Vec::new(),
+            environment: Vec::new(),
+            needed_paths: Vec::new(),
+            stop_within: Duration::from_secs(120),
+        }
+    }
+
+    #[test]
+    fn control_characters_are_refused_without_showing_the_value() {
+        let definition =
+            Definition { environment: vec![("TOKEN".into(), "secret\r".into())], ..definition() };
+        let error = definition.check(Manager::OpenRc).unwrap_err().to_string();
+        assert!(error.starts_with("the variable TOKEN contains") && !error.contains("secret"), "{error}");
+        assert!(
+            Definition { executable: "/a\nb/k0s".into(), ..self::definition() }
+                .check(Manager::OpenRc)
+                .is_err()
+        );
+    }
+
+    #[test]
+    fn link_to_a_disk_that_is_not_mounted_is_resolved() {
+        let dir = tempfile::tempdir().unwrap();
+        let real = fs::canonicalize(dir.path()).unwrap();
+        fs::create_dir(real.join("lib")).unwrap();
+        std::os::unix::fs::symlink("../disk/k0s", real.join("lib/k0s")).unwrap();
+        assert_eq!(resolved(&real.join("lib/k0s/db")), real.join("disk/k0s/db"));
+    }
 }

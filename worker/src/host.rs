@@ -16,6 +16,7 @@ pub mod logs;
 pub mod memory;
 pub mod mounts;
 pub mod netlink;
+pub mod ownership;
 pub mod paths;
 pub mod ports;
 pub mod progress;

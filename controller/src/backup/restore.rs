@@ -17,6 +17,7 @@ use kine_rs::snapshot::{self, Restore as Options};
 use worker::host::causes::with_causes;
 use worker::host::files::{self, Access, FileError};
 use worker::host::instance::{RuntimeConfigError, RuntimeLock};
+use worker::host::ownership::{Purpose, Share};
 use worker::host::paths::Paths;
 
 use super::unpack::{UnpackError, unpack};
@@ -41,6 +42,7 @@ const LEFTOVERS: [&str; 9] = [
     "state.db.index",
 ];
 const DIRECTORY_MODE: u32 = 0o700;
+const NEW_DIRECTORY: Access = Access::new(0o755);
 
 /// The restored store begins this much later, with nothing before that revision, so that clients of the lost cluster read everything
 /// anew instead of taking other changes for those that they know. etcd's documentation has this number: a week of 1,500 writes a second.
@@ -54,6 +56,10 @@ pub enum RestoreError {
         "{0} already contains a cluster: remove that with `k0s reset`, move the directory away, or name another one with --data-dir"
     )]
     Occupied(PathBuf),
+    #[error(
+        "{0} has files that k0s did not make, and a restore would replace them: move them away, or name another directory with --data-dir"
+    )]
+    Foreign(PathBuf),
     #[error(transparent)]
     Unpack(#[from] UnpackError),
     #[error("the archive is not a complete backup of a k0s controller, so nothing was restored: {}; use another backup", .0.join("; "))]
@@ -95,13 +101,13 @@ pub struct Restore<'a> {
 impl<'a> Restore<'a> {
     /// Unpacks and checks an archive. Blocks.
     pub fn prepare(archive: impl Read, paths: &'a Paths) -> Result<Restore<'a>, RestoreError> {
-        for directory in [&paths.data_dir, &paths.run_dir] {
-            fs::create_dir_all(directory).map_err(FileError::on("create directory", directory))?;
-        }
+        fs::create_dir_all(&paths.data_dir).map_err(FileError::on("create directory", &paths.data_dir))?;
+        Purpose::Run.of(&paths.run_dir).claim(NEW_DIRECTORY)?;
         let lock = RuntimeLock::take(paths)?;
         let is_begun = check_complete(paths).is_err();
         if !is_begun {
             check_vacant(paths)?;
+            check_own(paths)?;
         }
         let directory = paths.data_dir.join(RESTORING);
         let mut restore = Restore { paths, _lock: lock, directory, is_begun, configuration: None };
@@ -141,6 +147,7 @@ impl<'a> Restore<'a> {
     /// When the disk fails. The restore has to be repeated then.
     pub fn complete(mut self) -> Result<(), RestoreError> {
         let data_dir = &self.paths.data_dir;
+        Purpose::Data.of(data_dir).claim(NEW_DIRECTORY)?;
         sync(data_dir)?;
         self.is_begun = true;
         // It has leftovers at most, such as those of a machine that never finished joining.
@@ -175,6 +182,19 @@ fn check_vacant(paths: &Paths) -> Result<(), RestoreError> {
         true => Err(RestoreError::Occupied(paths.data_dir.clone())),
         false => Ok(()),
     }
+}
+
+/// Checks that the files which a restore removes are leftovers of k0s.
+fn check_own(paths: &Paths) -> Result<(), RestoreError> {
+    if Purpose::Data.of(&paths.data_dir).marked() == Some(Share::Whole)
+        || authorities::are_imported(&paths.pki_dir())
+    {
+        return Ok(());
+    }
+    let is_empty = |path: &Path| fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
+    let removed = LEFTOVERS.iter().map(|name| paths.database_dir().join(name)).chain([paths.pki_dir()]);
+    let mut foreign = removed.filter(|path| path.exists() && !is_empty(path));
+    foreign.next().map_or(Ok(()), |path| Err(RestoreError::Foreign(path)))
 }
 
 /// Checks that an unpacked archive has everything, and returns its configuration. What a cluster can do without is named in a warning.

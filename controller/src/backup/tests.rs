@@ -137,6 +137,14 @@ fn an_archive_that_is_incomplete_or_damaged_is_named_and_changes_nothing() {
 }
 
 #[test]
+fn keys_of_another_program_are_not_replaced() {
+    let machine = Machine::without_keys();
+    fs::create_dir_all(machine.paths.pki("tls")).unwrap();
+    assert!(restore(ARCHIVE, &machine).unwrap_err().contains("pki has files that k0s did not make"));
+    assert!(machine.paths.pki("tls").exists());
+}
+
+#[test]
 fn archives_that_other_programs_have_packed_again_are_restored_whole() {
     let whole = tar(EntryType::Regular, &files());
     let comment = Files::from([("pax_global_header".to_owned(), b"13 comment=a\n".to_vec())]);

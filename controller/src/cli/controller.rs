@@ -84,6 +84,7 @@ pub struct Controller {
 
 impl Controller {
     pub fn run(self, started: Instant) -> anyhow::Result<()> {
+        worker::host::files::use_usual_umask();
         self.logs.install();
         let init_only = self.init_only;
         let ignore_checks = self.ignore_pre_flight_checks;

@@ -8,16 +8,21 @@ use std::any::TypeId;
 use std::env::VarError;
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, Subcommand};
 use worker::host::executables::installed_file;
+use worker::host::files;
 
 use super::controller::Controller;
 use super::worker::Worker;
+use crate::config::Datastore;
 use crate::service::{Definition, Role, Service, users};
+
+/// Time that the service manager gives k0s to stop. k0s limits its own stop to about 40 s.
+const STOP_WITHIN: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Args)]
 pub struct Install {
@@ -37,6 +42,7 @@ pub struct Install {
 #[derive(Debug, Subcommand)]
 enum InstallRole {
     /// Install a controller; takes the flags of `k0s controller`
+    #[command(alias = "server")]
     Controller(Box<Controller>),
     /// Install a worker; takes the flags of `k0s worker`
     Worker(Box<Worker>),
@@ -47,22 +53,39 @@ impl Install {
     pub fn run(self, command: &mut Command, arguments: &[OsString]) -> anyhow::Result<()> {
         ensure!(super::is_root(), "this command must be run as root");
         let environment = self.environment.iter().map(|given| variable(given)).collect::<Result<_, _>>()?;
-        let role = match &self.role {
-            InstallRole::Controller(_) => Role::Controller,
-            InstallRole::Worker(_) => Role::Worker,
+        files::use_usual_umask();
+        let arguments = service_arguments(command, arguments)?;
+        let executable = installed_file().context("cannot find the path of this program")?;
+        let (controller, worker) = match self.role {
+            InstallRole::Controller(controller) => (Some(controller.options(Instant::now())?), None),
+            InstallRole::Worker(worker) => (None, Some(worker.options(Instant::now())?.role)),
         };
-        let definition = Definition {
-            role,
-            executable: installed_file().context("cannot find the path of this program")?,
-            arguments: service_arguments(command, arguments)?,
-            environment,
-        };
-        let controller = match self.role {
-            InstallRole::Controller(controller) => Some(controller.options(Instant::now())?),
-            InstallRole::Worker(worker) => {
-                worker.options(Instant::now())?;
-                None
+        let mut needed_paths = Vec::new();
+        if let Some(options) = &controller {
+            needed_paths.extend([options.paths.data_dir.clone(), options.paths.database_dir()]);
+            // Without its configuration, a controller would start with the defaults.
+            needed_paths.extend(options.config_file.clone());
+            if let Datastore::Sqlite { file } = &options.datastore {
+                needed_paths.push(file.clone());
             }
+        }
+        if let Some(node) =
+            worker.as_ref().or(controller.as_ref().and_then(|options| options.worker.as_ref()))
+        {
+            needed_paths.extend([
+                node.paths.data_dir.clone(),
+                node.paths.containerd_dir(),
+                node.kubelet.root_dir.clone(),
+            ]);
+        }
+        let api_server_stop = controller.as_ref().and_then(|options| options.api_server_stop_timeout);
+        let definition = Definition {
+            role: if controller.is_some() { Role::Controller } else { Role::Worker },
+            executable,
+            arguments,
+            environment,
+            needed_paths,
+            stop_within: STOP_WITHIN + api_server_stop.unwrap_or_default(),
         };
         let service = Service::installable(&definition, self.force)?;
 
@@ -90,7 +113,10 @@ fn variable(given: &str) -> anyhow::Result<(String, String)> {
         },
     };
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    ensure!(!name.is_empty() && name.chars().all(is_name), "--env: {name:?} is not a valid variable name");
+    ensure!(
+        name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(is_name),
+        "--env: {name:?} is not a valid variable name"
+    );
     Ok((name.to_owned(), value))
 }
 
@@ -174,6 +200,6 @@ mod tests {
         assert_eq!(variable("A=b=c").unwrap(), ("A".to_owned(), "b=c".to_owned()));
         assert_eq!(variable("PATH").unwrap().1, std::env::var("PATH").unwrap());
         assert_eq!(variable("K0S_NOT_SET").unwrap(), ("K0S_NOT_SET".to_owned(), String::new()));
-        assert!(variable("a b=c").is_err() && variable("=c").is_err());
+        assert!(variable("a b=c").is_err() && variable("=c").is_err() && variable("1A=b").is_err());
     }
 }

@@ -34,6 +34,7 @@ pub struct Restore {
 
 impl Restore {
     pub fn run(self) -> anyhow::Result<()> {
+        files::use_usual_umask();
         self.logs.install();
         let paths = Paths::resolve(self.paths.choices(), super::is_root())?;
         let archive: Box<dyn Read> = match self.archive.as_os_str() == STDIN {

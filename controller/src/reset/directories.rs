@@ -19,7 +19,7 @@ use rustix::path::Arg;
 /// The first one. Everything else is removed all the same.
 pub fn remove(path: &Path) -> io::Result<()> {
     match open(CWD, path, OFlags::empty()) {
-        Ok(directory) => empty(directory, path)?,
+        Ok(directory) => empty(directory, path, None)?,
         // A file, or a link that leads nowhere.
         Err(Errno::NOTDIR | Errno::NOENT) => return done(unlinkat(CWD, path, AtFlags::empty()), path),
         Err(errno) => return Err(failed(errno, path)),
@@ -30,11 +30,18 @@ pub fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes everything in a directory.
-fn empty(directory: OwnedFd, path: &Path) -> io::Result<()> {
+/// Like [`remove`] for a directory, whose file `last` stays unless everything else could be removed.
+pub fn remove_with_last(path: &Path, last: &Path) -> io::Result<()> {
+    let directory = open(CWD, path, OFlags::empty()).map_err(|errno| failed(errno, path))?;
+    empty(directory, path, last.file_name())?;
+    remove(path)
+}
+
+/// Removes everything in a directory but `kept`.
+fn empty(directory: OwnedFd, path: &Path, kept: Option<&OsStr>) -> io::Result<()> {
     let names = names(&directory).map_err(|errno| failed(errno, path))?;
     let mut result = Ok(());
-    for name in names {
+    for name in names.into_iter().filter(|name| Some(OsStr::from_bytes(name.to_bytes())) != kept) {
         let removed = remove_entry(&directory, &name, &path.join(OsStr::from_bytes(name.to_bytes())));
         result = result.and(removed);
     }
@@ -52,7 +59,7 @@ fn remove_entry(parent: &OwnedFd, name: &CStr, path: &Path) -> io::Result<()> {
         let reason = format!("{}: something is mounted there, unmount it first", path.display());
         return Err(io::Error::new(ErrorKind::ResourceBusy, reason));
     }
-    empty(directory, path)?;
+    empty(directory, path, None)?;
     done(unlinkat(parent, name, AtFlags::REMOVEDIR), path)
 }
 

@@ -7,10 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use procfs::FromRead;
@@ -32,49 +31,69 @@ pub enum ProcessError {
 }
 
 /// Kills until none is left, because a process may fork while it is being killed.
-pub fn end_all(paths: &Paths) -> Result<(), ProcessError> {
+///
+/// The root file systems of the node's containers are mounted below `run_trees`.
+pub fn end_all(paths: &Paths, run_trees: &[PathBuf]) -> Result<(), ProcessError> {
     let deadline = Instant::now() + GONE_WITHIN;
     loop {
-        let left = of_node(paths).map_err(ProcessError::List)?;
+        let left = of_node(paths, run_trees).map_err(ProcessError::List)?;
         if left.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {
             let name = |pid| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
             let shown = |pid| format!("{} (pid {pid})", name(pid).trim());
-            return Err(ProcessError::Unkillable(left.into_keys().map(shown).collect()));
+            return Err(ProcessError::Unkillable(
+                left.into_iter().map(|process| shown(process.pid)).collect(),
+            ));
         }
-        for process in left.values() {
-            // It may have ended in the meantime.
-            pidfd_send_signal(process, Signal::KILL).ok();
-        }
+        left.into_iter().for_each(Process::kill);
         std::thread::sleep(POLL);
     }
 }
 
-/// The descriptor of each process was opened before anything was read about it, so it cannot refer to a later process.
-fn of_node(paths: &Paths) -> io::Result<BTreeMap<i32, OwnedFd>> {
-    let own = rustix::process::getpid().as_raw_pid();
-    let mut all = BTreeMap::new();
-    let mut parents = BTreeMap::new();
-    for entry in fs::read_dir("/proc")? {
-        let Some(number) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-        let Some(pid) = Pid::from_raw(number).filter(|_| number != own) else { continue };
-        let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
-        let Some(parent) = parent(number) else { continue };
-        all.insert(number, process);
-        parents.insert(number, parent);
-    }
-    let containers = container_devices(&paths.run_dir)?;
-    let started_here = all.keys().copied().filter(|pid| is_of_node(*pid, paths, &containers)).collect();
-    let members = with_descendants(started_here, &parents);
-    Ok(all.into_iter().filter(|(pid, _)| members.contains(pid)).collect())
+/// Identifies a process without a descriptor: a machine has more processes than k0s may open files.
+#[derive(Debug, Clone, Copy)]
+struct Process {
+    pid: i32,
+    parent: i32,
+    start_ticks: u64,
 }
 
-/// `None` for a process that has ended, also if it waits to be reaped.
-fn parent(pid: i32) -> Option<i32> {
-    let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
-    (!matches!(stat.state, 'Z' | 'X')).then_some(stat.ppid)
+impl Process {
+    /// `None` for a process that has ended, also if it waits to be reaped.
+    fn read(pid: i32) -> Option<Process> {
+        let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
+        (!matches!(stat.state, 'Z' | 'X')).then_some(Process {
+            pid,
+            parent: stat.ppid,
+            start_ticks: stat.starttime,
+        })
+    }
+
+    /// The start time is compared with the descriptor open, so the signal cannot reach a later process with the same pid.
+    fn kill(self) {
+        if let Some(Ok(pidfd)) = Pid::from_raw(self.pid).map(|pid| pidfd_open(pid, PidfdFlags::empty()))
+            && Process::read(self.pid).is_some_and(|now| now.start_ticks == self.start_ticks)
+        {
+            // It may have ended in the meantime.
+            pidfd_send_signal(pidfd, Signal::KILL).ok();
+        }
+    }
+}
+
+fn of_node(paths: &Paths, run_trees: &[PathBuf]) -> io::Result<Vec<Process>> {
+    let own = rustix::process::getpid().as_raw_pid();
+    let mut all = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        let pid = entry?.file_name().to_str().and_then(|name| name.parse().ok());
+        all.extend(pid.filter(|pid| *pid != own).and_then(Process::read));
+    }
+    let parents: BTreeMap<i32, i32> = all.iter().map(|process| (process.pid, process.parent)).collect();
+    let containers = container_devices(run_trees)?;
+    let started_here = parents.keys().copied().filter(|pid| is_of_node(*pid, paths, &containers)).collect();
+    let members = with_descendants(started_here, &parents);
+    Ok(all.into_iter().filter(|process| members.contains(&process.pid)).collect())
 }
 
 fn is_of_node(pid: i32, paths: &Paths, containers: &BTreeSet<u64>) -> bool {
@@ -99,9 +118,9 @@ fn has_environment(environment: &[u8], bin_dir: &Path) -> bool {
 }
 
 /// Device numbers of the containers' root file systems, which are mounted below the run directory.
-fn container_devices(run_dir: &Path) -> io::Result<BTreeSet<u64>> {
+fn container_devices(run_trees: &[PathBuf]) -> io::Result<BTreeSet<u64>> {
     let host = fs::metadata("/")?.dev();
-    let mounts = super::mounts::below(&[run_dir])?;
+    let mounts = super::mounts::below(&run_trees.iter().map(PathBuf::as_path).collect::<Vec<_>>())?;
     let devices =
         mounts.iter().filter(|mount| mount.ends_with("rootfs")).filter_map(|mount| fs::metadata(mount).ok());
     Ok(devices.map(|root| root.dev()).filter(|device| *device != host).collect())

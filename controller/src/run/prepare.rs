@@ -2,12 +2,12 @@
 //!
 //! Invariant: every step can be repeated, so the next start completes one that was interrupted. `--init-only` runs these steps alone.
 
-use std::path::Path;
-
 use worker::host::executables::{self, MissingExecutable, SearchPath};
 use worker::host::files::{self, Access, FileError};
 use worker::host::instance::RuntimeLock;
+use worker::host::ownership::{Directory, Purpose};
 use worker::host::paths::Paths;
+use worker::role;
 
 use super::certificates::Certificates;
 use super::{Options, RunError, facts};
@@ -23,26 +23,39 @@ use crate::plan::{self, Facts, Plan};
 const DIRECTORY_MODE: u32 = 0o755;
 const CONFIGURATION_MODE: u32 = 0o644;
 
-/// Makes the directories and locks them, so that no other k0s uses them, and unpacks the programs inside k0s (see
+/// Makes, marks and locks the directories, so that no other k0s uses them, and unpacks the programs inside k0s (see
 /// [`executables::stage`]). Existing directories keep their mode.
 pub(super) fn claim_directories(paths: &Paths, is_repeatable: bool) -> Result<RuntimeLock, RunError> {
     paths.check()?;
-    let create = |path: &Path, flag| {
+    claim(Purpose::Data.of(&paths.data_dir), "--data-dir")?;
+    claim(Purpose::Run.of(&paths.run_dir), "--run-dir")?;
+    for path in [paths.staged_bin_dir(), paths.manifests_dir()] {
         let created = match path.is_dir() {
-            true => files::check_writable(path),
-            false => files::ensure_directory(path, Access::new(DIRECTORY_MODE)),
+            true => files::check_writable(&path),
+            false => files::ensure_directory(&path, Access::new(DIRECTORY_MODE)),
         };
-        created.map_err(|source| RunError::Directory { path: path.to_owned(), flag, source })
-    };
-    create(&paths.data_dir, "--data-dir")?;
-    create(&paths.staged_bin_dir(), "--data-dir")?;
-    create(&paths.manifests_dir(), "--data-dir")?;
-    create(&paths.run_dir, "--run-dir")?;
+        created.map_err(|source| RunError::Directory { path, flag: "--data-dir", source })?;
+    }
     let lock = RuntimeLock::take(paths)?;
     backup::check_complete(paths)?;
     executables::stage(paths, is_repeatable)?;
     worker::host::logs::keep_in(paths);
     Ok(lock)
+}
+
+/// Makes and marks the kubelet's directory, unless it is a part of the data directory.
+pub(super) fn claim_kubelet_directory(worker: &role::Options) -> Result<(), RunError> {
+    let path = &worker.kubelet.root_dir;
+    match *path == worker.paths.kubelet_dir() && !path.is_symlink() {
+        true => Ok(()),
+        false => claim(Purpose::Kubelet.of(path), "--kubelet-root-dir"),
+    }
+}
+
+fn claim(directory: Directory, flag: &'static str) -> Result<(), RunError> {
+    let claimed =
+        directory.claim(Access::new(DIRECTORY_MODE)).and_then(|()| files::check_writable(directory.path));
+    claimed.map_err(|source| RunError::Directory { path: directory.path.to_owned(), flag, source })
 }
 
 /// Everything that a start needs before its first process.
@@ -65,6 +78,7 @@ pub(super) async fn authorities(
 }
 
 pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Result<Prepared, RunError> {
+    options.worker.iter().try_for_each(claim_kubelet_directory)?;
     let accounts = Accounts::of_this_process(&options.config.spec.install_config.users)?;
     accounts.announce(&options.paths.data_dir);
     let search = SearchPath::of(&options.paths);

@@ -41,6 +41,7 @@ pub async fn run(options: &Options) -> Result<(), RunError> {
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
     let paths = &options.role.paths;
     let lock = claim_directories(paths, !matches!(options.token, Some(TokenSource::Stdin)))?;
+    super::prepare::claim_kubelet_directory(&options.role)?;
     let mut k0s_vars = K0sVars::new(paths, invocation_id(), None);
     k0s_vars.kubelet_root_dir = options.role.kubelet.root_dir.clone();
     let node_config = serde_json::Value::Null;

@@ -1,12 +1,13 @@
 //! Scripts for OpenRC.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use worker::host::files::FileError;
 
-use super::{Definition, ServiceError, output, run};
+use super::{Definition, OOM_SCORE_ADJUST, ServiceError, output, run};
 
 const RUNLEVEL: &str = "default";
 /// Has a directory for each runlevel, with links to its services.
@@ -17,7 +18,14 @@ const RUNLEVELS: &str = "/etc/runlevels";
 /// Its `stop` tells k0s to stop and waits: k0s stops its components in order and kills what does not end. Pods keep running.
 pub fn script(definition: &Definition) -> String {
     let name = definition.role.service_name();
-    let arguments: Vec<String> = definition.arguments.iter().map(|word| quoted(word)).collect();
+    let arguments: Vec<String> = definition.arguments.iter().map(|word| evaluated(word)).collect();
+    let paths = definition.mounted_paths();
+    let directories: BTreeSet<&Path> =
+        paths.iter().flat_map(|path| path.ancestors()).filter(|path| path.parent().is_some()).collect();
+    let directories: Vec<String> =
+        directories.iter().map(|path| quoted(&path.display().to_string())).collect();
+    let executable = definition.executable.display().to_string();
+    let is_plain = executable.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
     let variable = |(name, value): &(String, String)| format!("export {name}={}\n", quoted(value));
     let [log, errors] = logs(name).map(|path| path.display().to_string());
     format!(
@@ -25,24 +33,37 @@ pub fn script(definition: &Definition) -> String {
          description={description}\n\
          {environment}\
          supervisor=supervise-daemon\n\
+         # The words are quoted once more, because openrc-run evaluates these variables.\n\
          command={executable}\n\
-         # The words are quoted once more, because openrc-run evaluates this variable.\n\
          command_args={arguments}\n\
          output_log={log}\n\
          error_log={errors}\n\
          respawn_delay=10\n\
          respawn_max=0\n\
-         retry=TERM/3600\n\
-         rc_ulimit=\"${{rc_ulimit:--n 1048576 -u unlimited}}\"\n\
+         retry=TERM/{stop_seconds}/KILL/5\n\
+         rc_ulimit=\"${{rc_ulimit:--n 1048576}}\"\n\
          \n\
          depend() {{\n\
          \tneed cgroups\n\
-         \tuse net dns logger\n\
+         \tuse net dns logger localmount netmount\n\
          \tafter firewall\n\
+         }}\n\
+         \n\
+         start_pre() {{\n\
+         \tfor k0s_path in {directories}; do\n\
+         \t\tif fstabinfo --quiet \"$k0s_path\" && ! mountinfo --quiet \"$k0s_path\"; then\n\
+         \t\t\teerror \"$k0s_path is in /etc/fstab but is not mounted\"\n\
+         \t\t\treturn 1\n\
+         \t\tfi\n\
+         \tdone\n\
+         \t# k0s inherits it. A container may forbid it.\n\
+         \techo {OOM_SCORE_ADJUST} 2>/dev/null >/proc/self/oom_score_adj || true\n\
          }}\n",
+        directories = directories.join(" "),
+        stop_seconds = definition.stop_within.as_secs(),
         description = quoted(definition.role.description()),
         environment = definition.environment.iter().map(variable).collect::<String>(),
-        executable = quoted(&definition.executable.display().to_string()),
+        executable = quoted(&if is_plain { executable } else { evaluated(&executable) }),
         arguments = quoted(&arguments.join(" ")),
     )
 }
@@ -61,6 +82,11 @@ fn logs(name: &str) -> [PathBuf; 2] {
 /// A word as a shell reads it back.
 fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// A word for a variable that is split at blanks and then evaluated. Empty quotes keep neighbouring blanks from becoming one.
+fn evaluated(word: &str) -> String {
+    quoted(word).replace("  ", " '' ").replace("  ", " '' ")
 }
 
 pub fn enable(name: &str) -> Result<(), ServiceError> {
@@ -110,15 +136,40 @@ mod tests {
     fn words_survive_the_script_and_its_evaluation() {
         let definition = Definition {
             role: Role::Worker,
-            executable: "/usr/bin/k0s".into(),
-            arguments: vec!["worker".into(), r#"--labels=it's "$HOME" \"#.into()],
+            executable: "/k 0s/k0s".into(),
+            arguments: vec!["worker".into(), r#"--labels=it's   "$HOME" \"#.into()],
             environment: vec![("SECRET".into(), "a'b $c".into())],
+            ..super::super::tests::definition()
         };
         // As openrc-run does: it reads the script and evaluates the command line.
-        let shell =
-            format!("{}\neval \"printf '%s\\n' $command_args\"; echo \"$SECRET\"", script(&definition));
+        let shell = format!(
+            "{}\neval printf \"'%s\\n'\" $command $command_args; echo \"$SECRET\"",
+            script(&definition)
+        );
         let output = Command::new("sh").args(["-c", &shell]).output().unwrap();
-        assert_eq!(String::from_utf8(output.stdout).unwrap(), "worker\n--labels=it's \"$HOME\" \\\na'b $c\n");
+        assert_eq!(
+            String::from_utf8(output.stdout).unwrap(),
+            "/k 0s/k0s\nworker\n--labels=it's   \"$HOME\" \\\na'b $c\n"
+        );
         assert_eq!(arguments(&script(&definition)), Some(definition.arguments));
+    }
+
+    #[test]
+    fn start_needs_the_mounts_of_fstab() {
+        let script = script(&Definition {
+            needed_paths: vec!["/big disk/k0s".into()],
+            ..super::super::tests::definition()
+        });
+        let starts = |mounted: &str| {
+            let helpers = format!(
+                r#"fstabinfo() {{ [ "$2" = "/big disk" ]; }}; mountinfo() {{ {mounted}; }}; eerror() {{ :; }}"#
+            );
+            Command::new("sh")
+                .args(["-c", &format!("{script}\n{helpers}; start_pre")])
+                .status()
+                .unwrap()
+                .success()
+        };
+        assert!(starts("true") && !starts("false"));
     }
 }

@@ -1,17 +1,26 @@
 //! Units for systemd.
 
-use super::{Definition, ServiceError, output, run};
+use std::path::PathBuf;
+
+use super::{Definition, OOM_SCORE_ADJUST, ServiceError, output, run};
 
 const SYSTEMCTL: &str = "systemctl";
 
 /// The unit that runs k0s.
 ///
+/// `Type=exec`: the unit runs as soon as k0s does. A controller may need the others to become ready, and tools start them one by one.
 /// `KillMode=process`: only k0s gets the signal. It stops its components in order, and pods keep running, as they do while k0s is
 /// upgraded. `Delegate`: k0s and the kubelet make cgroups of their own below that of the unit.
 pub fn unit(definition: &Definition) -> String {
     let name = definition.executable.display().to_string();
-    let command: Vec<String> =
-        std::iter::once(&name).chain(&definition.arguments).map(|word| quoted(word, "$$")).collect();
+    // systemd replaces variables in the arguments, but not in the program's path.
+    let arguments = definition.arguments.iter().map(|word| quoted(word, "$$"));
+    let command: Vec<String> = std::iter::once(quoted(&name, "$")).chain(arguments).collect();
+    let mount = |path: &PathBuf| {
+        let path = path.display().to_string();
+        let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+        format!("RequiresMountsFor={}\n", if is_plain { path } else { quoted(&path, "$") })
+    };
     let variable = |(name, value): &(String, String)| {
         // Variables are not replaced in these lines, so a dollar sign stands for itself.
         format!("Environment={}\n", quoted(&format!("{name}={value}"), "$"))
@@ -22,20 +31,20 @@ pub fn unit(definition: &Definition) -> String {
          ConditionFileIsExecutable={executable}\n\
          Wants=network-online.target\n\
          After=network-online.target\n\
+         {mounts}\
          StartLimitIntervalSec=5\n\
          StartLimitBurst=10\n\
          \n\
          [Service]\n\
-         Type=notify\n\
+         Type=exec\n\
          ExecStart={command}\n\
          {environment}\
          Restart=always\n\
          RestartSec=10\n\
          KillMode=process\n\
          Delegate=yes\n\
-         TimeoutStartSec=infinity\n\
-         TimeoutStopSec=infinity\n\
-         LimitCORE=infinity\n\
+         TimeoutStopSec={stop_seconds}\n\
+         OOMScoreAdjust={OOM_SCORE_ADJUST}\n\
          LimitNOFILE=1048576\n\
          TasksMax=infinity\n\
          \n\
@@ -43,6 +52,8 @@ pub fn unit(definition: &Definition) -> String {
          WantedBy=multi-user.target\n",
         description = definition.role.description(),
         executable = name.replace('%', "%%"),
+        mounts = definition.mounted_paths().iter().map(mount).collect::<String>(),
+        stop_seconds = definition.stop_within.as_secs(),
         command = command.join(" "),
         environment = definition.environment.iter().map(variable).collect::<String>(),
     )
@@ -91,7 +102,7 @@ pub fn is_active(name: &str) -> Result<bool, ServiceError> {
     Ok(["active", "activating", "reloading", "deactivating"].contains(&state.trim()))
 }
 
-/// A first start may take as long as other controllers take to answer.
+/// Does not wait: with the unit of an earlier release, a start takes as long as other controllers take to answer.
 pub fn start(name: &str) -> Result<(), ServiceError> {
     run(SYSTEMCTL, &["start", "--no-block", name])
 }
@@ -109,16 +120,19 @@ mod tests {
     fn words_survive_the_unit_file() {
         let definition = Definition {
             role: Role::Controller,
-            executable: "/opt/k 0s/k0s".into(),
+            executable: "/opt/k $0s/k0s".into(),
             arguments: vec!["controller".into(), r#"--x=50% of "$HOME"\"#.into()],
             environment: vec![("PROXY".into(), "http://u:p%24$@h".into())],
+            needed_paths: vec!["/50% full/k0s".into()],
+            ..super::super::tests::definition()
         };
         let unit = unit(&definition);
         let line = |start: &str| unit.lines().find(|line| line.starts_with(start)).unwrap();
         assert_eq!(
             line("ExecStart="),
-            r#"ExecStart="/opt/k 0s/k0s" "controller" "--x=50%% of \"$$HOME\"\\""#
+            r#"ExecStart="/opt/k $0s/k0s" "controller" "--x=50%% of \"$$HOME\"\\""#
         );
+        assert_eq!(line("RequiresMountsFor="), r#"RequiresMountsFor="/50%% full/k0s""#);
         assert_eq!(line("Environment="), r#"Environment="PROXY=http://u:p%%24$@h""#);
         assert_eq!(arguments(&unit), Some(definition.arguments));
     }

@@ -18,6 +18,7 @@ const KONNECTIVITY: u32 = 64_003;
 /// docs/reference/differences.md.
 const EXPECTED: &str = "\
 755 root .
+644 root .k0s-data-dir
 755 root bin
 600 root datastore
 700 root db

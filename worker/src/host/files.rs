@@ -126,17 +126,39 @@ fn may_enter(directory: &Metadata, user: &User) -> bool {
     directory.mode() & execute != 0
 }
 
+/// Gives new files the usual modes, whatever mask k0s was started with. Components inherit it, and containers depend on it.
+pub fn use_usual_umask() {
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+}
+
 /// Corrects mode and owner where they differ: a data directory may come from a backup or from another release.
+///
+/// A link that another user has made is refused, because that user could point it at any file of the machine.
 pub fn set_access(path: &Path, access: Access) -> Result<(), FileError> {
-    let found = fs::metadata(path).map_err(FileError::on("inspect", path))?;
+    let open = |flags| {
+        let file = OpenOptions::new().read(true).custom_flags(libc::O_PATH | flags).open(path)?;
+        Ok((file.metadata()?, file))
+    };
+    let opened = open(libc::O_NOFOLLOW).and_then(|(found, file)| match found.is_symlink() {
+        false => Ok(file),
+        true if is_trusted(&found) => open(0).map(|(_, file)| file),
+        true => Err(io::Error::other(format!("it is a link that uid {} has made: remove it", found.uid()))),
+    });
+    set_access_of(&opened.map_err(FileError::on("inspect", path))?, path, access)
+}
+
+/// Works on the descriptor, because the file at `path` may have been replaced since it was opened.
+fn set_access_of(file: &File, path: &Path, access: Access) -> Result<(), FileError> {
+    let found = file.metadata().map_err(FileError::on("inspect", path))?;
+    let opened = format!("/proc/self/fd/{}", file.as_raw_fd());
     if let Some(owner) = access.owner
         && (found.uid(), found.gid()) != (owner.uid, ROOT_GROUP)
     {
-        std::os::unix::fs::chown(path, Some(owner.uid), Some(ROOT_GROUP))
+        std::os::unix::fs::chown(&opened, Some(owner.uid), Some(ROOT_GROUP))
             .map_err(FileError::on("change the owner of", path))?;
     }
     if found.permissions().mode() & 0o7777 != access.mode {
-        fs::set_permissions(path, fs::Permissions::from_mode(access.mode))
+        fs::set_permissions(&opened, fs::Permissions::from_mode(access.mode))
             .map_err(FileError::on("change the mode of", path))?;
     }
     Ok(())
@@ -159,8 +181,7 @@ fn write_temporary<E: From<FileError>>(
         .open(temporary)
         .map_err(failed("create"))?;
     write(&mut file)?;
-    // By descriptor: the directory may belong to a user who has put a link in the file's place.
-    set_access(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())), access)?;
+    set_access_of(&file, temporary, access)?;
     Ok(file.sync_all().map_err(failed("sync"))?)
 }
 
@@ -226,5 +247,20 @@ mod tests {
         fs::set_permissions(&closed, fs::Permissions::from_mode(0o700)).unwrap();
         assert_eq!(closed_directory(&inner, &stranger), Some(closed.as_path()));
         assert_eq!(closed_directory(&inner, &own), None);
+    }
+
+    #[test]
+    fn access_is_not_set_through_a_link_of_another_user() {
+        if !testkit::requirement::is_root("access_is_not_set_through_a_link_of_another_user") {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let (file, link) = (dir.path().join("file"), dir.path().join("link"));
+        fs::write(&file, "").unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        set_access(&link, Access::new(0o600)).unwrap();
+        std::os::unix::fs::lchown(&link, Some(64_001), None).unwrap();
+        set_access(&link, Access::new(0o666)).unwrap_err();
+        assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
     }
 }
