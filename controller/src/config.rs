@@ -63,7 +63,8 @@ pub use problem::{FieldError, FieldPath, Problems};
 pub use secret::{HIDDEN, Secret};
 pub use source::{DEFAULT_FILE, Source};
 pub use storage::{
-    Datastore, DatastoreKind, Etcd, ExternalCluster, Kine, Storage, StorageType, UnknownStorage, peer_url,
+    Datastore, DatastoreKind, Etcd, ExternalCluster, Kine, PEER_PORT, Storage, StorageType, UnknownStorage,
+    peer_url,
 };
 pub use worker_profiles::WorkerProfile;
 
@@ -216,6 +217,7 @@ pub fn parse(text: &[u8], overrides: &Overrides<'_>, host: &HostAddresses) -> Re
     let root = FieldPath::root();
     config.read(document.root, &root, &mut report);
     config.spec.network.settle();
+    config.spec.api.settle(&mut report);
     if let Some(storage) = overrides.storage {
         config.spec.storage.choose(storage, &FieldPath::from("spec.storage"), &mut report);
     }

@@ -5,11 +5,13 @@
 //!
 //! The datastore is not in the plan: it is part of this process and starts before the first stage.
 
+pub mod check;
 mod konnectivity_server;
 mod kube_apiserver;
 mod kube_controller_manager;
 mod kube_scheduler;
 pub mod log_levels;
+mod proxy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -29,8 +31,10 @@ use log_levels::LogLevels;
 
 pub use konnectivity_server::{NAME as KONNECTIVITY_SERVER, egress_configuration};
 pub use kube_apiserver::{CIPHER_SUITES, KONNECTIVITY_AUDIENCE, NAME as KUBE_APISERVER};
-pub use kube_controller_manager::NAME as KUBE_CONTROLLER_MANAGER;
+pub use kube_controller_manager::{NAME as KUBE_CONTROLLER_MANAGER, signing_certificate};
 pub use kube_scheduler::NAME as KUBE_SCHEDULER;
+
+const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 
 /// Everything that the plan depends on besides the configuration.
 #[derive(Debug)]
@@ -148,7 +152,7 @@ pub fn control_plane(config: &ClusterConfig, facts: &Facts) -> Plan {
     }
     let stages = [vec![api_server], clients];
     let ports = stages.iter().flatten().flat_map(|process| process.ports.clone()).collect();
-    let component = |process: Process| process.component(facts);
+    let component = |process: Process| process.component(&config.spec, facts);
     let stages = stages.map(|stage| stage.into_iter().map(component).collect()).into();
     Plan { stages, ports, overridden }
 }
@@ -169,11 +173,16 @@ impl Facts {
 }
 
 impl Process {
-    fn component(self, facts: &Facts) -> ComponentSpec {
-        let environment = facts.environment.iter().cloned();
+    fn component(self, spec: &Spec, facts: &Facts) -> ComponentSpec {
+        let environment = component_environment(
+            self.name,
+            facts.environment.iter().cloned(),
+            &facts.paths.staged_bin_dir(),
+        );
         ComponentSpec {
             args: self.argv,
-            env: component_environment(self.name, environment, &facts.paths.staged_bin_dir()),
+            env: proxy::with_exceptions(environment, spec),
+            binds_low_ports: self.ports.iter().any(|claim| (1..UNPRIVILEGED_PORT_MIN).contains(&claim.port)),
             user: facts.accounts.user(self.account).cloned(),
             working_dir: facts.paths.data_dir.clone(),
             readiness: self.readiness,
@@ -193,16 +202,20 @@ fn loopback_port(
     configured_by: &'static str,
 ) -> PortClaim {
     // Raw arguments come last, so they win.
-    let raw = |name: &str| {
-        let given = |raw: &String| {
-            raw.trim_start_matches('-').strip_prefix(name)?.strip_prefix('=').map(str::to_owned)
-        };
-        raw_args.iter().rev().find_map(given)
-    };
-    let value = |name: &str| raw(name).or_else(|| arguments.value(name).map(str::to_owned));
+    let value = |name: &str| last_value(raw_args, name).or_else(|| arguments.value(name));
     let port = value("secure-port").and_then(|port| port.parse().ok()).unwrap_or(default);
     let address = value("bind-address").and_then(|address| address.parse().ok());
     PortClaim { component, address, port, configured_by }
+}
+
+/// The last value of a flag, written as `--name=value` or `--name value`.
+pub fn last_value<'a>(args: &'a [String], name: &str) -> Option<&'a str> {
+    args.iter().enumerate().rev().find_map(|(position, argument)| {
+        match argument.strip_prefix('-')?.trim_start_matches('-').strip_prefix(name)? {
+            "" => args.get(position + 1).map(String::as_str),
+            rest => rest.strip_prefix('='),
+        }
+    })
 }
 
 /// Readiness of a component that serves `/healthz` on its port.

@@ -11,6 +11,7 @@
 //! and stop, and `components` reconfiguration. `plan` decides what runs, `worker::supervise` keeps it running, and `cli` calls this.
 
 mod certificates;
+pub mod check;
 mod components;
 mod error;
 mod facts;

@@ -1,12 +1,23 @@
 //! `k0s config`: prints and checks configuration files, edits the cluster-wide configuration and shows its state.
 
+use std::ffi::OsString;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
-use clap::{Args, Subcommand};
-use worker::host::paths::DEFAULT_DATA_DIR;
+use anyhow::Context;
+use clap::{Args, Command, FromArgMatches, Subcommand};
+use worker::host::paths::{self, DEFAULT_DATA_DIR};
+use worker::preflight::{self, Roles, Scope};
 
-use super::{LogFlags, PathFlags, kubectl};
-use crate::config::{self, HostAddresses, Overrides, ShowImages, Source, StorageType};
+use super::controller::{Controller, refuse};
+use super::{LogFlags, PathFlags, kubectl, usage};
+use crate::config::{self, HostAddresses, ShowImages};
+use crate::datastore::existing;
+use crate::plan::check::Findings;
+use crate::run::check;
+use crate::service::{self, Role, Service};
 
 /// Flags that every command of this group takes, as in upstream, also where they change nothing.
 #[derive(Debug, Args)]
@@ -70,18 +81,78 @@ impl Config {
                 arguments.extend(format.as_deref());
                 kubectl::run_on(paths, &arguments)
             }
-            Config::Validate { config } => {
-                let host = HostAddresses::detect()?;
-                let data_dir = paths.data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR));
-                let overrides = Overrides { storage: None, default_storage: StorageType::Etcd, data_dir };
-                let loaded = config::load(&Source::from_flag(Some(&config)), &overrides, &host)?;
-                for warning in loaded.warnings {
-                    eprintln!("Warning: {warning}");
-                }
-                // `k0s controller` refuses a wrong data source, too.
-                loaded.config.spec.datastore(data_dir)?;
-                Ok(())
-            }
+            Config::Validate { config } => validate(&config, paths),
         }
     }
+}
+
+/// Refuses what no start accepts. The file may be meant for another machine, so facts of this one are only warnings, except for an etcd
+/// that cannot be taken over: tools call this before they stop the old k0s, and do not show warnings.
+fn validate(config: &Path, paths: PathFlags) -> anyhow::Result<()> {
+    let warn = |warning: &str| eprintln!("Warning: {warning}");
+    let options = controller_with(config, paths)?.read(Instant::now(), warn)?;
+    let Findings { mut errors, mut warnings } = check::settings(&options);
+    let runtime = super::runtime()?;
+    errors.extend(runtime.block_on(check::programs::controller(&options)));
+    errors.extend(
+        existing::check_etcd_members(&options.datastore, &options.paths).err().map(|error| error.to_string()),
+    );
+    // Other users cannot read the files of root's cluster.
+    let is_readable =
+        |found: Metadata| super::is_root() || found.uid() == rustix::process::geteuid().as_raw();
+    match options.paths.data_dir.metadata().map_or(true, is_readable) {
+        true => {
+            warnings.extend(runtime.block_on(check::machine::controller(&options, options.token.as_ref())))
+        }
+        false => warnings.extend(check::machine::addresses(&options)),
+    }
+    let roles = Roles { controller: true, worker: options.worker.is_some() };
+    let findings = preflight::examine(roles, &options.paths.data_dir, Scope::Start);
+    warnings.extend(
+        findings
+            .iter()
+            .filter(|found| found.is_failure())
+            .map(|failed| format!("pre-flight check: {failed}")),
+    );
+    warnings.iter().filter(|warning| !errors.contains(warning)).for_each(|warning| warn(warning));
+    refuse(&errors)
+}
+
+/// The `k0s controller` that would run with this file: with the flags of the installed service, unless another data directory is named.
+fn controller_with(config: &Path, given: PathFlags) -> anyhow::Result<Controller> {
+    const OF_SERVICE: [&str; 8] = [
+        "bin-dir",
+        "data-dir",
+        "disable-components",
+        "kube-controller-manager-extra-args",
+        "kubelet-extra-args",
+        "run-dir",
+        "storage",
+        "token-file",
+    ];
+    let service = Service::installed().filter(|service| service.role == Role::Controller && super::is_root());
+    let mut installed = service.and_then(|service| service.arguments().ok()).unwrap_or_default();
+    let data_dir = service::value(&installed, "data-dir").unwrap_or_else(|| DEFAULT_DATA_DIR.to_owned());
+    if given.data_dir.as_ref().is_some_and(|given| !paths::same_file(given, Path::new(&data_dir))) {
+        installed.clear();
+    }
+    let mut words: Vec<OsString> = vec!["controller".into()];
+    words.extend(OF_SERVICE.iter().filter_map(|flag| {
+        service::value(&installed, flag)
+            .filter(|value| !value.is_empty())
+            .map(|value| format!("--{flag}={value}").into())
+    }));
+    for switch in ["--single", "--enable-worker"] {
+        let is_on = installed.iter().any(|word| word == switch || *word == format!("{switch}=true"));
+        words.extend(is_on.then(|| switch.into()));
+    }
+    for (flag, path) in
+        [("--config", Some(config.to_owned())), ("--data-dir", given.data_dir), ("--run-dir", given.run_dir)]
+    {
+        words.extend(path.into_iter().flat_map(|path| [flag.into(), path.into_os_string()]));
+    }
+    let command = usage::as_upstream(Controller::augment_args(Command::new("controller")));
+    let matches =
+        command.try_get_matches_from(words).context("cannot use the flags of the installed service")?;
+    Ok(Controller::from_arg_matches(&matches)?)
 }

@@ -67,6 +67,9 @@ pub struct Controller {
     no_taints: bool,
     #[command(flatten)]
     node: NodeFlags,
+    /// Has no effect: it is the address of upstream's profiler
+    #[arg(long = "debugListenOn", hide = true)]
+    _debug_listen_on: Option<String>,
     /// Read the cluster-wide configuration from the ClusterConfig object in the API
     #[arg(long)]
     enable_dynamic_config: bool,
@@ -89,6 +92,12 @@ impl Controller {
         let init_only = self.init_only;
         let ignore_checks = self.ignore_pre_flight_checks;
         let options = self.options(started)?;
+        let mut problems = run::check::settings(&options).errors;
+        // The files of `--init-only` may be made for another machine.
+        if !init_only {
+            problems.extend(run::check::machine::addresses(&options));
+        }
+        refuse(&problems)?;
         let roles = Roles { controller: true, worker: options.worker.is_some() };
         preflight::before_start(roles, &options.paths.data_dir, ignore_checks)?;
         super::long_running(async {
@@ -104,8 +113,12 @@ impl Controller {
         (!self.single && !self.no_taints).then_some(CONTROL_PLANE_TAINT)
     }
 
-    /// Reads the configuration and everything else that a start is decided by.
+    /// Reads the configuration and everything else that a start is decided by, and logs the configuration's warnings.
     pub(super) fn options(self, started: Instant) -> anyhow::Result<Options> {
+        self.read(started, |warning| tracing::warn!("{warning}"))
+    }
+
+    pub(super) fn read(self, started: Instant, warn: impl Fn(&str)) -> anyhow::Result<Options> {
         let taint = self.taint();
         let token = token_source(self.join_token, self.token_file)?;
         ensure!(
@@ -128,7 +141,7 @@ impl Controller {
         let overrides = Overrides { storage: self.storage, default_storage, data_dir: &paths.data_dir };
         let loaded = config::load(&source, &overrides, &host)?;
         for warning in &loaded.warnings {
-            tracing::warn!("{warning}");
+            warn(warning);
         }
         if loaded.file.is_some() && loaded.config.spec.storage.is_managed_etcd() {
             tracing::info!(
@@ -172,6 +185,12 @@ impl Controller {
             paths,
         })
     }
+}
+
+/// Fails with one line for each problem, if there are any.
+pub(super) fn refuse(problems: &[String]) -> anyhow::Result<()> {
+    ensure!(problems.is_empty(), "{}", problems.join("\n"));
+    Ok(())
 }
 
 fn positive(timeout: GoDuration) -> anyhow::Result<Duration> {

@@ -15,11 +15,16 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, Subcommand};
 use worker::host::executables::installed_file;
 use worker::host::files;
+use worker::preflight::{self, Roles};
+use worker::role;
 
-use super::controller::Controller;
+use super::controller::{Controller, refuse};
 use super::worker::Worker;
+use super::{LogFlags, usage};
 use crate::config::Datastore;
-use crate::service::{Definition, Role, Service, users};
+use crate::join::entry::TokenSource;
+use crate::run::{Options, check};
+use crate::service::{self, Definition, Role, Service, users};
 
 /// Time that the service manager gives k0s to stop. k0s limits its own stop to about 40 s.
 const STOP_WITHIN: Duration = Duration::from_secs(120);
@@ -54,6 +59,7 @@ impl Install {
         ensure!(super::is_root(), "this command must be run as root");
         let environment = self.environment.iter().map(|given| variable(given)).collect::<Result<_, _>>()?;
         files::use_usual_umask();
+        LogFlags { verbose: false, debug: false }.install();
         let arguments = service_arguments(command, arguments)?;
         let executable = installed_file().context("cannot find the path of this program")?;
         let (controller, worker) = match self.role {
@@ -69,9 +75,8 @@ impl Install {
                 needed_paths.push(file.clone());
             }
         }
-        if let Some(node) =
-            worker.as_ref().or(controller.as_ref().and_then(|options| options.worker.as_ref()))
-        {
+        let node = worker.as_ref().or(controller.as_ref().and_then(|options| options.worker.as_ref()));
+        if let Some(node) = node {
             needed_paths.extend([
                 node.paths.data_dir.clone(),
                 node.paths.containerd_dir(),
@@ -88,6 +93,7 @@ impl Install {
             stop_within: STOP_WITHIN + api_server_stop.unwrap_or_default(),
         };
         let service = Service::installable(&definition, self.force)?;
+        check_start(&definition, controller.as_ref(), node)?;
 
         if let Some(options) = controller {
             users::create(&options.config.spec.install_config.users, &options.paths.data_dir)?;
@@ -102,6 +108,46 @@ impl Install {
         }
         Ok(())
     }
+}
+
+/// Refuses a service that could not start on this machine. `node` are the options of its worker role.
+fn check_start(
+    definition: &Definition,
+    controller: Option<&Options>,
+    node: Option<&role::Options>,
+) -> anyhow::Result<()> {
+    let of_variable =
+        definition.environment.iter().rfind(|(name, value)| name == "K0S_TOKEN" && !value.is_empty());
+    let of_file =
+        service::value(&definition.arguments, "token-file").map(|file| TokenSource::File(file.into()));
+    ensure!(
+        of_file.is_none() || of_variable.is_none(),
+        "you can only pass one token source: --token-file or the variable K0S_TOKEN"
+    );
+    let token = of_file.or(of_variable.map(|(_, token)| TokenSource::Text(token.clone().into())));
+    let (runtime, mut problems) = (super::runtime()?, Vec::new());
+    let paths = match (controller, node) {
+        (Some(options), _) => {
+            let settings = check::settings(options);
+            settings.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+            problems.extend(settings.errors);
+            problems.extend(runtime.block_on(check::machine::controller(options, token.as_ref())));
+            problems.extend(runtime.block_on(check::programs::controller(options)));
+            &options.paths
+        }
+        (None, Some(node)) => {
+            problems.extend(check::machine::worker(&node.paths, token.as_ref()));
+            &node.paths
+        }
+        (None, None) => unreachable!("a service is a controller or a worker"),
+    };
+    problems.extend(node.and_then(|node| runtime.block_on(check::programs::worker(node))));
+    let ignore = service::value(&definition.arguments, "ignore-pre-flight-checks")
+        .is_some_and(|value| usage::parse_bool(&value) == Ok(true));
+    let roles = Roles { controller: controller.is_some(), worker: node.is_some() };
+    problems
+        .extend(preflight::before_start(roles, &paths.data_dir, ignore).err().map(|error| error.to_string()));
+    refuse(&problems).context("the service could not start, so it was not installed")
 }
 
 fn variable(given: &str) -> anyhow::Result<(String, String)> {
@@ -166,7 +212,7 @@ fn written(arg: &Arg, value: &str) -> anyhow::Result<String> {
 mod tests {
     use clap::CommandFactory;
 
-    use super::super::{Cli, usage};
+    use super::super::Cli;
     use super::*;
 
     fn arguments_of(line: &str) -> anyhow::Result<Vec<String>> {

@@ -76,6 +76,12 @@ impl Cidr {
         self.prefix
     }
 
+    pub fn overlaps(&self, other: &Cidr) -> bool {
+        let prefix = self.prefix.min(other.prefix);
+        self.is_ipv6() == other.is_ipv6()
+            && Cidr { prefix, ..*self }.nth(0) == Cidr { prefix, ..*other }.nth(0)
+    }
+
     /// The `n`-th address, counted from the network address, if the block has that many.
     pub fn nth(&self, n: u32) -> Option<IpAddr> {
         if u32::from(self.host_bits()) < u32::BITS && n >> self.host_bits() != 0 {

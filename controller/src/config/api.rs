@@ -91,6 +91,19 @@ impl Api {
         names
     }
 
+    /// Replaces `extraArgs[bind-address]`, which files had before there was `onlyBindToAddress`, where that field can say the same.
+    pub(super) fn settle(&mut self, report: &mut Report) {
+        let meaning =
+            match self.extra_args.get("bind-address").and_then(|address| address.parse::<IpAddr>().ok()) {
+                Some(address) if address == self.address => "true",
+                Some(address) if address.is_unspecified() && !self.only_bind_to_address => "false",
+                _ => return,
+            };
+        self.only_bind_to_address = meaning == "true";
+        self.extra_args.remove("bind-address");
+        report.warn(format!("spec.api.extraArgs[bind-address] was read as spec.api.onlyBindToAddress: {meaning}; write that instead"));
+    }
+
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         if self.address.is_unspecified() {
             report.invalid(

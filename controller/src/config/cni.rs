@@ -54,8 +54,8 @@ choice! {
 
 section! {
     pub struct Calico {
-        mode "mode": CalicoMode = CalicoMode::Vxlan,
-        overlay "overlay": Overlay = Overlay::Always,
+        mode "mode" (zero_is_default): CalicoMode = CalicoMode::Vxlan,
+        overlay "overlay" (zero_is_default): Overlay = Overlay::Always,
         vxlan_port "vxlanPort" (always): i32 = 4789,
         vxlan_vni "vxlanVNI" (always): i32 = 4096,
         mtu "mtu" (always): i32 = 1450,

@@ -15,7 +15,7 @@ section! {
 
 section! {
     pub struct StorageExtension {
-        kind "type": StorageExtensionType = StorageExtensionType::External,
+        kind "type" (zero_is_default): StorageExtensionType = StorageExtensionType::External,
         create_default_storage_class "create_default_storage_class": bool = false,
     }
 }

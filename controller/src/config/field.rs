@@ -246,11 +246,17 @@ impl Entries {
 }
 
 /// Fields that upstream has removed but still tolerates, because existing files contain them.
-const REMOVED_FIELDS: &[&str] = &["spec.podSecurityPolicy", "spec.telemetry.interval"];
+const REMOVED_FIELDS: &[&str] = &[
+    "spec.podSecurityPolicy",
+    "spec.telemetry.interval",
+    "spec.api.tunneledNetworkingMode",
+    "spec.network.calico.withWindowsNodes",
+    "spec.images.calico.flexvolume",
+];
 
 fn unknown_field(at: &FieldPath, key: &str, known: &[&str], report: &mut Report) {
     let path = at.child(key);
-    if REMOVED_FIELDS.contains(&path.as_str()) {
+    if REMOVED_FIELDS.iter().any(|removed| removed.eq_ignore_ascii_case(path.as_str())) {
         report.warn(format!("{path} is obsolete and was ignored: remove it"));
         return;
     }

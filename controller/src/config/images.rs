@@ -11,7 +11,7 @@ use crate::release;
 const CALICO_TAG: &str = "v3.32.1-2";
 
 section! {
-    pub struct Images {
+    pub struct Images: rules {
         konnectivity "konnectivity": Image =
             Image::new("quay.io/k0sproject/apiserver-network-proxy-agent", "v0.36.0-k0s.0"),
         pushgateway "pushgateway": Image = Image::new("quay.io/k0sproject/pushgateway-ttl", "1.4.0-k0s.2"),
@@ -95,6 +95,19 @@ impl Images {
     /// The image as a pod names it.
     pub fn reference(&self, image: &Image) -> String {
         format!("{}:{}", self.name(image), image.version)
+    }
+
+    /// Warns about a kube-proxy outside of Kubernetes' version skew: `config create` of old releases pinned their own.
+    fn rules(&self, at: &FieldPath, report: &mut Report) {
+        const OLDER_MAX: u32 = 3;
+        let minor = |tag: &str| tag.strip_prefix("v1.")?.split('.').next()?.parse::<u32>().ok();
+        let (pinned, own) = (&self.kube_proxy.version, kubernetes_tag());
+        if minor(pinned)
+            .zip(minor(&own))
+            .is_some_and(|(pinned, own)| !(own - OLDER_MAX..=own).contains(&pinned))
+        {
+            report.warn(format!("{at}.kubeproxy.version is {pinned}, which Kubernetes {own} does not support: remove the field"));
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use super::problem::{FieldPath, Report, quoted};
 use super::secret::{HIDDEN, Secret};
 
 section! {
-    pub struct NodeLocalLoadBalancing {
+    pub struct NodeLocalLoadBalancing: rules {
         /// Use the node's own load balancer also with one controller. Not together with `spec.api.externalAddress`.
         enabled "enabled" (always): bool = false,
         /// Chooses the section whose ports apply. The load balancer is always a part of the k0s process.
@@ -78,6 +78,38 @@ impl NodeLocalLoadBalancing {
             }
         };
         BalancerPorts { api_server, konnectivity }
+    }
+
+    fn rules(&self, at: &FieldPath, report: &mut Report) {
+        if !self.enabled {
+            return;
+        }
+        let (section, chooses_image) = match self.kind {
+            NodeLocalType::EnvoyProxy => {
+                let proxy = self.envoy_proxy.clone().unwrap_or_default();
+                (
+                    "envoyProxy",
+                    proxy.image != EnvoyProxy::default().image || proxy.image_pull_policy.is_some(),
+                )
+            }
+            NodeLocalType::Traefik => {
+                let proxy = self.traefik.clone().unwrap_or_default();
+                ("traefik", proxy.image != Traefik::default().image || proxy.image_pull_policy.is_some())
+            }
+        };
+        let (at, ports) = (at.child(section), self.ports());
+        if chooses_image {
+            report.warn(format!(
+                "{at}.image and imagePullPolicy have no effect: the load balancer is in the k0s process"
+            ));
+        }
+        if ports.api_server == ports.konnectivity {
+            report.invalid(
+                &at.child("konnectivityServerBindPort"),
+                ports.konnectivity,
+                "must differ from apiServerBindPort",
+            );
+        }
     }
 
     /// This section as workers read it: what it takes from `images` is filled in.

@@ -111,6 +111,14 @@ impl Network {
         if self.calico.is_some() && self.provider != Provider::Calico {
             report.warn(format!("{} is not used with provider {}", at.child("calico"), self.provider));
         }
+        let metrics_port = self.kube_router.metrics_port;
+        if self.provider == Provider::KubeRouter && u16::try_from(metrics_port).is_err() {
+            report.invalid(
+                &at.child("kuberouter").child("metricsPort"),
+                metrics_port,
+                "must be between 0 and 65535, inclusive",
+            );
+        }
         if !is_dns_name(&self.cluster_domain) {
             report.invalid(&at.child("clusterDomain"), quoted(&self.cluster_domain), "invalid DNS name");
         }

@@ -86,7 +86,7 @@ section! {
 }
 
 /// Port at which controllers replicate their datastore; etcd's.
-const PEER_PORT: u16 = 2380;
+pub const PEER_PORT: u16 = 2380;
 
 /// The arguments of etcd that mean something to our datastore. Times are in milliseconds, and have etcd's defaults.
 const FORCE_NEW_CLUSTER: &str = "force-new-cluster";

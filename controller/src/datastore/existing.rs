@@ -142,6 +142,22 @@ pub fn state(paths: &Paths) -> Result<DataDirState, ExistingError> {
     Ok(DataDirState::read(&member(paths), Some(&paths.etcd_dir()))?)
 }
 
+/// Finds the refusals of [`settle`] that the data directory alone shows. Changes nothing.
+pub fn check(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError> {
+    if let Conversion::FromEtcd = Held::read(paths)?.conversion(datastore, paths)? {
+        upstream_etcd::read_alone(&paths.etcd_dir())?;
+    }
+    Ok(())
+}
+
+/// Checks that the datastore would not have to take over an etcd of several members, which no start can do.
+pub fn check_etcd_members(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError> {
+    match check(datastore, paths) {
+        Err(error @ ExistingError::Takeover(TakeoverError::Members { .. })) => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Makes the configured datastore find the data that this machine has. Blocks.
 pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError> {
     let converted = paths.database_dir();

@@ -377,6 +377,9 @@ async fn an_etcd_without_all_data_is_not_taken_over() {
         let has_left = standing(&raft(), &machine.paths).unwrap() == Standing::Left;
         assert_eq!(has_left, own == 2);
         for datastore in [raft(), machine.sqlite()] {
+            // An etcd that runs looks like one that was killed, so only the start refuses that.
+            assert_eq!(existing::check(&datastore, &machine.paths).is_ok(), last_change == 10);
+            assert_eq!(existing::check_etcd_members(&datastore, &machine.paths).is_err(), members.len() > 1);
             let error = machine.start(&datastore).await.err().unwrap().to_string();
             assert!(error.contains(problem), "{error}");
             assert!(!machine.paths.database().exists());

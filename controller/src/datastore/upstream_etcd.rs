@@ -28,21 +28,29 @@ pub enum TakeoverError {
     Read { dir: PathBuf, source: Box<EtcdDirError> },
 }
 
+/// Reads the etcd in `etcd_dir` and checks that its members allow a takeover. Works while that etcd runs.
+pub fn read_alone(etcd_dir: &Path) -> Result<EtcdDir, TakeoverError> {
+    let dir = etcd_dir.to_owned();
+    let etcd = EtcdDir::read(etcd_dir).map_err(|error| failed(etcd_dir, error))?;
+    match etcd.members().len() {
+        _ if etcd.has_left() => Err(TakeoverError::Left { dir }),
+        0 | 1 => Ok(etcd),
+        members => Err(TakeoverError::Members { dir, members }),
+    }
+}
+
+fn failed(etcd_dir: &Path, error: EtcdDirError) -> TakeoverError {
+    match error {
+        EtcdDirError::NotStopped { dir } => TakeoverError::NotStopped { dir },
+        source => TakeoverError::Read { dir: etcd_dir.to_owned(), source: Box::new(source) },
+    }
+}
+
 /// Makes `database` from the etcd in `etcd_dir`, all or nothing.
 pub fn take_over(etcd_dir: &Path, database: &Path) -> Result<(), TakeoverError> {
-    let dir = || etcd_dir.to_owned();
-    let failed = |error| match error {
-        EtcdDirError::NotStopped { dir } => TakeoverError::NotStopped { dir },
-        source => TakeoverError::Read { dir: dir(), source: Box::new(source) },
-    };
-    let etcd = EtcdDir::read(etcd_dir).map_err(failed)?;
-    match etcd.members().len() {
-        _ if etcd.has_left() => return Err(TakeoverError::Left { dir: dir() }),
-        0 | 1 => {}
-        members => return Err(TakeoverError::Members { dir: dir(), members }),
-    }
+    let etcd = read_alone(etcd_dir)?;
     tracing::info!("taking over the data of the etcd in {}", etcd_dir.display());
-    let restored = etcd.restore(&Endpoint::sqlite(database)).map_err(failed)?;
+    let restored = etcd.restore(&Endpoint::sqlite(database)).map_err(|error| failed(etcd_dir, error))?;
     tracing::info!("took over {} versions of keys, up to revision {}", restored.rows, restored.revision);
     Ok(())
 }

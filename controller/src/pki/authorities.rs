@@ -239,6 +239,22 @@ pub fn problems(dir: &Path) -> Vec<String> {
     problems
 }
 
+/// Checks a CA that the user or an earlier start has put into `dir`. Only reads.
+pub fn check_existing(dir: &Path) -> Result<(), PkiError> {
+    let files = PairFiles::new(dir, CLUSTER_CA.name);
+    match (read(&files.certificate)?, read(&files.key)?) {
+        (Some(certificate), Some(key)) => {
+            Authority::load(CertifiedKey { certificate, key }, OffsetDateTime::now_utc())
+                .map(drop)
+                .map_err(|source| PkiError::Unusable { path: files.certificate, source })
+        }
+        (Some(_), None) if !are_imported(dir) => {
+            Err(PkiError::AuthorityWithoutKey { certificate: files.certificate, key: files.key })
+        }
+        _ => Ok(()),
+    }
+}
+
 /// True if a file of the members' CA exists. A cluster that never ran on raft has none.
 pub fn has_datastore_authority(dir: &Path) -> bool {
     let PairFiles { certificate, key } = PairFiles::new(dir, DATASTORE_CA.name);

@@ -108,7 +108,11 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
     if api.only_bind_to_address {
         set.set("bind-address", api.address);
     }
-    set.set("authorization-mode", "Node,RBAC");
+    // kube-apiserver refuses a mode beside this file.
+    let by_file = "authorization-config";
+    if !api.extra_args.contains_key(by_file) && super::last_value(&api.raw_args, by_file).is_none() {
+        set.set("authorization-mode", "Node,RBAC");
+    }
     set.set("enable-admission-plugins", "NodeRestriction");
     set.set("enable-bootstrap-token-auth", true);
     set.set("allow-privileged", true);

@@ -1,10 +1,14 @@
 //! kube-controller-manager: its arguments and its port.
 
-use worker::host::arguments::{Arguments, Overridden};
+use std::path::PathBuf;
 
+use worker::host::arguments::{Arguments, Overridden};
+use worker::host::paths::Paths;
+
+use super::check::{NODE_BITS_MAX, NODE_MASKS};
 use super::{Facts, Process};
 use crate::accounts::Account;
-use crate::config::{Cidr, ClusterConfig};
+use crate::config::{Cidr, ClusterConfig, Spec};
 
 pub const NAME: &str = "kube-controller-manager";
 
@@ -18,9 +22,9 @@ pub(super) fn process(config: &ClusterConfig, facts: &Facts, overridden: &mut Ve
     // The command line's arguments come first, so that the configuration has the last word, as in k0s.
     let from_flag = &facts.controller_manager_extra_args;
     overridden.extend(arguments.override_with(NAME, from_flag, "--kube-controller-manager-extra-args"));
-    set_node_masks(&mut arguments, &spec.pod_cidrs());
     let extra = &spec.controller_manager.extra_args;
     overridden.extend(arguments.override_with(NAME, extra, "spec.controllerManager.extraArgs"));
+    set_node_masks(&mut arguments, spec);
     super::set_feature_gates(&mut arguments, NAME, spec);
     let port = super::loopback_port(
         NAME,
@@ -40,6 +44,11 @@ pub(super) fn process(config: &ClusterConfig, facts: &Facts, overridden: &mut Ve
     }
 }
 
+/// File with the CA's own certificate alone. `ca.crt` may have a chain, which the signer refuses.
+pub fn signing_certificate(paths: &Paths) -> PathBuf {
+    paths.run_dir.join("ca-signing.crt")
+}
+
 fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
     let pki = |file: &str| facts.paths.pki(file).display().to_string();
     let mut set = Arguments::default();
@@ -48,7 +57,7 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
     }
     set.set("client-ca-file", pki("ca.crt"));
     set.set("root-ca-file", pki("ca.crt"));
-    set.set("cluster-signing-cert-file", pki("ca.crt"));
+    set.set("cluster-signing-cert-file", signing_certificate(&facts.paths).display());
     set.set("cluster-signing-key-file", pki("ca.key"));
     set.set("requestheader-client-ca-file", pki("front-proxy-ca.crt"));
     set.set("service-account-private-key-file", pki("sa.key"));
@@ -66,13 +75,23 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
     set
 }
 
-fn set_node_masks(set: &mut Arguments, pod_cidrs: &[Cidr]) {
-    match pod_cidrs {
-        [only] if only.is_ipv6() => set.set("node-cidr-mask-size", NODE_MASK_IPV6),
-        [_] => set.set("node-cidr-mask-size", NODE_MASK_IPV4),
-        _ => {
-            set.set("node-cidr-mask-size-ipv4", NODE_MASK_IPV4);
-            set.set("node-cidr-mask-size-ipv6", NODE_MASK_IPV6);
+/// Sets the sizes of a node's ranges that the user has not set.
+fn set_node_masks(set: &mut Arguments, spec: &Spec) {
+    let [single, ipv4, ipv6] = NODE_MASKS;
+    let raw_args = &spec.controller_manager.raw_args;
+    match spec.pod_cidrs().into_iter().find(Cidr::is_ipv6) {
+        Some(range) => {
+            set.set_default(ipv4, NODE_MASK_IPV4);
+            set.set_default(ipv6, node_mask_ipv6(range.prefix()));
         }
+        // kube-controller-manager refuses both together.
+        None if set.value(ipv4).or(super::last_value(raw_args, ipv4)).is_some() => {}
+        None => set.set_default(single, NODE_MASK_IPV4),
     }
+}
+
+/// Upstream's size where it works. A larger range gives each node a /64 if that leaves room for 256 nodes, else as little as it can.
+fn node_mask_ipv6(prefix: u8) -> u8 {
+    let longest = prefix + NODE_BITS_MAX;
+    longest.min(if prefix <= 56 { 64 } else { NODE_MASK_IPV6 })
 }

@@ -16,7 +16,13 @@ const LOOPBACK: &str = "a fixed address does not depend on /etc/hosts";
 const OWN_DATASTORE: &str = "the datastore is in this process, on a Unix socket";
 const ONE_CONTROLLER: &str =
     "SQLite cannot be shared, so there is no other controller (upstream does the same with kine)";
-const DIFFERENCES: [(&str, &str, Option<&str>, &str); 9] = [
+const DIFFERENCES: [(&str, &str, Option<&str>, &str); 10] = [
+    (
+        KUBE_CONTROLLER_MANAGER,
+        "cluster-signing-cert-file",
+        Some("/run/k0s/ca-signing.crt"),
+        "ca.crt may have a chain",
+    ),
     (KONNECTIVITY_SERVER, "cluster-cert", Some("<data>/pki/konnectivity.crt"), OWN_CERTIFICATE),
     (KONNECTIVITY_SERVER, "cluster-key", Some("<data>/pki/konnectivity.key"), OWN_CERTIFICATE),
     (KONNECTIVITY_SERVER, "health-bind-address", Some("127.0.0.1"), LOOPBACK),
@@ -121,7 +127,15 @@ fn components_run_with_their_environment_in_the_data_directory() {
     let plan = plan("");
     let scheduler = component(&plan, KUBE_SCHEDULER).unwrap();
     assert_eq!(scheduler.working_dir, Path::new(DATA_DIR));
-    let expected = [("HTTPS_PROXY", "proxy"), ("PATH", "/data/bin:/usr/bin"), ("_K0S_MANAGED", "yes")];
+    let direct = "localhost,127.0.0.0/8,::1,.svc,.cluster.local,10.244.0.0/16,10.96.0.0/12,10.199.0.2";
+    let expected = [
+        ("HTTPS_PROXY", "proxy"),
+        ("NO_PROXY", direct),
+        ("PATH", "/data/bin:/usr/bin"),
+        ("_K0S_MANAGED", "yes"),
+        ("no_proxy", direct),
+    ];
+    assert_eq!(component(&plan, KUBE_APISERVER).unwrap().env.len(), 2, "it has no proxy");
     assert_eq!(scheduler.env, expected.map(|(n, v)| (n.to_owned(), v.to_owned())));
 }
 
@@ -267,4 +281,26 @@ spec:
     assert_eq!(value(&plan, KUBE_CONTROLLER_MANAGER, "node-cidr-mask-size-ipv4"), Some("24"));
     assert_eq!(value(&plan, KUBE_CONTROLLER_MANAGER, "node-cidr-mask-size-ipv6"), Some("117"));
     assert_eq!(value(&plan, KUBE_CONTROLLER_MANAGER, "node-cidr-mask-size"), None);
+}
+
+#[test]
+fn size_of_a_nodes_range_fits_the_pod_range_unless_the_user_has_chosen_it() {
+    for (prefix, mask) in [(32, "48"), (48, "64"), (56, "64"), (64, "80"), (104, "117")] {
+        let plan = plan(&format!(
+            "spec: {{network: {{dualStack: {{enabled: true, IPv6podCIDR: 'fd00::/{prefix}', IPv6serviceCIDR: 'fd01::/108'}}}}}}"
+        ));
+        assert_eq!(value(&plan, KUBE_CONTROLLER_MANAGER, "node-cidr-mask-size-ipv6"), Some(mask));
+        assert_eq!(check::arguments(&ClusterConfig::default(), &plan).errors, [""; 0]);
+    }
+    for (flag, expected) in [("node-cidr-mask-size", Some("25")), ("node-cidr-mask-size-ipv4", None)] {
+        let plan =
+            plan_with("", |facts| facts.controller_manager_extra_args = [(flag.into(), "25".into())].into());
+        assert_eq!(value(&plan, KUBE_CONTROLLER_MANAGER, "node-cidr-mask-size"), expected);
+    }
+}
+
+#[test]
+fn authorization_file_replaces_the_mode() {
+    let plan = plan("spec: {api: {extraArgs: {authorization-config: /a.yaml}}}");
+    assert_eq!(value(&plan, KUBE_APISERVER, "authorization-mode"), None);
 }

@@ -2,6 +2,9 @@
 //!
 //! Invariant: every step can be repeated, so the next start completes one that was interrupted. `--init-only` runs these steps alone.
 
+use std::fs;
+use std::path::Path;
+
 use worker::host::executables::{self, MissingExecutable, SearchPath};
 use worker::host::files::{self, Access, FileError};
 use worker::host::instance::RuntimeLock;
@@ -21,6 +24,7 @@ use crate::pki::Authorities;
 use crate::plan::{self, Facts, Plan};
 
 const DIRECTORY_MODE: u32 = 0o755;
+const AUDIT_MODE: u32 = 0o700;
 const CONFIGURATION_MODE: u32 = 0o644;
 
 /// Makes, marks and locks the directories, so that no other k0s uses them, and unpacks the programs inside k0s (see
@@ -92,10 +96,40 @@ pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Resu
     }
     let certificates = Certificates::issue(authorities, options.paths.pki_dir(), request).await?;
     facts.accounts.check_access(&options.paths.pki_dir())?;
+    write_signing_certificate(&options.paths)?;
+    prepare_audit_log(&plan, &facts)?;
+    for warning in super::check::settings(options).warnings {
+        tracing::warn!("{warning}");
+    }
     if facts.konnectivity.is_some() {
         prepare_konnectivity(&options.paths, &facts.accounts)?;
     }
     Ok(Prepared { certificates, plan, facts, search })
+}
+
+fn write_signing_certificate(paths: &Paths) -> Result<(), FileError> {
+    let ca = paths.pki("ca.crt");
+    let chain = fs::read_to_string(&ca).map_err(FileError::on("read", &ca))?;
+    let first = chain.split_inclusive("-----END CERTIFICATE-----").next().unwrap_or_default();
+    files::ensure(
+        &plan::signing_certificate(paths),
+        format!("{first}\n").as_bytes(),
+        Access::new(CONFIGURATION_MODE),
+    )
+}
+
+/// Makes a missing directory of the audit log, which kube-apiserver's user could not make. An existing one keeps its owner.
+fn prepare_audit_log(plan: &Plan, facts: &Facts) -> Result<(), FileError> {
+    let api_server = plan.stages.iter().flatten().find(|spec| spec.name == plan::KUBE_APISERVER);
+    let log = api_server.and_then(|spec| plan::last_value(&spec.args, "audit-log-path"));
+    let log = log.map(|log| facts.paths.data_dir.join(log));
+    match log.as_deref().and_then(Path::parent).filter(|directory| !directory.exists()) {
+        Some(directory) => files::ensure_directory(
+            directory,
+            Access::owned_by(AUDIT_MODE, facts.accounts.owner(Account::KubeApiserver)),
+        ),
+        None => Ok(()),
+    }
 }
 
 /// Makes the directory of konnectivity-server's socket, and the file that leads kube-apiserver there.

@@ -187,7 +187,11 @@ fn validation_reports_what_a_start_would_refuse() {
     let cluster = Cluster::new();
     let validate = || {
         let mut validate = Command::new(k0s());
-        validate.args(["config", "validate", "--config"]).arg(cluster.config());
+        validate
+            .args(["config", "validate", "--config"])
+            .arg(cluster.config())
+            .arg("--data-dir")
+            .arg(cluster.data_dir());
         validate
     };
     fs::write(cluster.config(), Command::new(k0s()).args(["config", "create"]).output().unwrap().stdout)
@@ -204,4 +208,34 @@ fn validation_reports_what_a_start_would_refuse() {
     assert!(error_of(validate()).contains("use spec.api.port"));
     fs::write(cluster.config(), "spec: {storage: {type: postgres}}").unwrap();
     assert!(error_of(validate()).contains("spec.storage.kine.dataSource: Required value"));
+
+    for (spec, expected) in [
+        ("api: {port: 9443}", "(spec.api.k0sApiPort) would both listen on port 9443"),
+        ("konnectivity: {adminPort: 10259}", "would both listen on port 10259"),
+        ("scheduler: {rawArgs: [--secure-port, '70000']}", "must be a number up to 65535"),
+        ("network: {podCIDR: 10.244.0.0/25}", "cannot divide it into a /24 for each node"),
+        ("network: {podCIDR: 10.100.0.0/16}", "no node gets addresses for pods"),
+        ("controllerManager: {extraArgs: {node-cidr-mask-size-ipv6: '64'}}", "node-cidr-mask-size alone"),
+        (
+            "api: {extraArgs: {no-such-flag: x}}",
+            "kube-apiserver refuses its arguments: unknown flag: --no-such-flag",
+        ),
+        ("featureGates: [{name: Nope, components: [kube-scheduler]}]", "unrecognized feature gate: Nope"),
+    ] {
+        fs::write(cluster.config(), format!("spec: {{{spec}}}")).unwrap();
+        let mut validate = validate();
+        validate.env("PATH", bin_dir());
+        let error = error_of(validate);
+        assert!(error.contains(expected), "{spec}: {error}");
+    }
+
+    // The file may be meant for another machine.
+    fs::write(cluster.config(), "spec: {api: {address: 192.0.2.77, onlyBindToAddress: true}}").unwrap();
+    let missing = "spec.api.address: this machine does not have the address 192.0.2.77";
+    let output = validate().output().unwrap();
+    assert!(
+        output.status.success() && String::from_utf8_lossy(&output.stderr).contains(missing),
+        "{output:?}"
+    );
+    assert!(error_of(cluster.controller(&[])).contains(missing));
 }

@@ -76,6 +76,8 @@ fn a_service_is_installed_started_stopped_and_removed() {
     fs::create_dir_all(machine.at("disk/k0s")).unwrap();
     std::os::unix::fs::symlink(machine.at("disk/k0s"), machine.at("k0s")).unwrap();
 
+    a_service_that_could_not_start_is_not_installed(&machine);
+    a_reset_leaves_the_files_of_others(&machine);
     a_worker_is_a_service(&machine);
     a_reset_takes_the_directories_of_the_service_and_keeps_volumes(&machine);
     a_start_is_refused_when_a_check_fails(&machine);
@@ -85,6 +87,44 @@ fn a_service_is_installed_started_stopped_and_removed() {
 fn directories(machine: &Machine) -> String {
     let data_dir = machine.at("k0s");
     format!("--data-dir={} --run-dir={}", data_dir.display(), data_dir.join("run").display())
+}
+
+fn a_service_that_could_not_start_is_not_installed(machine: &Machine) {
+    machine.run("echo damaged >/run/token; echo 'spec: {storage: {etcd: {peerAddress: 192.0.2.77}}}' >/run/moved.yaml");
+    for (arguments, expected) in [
+        ("worker --token-file=/run/token", "/run/token: the join token is damaged"),
+        (
+            "server --debugListenOn=:6060 --config=/run/moved.yaml",
+            "spec.storage.etcd.peerAddress: this machine does not have",
+        ),
+        ("controller --kube-controller-manager-extra-args=--node-cidr-mask-size=8", "a number from 16 to 32"),
+        ("worker --kubelet-extra-args=--nope", "unknown flag: --nope"),
+    ] {
+        let error = machine.error_of(&format!(
+            "install {arguments} {} --bin-dir={}",
+            directories(machine),
+            bin_dir().display()
+        ));
+        assert!(error.contains(expected), "{arguments}: {error}");
+    }
+    machine.run("[ ! -e /run/calls ]");
+}
+
+fn a_reset_leaves_the_files_of_others(machine: &Machine) {
+    let at = |name: &str| machine.at(name).display().to_string();
+    let (others, data) = (at("others"), at("used"));
+    machine.run(&format!(
+        "mkdir -p {others}/manifests {others}/pods {data}/pki; touch {others}/k0s.yaml {data}/pki/ccm.conf"
+    ));
+    let listing = || machine.run(&format!("find {others} | sort"));
+    let before = listing();
+    assert!(
+        machine.error_of(&format!("reset --data-dir={others}")).contains("is not a data directory of k0s")
+    );
+    assert!(machine.error_of(&format!("reset --data-dir={others}/k0s.yaml")).contains("is not a directory"));
+    machine.k0s(&format!("reset --data-dir={data} --run-dir={others} --kubelet-root-dir={others}"));
+    assert_eq!(listing(), before);
+    assert!(!machine.at("used").exists());
 }
 
 fn a_worker_is_a_service(machine: &Machine) {

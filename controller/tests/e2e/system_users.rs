@@ -75,6 +75,12 @@ fn components_run_as_their_system_users_and_own_what_they_read() {
     // Among them is no kubelet. The control plane runs all the same.
     cluster.arguments = ["--enable-worker", "--ignore-pre-flight-checks"].map(str::to_owned).into();
 
+    // The user of kube-apiserver could not make this directory.
+    let audit_log = cluster.dir().join("audit/audit.log");
+    let config = fs::read_to_string(cluster.config()).unwrap();
+    let audited = format!("api: {{extraArgs: {{audit-log-path: {}}}, ", audit_log.display());
+    fs::write(cluster.config(), config.replace("api: {", &audited)).unwrap();
+
     cluster.start();
     until("the worker role to fail", || cluster.log().contains("this machine takes no pods").then_some(()));
     cluster.wait_until_up();
@@ -91,6 +97,8 @@ fn components_run_as_their_system_users_and_own_what_they_read() {
     ];
     assert_eq!(running, expected.map(|(name, uid)| (name.to_owned(), uid)).into());
     assert!(cluster.kubectl(&["get", "namespaces"]).contains("kube-system"));
+
+    assert_eq!(fs::metadata(&audit_log).unwrap().uid(), API_SERVER);
 
     let mut found = Vec::new();
     list(cluster.data_dir(), cluster.data_dir(), &mut found);

@@ -36,6 +36,7 @@ const OF_DATA_DIR: &[&str] = &[
     "pki",
 ];
 const OF_RUN_DIR: &[&str] = &[
+    "ca-signing.crt",
     "containerd",
     "containerd.d",
     "containerd.sock",

@@ -18,7 +18,10 @@ use rustix::io::Errno;
 use rustix::process::{
     Gid, Pid, Signal, Uid, geteuid, getpid, getppid, set_parent_process_death_signal, setsid,
 };
-use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, configure_capability_in_ambient_set, set_capabilities,
+    set_keep_capabilities, set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
+};
 use tokio::net::unix::pipe;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -228,7 +231,7 @@ fn command(spec: &ComponentSpec, procs: Option<File>) -> Command {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let parent = getpid();
-    let credentials = spec.user.as_ref().map(Credentials::of);
+    let credentials = spec.user.as_ref().map(|user| Credentials::of(user, spec));
     let prepare = move || prepare_child(parent, procs.as_ref(), credentials.as_ref());
     // SAFETY: between fork and exec only async-signal-safe things are allowed. `prepare_child` makes plain system
     // calls on values that were made before the fork: it allocates nothing, takes no lock and does not panic.
@@ -240,12 +243,18 @@ struct Credentials {
     uid: Uid,
     gid: Gid,
     groups: Vec<Gid>,
+    binds_low_ports: bool,
 }
 
 impl Credentials {
-    fn of(user: &User) -> Credentials {
+    fn of(user: &User, spec: &ComponentSpec) -> Credentials {
         let groups = user.groups.iter().map(|&gid| Gid::from_raw(gid)).collect();
-        Credentials { uid: Uid::from_raw(user.uid), gid: Gid::from_raw(user.gid), groups }
+        Credentials {
+            uid: Uid::from_raw(user.uid),
+            gid: Gid::from_raw(user.gid),
+            groups,
+            binds_low_ports: spec.binds_low_ports,
+        }
     }
 }
 
@@ -260,10 +269,15 @@ fn prepare_child(parent: Pid, procs: Option<&File>, credentials: Option<&Credent
             Ok(_) | Err(_) => {}
         }
     }
-    if let Some(Credentials { uid, gid, groups }) = credentials {
+    if let Some(Credentials { uid, gid, groups, binds_low_ports }) = credentials {
+        set_keep_capabilities(*binds_low_ports)?;
         set_thread_groups(groups)?;
         set_thread_res_gid(*gid, *gid, *gid)?;
         set_thread_res_uid(*uid, *uid, *uid)?;
+        if *binds_low_ports {
+            // In a container without this capability, low ports may be open to all users. If not, the component reports it.
+            keep_only(CapabilitySet::NET_BIND_SERVICE).ok();
+        }
         // Neither a set-uid program nor file capabilities can restore the privileges.
         set_no_new_privs(true)?;
     }
@@ -274,6 +288,15 @@ fn prepare_child(parent: Pid, procs: Option<&File>, credentials: Option<&Credent
         return Err(Errno::SRCH.into());
     }
     Ok(())
+}
+
+/// Makes one capability survive the exec, which drops all others.
+fn keep_only(capability: CapabilitySet) -> Result<(), Errno> {
+    set_capabilities(
+        None,
+        CapabilitySets { effective: capability, permitted: capability, inheritable: capability },
+    )?;
+    configure_capability_in_ambient_set(capability, true)
 }
 
 /// Closes file descriptors that k0s itself inherited (from a service manager, a shell) in its children. Everything that k0s opens is
@@ -319,6 +342,8 @@ fn record(state_file: &StateFile, pid: Pid, cgroup: Option<PathBuf>) {
     let written = match Identity::of(pid, cgroup) {
         Ok(Some(identity)) => state_file.write(&identity),
         Ok(None) => Ok(()),
+        // Without CAP_SYS_PTRACE, as in a container, root cannot inspect another user's process. The component dies with k0s all the same.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Err(error) => Err(error),
     };
     if let Err(error) = written {

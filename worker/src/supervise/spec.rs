@@ -36,6 +36,8 @@ pub struct ComponentSpec {
     pub env: Vec<(String, String)>,
     /// The account to switch to, which needs root; `None` keeps the account of k0s.
     pub user: Option<User>,
+    /// Lets `user` listen on ports below 1024.
+    pub binds_low_ports: bool,
     /// Must exist and be accessible to `user`.
     pub working_dir: PathBuf,
     pub readiness: Readiness,
@@ -60,6 +62,7 @@ impl ComponentSpec {
             args: Vec::new(),
             env: Vec::new(),
             user: None,
+            binds_low_ports: false,
             working_dir: PathBuf::from("/"),
             readiness: Readiness::RunningFor(SETTLE),
             ready_within: READY_WITHIN,

@@ -121,3 +121,17 @@ async fn user_is_switched_by_root_and_refused_to_others() {
     );
     supervisor.stop(soon()).await.unwrap();
 }
+
+#[tokio::test]
+async fn component_with_a_low_port_keeps_only_that_capability() {
+    if !testkit::requirement::is_root("component_with_a_low_port_keeps_only_that_capability") {
+        return;
+    }
+    let fixture = Fixture::new();
+    let mut spec = sh("low-port", "grep CapEff /proc/self/status | tr -d '\\t'; exec sleep 1000");
+    spec.user = Some(User { uid: NOBODY, gid: NOBODY, groups: Vec::new() });
+    spec.binds_low_ports = true;
+    let mut supervisor = fixture.start(spec).await;
+    assert_eq!(line_after(&supervisor, "CapEff:").await, "0000000000000400");
+    supervisor.stop(soon()).await.unwrap();
+}

@@ -1,0 +1,135 @@
+//! Finds arguments and ports with which a planned component would exit, before any process runs.
+//!
+//! Pure, like the plan. It looks at the final arguments, so it covers `extraArgs`, `rawArgs` and flags alike. The rules are those of
+//! the components' own validation; flags that they refuse while parsing are left to `run::check`, which asks the programs.
+
+use std::net::IpAddr;
+
+use worker::host::ports::PortClaim;
+
+use super::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER, Plan, last_value};
+use crate::config::{Cidr, ClusterConfig, Provider};
+
+/// kube-controller-manager divides an IPv6 range into at most 2^16 parts.
+pub(super) const NODE_BITS_MAX: u8 = 16;
+pub(super) const NODE_MASKS: [&str; 3] =
+    ["node-cidr-mask-size", "node-cidr-mask-size-ipv4", "node-cidr-mask-size-ipv6"];
+
+/// Messages that name a setting and its remedy.
+#[derive(Debug, Default)]
+pub struct Findings {
+    pub errors: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+pub fn arguments(config: &ClusterConfig, plan: &Plan) -> Findings {
+    let mut findings = Findings::default();
+    for spec in plan.stages.iter().flatten() {
+        match spec.name.as_str() {
+            KUBE_APISERVER => api_server(&spec.args, &mut findings),
+            KUBE_CONTROLLER_MANAGER => {
+                listener("spec.controllerManager", &spec.args, &mut findings);
+                pod_ranges(config, &spec.args, &mut findings);
+            }
+            KUBE_SCHEDULER => listener("spec.scheduler", &spec.args, &mut findings),
+            _ => {}
+        }
+    }
+    findings
+}
+
+/// Returns a message if both would listen on the same port.
+pub fn conflict(a: &PortClaim, b: &PortClaim) -> Option<String> {
+    let only = |claim: &PortClaim| claim.address.filter(|address| !address.is_unspecified());
+    let shares_address = only(a).zip(only(b)).is_none_or(|(a, b)| a == b);
+    (a.port == b.port && a.port != 0 && shares_address).then(|| {
+        format!(
+            "{} ({}) and {} ({}) would both listen on port {}: choose another port for one of them",
+            a.component, a.configured_by, b.component, b.configured_by, a.port
+        )
+    })
+}
+
+fn api_server(args: &[String], findings: &mut Findings) {
+    let has = |name| last_value(args, name).is_some_and(|value| !value.is_empty());
+    let exclusive =
+        [("authorization-config", "authorization-mode"), ("authentication-config", "oidc-issuer-url")];
+    for (file, flag) in exclusive.into_iter().filter(|(file, flag)| has(file) && has(flag)) {
+        findings.errors.push(format!(
+            "spec.api.extraArgs: kube-apiserver refuses {file} together with {flag}: remove one"
+        ));
+    }
+    if has("audit-log-path") && !has("audit-policy-file") {
+        let warning = "spec.api.extraArgs[audit-log-path]: the audit log stays empty without a policy: set audit-policy-file, too";
+        findings.warnings.push(warning.to_owned());
+    }
+}
+
+fn listener(section: &str, args: &[String], findings: &mut Findings) {
+    if let Some(port) = last_value(args, "secure-port").filter(|port| port.parse::<u16>().is_err()) {
+        findings.errors.push(format!(
+            "{section}.extraArgs[secure-port]: Invalid value: {port:?}: must be a number up to 65535"
+        ));
+    }
+    if let Some(address) =
+        last_value(args, "bind-address").filter(|address| address.parse::<IpAddr>().is_err())
+    {
+        findings.errors.push(format!(
+            "{section}.extraArgs[bind-address]: Invalid value: {address:?}: must be an IP address"
+        ));
+    }
+}
+
+fn pod_ranges(config: &ClusterConfig, args: &[String], findings: &mut Findings) {
+    let is_off =
+        last_value(args, "allocate-node-cidrs").is_some_and(|value| value.eq_ignore_ascii_case("false"));
+    if is_off {
+        return;
+    }
+    let ranges = |name| -> Vec<Cidr> {
+        last_value(args, name)
+            .unwrap_or_default()
+            .split(',')
+            .filter_map(|range| range.trim().parse().ok())
+            .collect()
+    };
+    let (pods, services) = (ranges("cluster-cidr"), ranges("service-cluster-ip-range"));
+    // As for kube-controller-manager, 0 is no value.
+    let [single, ipv4, ipv6] = NODE_MASKS.map(|name| last_value(args, name).filter(|mask| *mask != "0"));
+    let is_mixed =
+        if pods.len() > 1 { single.is_some() } else { ipv6.is_some() || single.and(ipv4).is_some() };
+    if is_mixed {
+        return findings.errors.push(
+            "spec.controllerManager.extraArgs: give node-cidr-mask-size alone for IPv4, or node-cidr-mask-size-ipv4 and \
+             node-cidr-mask-size-ipv6 with dual stack"
+                .to_owned(),
+        );
+    }
+    for range in pods {
+        let (field, name, mask) = match range.is_ipv6() {
+            true => ("spec.network.dualStack.IPv6podCIDR", NODE_MASKS[2], ipv6.unwrap_or("64")),
+            false if single.is_some() => ("spec.network.podCIDR", NODE_MASKS[0], single.unwrap_or_default()),
+            false => ("spec.network.podCIDR", NODE_MASKS[1], ipv4.unwrap_or("24")),
+        };
+        let (first, bits) = (range.prefix(), range.prefix() + range.host_bits());
+        let last = if range.is_ipv6() { bits.min(first + NODE_BITS_MAX) } else { bits };
+        if !mask.parse().is_ok_and(|mask: u8| (first..=last).contains(&mask)) {
+            findings.errors.push(format!(
+                "{field}: Invalid value: \"{range}\": kube-controller-manager cannot divide it into a /{mask} for each node: choose another \
+                 range, or set spec.controllerManager.extraArgs[{name}] to a number from {first} to {last}"
+            ));
+        }
+        for service in services.iter().filter(|service| service.overlaps(&range)) {
+            let overlap = format!("{field}: {range} overlaps the range of services (serviceCIDR), {service}");
+            // Another pod network may not use the ranges of nodes.
+            match service.prefix() <= range.prefix() && config.spec.network.provider != Provider::Custom {
+                true => findings.errors.push(format!(
+                    "{overlap}, so no node gets addresses for pods: choose ranges that are apart"
+                )),
+                false => {
+                    findings.warnings.push(format!("{overlap}: nodes get no addresses from the common part"))
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Finds what would make a start fail, without starting anything.
+//!
+//! Tools call `config validate` and `install` while they can still go back to the old k0s, so the checks work while one runs and change
+//! nothing in its directories. [`settings`] holds on every machine; `machine` looks at this one; `programs` asks the components.
+
+pub mod machine;
+pub mod programs;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use worker::host::ports::PortClaim;
+
+use super::{Options, facts};
+use crate::accounts::Accounts;
+use crate::config::{Datastore, PEER_PORT, Provider};
+use crate::plan::check::{self, Findings};
+use crate::plan::{self, Facts, Konnectivity, Plan};
+
+/// Checks the configuration together with the flags.
+pub fn settings(options: &Options) -> Findings {
+    let plan = plan_of(options);
+    let mut findings = check::arguments(&options.config, &plan);
+    let (own, of_node) = (listeners(options, &plan), node_listeners(options));
+    for (n, claim) in own.iter().enumerate() {
+        findings.errors.extend(own[..n].iter().filter_map(|earlier| check::conflict(earlier, claim)));
+        let conflicts = of_node.iter().filter_map(|other| check::conflict(claim, other));
+        match options.worker {
+            Some(_) => findings.errors.extend(conflicts),
+            None => findings
+                .warnings
+                .extend(conflicts.map(|conflict| format!("on a controller that runs pods, {conflict}"))),
+        }
+    }
+    findings
+}
+
+/// The plan without system users, and with konnectivity unless it is turned off.
+fn plan_of(options: &Options) -> Plan {
+    let is_off = options.single || is_disabled(options, plan::KONNECTIVITY_SERVER);
+    let konnectivity = (!is_off).then(|| Konnectivity { server_id: String::new(), servers: 1 });
+    plan::control_plane(
+        &options.config,
+        &Facts { konnectivity, ..facts::of_plan(options, Accounts::default()) },
+    )
+}
+
+fn is_disabled(options: &Options, name: &str) -> bool {
+    options.disabled.iter().any(|component| component.name() == name)
+}
+
+/// The ports of the components and of this process.
+fn listeners(options: &Options, plan: &Plan) -> Vec<PortClaim> {
+    let (api, mut claims) = (&options.config.spec.api, plan.ports.clone());
+    if options.serves_join_api() {
+        let (address, port) = (api.only_bind_to_address.then_some(api.address), api.k0s_api_port.get());
+        claims.push(PortClaim {
+            component: "the join API",
+            address,
+            port,
+            configured_by: "spec.api.k0sApiPort",
+        });
+    }
+    if let Datastore::Raft { peer_address, .. } = &options.datastore {
+        let (address, configured_by) = (peer_address.parse().ok(), "spec.storage.etcd.peerAddress");
+        claims.push(PortClaim { component: "the datastore", address, port: PEER_PORT, configured_by });
+    }
+    claims
+}
+
+/// The ports of a node, as far as the configuration determines them.
+fn node_listeners(options: &Options) -> Vec<PortClaim> {
+    let (spec, loopback) = (&options.config.spec, Some(IpAddr::from(Ipv4Addr::LOCALHOST)));
+    let network = &spec.network;
+    let mut claims = Vec::new();
+    let mut add = |component, address, port, configured_by| {
+        claims.push(PortClaim { component, address, port, configured_by })
+    };
+    // Profiles and arguments can move the kubelet's ports.
+    if spec.worker_profiles.is_empty()
+        && options.worker.as_ref().is_none_or(|node| node.kubelet.extra_args.is_empty())
+    {
+        add("the kubelet", None, 10250, "port in a worker profile");
+        add("the kubelet", loopback, 10248, "healthzPort in a worker profile");
+    }
+    if !network.kube_proxy.disabled && !is_disabled(options, "kube-proxy") {
+        let addresses = [&network.kube_proxy.metrics_bind_address, &network.kube_proxy.healthz_bind_address];
+        for address in addresses.into_iter().filter_map(|address| address.parse::<SocketAddr>().ok()) {
+            add("kube-proxy", Some(address.ip()), address.port(), "spec.network.kubeProxy");
+        }
+    }
+    if network.provider == Provider::KubeRouter && !is_disabled(options, "network-provider") {
+        let port = network.kube_router.metrics_port.try_into().unwrap_or(0);
+        add("kube-router", None, port, "spec.network.kuberouter.metricsPort");
+    }
+    if network.node_local_load_balancing.enabled && !options.single {
+        let ports = network.node_local_load_balancing.ports();
+        for port in [ports.api_server, ports.konnectivity] {
+            add("the node's load balancer", loopback, port.get(), "spec.network.nodeLocalLoadBalancing");
+        }
+    }
+    claims
+}

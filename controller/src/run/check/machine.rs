@@ -1,0 +1,166 @@
+//! Compares a node's options with this machine: its addresses, ports, files, datastore and join token.
+//!
+//! Only reads. Each function returns one message for each reason why a start would fail here.
+
+use std::error::Error;
+use std::io::ErrorKind;
+use std::net::{IpAddr, TcpListener};
+use std::time::Duration;
+
+use worker::host::causes::with_causes;
+use worker::host::instance::{self, Instance};
+use worker::host::join_token::Role;
+use worker::host::paths::Paths;
+use worker::host::ports;
+
+use super::{listeners, plan_of};
+use crate::backup;
+use crate::config::Datastore;
+use crate::datastore::existing::{self, ExistingError};
+use crate::datastore::members::Members;
+use crate::datastore::{self, DatastoreError, Standing};
+use crate::join::entry::{EntryError, TokenSource};
+use crate::pki::authorities;
+use crate::plan::{self, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
+use crate::run::Options;
+
+/// Time for a running datastore to list its members.
+const MEMBERS_WITHIN: Duration = Duration::from_secs(5);
+/// Beginnings of the names of processes that end with the old k0s, which releases their ports.
+const OF_K0S: [&str; 5] = ["k0s", "kube-", "konnectivity", "etcd", "kine"];
+
+/// Everything but the pre-flight checks. `token` is the one that the start will have.
+pub async fn controller(options: &Options, token: Option<&TokenSource>) -> Vec<String> {
+    let mut problems = addresses(options);
+    problems.extend(directories(&options.paths));
+    problems.extend(ports_in_use(options));
+    problems.extend(missing_files(options));
+    problems.extend(authorities::check_existing(&options.paths.pki_dir()).err().map(text));
+    problems.extend(store(options, token).err());
+    problems.extend(other_members(options).await);
+    problems
+}
+
+pub fn worker(paths: &Paths, token: Option<&TokenSource>) -> Vec<String> {
+    let mut problems = directories(paths);
+    if let Some(token) = token.filter(|_| !paths.kubelet_kubeconfig().exists()) {
+        problems.extend(check_token(token, Role::Worker).err());
+    }
+    problems
+}
+
+/// The addresses that the configuration makes k0s listen on, and that this machine does not have.
+pub fn addresses(options: &Options) -> Vec<String> {
+    let is_missing = |address: &IpAddr| {
+        TcpListener::bind((*address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+    };
+    let mut problems = Vec::new();
+    for claim in listeners(options, &plan_of(options)) {
+        let Some(address) = claim.address.filter(is_missing) else { continue };
+        let field = match claim.component {
+            KUBE_CONTROLLER_MANAGER => "spec.controllerManager.extraArgs[bind-address]",
+            KUBE_SCHEDULER => "spec.scheduler.extraArgs[bind-address]",
+            _ if claim.configured_by.starts_with("spec.api.") => "spec.api.address",
+            _ => claim.configured_by,
+        };
+        problems.push(format!(
+            "{field}: this machine does not have the address {address}, so k0s cannot listen on it: correct the field, or remove it to \
+             use the default"
+        ));
+    }
+    problems.dedup();
+    problems
+}
+
+fn directories(paths: &Paths) -> Vec<String> {
+    let mut problems: Vec<String> = paths.check().err().map(text).into_iter().collect();
+    problems.extend(backup::check_complete(paths).err().map(text));
+    for (path, flag) in [(&paths.data_dir, "--data-dir"), (&paths.run_dir, "--run-dir")] {
+        if let Some(file) = path.ancestors().find(|part| part.exists() && !part.is_dir()) {
+            problems.push(format!("{} is not a directory: choose another {flag}", file.display()));
+        }
+    }
+    problems
+}
+
+fn ports_in_use(options: &Options) -> Vec<String> {
+    if !matches!(instance::of_running_instance(&options.paths), Ok(Instance::NotRunning)) {
+        return Vec::new();
+    }
+    let is_foreign = |holder: &String| !OF_K0S.iter().any(|name| holder.starts_with(name));
+    let taken =
+        listeners(options, &plan_of(options)).into_iter().filter_map(|claim| ports::check(&[claim]).err());
+    taken.filter(|taken| taken.holder.as_ref().is_some_and(is_foreign)).map(text).collect()
+}
+
+/// Files that a component is told to read, except for those in the directories of k0s, which a start makes.
+fn missing_files(options: &Options) -> Vec<String> {
+    let (paths, mut problems) = (&options.paths, Vec::new());
+    for spec in plan_of(options).stages.iter().flatten() {
+        let flags = spec.args.iter().filter_map(|argument| argument.strip_prefix("--")?.split('=').next());
+        for flag in
+            flags.filter(|flag| (flag.ends_with("file") || flag.ends_with("config")) && *flag != "log-file")
+        {
+            let file = paths.data_dir.join(plan::last_value(&spec.args, flag).unwrap_or_default());
+            let is_own = file.starts_with(&paths.data_dir) || file.starts_with(&paths.run_dir);
+            if !is_own && matches!(file.try_exists(), Ok(false)) {
+                let (name, file) = (&spec.name, file.display());
+                problems.push(format!("{file} does not exist, and {name} needs it for --{flag}: create it, or correct the configuration"));
+            }
+        }
+    }
+    let certificate =
+        crate::config::CUSTOM_CERTIFICATE.map(|flag| (flag, options.config.spec.api.extra_args.get(flag)));
+    for (flag, file) in certificate {
+        if let Some(file) = file.filter(|file| matches!(paths.data_dir.join(file).try_exists(), Ok(false))) {
+            problems.push(format!(
+                "spec.api.extraArgs[{flag}]: {file} does not exist: create it, or correct the configuration"
+            ));
+        }
+    }
+    problems
+}
+
+/// The decisions of `join::entry` and of the datastore's start.
+fn store(options: &Options, token: Option<&TokenSource>) -> Result<(), String> {
+    let (datastore, paths) = (&options.datastore, &options.paths);
+    match (datastore::standing(datastore, paths).map_err(text)?, token) {
+        (Standing::Left, _) => Err(text(EntryError::HasLeft { data_dir: paths.data_dir.clone() })),
+        (Standing::Belongs, _) | (Standing::New, None) => existing::check(datastore, paths).map_err(text),
+        (_, None) => Err(text(EntryError::TokenMissing { data_dir: paths.data_dir.clone() })),
+        (_, Some(_)) if !datastore.kind().is_shared() => Err(text(EntryError::NotShared)),
+        (_, Some(token)) => check_token(token, Role::Controller),
+    }
+}
+
+/// Asks the running datastore whether it has members that the new options would leave behind.
+async fn other_members(options: &Options) -> Option<String> {
+    let is_raft = matches!(options.datastore, Datastore::Raft { .. });
+    if is_raft && !options.single || !matches!(existing::Held::read(&options.paths), Ok(existing::Held::Raft))
+    {
+        return None;
+    }
+    let members = Members::of(&options.paths.datastore_socket());
+    match tokio::time::timeout(MEMBERS_WITHIN, members.known()).await.ok()?.ok()?.members.len() {
+        0 | 1 => None,
+        members if is_raft => Some(text(DatastoreError::NotSingle(members - 1))),
+        members => (!options.datastore.kind().is_shared()).then(|| text(ExistingError::Shared(members - 1))),
+    }
+}
+
+/// A file that is absent or empty is fine: images of machines get their token later.
+fn check_token(token: &TokenSource, role: Role) -> Result<(), String> {
+    match token {
+        TokenSource::File(file) if !file.metadata().is_ok_and(|found| found.is_file() && found.len() > 0) => {
+            Ok(())
+        }
+        TokenSource::File(file) => {
+            token.read(role).map(drop).map_err(|error| format!("{}: {}", file.display(), text(error)))
+        }
+        _ => token.read(role).map(drop).map_err(text),
+    }
+}
+
+fn text(error: impl Error + 'static) -> String {
+    with_causes(&error).to_string()
+}
