@@ -22,6 +22,7 @@ const EXPECTED: &str = "\
 755 root bin
 600 root datastore
 700 root db
+700 root logs
 755 root manifests
 751 root pki
 600 root pki/admin.conf
@@ -125,11 +126,11 @@ fn a_second_signal_does_not_wait(cluster: &mut Cluster) {
     until("what was left to be killed", || cluster.processes().is_empty().then_some(()));
 }
 
-/// Mode, owner and path, without the run directory, the manifests and the database's files.
+/// Mode, owner and path, without the run directory, the manifests, and the files of the database and the logs.
 fn list(root: &Path, path: &Path, found: &mut Vec<String>) {
     let relative = path.strip_prefix(root).unwrap().to_str().unwrap();
     // Manifests appear a moment after the start.
-    if ["db/", "run", "manifests/"].iter().any(|skipped| relative.starts_with(skipped)) {
+    if ["db/", "logs/", "run", "manifests/"].iter().any(|skipped| relative.starts_with(skipped)) {
         return;
     }
     let metadata = fs::symlink_metadata(path).unwrap();

@@ -162,9 +162,13 @@ impl Directory<'_> {
     /// The share of k0s in a directory that it has used without marking it.
     pub fn unmarked_share(self) -> Share {
         let is_default = self.purpose == Purpose::Run && self.path == Path::new(ROOT_RUN_DIR);
-        match is_default || self.has_only_own_names() && !self.is_for_everyone() {
+        // Releases without markers kept no logs here.
+        let has_foreign_logs = self.path.join("logs").exists() && !self.path.join("logs/k0s.log").exists();
+        match is_default || self.has_only_own_names() && !self.is_for_everyone() && !has_foreign_logs {
             true => Share::Whole,
-            false => Share::Names { except: Vec::new() },
+            false => {
+                Share::Names { except: has_foreign_logs.then(|| "logs".to_owned()).into_iter().collect() }
+            }
         }
     }
 
@@ -227,6 +231,7 @@ mod tests {
         assert_eq!(claimed(Purpose::Data, 0o755, &["images", "lost+found"]), Share::Whole);
         assert_eq!(claimed(Purpose::Data, 0o755, &["bin", "pki", "share"]), except(&["bin", "pki"]));
         assert_eq!(claimed(Purpose::Data, 0o755, &["bin", "pki/ccm.conf", "notes"]), except(&[]));
+        assert_eq!(claimed(Purpose::Data, 0o755, &["pki/ccm.conf", "logs"]), except(&["logs"]));
         assert_eq!(claimed(Purpose::Run, 0o1777, &[]), except(&[]));
         assert_eq!(claimed(Purpose::Run, 0o755, &["containerd", "systemd"]), except(&["containerd"]));
     }
