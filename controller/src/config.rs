@@ -18,7 +18,6 @@ mod duration;
 mod extensions;
 mod feature_gates;
 mod field;
-mod host;
 mod images;
 mod kube_proxy;
 mod kubelet;
@@ -51,7 +50,6 @@ pub use document::DocumentError;
 pub use duration::{DurationOrNanos, GoDuration};
 pub use extensions::{Chart, Extensions, Helm, Repository, StorageExtension, StorageExtensionType};
 pub use feature_gates::FeatureGate;
-pub use host::{HostAddresses, HostError, Interface, InterfaceAddress};
 pub use images::{Image, Images, PullPolicy};
 pub use kube_proxy::KubeProxy;
 pub use load_balancing::{
@@ -66,6 +64,7 @@ pub use storage::{
     Datastore, DatastoreKind, Etcd, ExternalCluster, Kine, PEER_PORT, Storage, StorageType, UnknownStorage,
     peer_url,
 };
+pub use worker::host::addresses::{HostAddresses, HostError, Interface, InterfaceAddress};
 pub use worker_profiles::WorkerProfile;
 
 use field::{Field, choice, section};

@@ -10,6 +10,8 @@
 //! start, or a part of this process that ends by itself. `prepare` has the steps before the first process, `node` the order of start
 //! and stop, and `components` reconfiguration. `plan` decides what runs, `worker::supervise` keeps it running, and `cli` calls this.
 
+mod address;
+mod announce;
 mod certificates;
 pub mod check;
 mod components;
@@ -48,7 +50,10 @@ pub async fn until_signal(options: &Options) -> Result<(), RunError> {
     let lock = claim_directories(&options.paths, options.is_repeatable)?;
     let ended = until_stopped(options, &lock, &mut signals).await;
     lock.retire()?;
-    ended
+    match ended {
+        Err(RunError::AddressChanged) => Err(RunError::StartAgain(address::start_again())),
+        ended => ended,
+    }
 }
 
 async fn until_stopped(options: &Options, lock: &RuntimeLock, signals: &mut Signals) -> Result<(), RunError> {
@@ -88,7 +93,9 @@ async fn serve(mut node: impl Serves, signals: &mut Signals) -> Result<(), RunEr
         }
         ended = node.run() => ended.map(|never| match never {}),
     };
-    notify(NotifyState::Stopping).await;
+    if !matches!(ended, Err(RunError::AddressChanged)) {
+        notify(NotifyState::Stopping).await;
+    }
     let stopped = tokio::select! {
         biased;
         // Dropping the node kills every component.

@@ -4,6 +4,7 @@
 
 pub mod accept;
 pub mod accounts;
+pub mod addresses;
 pub mod arguments;
 pub mod causes;
 pub mod executables;

@@ -5,8 +5,10 @@
 //! `kernel_config` read what the kernel offers to containers.
 
 mod cgroups;
+mod containerd;
 mod host;
 mod kernel_config;
+mod surroundings;
 
 use std::fmt;
 use std::path::Path;
@@ -63,7 +65,7 @@ pub struct PreflightError(Vec<String>);
 /// Runs every check for `roles`. `data_dir` need not exist.
 pub fn examine(roles: Roles, data_dir: &Path, scope: Scope) -> Vec<Finding> {
     let mut findings = Findings(Vec::new());
-    host::check(&mut findings, roles, data_dir);
+    host::check(&mut findings, roles, data_dir, scope);
     let kernel_config = kernel_config::KernelConfig::load();
     if roles.worker {
         cgroups::check(&mut findings, kernel_config.as_ref());

@@ -1,52 +1,73 @@
 //! The worker role: joins the cluster and runs its pods with containerd and the kubelet.
 //!
 //! ```text
-//! kernel, iptables ─► credentials ─► containerd ─► image bundles ─┬─► kubelet ─► READY
+//! kernel, iptables ─► connection ─► containerd ─► image bundles ─┬─► kubelet ─► readiness
 //!                          └─► controller ports ─► worker profile ┘
 //! ```
 //! Invariant: pods outlive everything here. Stopping, killing or restarting k0s, containerd or the kubelet leaves them running, and
 //! the next start finds them again. `controller` runs this in the same process as a control plane, or alone.
 
+pub(crate) mod api_client;
 pub mod bootstrap;
+mod certificates;
+mod connection;
 pub mod containerd;
+mod controller_health;
 mod controller_ports;
 mod deprecations;
+pub mod identity;
 pub mod images;
 pub mod iptables;
 mod kernel;
 pub mod kubelet;
+pub mod labels;
 mod load_balancer;
-mod node_ip;
+mod machine;
+pub mod network;
+mod pod_range;
 pub mod profile;
+pub mod readiness;
 mod resolv_conf;
+mod runtime;
 
 use std::convert::Infallible;
-use std::path::PathBuf;
-use std::process::Stdio;
+use std::future::pending;
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, sleep};
 
+use crate::host::causes::with_causes;
 use crate::host::executables::{MissingExecutable, SearchPath};
 use crate::host::files::{self, Access, FileError};
 use crate::host::paths::Paths;
 use crate::host::ports::{self, PortInUse};
-use crate::supervise::{ComponentSpec, Group, Launcher, OrphanError, StartError, StatusBoard, StopError};
-use bootstrap::{AccessError, ApiAccess, Join};
+use crate::status::problems::{Reporter, Severity};
+use crate::supervise::{Group, Launcher, OrphanError, StartError, StatusBoard, StopError};
+use bootstrap::{AccessError, Join};
+use connection::Connection;
+use containerd::client::Client;
 use containerd::{Containerd, ContainerdError};
 use controller_ports::{ControllerPorts, ListenError};
+use identity::InvalidName;
 use images::{Bundles, Progress};
 use iptables::ModeChoice;
-use kubelet::{Facts, KubeletError, KubeletOptions};
-use node_ip::MissingFamily;
+use kubelet::{Facts, Kubelet, KubeletError, KubeletOptions};
+use machine::Machine;
+use network::{Family, MissingFamily};
 use profile::{Profile, ProfileError, Source};
+use readiness::Refresh;
+use runtime::{Runtime, RuntimeError};
 
-/// Interval of looking for changes of containerd's configuration. A change must be the same at two looks to count.
-const CONFIG_LOOK_EVERY: Duration = Duration::from_secs(3);
 /// Time after which the watch of the worker profile begins anew, with the node's newest certificate.
-const PROFILE_EVERY: Duration = Duration::from_secs(30);
-/// Half of the first pause before a port that was in use is tried again. The pause doubles up to [`PROFILE_EVERY`].
-const PORTS_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const PROFILE_EVERY: Duration = Duration::from_secs(10 * 60);
+/// Half of the first pause before a port that was in use is tried again. The pause doubles up to the second value.
+const PORTS_AGAIN_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+/// Interval of looking for changes of the machine.
+const MACHINE_LOOK_EVERY: Duration = Duration::from_secs(10);
+/// The kubelet starts after containerd, and stops before it.
+const KUBELET_STAGE: usize = 1;
 
 const DIRECTORY_MODE: u32 = 0o755;
 
@@ -83,6 +104,10 @@ pub enum WorkerError {
     #[error(transparent)]
     Containerd(#[from] ContainerdError),
     #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    #[error(transparent)]
+    Name(#[from] InvalidName),
+    #[error(transparent)]
     Kubelet(#[from] KubeletError),
     #[error(transparent)]
     Listen(#[from] ListenError),
@@ -104,13 +129,18 @@ pub struct Worker {
     controllers: ControllerPorts,
     /// Parts of the worker inside this process.
     tasks: JoinSet<()>,
+    /// Has a problem from the first start on, until the node is ready.
+    readiness: Reporter,
+    refresh: Refresh,
 }
 
-/// The API as this node reaches it.
-struct Connection {
-    access: ApiAccess,
-    /// URL for the kubelet and for k0s itself.
-    server: String,
+/// Everything that the kubelet's process depends on and that stays the same while it runs.
+struct KubeletPlan<'a> {
+    options: &'a Options,
+    search: &'a SearchPath,
+    environment: &'a [(String, String)],
+    connection: &'a Connection,
+    profile: &'a Profile,
 }
 
 impl Worker {
@@ -120,7 +150,14 @@ impl Worker {
             launcher,
             controllers: ControllerPorts::default(),
             tasks: JoinSet::new(),
+            readiness: Reporter::new("node"),
+            refresh: Refresh::default(),
         }
+    }
+
+    /// Lets the status have the node's readiness examined.
+    pub fn refresh(&self) -> Refresh {
+        self.refresh.clone()
     }
 
     /// The status of containerd and the kubelet.
@@ -128,7 +165,7 @@ impl Worker {
         self.group.board()
     }
 
-    /// Starts everything, calls `ready` when pods can start, and keeps it running. Dropping this future leaves the processes to
+    /// Starts everything, calls `ready` when the kubelet runs, and keeps it running. Dropping this future leaves the processes to
     /// [`Worker::stop`].
     ///
     /// # Errors
@@ -138,9 +175,11 @@ impl Worker {
         options: &Options,
         ready: impl AsyncFnOnce(),
     ) -> Result<Infallible, WorkerError> {
-        let paths = &options.paths;
+        self.readiness.report(Severity::Waiting, "starting", "");
+        let (paths, name) = (&options.paths, options.kubelet.node_name());
+        identity::check_name(&name)?;
         let search = SearchPath::of(paths);
-        search.find(crate::role::kubelet::NAME)?;
+        search.find(kubelet::NAME)?;
         let environment = search.in_environment(options.environment.clone());
         kernel::prepare();
         iptables::provide(options.iptables_mode, &search, &paths.staged_bin_dir())?;
@@ -150,31 +189,45 @@ impl Worker {
             release: options.release.clone(),
             paths: paths.clone(),
         };
-        let connection = self.connect(options, &source).await?;
-        let containerd = options.own_runtime.is_none().then(|| Containerd {
-            paths: paths.clone(),
-            search: search.clone(),
-            log_level: options.containerd_log_level.clone(),
-            environment: environment.clone(),
-            pause_image: pause_image(source.cached().as_ref(), options),
+        let mut connection = Connection::open(options, &source, &mut self.controllers).await?;
+        let access = connection.access.clone();
+        let mut health = Box::pin(self.controllers.follow_health(&access));
+        let mut runtime = options.own_runtime.is_none().then(|| {
+            Runtime::new(Containerd {
+                paths: paths.clone(),
+                search: search.clone(),
+                log_level: options.containerd_log_level.clone(),
+                environment: environment.clone(),
+                pause_image: pause_image(source.cached().as_ref(), options),
+            })
         });
-        let client = connection.access.client(&connection.server).await?;
         // Images are imported while the cluster prepares the profile.
-        let (profile, bundles) = tokio::try_join!(
-            async { Ok::<_, WorkerError>(source.load(&client).await?) },
-            self.start_containerd(containerd.as_ref(), paths, &search)
-        )?;
-
-        let mut containerd = containerd;
-        if let Some(containerd) = &mut containerd {
-            containerd.pause_image = pause_image(Some(&profile), options);
+        let prepared =
+            futures::future::try_join(connection.profile(&source), self.start_containerd(runtime.as_mut()));
+        let (profile, bundles) = tokio::select! {
+            prepared = prepared => prepared?,
+            never = &mut health => match never {},
+        };
+        if let Some(runtime) = &mut runtime {
+            runtime.containerd.pause_image = pause_image(Some(&profile), options);
+            runtime.apply(&mut self.group).await?;
+        }
+        if network::families(&profile).contains(&Family::Ipv6) {
+            kernel::forward_ipv6();
         }
         // Upstream's load balancer is a pod. When k0s takes over its node, the port is free after the kubelet has ended that pod, so
         // `follow_profile` tries again and reports it.
         self.controllers.follow(&profile).await.ok();
-        let kubelet = self
-            .start_kubelet(options, &search, &environment, &connection, &profile, containerd.as_ref())
-            .await?;
+        files::ensure_directory(&paths.kubelet_run_dir(), Access::new(DIRECTORY_MODE))?;
+        let machine = Machine::detect(options, &profile, &name)?;
+        let plan = KubeletPlan {
+            options,
+            search: &search,
+            environment: &environment,
+            connection: &connection,
+            profile: &profile,
+        };
+        self.start_kubelet(plan.on(&machine)?).await?;
         ready().await;
 
         if let Some(bundles) = bundles {
@@ -182,49 +235,42 @@ impl Worker {
         }
         let joined = async {
             connection.access.joined(paths).await?;
-            std::future::pending::<Result<Infallible, WorkerError>>().await
+            pending::<Result<Infallible, WorkerError>>().await
         };
         let deprecations = async {
             if options.own_runtime.is_some() {
-                return std::future::pending().await;
+                return pending().await;
             }
-            let node = options.kubelet.node_name();
-            deprecations::follow(&connection.access, &connection.server, &node, &paths.containerd_socket())
+            deprecations::follow(&connection.access, &connection.server, &name, &paths.containerd_socket())
                 .await
         };
-        let Worker { group, controllers, .. } = self;
+        let Worker { group, controllers, readiness, refresh, .. } = self;
+        let node = readiness::Node {
+            name: &name,
+            connection: &connection,
+            profile: &profile,
+            components: group.board(),
+            runtime: Client::new(Path::new(runtime_endpoint(options).trim_start_matches("unix://"))),
+        };
         tokio::select! {
             ended = joined => ended,
             never = deprecations => match never {},
-            never = follow_profile(&connection, &source, controllers, profile) => match never {},
-            never = follow_configuration(group, containerd, kubelet) => match never {},
+            never = health => match never {},
+            never = readiness::follow(node, readiness, refresh) => match never {},
+            never = follow_profile(&connection, &source, controllers, profile.clone()) => match never {},
+            never = follow_machine(group, runtime, machine, &plan) => match never {},
         }
-    }
-
-    /// Finds the credentials, and opens the port that the kubelet connects through. A controller's own API server is the nearest.
-    async fn connect(&mut self, options: &Options, source: &Source) -> Result<Connection, WorkerError> {
-        let access = ApiAccess::find(&options.paths, &options.kubelet.root_dir, &options.join)?;
-        if matches!(options.join, Join::Controller { .. }) {
-            let server = access.server().to_owned();
-            return Ok(Connection { access, server });
-        }
-        // The controller that this node joined through may be gone. A profile from before the node joined is another cluster's.
-        let last = source.cached().filter(|_| access.has_joined()).unwrap_or_default();
-        self.controllers = ControllerPorts::of_worker(access.server_address(), &last.api_server_addresses);
-        let port = self.controllers.open_for_kubelet().await?;
-        Ok(Connection { access, server: format!("https://127.0.0.1:{port}") })
     }
 
     /// Starts containerd and imports the image bundles. Does nothing if the user has an own runtime.
     async fn start_containerd(
         &mut self,
-        containerd: Option<&Containerd>,
-        paths: &Paths,
-        search: &SearchPath,
+        runtime: Option<&mut Runtime>,
     ) -> Result<Option<Bundles>, WorkerError> {
-        let Some(containerd) = containerd else { return Ok(None) };
+        let Some(runtime) = runtime else { return Ok(None) };
+        runtime.apply(&mut self.group).await?;
+        let Containerd { paths, search, .. } = &runtime.containerd;
         files::ensure_directory(&paths.images_dir(), Access::new(DIRECTORY_MODE))?;
-        self.group.apply(vec![vec![containerd.component()?]]).await?;
         let mut bundles = Bundles {
             directory: paths.images_dir(),
             ctr: search.find("ctr")?,
@@ -235,40 +281,13 @@ impl Worker {
         Ok(Some(bundles))
     }
 
-    async fn start_kubelet(
-        &mut self,
-        options: &Options,
-        search: &SearchPath,
-        environment: &[(String, String)],
-        connection: &Connection,
-        profile: &Profile,
-        containerd: Option<&Containerd>,
-    ) -> Result<ComponentSpec, WorkerError> {
-        let own_runtime = options.own_runtime.clone();
-        let socket = options.paths.containerd_socket();
-        let runtime_endpoint = own_runtime.unwrap_or_else(|| format!("unix://{}", socket.display()));
-        let credentials = connection.access.write_for_kubelet(&options.paths, &connection.server)?;
-        let node_ips = match profile.dual_stack_enabled && !options.kubelet.names_addresses() {
-            true => node_ip::of_both_families(profile.primary_address_family != "IPv6")?.to_vec(),
-            false => Vec::new(),
-        };
-        let kubelet = options.kubelet.component(&Facts {
-            paths: &options.paths,
-            search,
-            environment,
-            profile: &profile.kubelet_configuration,
-            node_ips,
-            runtime_endpoint: &runtime_endpoint,
-            credentials: &credentials,
-            ca_certificate: &connection.access.ca_certificate(),
-        })?;
+    async fn start_kubelet(&mut self, kubelet: Kubelet) -> Result<(), WorkerError> {
         for overridden in &kubelet.overridden {
             tracing::warn!("{overridden}");
         }
         self.launcher.reclaim(&kubelet.component).await?;
         ports::check(&kubelet.ports)?;
-        self.group.apply(stages(containerd, &kubelet.component)?).await?;
-        Ok(kubelet.component)
+        Ok(self.group.apply_stage(KUBELET_STAGE, vec![kubelet.component]).await?)
     }
 
     /// Stops the kubelet, then containerd. Pods keep running.
@@ -285,12 +304,31 @@ fn pause_image(profile: Option<&Profile>, options: &Options) -> String {
     of_profile.map_or_else(|| options.pause_image.clone(), |image| image.reference())
 }
 
-fn stages(
-    containerd: Option<&Containerd>,
-    kubelet: &ComponentSpec,
-) -> Result<Vec<Vec<ComponentSpec>>, ContainerdError> {
-    let containerd = containerd.map(Containerd::component).transpose()?;
-    Ok(vec![containerd.into_iter().collect(), vec![kubelet.clone()]])
+/// URL of the container runtime's socket.
+fn runtime_endpoint(options: &Options) -> String {
+    options
+        .own_runtime
+        .clone()
+        .unwrap_or_else(|| format!("unix://{}", options.paths.containerd_socket().display()))
+}
+
+impl KubeletPlan<'_> {
+    /// Writes the kubelet's files, and describes its process.
+    fn on(&self, machine: &Machine<'_>) -> Result<Kubelet, WorkerError> {
+        let Connection { access, server, .. } = self.connection;
+        Ok(self.options.kubelet.component(&Facts {
+            paths: &self.options.paths,
+            search: self.search,
+            environment: self.environment,
+            profile: &self.profile.kubelet_configuration,
+            node_ips: machine.addresses.clone(),
+            node_name: &machine.name,
+            resolv_conf: machine.resolv_conf.as_deref(),
+            runtime_endpoint: &runtime_endpoint(self.options),
+            credentials: &access.write_for_kubelet(&self.options.paths, server)?,
+            ca_certificate: &access.ca_certificate(),
+        })?)
+    }
 }
 
 /// Follows changes of the cluster's controllers, and of the ports that lead to them. All else in the profile counts from the next start.
@@ -300,128 +338,67 @@ async fn follow_profile(
     controllers: &mut ControllerPorts,
     mut profile: Profile,
 ) -> Infallible {
-    let mut pause = PORTS_AGAIN_AFTER;
+    let reporter = Reporter::new("load balancer");
+    let [mut retry_after, retry_after_max] = PORTS_AGAIN_AFTER;
     loop {
-        pause = match controllers.follow(&profile).await {
-            Ok(()) => PROFILE_EVERY,
+        let mut pause = PROFILE_EVERY;
+        match controllers.follow(&profile).await {
+            Ok(()) => reporter.resolve(),
             Err(error) => {
-                tracing::error!("{error}: {}", error.source);
-                PROFILE_EVERY.min(pause * 2)
+                let remedy = "stop the program that has it, or choose another port in spec.network.nodeLocalLoadBalancing";
+                reporter.report(Severity::Error, with_causes(&error), remedy);
+                retry_after = retry_after_max.min(retry_after * 2);
+                pause = retry_after;
             }
-        };
-        let changed = async {
-            let client = connection.access.client(&connection.server).await.ok()?;
-            source.changed(client, &profile).await
-        };
+        }
+        let client = connection.client().await.ok();
+        // A token expires, and a client keeps the credentials that it was made with.
+        if client.is_none() || !source.paths.kubelet_kubeconfig().exists() {
+            pause = pause.min(retry_after_max);
+        }
         tokio::select! {
-            Some(new) = changed => profile = new,
-            () = tokio::time::sleep(pause) => {}
+            Some(new) = async { source.changed(client?, &profile).await } => profile = new,
+            () = sleep(pause) => {}
         }
     }
 }
 
-/// Restarts containerd when its configuration has changed, unless containerd refuses the new one.
-async fn follow_configuration(
+/// Restarts containerd when its configuration has changed, and the kubelet when the machine has.
+async fn follow_machine(
     group: &mut Group,
-    containerd: Option<Containerd>,
-    kubelet: ComponentSpec,
+    mut runtime: Option<Runtime>,
+    mut machine: Machine<'_>,
+    plan: &KubeletPlan<'_>,
 ) -> Infallible {
-    let Some(containerd) = containerd else { return std::future::pending().await };
-    let generation = || containerd.component().map(|component| component.files_generation).ok();
-    let mut applied = generation();
-    let mut seen = applied;
+    let mut looks = tokio::time::interval(MACHINE_LOOK_EVERY);
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::time::sleep(CONFIG_LOOK_EVERY).await;
-        let found = generation();
-        let has_settled = found == seen;
-        seen = found;
-        if !has_settled || found == applied {
-            continue;
-        }
-        applied = found;
-        match check_configuration(&containerd.search, containerd.paths.containerd_config()).await {
-            Ok(()) => {
-                tracing::info!("containerd's configuration has changed: restarting it; pods keep running")
+        tokio::select! {
+            Some(runtime) = changed(runtime.as_mut()) => runtime.follow_change(group).await,
+            _ = looks.tick() => {
+                let Some(reason) = machine.look() else { continue };
+                tracing::info!("restarting the kubelet, because {reason}; pods keep running");
+                if let Err(error) = restart_kubelet(group, plan.on(&machine)).await {
+                    tracing::error!("cannot restart the kubelet: {}", with_causes(&error));
+                }
             }
-            Err(reason) => {
-                tracing::error!(
-                    "containerd's configuration has changed and is not used, because it is invalid: {reason}"
-                );
-                continue;
-            }
-        }
-        let changed = match stages(Some(&containerd), &kubelet) {
-            Ok(stages) => group.apply(stages).await.map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
-        };
-        if let Err(error) = changed {
-            tracing::error!("cannot restart containerd with its new configuration: {error}");
         }
     }
 }
 
-/// Has containerd read its configuration without starting.
-async fn check_configuration(search: &SearchPath, config: PathBuf) -> Result<(), String> {
-    let program = search.find(crate::role::containerd::NAME).map_err(|error| error.to_string())?;
-    let mut command = tokio::process::Command::new(program);
-    command.arg("--config").arg(config).args(["config", "dump"]).stdin(Stdio::null()).kill_on_drop(true);
-    let output = command.output().await.map_err(|error| error.to_string())?;
-    match output.status.success() {
-        true => Ok(()),
-        // Warnings come first.
-        false => Err(String::from_utf8_lossy(&output.stderr).lines().last().unwrap_or_default().to_owned()),
-    }
+async fn changed(runtime: Option<&mut Runtime>) -> Option<&mut Runtime> {
+    let runtime = runtime?;
+    runtime.changed().await;
+    Some(runtime)
 }
 
-#[cfg(test)]
-mod tests {
-    use std::fs;
-    use std::net::Ipv4Addr;
-
-    use tokio::net::{TcpListener, TcpStream};
-
-    use super::*;
-    use crate::host::paths::PathChoices;
-    use crate::supervise::{CgroupUse, LauncherConfig};
-
-    #[tokio::test]
-    async fn a_restarted_worker_reaches_another_controller_than_the_one_it_joined_through() {
-        let dir = tempfile::tempdir().unwrap();
-        let choices = PathChoices { data_dir: Some(dir.path().to_owned()), ..Default::default() };
-        let paths = Paths::resolve(choices, false).unwrap();
-        // Nothing listens on the port of a listener that is gone.
-        let [gone, other] =
-            [0; 2].map(|port| std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap());
-        let [given, known] = [&gone, &other].map(|server| server.local_addr().unwrap());
-        drop(gone);
-        other.set_nonblocking(true).unwrap();
-        let other = TcpListener::from_std(other).unwrap();
-        let kubeconfig = format!(
-            "clusters: [{{name: c, cluster: {{server: 'https://{given}', certificate-authority-data: AA==}}}}]"
-        );
-        fs::write(paths.kubelet_kubeconfig(), kubeconfig).unwrap();
-        let profile =
-            format!("name: worker-config-default-1.37\nprofile: {{apiServerAddresses: ['{known}']}}\n");
-        fs::write(paths.profile_cache(), profile).unwrap();
-
-        let state_dir = dir.path().join("processes");
-        let launcher = Launcher::open(LauncherConfig { state_dir, cgroups: CgroupUse::Never }).unwrap();
-        let source = Source { profile: "default".into(), release: "1.37".into(), paths: paths.clone() };
-        let options = Options {
-            join: Join::Cluster(None),
-            kubelet: KubeletOptions { root_dir: paths.kubelet_dir(), ..Default::default() },
-            profile: source.profile.clone(),
-            release: source.release.clone(),
-            own_runtime: None,
-            pause_image: String::new(),
-            iptables_mode: ModeChoice::Auto,
-            containerd_log_level: String::new(),
-            environment: Vec::new(),
-            paths,
-        };
-        let mut worker = Worker::new(launcher);
-        let connection = worker.connect(&options, &source).await.unwrap();
-        let _client = TcpStream::connect(connection.server.trim_start_matches("https://")).await.unwrap();
-        other.accept().await.unwrap();
-    }
+async fn restart_kubelet(
+    group: &mut Group,
+    kubelet: Result<Kubelet, WorkerError>,
+) -> Result<(), WorkerError> {
+    let mut component = kubelet?.component;
+    // Nobody would start it again after this, so it is never given up.
+    component.restart.starts_max = u32::MAX;
+    group.replace_stage(KUBELET_STAGE, Vec::new()).await?;
+    Ok(group.replace_stage(KUBELET_STAGE, vec![component]).await?)
 }

@@ -41,6 +41,31 @@ pub struct Status {
     /// Not in upstream: the database that holds the cluster's state, if it is one that controllers share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<Database>,
+    /// Not in upstream: true if the start is complete and no problem prevents readiness. Absent from the status of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready: Option<bool>,
+    /// Not in upstream: the most severe one first.
+    #[serde(default)]
+    pub problems: Vec<problems::Problem>,
+    /// Not in upstream: the datastore of a controller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub datastore: Option<Datastore>,
+}
+
+/// Fields that are absent are unknown at the moment, or do not apply to this kind.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Datastore {
+    pub kind: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// `leader`, `follower` or `learner`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<String>,
+    /// Entries of the leader's log that this member has not applied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag_entries: Option<u64>,
+    pub alarms: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -35,6 +35,7 @@ pub use environment::{MANAGED, component_environment};
 pub use group::{Group, StatusBoard};
 pub use launcher::{CgroupUse, Launcher, LauncherConfig, LauncherError};
 pub use orphan::OrphanError;
+pub use output::error_line;
 pub use spawn::SpawnError;
 pub use spec::{
     Backoff, CHECK_EVERY, ComponentSpec, Descendants, Probe, READY_WITHIN, Readiness, SETTLE, STOP_GRACE,

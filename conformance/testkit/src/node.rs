@@ -270,6 +270,13 @@ impl Cluster {
         });
     }
 
+    /// Waits until `k0s status` says that this machine is ready, and returns its output.
+    pub fn wait_until_ready(&self) -> String {
+        until("k0s to be ready", || {
+            Some(self.k0s(&["status"])).filter(|status| status.contains("\nReady: true\n"))
+        })
+    }
+
     pub fn pid(&self) -> u32 {
         let started = self.process.as_ref().expect("it was started").id();
         if self.host.is_none() {

@@ -4,6 +4,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
+use worker::status::problems::{Problem, Severity};
 use worker::status::{self, client};
 
 use super::instance::{self, Located};
@@ -76,7 +77,34 @@ fn plain(status: &status::Status) -> String {
         let status::ConnectionStatus { success, message } = &status.worker_to_api;
         text += &format!("Kube-api probing successful: {success}\nKube-api probing last error:  {message}\n");
     }
-    text + &status.database.as_ref().map(database).unwrap_or_default()
+    text += &status.database.as_ref().map(database).unwrap_or_default();
+    text += &status.datastore.as_ref().map(datastore).unwrap_or_default();
+    text += &status.ready.map(|ready| format!("Ready: {ready}\n")).unwrap_or_default();
+    text + &status.problems.iter().map(problem).collect::<String>()
+}
+
+fn datastore(datastore: &status::Datastore) -> String {
+    let alarms = if datastore.alarms.is_empty() { "none".to_owned() } else { datastore.alarms.join(", ") };
+    let lines = [
+        ("Datastore", Some(datastore.kind.clone())),
+        ("Datastore size", datastore.size_bytes.map(|bytes| format!("{:.1} MB", bytes as f64 / 1e6))),
+        ("Datastore role", datastore.role.clone()),
+        ("Datastore lag", datastore.lag_entries.map(|entries| format!("{entries} entries"))),
+        // They are known whenever the size is.
+        ("Datastore alarms", datastore.size_bytes.map(|_| alarms)),
+    ];
+    lines.into_iter().filter_map(|(name, value)| Some(format!("{name}: {}\n", value?))).collect()
+}
+
+fn problem(problem: &Problem) -> String {
+    let label = match problem.severity {
+        Severity::NotReady | Severity::Error => "Problem",
+        Severity::Waiting => "Waiting",
+        Severity::Warning => "Warning",
+    };
+    let remedy =
+        if problem.remedy.is_empty() { String::new() } else { format!("  Remedy: {}\n", problem.remedy) };
+    format!("{label}: {}: {}\n{remedy}", problem.subject, problem.message)
 }
 
 fn database(database: &status::Database) -> String {

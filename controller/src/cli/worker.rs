@@ -3,17 +3,17 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use worker::host::arguments::parse_extra;
 use worker::host::join_token::Role;
 use worker::host::memory;
 use worker::host::paths::{PathChoices, Paths};
 use worker::preflight::{self, Roles};
-use worker::role;
 use worker::role::bootstrap::Join;
 use worker::role::iptables::ModeChoice;
 use worker::role::kubelet::{KubeletOptions, Taint};
+use worker::role::{self, labels};
 
 use super::{LongRunningLogFlags, PathFlags};
 use crate::config::{Image, Images};
@@ -87,13 +87,18 @@ pub struct NodeFlags {
 impl Worker {
     pub fn run(mut self, started: Instant) -> anyhow::Result<()> {
         self.logs.install();
+        // containerd makes the root directory of every container with it.
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
         let ignore_checks = self.ignore_pre_flight_checks;
         let token = token_source(self.join_token.take(), self.token_file.take())?;
         let mut options = self.options(started)?;
-        // Once this machine has joined, the token may be gone.
-        if let Some(source) = token.as_ref().filter(|_| !options.role.paths.kubelet_kubeconfig().exists()) {
-            options.role.join = Join::Cluster(Some(source.read(Role::Worker)?));
-        }
+        let has_joined = options.role.paths.kubelet_kubeconfig().exists();
+        options.role.join = Join::Cluster(match &token {
+            // A machine that has joined needs it only to join again, and it may be gone.
+            Some(TokenSource::Stdin) if has_joined => None,
+            Some(source) if has_joined => source.read(Role::Worker).ok(),
+            source => source.as_ref().map(|source| source.read(Role::Worker)).transpose()?,
+        });
         options.token = token;
         let roles = Roles { controller: false, worker: true };
         preflight::before_start(roles, &options.role.paths.data_dir, ignore_checks)?;
@@ -144,8 +149,10 @@ impl NodeFlags {
         levels: &LogLevels,
     ) -> anyhow::Result<role::Options> {
         for label in &self.labels {
-            let has_key = label.split_once('=').is_some_and(|(key, _)| !key.is_empty());
-            ensure!(has_key, "--labels: {label:?} must be key=value");
+            labels::check_label(label).map_err(|rule| anyhow!("--labels: {label:?} {rule}"))?;
+        }
+        for taint in &self.taints {
+            taint.check().map_err(|rule| anyhow!("--taints: \"{taint}\" {rule}"))?;
         }
         let root_dir = match self.kubelet_root_dir {
             Some(dir) => std::path::absolute(dir).context("--kubelet-root-dir")?,

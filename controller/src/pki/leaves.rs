@@ -145,10 +145,9 @@ impl Issued {
         now < self.at - BACKDATED || now >= self.at + self.lifetime / 3 * 2
     }
 
-    /// Pause between two looks at the clock: short enough for certificates that live only minutes, at most an hour, because the
-    /// clock may be set at any time.
+    /// Pause between two looks at the clock: short, because it may be set at any time, as on a machine without a clock battery.
     pub fn check_every(&self) -> Duration {
-        const LONGEST: Duration = Duration::from_secs(3600);
+        const LONGEST: Duration = Duration::from_secs(5);
         (self.lifetime / 6).min(LONGEST)
     }
 }
@@ -244,7 +243,7 @@ pub struct Client {
     pub ca_certificate: String,
 }
 
-/// Issues a client certificate and keeps it as `<pki>/<user>.{crt,key}`.
+/// Issues a client certificate, and keeps it as `<pki>/<user>.{crt,key}` unless that is no file name or one of k0s' own.
 pub fn issue_client(
     dir: &Path,
     subject: Subject,
@@ -252,7 +251,9 @@ pub fn issue_client(
     now: OffsetDateTime,
 ) -> Result<Client, PkiError> {
     let user = subject.common_name.clone();
-    check_user_name(&user)?;
+    if user.is_empty() {
+        return Err(PkiError::UserName { name: user, reason: "it is empty" });
+    }
     let ca = PairFiles::new(dir, authorities::NAMES[0]);
     let (Some(certificate), Some(key)) = (read(&ca.certificate)?, read(&ca.key)?) else {
         return Err(PkiError::NoAuthority { certificate: ca.certificate, key: ca.key });
@@ -262,24 +263,17 @@ pub fn issue_client(
     let spec = LeafSpec { subject, names: BTreeSet::new(), lifetime };
     let key = certificate::generate_keys(1)?.remove(0);
     let pair = ca.issue(&spec, key.serialize_pem(), now)?;
-    let files = PairFiles::new(dir, &user);
-    files::replace(&files.key, pair.key.as_bytes(), Access::new(SECRET_MODE))?;
-    files::replace(&files.certificate, pair.certificate.as_bytes(), Access::new(CERTIFICATE_MODE))?;
+    if is_free_file_name(&user) {
+        let files = PairFiles::new(dir, &user);
+        files::replace(&files.key, pair.key.as_bytes(), Access::new(SECRET_MODE))?;
+        files::replace(&files.certificate, pair.certificate.as_bytes(), Access::new(CERTIFICATE_MODE))?;
+    }
     Ok(Client { pair, ca_certificate: ca.pem.certificate })
 }
 
-/// The name becomes a file name, which must not be one of k0s' own.
-fn check_user_name(user: &str) -> Result<(), PkiError> {
-    const LATER: [&str; 1] = ["apiserver-etcd-client"];
-    let taken = authorities::NAMES.into_iter().chain(LEAVES.iter().map(|leaf| leaf.name)).chain(LATER);
-    let reason = if user.is_empty() || user.starts_with('.') {
-        "it is empty or begins with a dot"
-    } else if user.contains(['/', '\0']) {
-        "it contains a character that a file name cannot have"
-    } else if taken.into_iter().any(|name| name == user) {
-        "k0s keeps a certificate of its own under this name"
-    } else {
-        return Ok(());
-    };
-    Err(PkiError::UserName { name: user.to_owned(), reason })
+fn is_free_file_name(user: &str) -> bool {
+    const OF_UPSTREAM: &str = "apiserver-etcd-client";
+    let mut taken =
+        authorities::NAMES.into_iter().chain(LEAVES.iter().map(|leaf| leaf.name)).chain([OF_UPSTREAM]);
+    !user.starts_with('.') && !user.contains(['/', '\0']) && taken.all(|name| name != user)
 }

@@ -231,9 +231,22 @@ fn joining_controller_imports_all_authorities_and_never_creates_one() {
 #[test]
 fn client_certificates_cannot_replace_k0s_own() {
     let dir = tempfile::tempdir().unwrap();
-    for name in ["ca", "admin", "sa", "", "../x", "a/b", ".hidden"] {
-        let subject = certificate::Subject { common_name: name.into(), organization: None };
-        let error = issue_client(dir.path(), subject, HOUR, now()).err().unwrap();
-        assert!(matches!(error, PkiError::UserName { .. }), "{name}: {error}");
+    start(dir.path());
+    let content = || -> BTreeSet<_> {
+        fs::read_dir(dir.path()).unwrap().map(|file| fs::read(file.unwrap().path()).ok()).collect()
+    };
+    let issue = |name: &str| {
+        issue_client(
+            dir.path(),
+            certificate::Subject { common_name: name.into(), organization: None },
+            HOUR,
+            now(),
+        )
+    };
+    let before = content();
+    for name in ["ca", "admin", "a/b"] {
+        assert!(issue(name).is_ok(), "{name}");
     }
+    assert!(content() == before);
+    assert!(matches!(issue(""), Err(PkiError::UserName { .. })));
 }

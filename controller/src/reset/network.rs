@@ -16,8 +16,8 @@ const INTERFACES: [&str; 3] = ["kube-bridge", "kube-dummy-if", kube_proxy::IPVS_
 /// kube-router's tunnels to other nodes: the first letters of their names, which end with a hexadecimal number, and their kinds.
 const TUNNEL: &str = "tun-";
 const TUNNEL_KINDS: [&str; 2] = ["ipip", "ip6tnl"];
-/// The routing protocol that kube-router marks its routes with.
-const ROUTE_PROTOCOL: u8 = 17;
+/// The routing protocols that kube-router and k0s mark their routes with.
+const ROUTE_PROTOCOLS: [u8; 2] = [17, worker::role::network::ROUTE_PROTOCOL];
 const ROUTING_TABLES: std::ops::RangeInclusive<u8> = 77..=79;
 const SETS: [&str; 4] = ["kube-router-", "KUBE-", "inet6:kube-router-", "inet6:KUBE-"];
 
@@ -123,7 +123,8 @@ fn remove_routes() -> io::Result<()> {
         let request = |family: u8| [family, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         // A kernel without IPv6 has no routes of it.
         let routes = dump(ROUTE, GET_ROUTE, &request(family)).unwrap_or_default();
-        for route in routes.iter().filter(|route| route.get(5) == Some(&ROUTE_PROTOCOL)) {
+        for route in routes.iter().filter(|route| route.get(5).is_some_and(|by| ROUTE_PROTOCOLS.contains(by)))
+        {
             change(ROUTE, DELETE_ROUTE, route)?;
         }
         let rules = dump(ROUTE, GET_RULE, &request(family)).unwrap_or_default();

@@ -5,15 +5,22 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 use tokio::time::Instant;
+use worker::host::causes::with_causes;
+use worker::status::problems::{Reporter, Severity};
 
 use crate::blocking::blocking;
 use crate::pki::authorities::Signers;
 use crate::pki::{Authorities, Issued, PkiError, Request, leaves};
 
+/// Time before the end of a CA from which on it is reported. No certificate outlives its CA.
+const CA_ENDS_SOON: time::Duration = time::Duration::days(180);
+
 pub struct Certificates {
     source: Arc<Source>,
     issued: Issued,
     checked: Instant,
+    renewal: Reporter,
+    ca: Reporter,
 }
 
 struct Source {
@@ -34,7 +41,8 @@ impl Certificates {
             let signers = authorities.establish(&directory, &request, now)?;
             let issued = leaves::issue(&directory, &signers, &request, now)?;
             let source = Arc::new(Source { directory, request, signers });
-            Ok(Certificates { source, issued, checked: Instant::now() })
+            let (renewal, ca) = (Reporter::new("certificates"), Reporter::new("CA"));
+            Ok(Certificates { source, issued, checked: Instant::now(), renewal, ca })
         })
         .await
     }
@@ -45,6 +53,7 @@ impl Certificates {
             tokio::time::sleep_until(self.checked + self.issued.check_every()).await;
             self.checked = Instant::now();
             let now = OffsetDateTime::now_utc();
+            self.examine_cas(now);
             if !self.issued.are_due(now) {
                 continue;
             }
@@ -54,11 +63,49 @@ impl Certificates {
             {
                 Ok(issued) => {
                     tracing::info!("renewed the certificates");
+                    self.renewal.resolve();
                     self.issued = issued;
                     return;
                 }
-                Err(error) => tracing::error!("cannot renew the certificates: {error}"),
+                Err(error) => self.renewal.report(
+                    Severity::Error,
+                    format!("cannot be renewed: {}", with_causes(&error)),
+                    "",
+                ),
             }
         }
+    }
+
+    fn examine_cas(&self, now: OffsetDateTime) {
+        let Source { directory, signers, .. } = &*self.source;
+        let all = [
+            ("ca.crt", Some(&signers.cluster)),
+            ("front-proxy-ca.crt", Some(&signers.front_proxy)),
+            ("etcd/ca.crt", signers.datastore.as_ref()),
+        ];
+        for (name, ca) in all.into_iter().filter_map(|(name, ca)| Some((name, ca?))) {
+            let file = directory.join(name);
+            let (shown, ends) = (file.display(), ca.not_after());
+            if std::fs::read_to_string(&file).is_ok_and(|text| text.trim() != ca.pem.certificate.trim()) {
+                return self.ca.report(
+                    Severity::Warning,
+                    format!("{shown} has changed since the start"),
+                    "restart k0s to use it",
+                );
+            }
+            if ends - now < CA_ENDS_SOON {
+                let severity = if ends < now { Severity::NotReady } else { Severity::Warning };
+                let message = format!(
+                    "{shown} is valid until {}, and so is every certificate that it has signed",
+                    ends.date()
+                );
+                return self.ca.report(
+                    severity,
+                    message,
+                    "check the clock, or replace the CA as the manual's page on security describes",
+                );
+            }
+        }
+        self.ca.resolve();
     }
 }

@@ -6,23 +6,22 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use sd_notify::NotifyState;
 use worker::host::executables::MissingExecutable;
 use worker::supervise::{ComponentSpec, Group, StartError};
 
 use super::prepare::{Prepared, planned};
-use super::systemd::notify;
 use super::{Options, RunError};
 use crate::cluster;
 use crate::config::ClusterConfig;
 use crate::plan::Facts;
 
-/// Starts kube-apiserver, then its clients with the cluster's configuration, and applies every change from then on.
+/// Starts kube-apiserver, then its clients with the cluster's configuration, calls `ready`, and applies every change from then on.
 pub(super) async fn run(
     group: &mut Group,
     cluster: &mut cluster::Handle,
     options: &Options,
     prepared: Prepared,
+    ready: impl FnOnce(),
 ) -> Result<Infallible, RunError> {
     let Prepared { mut certificates, plan, mut facts, search } = prepared;
     let mut config = Arc::new(options.config.clone());
@@ -46,8 +45,8 @@ pub(super) async fn run(
     if change(group, cluster, stages(&first.config, &facts)?, own).await? {
         config = first.config;
     }
-    notify(NotifyState::Ready).await;
     tracing::info!("all components are ready");
+    ready();
     loop {
         let mut wanted = config.clone();
         tokio::select! {
@@ -55,12 +54,7 @@ pub(super) async fn run(
                 facts.renewals += 1;
                 cluster.use_new_credentials();
             }
-            desired = cluster.changed() => {
-                wanted = desired.config;
-                if let Some(konnectivity) = &mut facts.konnectivity {
-                    konnectivity.servers = desired.controllers;
-                }
-            }
+            desired = cluster.changed() => wanted = desired.config,
         }
         let last = Some(stages(&config, &facts)?);
         match change(group, cluster, stages(&wanted, &facts)?, last).await {

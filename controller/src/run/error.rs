@@ -73,6 +73,10 @@ pub enum RunError {
     Worker(#[from] WorkerError),
     #[error("the {0} stopped unexpectedly, so everything was stopped")]
     TaskEnded(&'static str),
+    #[error("this machine's address has changed, so everything was stopped")]
+    AddressChanged,
+    #[error("cannot start again with this machine's new address")]
+    StartAgain(#[source] io::Error),
     #[error("stopped by a second signal before everything had stopped")]
     Killed,
     #[error("not everything could be stopped: {0}")]

@@ -41,9 +41,12 @@ fn anonymous_by_file(options: &Options) -> bool {
 
 pub fn of_pki(options: &Options, accounts: Accounts) -> pki::Request {
     let spec = &options.config.spec;
+    let of_konnectivity =
+        spec.konnectivity.external_address.as_ref().map(|external| external.host().to_owned());
+    let configured: Vec<String> = spec.api.names().into_iter().chain(of_konnectivity).collect();
     let names = ServerNameFacts {
         cluster_domain: &spec.network.cluster_domain,
-        configured: &spec.api.names(),
+        configured: &configured,
         service_addresses: &spec.network.api_service_addresses(spec.primary_address_family()),
         local_addresses: &options.host.addresses,
     };

@@ -13,15 +13,18 @@ use worker::host::causes::with_causes;
 use worker::host::instance::{K0sVars, RuntimeConfigSpec, RuntimeLock};
 use worker::host::ports;
 use worker::role::{self, Worker};
+use worker::status::problems::{Reporter, Severity};
 use worker::status::server::{StatusServer, StatusSource};
 use worker::supervise::{CgroupUse, Group, Launcher, LauncherConfig};
 
+use super::announce::{self, Announcement};
 use super::prepare::{Prepared, authorities, prepare};
 use super::status::{invocation_id, status_source};
 use super::systemd::feed_watchdog;
 use super::tasks::Tasks;
-use super::{Options, RunError, STOP_WITHIN, components, facts, stopped};
+use super::{Options, RunError, STOP_WITHIN, address, components, facts, stopped};
 use crate::config::{self, DatastoreKind};
+use crate::datastore::condition::Condition;
 use crate::datastore::members::Members;
 use crate::datastore::{self, Datastore, Standing, StartOptions};
 use crate::join::api::JoinApi;
@@ -72,7 +75,9 @@ impl Node {
         let status = StatusServer::bind(&options.paths.status_socket)?;
         let health = SqlHealth::default();
         let database = datastore::database(&options.datastore, health.clone());
-        let source = StatusSource { database, ..status_source(options, vars, &group, &worker) };
+        let condition = Condition::new(options.datastore.kind(), &options.paths, health.clone());
+        tasks.spawn("datastore's monitor", Arc::clone(&condition).follow());
+        let source = StatusSource { database, ..status_source(options, vars, &group, &worker, condition) };
         tasks.spawn("status socket", status.run(source));
         if let Some(timeout) = sd_notify::watchdog_enabled() {
             tasks.spawn("watchdog", feed_watchdog(timeout));
@@ -84,6 +89,10 @@ impl Node {
 
     /// Starts everything and keeps it running. When this is dropped, the next start completes what it has left.
     pub(super) async fn run(&mut self, options: &Options) -> Result<Infallible, RunError> {
+        let starting = Reporter::new("controller");
+        starting.report(Severity::Waiting, "starting", "");
+        let (are_ready, ready) = oneshot::channel();
+        self.tasks.spawn("announcement", announcement(options).run(ready));
         let (authorities, place) = authorities(options, Wanted::Place).await?;
         let prepared = prepare(options, authorities).await?;
         let Prepared { plan, facts, .. } = &prepared;
@@ -136,11 +145,19 @@ impl Node {
                 }
             }
             datastore::existing::remember(&options.datastore, &options.paths)?;
-            components::run(group, cluster, options, prepared).await
+            let ready = || {
+                starting.resolve();
+                are_ready.send(()).ok();
+            };
+            components::run(group, cluster, options, prepared, ready).await
         };
         tokio::select! {
             ended = components => ended,
             never = pods => match never {},
+            new = address::changed(options) => {
+                tracing::warn!("this machine's address has changed to {new}: starting again with it; pods keep running");
+                Err(RunError::AddressChanged)
+            }
             name = tasks.next_end() => Err(RunError::TaskEnded(name)),
             () = removal.happened() => {
                 match datastore::mark_left(&options.paths)? {
@@ -169,6 +186,18 @@ impl Node {
     }
 }
 
+fn announcement(options: &Options) -> Announcement {
+    Announcement {
+        subject: if options.worker.is_some() { "node" } else { "controller" },
+        started: options.started,
+        paths: options.paths.clone(),
+        next: [Some(announce::NODES), (!options.single).then_some(announce::TOKEN)]
+            .into_iter()
+            .flatten()
+            .collect(),
+    }
+}
+
 /// The API through which other controllers join this one's cluster.
 async fn join_api(options: &Options) -> Result<JoinApi, RunError> {
     let (paths, api) = (options.paths.clone(), options.config.spec.api.clone());
@@ -186,13 +215,20 @@ async fn join_api(options: &Options) -> Result<JoinApi, RunError> {
 
 /// Runs the worker role beside the control plane, which stays when this fails: a mistake in a worker profile is corrected through its API.
 async fn run_pods(worker: &mut Worker, role: &role::Options, started: Instant) -> Infallible {
+    let reporter = Reporter::new("node");
     loop {
         let ready = async || {
-            tracing::info!("this machine takes pods after {:.1} s", started.elapsed().as_secs_f64());
+            reporter.resolve();
+            let seconds = started.elapsed().as_secs_f64();
+            tracing::info!(
+                "the kubelet runs after {seconds:.1} s; this machine takes pods as soon as the node is ready"
+            );
         };
         let Err(error) = worker.run(role, ready).await;
         let pause = PODS_AGAIN_AFTER.as_secs();
-        tracing::error!("this machine takes no pods, next attempt in {pause} s: {}", with_causes(&error));
+        let message =
+            format!("this machine takes no pods, next attempt in {pause} s: {}", with_causes(&error));
+        reporter.report(Severity::NotReady, message, "");
         // Until then, the status shows the component that has failed.
         tokio::time::sleep(PODS_AGAIN_AFTER).await;
         for error in worker.stop(WORKER_STOP_WITHIN).await {

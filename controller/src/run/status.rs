@@ -3,7 +3,9 @@
 //! Invariant: a join token among the arguments is hidden.
 
 use std::ffi::OsString;
+use std::sync::Arc;
 
+use futures::FutureExt;
 use worker::host::instance::K0sVars;
 use worker::role::Worker;
 use worker::status::server::StatusSource;
@@ -11,6 +13,7 @@ use worker::status::{ConnectionStatus, Status};
 use worker::supervise::Group;
 
 use super::Options;
+use crate::datastore::condition::Condition;
 use crate::join::entry::TokenSource;
 use crate::{config, release};
 
@@ -19,6 +22,7 @@ pub(super) fn status_source(
     vars: K0sVars,
     group: &Group,
     worker: &Worker,
+    condition: Arc<Condition>,
 ) -> StatusSource {
     let (board, workers) = (group.board(), worker.board());
     let status = Status {
@@ -36,10 +40,24 @@ pub(super) fn status_source(
         cluster_config: options.config.to_shown_document(),
         k0s_vars: vars,
         database: None,
+        ready: None,
+        problems: Vec::new(),
+        datastore: None,
     };
     let components = Box::new(move || [board.snapshot(), workers.snapshot()].concat());
     let kubeconfig = options.worker.as_ref().map(|worker| worker.paths.kubelet_kubeconfig_in_use());
-    StatusSource { status, kubeconfig, database: Box::new(|| None), components }
+    let datastore = Box::new(move || {
+        let condition = Arc::clone(&condition);
+        async move { Some(condition.examine().await) }.boxed()
+    });
+    StatusSource {
+        status,
+        kubeconfig,
+        database: Box::new(|| None),
+        datastore,
+        node: worker.refresh(),
+        components,
+    }
 }
 
 /// An argument for the status, which does not show a join token.

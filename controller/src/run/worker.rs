@@ -5,17 +5,19 @@
 use std::convert::Infallible;
 use std::time::Instant;
 
-use sd_notify::NotifyState;
+use futures::FutureExt;
+use tokio::sync::oneshot;
 use worker::host::instance::{K0sVars, RuntimeConfigSpec};
 use worker::role::{self, Worker};
 use worker::status::server::{StatusServer, StatusSource};
 use worker::status::{ConnectionStatus, Status};
 use worker::supervise::{CgroupUse, Launcher, LauncherConfig};
 
+use super::announce::Announcement;
 use super::prepare::claim_directories;
 use super::signals::Signals;
 use super::status::{invocation_id, shown};
-use super::systemd::{feed_watchdog, notify};
+use super::systemd::feed_watchdog;
 use super::tasks::Tasks;
 use super::{RunError, STOP_WITHIN, Serves};
 use crate::join::entry::TokenSource;
@@ -63,8 +65,16 @@ pub async fn run(options: &Options) -> Result<(), RunError> {
 impl Serves for Alone<'_> {
     async fn run(&mut self) -> Result<Infallible, RunError> {
         let Alone { worker, tasks, options } = self;
+        let (are_ready, components) = oneshot::channel();
+        let announcement = Announcement {
+            subject: "node",
+            started: options.started,
+            paths: options.role.paths.clone(),
+            next: Vec::new(),
+        };
+        tasks.spawn("announcement", announcement.run(components));
         let ready = async || {
-            notify(NotifyState::Ready).await;
+            are_ready.send(()).ok();
             tracing::info!("all components are ready after {:.1} s", options.started.elapsed().as_secs_f64());
         };
         tokio::select! {
@@ -97,8 +107,19 @@ fn status_source(options: &Options, k0s_vars: K0sVars, worker: &Worker) -> Statu
         cluster_config: serde_json::Value::Null,
         k0s_vars,
         database: None,
+        ready: None,
+        problems: Vec::new(),
+        datastore: None,
     };
     let kubeconfig = Some(options.role.paths.kubelet_kubeconfig_in_use());
     let components = Box::new(move || board.snapshot());
-    StatusSource { status, kubeconfig, database: Box::new(|| None), components }
+    let datastore = Box::new(|| async { None }.boxed());
+    StatusSource {
+        status,
+        kubeconfig,
+        database: Box::new(|| None),
+        datastore,
+        node: worker.refresh(),
+        components,
+    }
 }

@@ -63,6 +63,9 @@ spec:
 const PAGE: &str = "hello from a ConfigMap";
 /// A user's part of containerd's configuration.
 const DROP_IN: &str = "/etc/k0s/containerd.d/test.toml";
+const WITHOUT_CRI: &str = r#"version = 3
+[plugins."io.containerd.cri.v1.runtime".containerd]
+default_runtime_name = "nvidia""#;
 /// Things whose names are like those of k0s, and which a reset must leave.
 const OF_THE_USER: &str = "
     ip link add tun-office type bridge
@@ -96,15 +99,24 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     cluster.host().run(OF_THE_USER);
     // Like a machine without a network, it has no name server that CoreDNS could ask.
     cluster.host().run("echo 'nameserver 127.0.0.1' >/etc/resolv.conf");
+    // It has no default route either, a proxy that knows nothing of the cluster, and a drop-in that takes CRI from containerd.
+    cluster.host().run("ip route delete default");
+    cluster.set_variable("HTTPS_PROXY", "http://127.0.0.1:9");
     let before = traces(&cluster);
+    cluster.host().run(&format!("mkdir -p /etc/k0s/containerd.d; echo '{WITHOUT_CRI}' >{DROP_IN}"));
     let started = Instant::now();
+    let umask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     cluster.start();
+    rustix::process::umask(umask);
     cluster.wait_until_up();
     apply(&cluster, &new_pod("first"));
     a_new_pod_runs(&cluster, "first", started);
     until("k0s to reach the API as the kubelet does", || {
         cluster.k0s(&["status"]).contains("\nKube-api probing successful: true\n").then_some(())
     });
+    let status = cluster.wait_until_ready();
+    assert!(status.contains(&format!("Problem: {DROP_IN}: containerd runs without this file")), "{status}");
+    assert!(status.contains("nvidia") && status.contains("\nDatastore: SQLite\n"), "{status}");
     apply(&cluster, WEB);
     cluster.kubectl(&["rollout", "status", "deployment/web", "--timeout=90s"]);
     let exec = |command: &[&str]| cluster.try_kubectl(&[&["exec", "client", "--"], command].concat());
@@ -134,6 +146,9 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     until("containerd to run with its new configuration", || {
         let (pid, _, state) = cluster.component("containerd")?;
         (pid != containerd && state == "ready").then_some(())
+    });
+    until("the drop-in to be no problem any more", || {
+        (!cluster.k0s(&["status"]).contains(DROP_IN)).then_some(())
     });
     // The kubelet needs a moment to connect to it again.
     until("a command to run in an updated pod", || {
@@ -297,6 +312,7 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     workers.iter_mut().for_each(Cluster::wait_until_up);
     apply(&controller, ACROSS);
     controller.kubectl(&["wait", "--for=condition=Ready", "pods", "--all", "--timeout=90s"]);
+    workers[1].wait_until_ready();
     let node = controller.kubectl_json(&["get", "node", "worker-1"]);
     assert_eq!(node["metadata"]["labels"]["example.com/rack"], "7");
     assert_eq!(node["status"]["capacity"]["pods"], "77");
@@ -347,9 +363,31 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     until("a pod to reach one on another node again", || reaches(&controller, "stranger").then_some(()));
     // Agents of konnectivity are not ready while they look for their server.
     until("the same containers to be ready", || (containers(&controller, "") == running).then_some(()));
-    let _survivors =
+    let survivors =
         workers_survive_the_controller_that_they_joined_through(&network, controller, &mut workers);
+    a_renamed_worker_joins_again(&survivors[1], &mut workers[1]);
     a_reset_removes_the_ways_to_other_nodes(&mut workers[1]);
+}
+
+/// Its token names the controller that is gone. It has not rebooted, so its bridge and its pods have addresses of the old node's range.
+fn a_renamed_worker_joins_again(controller: &Cluster, worker: &mut Cluster) {
+    worker.kill();
+    worker.host().run("hostname renamed");
+    let with_token = std::mem::take(&mut worker.arguments);
+    worker.start();
+    assert!(!worker.wait_until_ended().0.success());
+    assert!(worker.log().contains("host name has changed from worker-2 to renamed"), "{}", worker.log());
+
+    worker.arguments = with_token;
+    worker.start();
+    worker.wait_until_up();
+    apply(controller, &new_pod("moved").replace("spec: {", "spec: {nodeName: renamed, "));
+    until("a pod with an address of the new range", || {
+        let address = controller.kubectl(&["get", "pod", "moved", "-o", "jsonpath={.status.podIP}"]);
+        let (network, _) = address.rsplit_once('.')?;
+        let range = controller.kubectl(&["get", "node", "renamed", "-o", "jsonpath={.spec.podCIDR}"]);
+        (range == format!("{network}.0/24")).then_some(())
+    });
 }
 
 /// Two more controllers join, one of them with pods, and the first one is killed. The configuration says nothing about load balancing.
@@ -390,6 +428,16 @@ fn workers_survive_the_controller_that_they_joined_through(
     });
     first.kubectl(&["rollout", "status", "-n", "kube-system", "daemonset/kube-proxy", "--timeout=90s"]);
 
+    // It still accepts connections.
+    testkit::node::send(
+        "STOP",
+        first.processes().into_iter().find(|(_, name)| name == "kube-apiserver").unwrap().0,
+    );
+    until("a worker to leave the controller that hangs", || {
+        let status = workers[1].k0s(&["status"]);
+        (status.contains("prefers the others") && status.contains("\nKube-api probing successful: true\n"))
+            .then_some(())
+    });
     first.kill();
     others.iter().for_each(logs_are_shown);
     let new_port = r#"{"spec": {"ports": [{"port": 80, "nodePort": 30081}]}}"#;

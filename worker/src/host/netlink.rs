@@ -25,6 +25,7 @@ const REPLY_BYTES_MAX: usize = 64 * 1024;
 const REQUEST: u16 = 1;
 const ACKNOWLEDGE: u16 = 4;
 const DUMP: u16 = 0x300;
+const CREATE: u16 = 0x400;
 
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
@@ -43,6 +44,11 @@ pub fn dump(protocol: Option<Protocol>, kind: u16, body: &[u8]) -> io::Result<Ve
 /// Makes one change. The result has the messages that the kernel answers with, without their headers.
 pub fn change(protocol: Option<Protocol>, kind: u16, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     exchange(protocol, kind, REQUEST | ACKNOWLEDGE, body)
+}
+
+/// Makes one object.
+pub fn create(protocol: Option<Protocol>, kind: u16, body: &[u8]) -> io::Result<()> {
+    exchange(protocol, kind, REQUEST | ACKNOWLEDGE | CREATE, body).map(drop)
 }
 
 /// Makes one change of nftables, which takes changes only as a transaction.

@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::StatFs;
 use rustix::process::{Resource, getrlimit};
 
-use super::{Findings, Outcome, Roles};
+use super::{Findings, Outcome, Roles, Scope, containerd, surroundings};
 use crate::host::executables;
 
 const MIB: u64 = 1024 * 1024;
@@ -24,18 +24,13 @@ const OPEN_FILES_MIN: u64 = 65536;
 const KERNEL_MIN: (u32, u32) = (3, 10);
 const PROC_MAGIC: u64 = 0x9fa0;
 
-const CONTAINERD_CONFIG: &str = "/etc/k0s/containerd.toml";
-const CONTAINERD_SNIPPETS: &str = "/etc/k0s/containerd.d";
-/// First line of a containerd configuration that k0s writes itself.
-const MANAGED_BY_K0S: &str = "# k0s_managed=true";
-
-pub(super) fn check(findings: &mut Findings, roles: Roles, data_dir: &Path) {
+pub(super) fn check(findings: &mut Findings, roles: Roles, data_dir: &Path, scope: Scope) {
     findings.add(&["memory"], "Total memory", memory(roles));
     let shown = data_dir.display();
     match file_system_of(data_dir) {
         Ok(found) => {
             let name = format!("filesystem:{shown}");
-            findings.add(&[&name], format!("File system of {shown}"), Outcome::pass(type_name(&found)));
+            findings.add(&[&name], format!("File system of {shown}"), usable_for_programs(&found));
             let name = format!("disk:{shown}");
             let free = free_space(roles, &found);
             findings.add(&[&name], format!("Disk space available for {shown}"), free);
@@ -52,7 +47,8 @@ pub(super) fn check(findings: &mut Findings, roles: Roles, data_dir: &Path) {
     }
     findings.add(&["nameResolution:localhost"], "Name resolution: localhost", localhost());
     if roles.worker {
-        containerd_configuration(findings);
+        surroundings::check(findings, data_dir);
+        containerd::check(findings, scope);
     }
 
     findings.add(&["os"], "Operating system", Outcome::pass("Linux"));
@@ -94,7 +90,7 @@ fn at_least(found: u64, wanted: u64) -> Outcome {
 }
 
 /// The file system that `path` is on, or will be on once it exists.
-fn file_system_of(path: &Path) -> io::Result<StatFs> {
+pub(super) fn file_system_of(path: &Path) -> io::Result<StatFs> {
     for existing in path.ancestors() {
         match rustix::fs::statfs(existing) {
             Err(rustix::io::Errno::NOENT) => {}
@@ -104,7 +100,7 @@ fn file_system_of(path: &Path) -> io::Result<StatFs> {
     Err(ErrorKind::NotFound.into())
 }
 
-fn type_name(found: &StatFs) -> String {
+pub(super) fn type_name(found: &StatFs) -> String {
     let magic = found.f_type as u64;
     let name = match magic {
         0xef53 => "ext4",
@@ -118,6 +114,17 @@ fn type_name(found: &StatFs) -> String {
         _ => return format!("{magic:#x}"),
     };
     name.to_owned()
+}
+
+/// k0s unpacks its programs to the data directory, and a pod network installs its own.
+pub(super) fn usable_for_programs(found: &StatFs) -> Outcome {
+    match found.f_flags as u64 & libc::ST_NOEXEC as u64 {
+        0 => Outcome::pass(type_name(found)),
+        _ => Outcome::warning(
+            type_name(found),
+            "mounted with noexec, so no program can run from there: mount it with exec",
+        ),
+    }
 }
 
 fn free_space(roles: Roles, found: &StatFs) -> Outcome {
@@ -185,51 +192,6 @@ fn proc_file_system() -> Outcome {
     }
 }
 
-/// containerd 2 ignores settings in files of older versions without a word.
-fn containerd_configuration(findings: &mut Findings) {
-    let snippets =
-        fs::read_dir(CONTAINERD_SNIPPETS).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut files: Vec<_> =
-        snippets.filter(|path| path.extension().is_some_and(|extension| extension == "toml")).collect();
-    files.sort();
-    let own = Path::new(CONTAINERD_CONFIG);
-    if fs::read_to_string(own).is_ok_and(|text| text.lines().next() != Some(MANAGED_BY_K0S)) {
-        files.insert(0, own.to_owned());
-    }
-    for file in files {
-        let shown = file.display();
-        let outcome = match fs::read_to_string(&file) {
-            Ok(text) => match configuration_problem(&text) {
-                None => Outcome::pass(&shown),
-                Some(problem) => Outcome::rejected(&shown, problem),
-            },
-            Err(error) => Outcome::error(format!("cannot read {shown}: {error}")),
-        };
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let path = format!("file:{name}");
-        findings.add(&["containerd:configSnippets", &path], format!("Containerd config: {name}"), outcome);
-    }
-}
-
-fn configuration_problem(text: &str) -> Option<String> {
-    let table: toml::Table = match text.parse() {
-        Ok(table) => table,
-        Err(error) => return Some(error.to_string().trim_end().replace('\n', " ")),
-    };
-    let version = table.get("version").and_then(toml::Value::as_integer);
-    if !matches!(version, Some(3 | 4)) {
-        let found = version.map_or("none".to_owned(), |version| version.to_string());
-        return Some(format!(
-            "expected version = 3 or 4, found {found}: `containerd config migrate` converts it"
-        ));
-    }
-    let plugins = table.get("plugins").and_then(toml::Value::as_table);
-    let has_old = plugins.is_some_and(|plugins| plugins.contains_key("io.containerd.grpc.v1.cri"));
-    has_old.then(|| {
-        "plugin io.containerd.grpc.v1.cri is now io.containerd.cri.v1.runtime and io.containerd.cri.v1.images".to_owned()
-    })
-}
-
 fn bytes(count: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;
@@ -250,22 +212,5 @@ mod tests {
         assert_eq!(total_memory("MemTotal:        1048576 kB\nMemFree: 5 kB\n"), Some(GIB));
         assert_eq!(at_least(GIB, GIB), Outcome::pass("1.0 GiB"));
         assert_eq!(at_least(500 * MIB, GIB), Outcome::warning("500.0 MiB", "1.0 GiB recommended"));
-    }
-
-    #[test]
-    fn only_containerd_configurations_of_versions_3_and_4_pass() {
-        for version in [3, 4] {
-            let text = format!("version = {version}\n[plugins.'io.containerd.cri.v1.runtime']\n");
-            assert_eq!(configuration_problem(&text), None);
-        }
-        for (text, expected) in [
-            ("version = 2", "found 2"),
-            ("[plugins]", "found none"),
-            ("version = 3\n[plugins.'io.containerd.grpc.v1.cri']\n", "is now"),
-            ("version = ", "line 1"),
-        ] {
-            let problem = configuration_problem(text).unwrap();
-            assert!(problem.contains(expected), "{text}: {problem}");
-        }
     }
 }

@@ -13,9 +13,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kube::config::{AuthInfo, Cluster, Context, KubeConfigOptions, Kubeconfig, KubeconfigError};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use kube::config::{AuthInfo, Cluster, Context, Kubeconfig, KubeconfigError};
 use kube::config::{NamedAuthInfo, NamedCluster, NamedContext};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
 
+use super::api_client;
+use super::certificates::{self, Certificate};
 use crate::host::files::{self, Access, FileError};
 use crate::host::join_token::JoinToken;
 use crate::host::kubeconfig::yaml;
@@ -27,8 +33,8 @@ const DIRECTORY_MODE: u32 = 0o755;
 const CLUSTER: &str = "default-cluster";
 const CONTEXT: &str = "default-context";
 const USER: &str = "default-auth";
-/// The kubelet keeps its newest certificate under this name, with the key.
-const CERTIFICATE: &str = "kubelet-client-current.pem";
+/// Credentials that an installer has put into the data directory, in place of a token.
+const PREPARED: &str = "kubelet-bootstrap.conf";
 /// Interval of looking for a certificate that the cluster may issue at any time.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
@@ -45,6 +51,8 @@ pub enum AccessError {
          `k0s token create --role=worker` on a controller"
     )]
     NoCredentials,
+    #[error("{reason}: {remedy}")]
+    Stale { reason: String, remedy: String },
     #[error("cannot connect to the cluster")]
     Client(#[source] Box<kube::Error>),
 }
@@ -69,8 +77,9 @@ pub struct ApiAccess {
     bootstrap: Option<Kubeconfig>,
     /// File with these credentials that stays where it is, as a controller's `admin.conf` does. k0s renews the certificate in it.
     bootstrap_file: Option<PathBuf>,
-    /// Certificate and key of the kubelet.
-    certificate: PathBuf,
+    kubelet_dir: PathBuf,
+    /// The certificate that a node which joins again is about to replace.
+    replaced: Option<Certificate>,
 }
 
 /// Paths of the files that the kubelet is started with.
@@ -86,56 +95,98 @@ impl ApiAccess {
     /// # Errors
     /// If there are none, or a file with them cannot be used.
     pub fn find(paths: &Paths, kubelet_dir: &Path, join: &Join) -> Result<ApiAccess, AccessError> {
-        let certificate = certificate_dir(kubelet_dir).join(CERTIFICATE);
         let joined = paths.kubelet_kubeconfig();
-        let prepared = paths.data_dir.join("kubelet-bootstrap.conf");
-        let (path, kubeconfig, may_request) = match join {
+        let access = match join {
             Join::Controller { admin_kubeconfig } => {
-                (admin_kubeconfig.clone(), read(admin_kubeconfig)?, true)
+                let access = ApiAccess::of(admin_kubeconfig, read(admin_kubeconfig)?, kubelet_dir)?;
+                let earlier =
+                    read(&joined).and_then(|kubeconfig| ApiAccess::of(&joined, kubeconfig, kubelet_dir));
+                // A controller whose `pki` was made anew has another CA, which does not accept the old certificate.
+                if earlier.is_ok_and(|earlier| !earlier.shares_a_ca_with(&access)) {
+                    tracing::warn!("the cluster's CA has changed: this node requests a new certificate");
+                    access.forget_certificates(paths)?;
+                }
+                return Ok(ApiAccess { bootstrap_file: Some(admin_kubeconfig.clone()), ..access });
             }
-            Join::Cluster(_) if joined.exists() => (joined.clone(), read(&joined)?, false),
-            Join::Cluster(_) if prepared.exists() => (prepared.clone(), read(&prepared)?, true),
-            Join::Cluster(Some(token)) => {
-                let path = PathBuf::from("the join token");
-                let kubeconfig = Kubeconfig::from_yaml(&token.to_kubeconfig());
-                (path.clone(), kubeconfig.map_err(|error| unusable(&path, error))?, true)
+            Join::Cluster(_) if joined.exists() => {
+                return Ok(ApiAccess {
+                    bootstrap: None,
+                    ..ApiAccess::of(&joined, read(&joined)?, kubelet_dir)?
+                });
             }
-            Join::Cluster(None) => return Err(AccessError::NoCredentials),
+            Join::Cluster(_) if paths.data_dir.join(PREPARED).exists() => {
+                ApiAccess::to_join(paths, kubelet_dir, None)?
+            }
+            Join::Cluster(token) => ApiAccess::to_join(paths, kubelet_dir, token.as_ref())?,
         };
-        let cluster = kubeconfig.clusters.first().and_then(|named| named.cluster.as_ref());
-        let part = |part: fn(&Cluster) -> &Option<String>| cluster.and_then(|cluster| part(cluster).clone());
-        let server = part(|cluster| &cluster.server);
-        let ca = part(|cluster| &cluster.certificate_authority_data);
-        let (Some(server), Some(ca)) = (server, ca) else { return Err(AccessError::Incomplete { path }) };
-        let mut access = ApiAccess {
-            server,
-            ca,
-            bootstrap: may_request.then_some(kubeconfig),
-            bootstrap_file: None,
-            certificate,
-        };
-        if let Join::Controller { admin_kubeconfig } = join {
-            access.bootstrap_file = Some(admin_kubeconfig.clone());
-            access.forget_certificate_of_another_cluster(&joined)?;
-        } else if !access.has_joined() {
-            // The certificate of an earlier time in this cluster or another one, which need not accept it any more.
-            remove(&access.certificate)?;
-        }
+        // Those of an earlier time in this cluster or another one, which need not accept them any more.
+        access.forget_certificates(paths)?;
         Ok(access)
     }
 
-    /// A controller whose `pki` was made anew has another CA, which does not accept the old certificate.
-    fn forget_certificate_of_another_cluster(&self, joined: &Path) -> Result<(), AccessError> {
-        let is_of_this_cluster = |kubeconfig: &Kubeconfig| {
-            let mut clusters = kubeconfig.clusters.iter().filter_map(|named| named.cluster.as_ref());
-            clusters.all(|cluster| cluster.certificate_authority_data.as_ref() == Some(&self.ca))
+    /// Credentials that may request a certificate: the token, else a prepared kubeconfig. Changes no file.
+    pub(super) fn to_join(
+        paths: &Paths,
+        kubelet_dir: &Path,
+        token: Option<&JoinToken>,
+    ) -> Result<ApiAccess, AccessError> {
+        let prepared = paths.data_dir.join(PREPARED);
+        let access = match token {
+            Some(token) => {
+                let path = Path::new("the join token");
+                let kubeconfig =
+                    Kubeconfig::from_yaml(&token.to_kubeconfig()).map_err(|error| unusable(path, error))?;
+                ApiAccess::of(path, kubeconfig, kubelet_dir)?
+            }
+            None if prepared.exists() => ApiAccess::of(&prepared, read(&prepared)?, kubelet_dir)?,
+            None => return Err(AccessError::NoCredentials),
         };
-        if !joined.exists() || is_of_this_cluster(&read(joined)?) {
-            return Ok(());
-        }
-        tracing::warn!("the cluster's CA has changed: this node requests a new certificate");
-        remove(&self.certificate)?;
-        Ok(remove(joined)?)
+        Ok(ApiAccess { replaced: Certificate::read(&access.certificate()), ..access })
+    }
+
+    /// Access to the cluster of the current context, or to the first one.
+    fn of(path: &Path, kubeconfig: Kubeconfig, kubelet_dir: &Path) -> Result<ApiAccess, AccessError> {
+        let incomplete = || AccessError::Incomplete { path: path.to_owned() };
+        let context =
+            kubeconfig.contexts.iter().find(|named| Some(&named.name) == kubeconfig.current_context.as_ref());
+        let name = context.and_then(|named| named.context.as_ref()).map(|context| &context.cluster);
+        let named = kubeconfig.clusters.iter().find(|named| name.is_none_or(|name| *name == named.name));
+        let cluster = named.and_then(|named| named.cluster.clone()).ok_or_else(incomplete)?;
+        let ca = match (cluster.certificate_authority_data, cluster.certificate_authority) {
+            (Some(data), _) => data,
+            (None, Some(file)) => {
+                STANDARD.encode(fs::read(&file).map_err(FileError::on("read", file.as_ref()))?)
+            }
+            (None, None) => return Err(incomplete()),
+        };
+        Ok(ApiAccess {
+            server: cluster.server.ok_or_else(incomplete)?,
+            ca,
+            bootstrap: Some(kubeconfig),
+            bootstrap_file: None,
+            kubelet_dir: kubelet_dir.to_owned(),
+            replaced: None,
+        })
+    }
+
+    /// True if both trust a common CA. While a CA is replaced, a file has the old one and the new one.
+    pub(super) fn shares_a_ca_with(&self, other: &ApiAccess) -> bool {
+        let trusted = |access: &ApiAccess| -> Vec<_> {
+            CertificateDer::pem_slice_iter(&access.ca_certificate()).flatten().collect()
+        };
+        let others = trusted(other);
+        self.ca == other.ca || trusted(self).iter().any(|ca| others.contains(ca))
+    }
+
+    /// Makes this a node that has not joined. The record of the join goes first, so that a crash leaves no node without credentials.
+    pub(super) fn forget_certificates(&self, paths: &Paths) -> Result<(), FileError> {
+        remove(&paths.kubelet_kubeconfig())?;
+        remove(&self.certificate())?;
+        remove(&certificates::serving_file(&self.kubelet_dir))
+    }
+
+    fn certificate(&self) -> PathBuf {
+        certificates::client_file(&self.kubelet_dir)
     }
 
     /// URL of the server that the node was given.
@@ -156,12 +207,17 @@ impl ApiAccess {
     }
 
     fn has_certificate(&self) -> bool {
-        self.certificate.exists()
+        Certificate::read(&self.certificate()).is_some_and(|found| Some(found) != self.replaced)
     }
 
     /// Writes the files that the kubelet is started with. It connects to `server`.
     pub fn write_for_kubelet(&self, paths: &Paths, server: &str) -> Result<KubeletFiles, AccessError> {
         files::ensure_directory(&paths.kubelet_run_dir(), Access::new(DIRECTORY_MODE))?;
+        let serving = certificates::serving_file(&self.kubelet_dir);
+        if Certificate::read(&serving).is_none() {
+            // A power cut can leave it empty. The kubelet would not start with it, and requests a missing one.
+            remove(&serving)?;
+        }
         let kubeconfig = paths.kubelet_kubeconfig_in_use();
         let bootstrap = bootstrap_copy(paths);
         match self.has_certificate() {
@@ -192,7 +248,7 @@ impl ApiAccess {
             tracing::info!("this node has joined the cluster");
         }
         // The kubelet does not sync it, and from here on the node can't request another one.
-        files::sync(&self.certificate)?;
+        files::sync(&self.certificate())?;
         write(&paths.kubelet_kubeconfig(), &self.with_certificate(&self.server))?;
         // The token in it has done its work.
         Ok(remove(&bootstrap_copy(paths))?)
@@ -201,19 +257,28 @@ impl ApiAccess {
     /// Client of k0s itself, which connects to `server`. It uses the node's own certificate as soon as there is one, because a token
     /// can expire.
     pub async fn client(&self, server: &str) -> Result<kube::Client, AccessError> {
+        client(self.config(server).await?)
+    }
+
+    /// Client of the controller at `host:port`. It expects the name in the certificate that the kubelet expects through loopback.
+    pub(super) async fn direct_client(&self, address: &str) -> Result<kube::Client, AccessError> {
+        let mut config = self.config(&format!("https://{address}")).await?;
+        config.tls_server_name = Some("127.0.0.1".to_owned());
+        client(config)
+    }
+
+    async fn config(&self, server: &str) -> Result<kube::Config, AccessError> {
         let mut kubeconfig = match (&self.bootstrap_file, &self.bootstrap) {
             (Some(file), _) => read(file)?,
             (None, Some(token)) if !self.has_certificate() => token.clone(),
             _ => self.with_certificate(server),
         };
         set_server(&mut kubeconfig, server);
-        let config = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await;
-        let config = config.map_err(|error| unusable(&self.certificate, error))?;
-        kube::Client::try_from(config).map_err(|error| AccessError::Client(Box::new(error)))
+        api_client::config(kubeconfig).await.map_err(|error| unusable(&self.certificate(), error))
     }
 
     fn with_certificate(&self, server: &str) -> Kubeconfig {
-        let certificate = Some(self.certificate.display().to_string());
+        let certificate = Some(self.certificate().display().to_string());
         let cluster = Cluster {
             server: Some(server.to_owned()),
             certificate_authority_data: Some(self.ca.clone()),
@@ -251,9 +316,12 @@ impl ApiAccess {
 
     /// PEM text of the CA, which also signs the certificates of the kubelet's clients.
     pub fn ca_certificate(&self) -> Vec<u8> {
-        use base64::Engine;
-        base64::engine::general_purpose::STANDARD.decode(&self.ca).unwrap_or_default()
+        STANDARD.decode(&self.ca).unwrap_or_default()
     }
+}
+
+fn client(config: kube::Config) -> Result<kube::Client, AccessError> {
+    api_client::client(config).map_err(|error| AccessError::Client(Box::new(error)))
 }
 
 fn bootstrap_copy(paths: &Paths) -> PathBuf {
@@ -272,8 +340,7 @@ fn set_server(kubeconfig: &mut Kubeconfig, server: &str) {
 }
 
 fn read(path: &Path) -> Result<Kubeconfig, AccessError> {
-    let text = fs::read_to_string(path).map_err(FileError::on("read", path))?;
-    Kubeconfig::from_yaml(&text).map_err(|error| unusable(path, error))
+    Kubeconfig::read_from(path).map_err(|error| unusable(path, error))
 }
 
 fn unusable(path: &Path, error: KubeconfigError) -> AccessError {
@@ -327,15 +394,14 @@ mod tests {
         assert!(matches!(find(None), Err(AccessError::NoCredentials)), "it has not joined yet");
 
         // As the kubelet does.
-        fs::create_dir_all(certificate_dir(&kubelet_dir)).unwrap();
-        fs::write(certificate_dir(&kubelet_dir).join(CERTIFICATE), "").unwrap();
+        certificates::tests::write(&certificates::client_file(&kubelet_dir), "box");
         access.joined(&paths).await.unwrap();
         assert!(!bootstrap_copy(&paths).exists(), "the token is not kept");
         let access = find(None).unwrap();
         assert_eq!(access.server_address(), "192.0.2.1:6443");
         let files = access.write_for_kubelet(&paths, "https://127.0.0.1:7443").unwrap();
         assert_eq!(files.bootstrap, None);
-        assert!(fs::read_to_string(files.kubeconfig).unwrap().contains(CERTIFICATE));
+        assert!(fs::read_to_string(files.kubeconfig).unwrap().contains("kubelet-client-current.pem"));
     }
 
     #[test]
@@ -345,9 +411,24 @@ mod tests {
             ca: String::new(),
             bootstrap: None,
             bootstrap_file: None,
-            certificate: PathBuf::new(),
+            kubelet_dir: PathBuf::new(),
+            replaced: None,
         };
         assert_eq!(access("https://api.example.com/").server_address(), "api.example.com:443");
         assert_eq!(access("https://[fd00::1]:6443").server_address(), "[fd00::1]:6443");
+    }
+
+    #[test]
+    fn a_prepared_kubeconfig_may_have_several_clusters_and_its_ca_in_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let choices = PathChoices { data_dir: Some(dir.path().to_owned()), ..Default::default() };
+        let paths = Paths::resolve(choices, false).unwrap();
+        let kubeconfig = "current-context: x\ncontexts: [{name: x, context: {cluster: b, user: u}}]\nclusters:\n\
+                          - {name: a, cluster: {server: 'https://a'}}\n\
+                          - {name: b, cluster: {server: 'https://b', certificate-authority: ca.crt}}\n";
+        fs::write(dir.path().join(PREPARED), kubeconfig).unwrap();
+        fs::write(dir.path().join("ca.crt"), "CA").unwrap();
+        let access = ApiAccess::find(&paths, &paths.kubelet_dir(), &Join::Cluster(None)).unwrap();
+        assert_eq!((access.server(), access.ca_certificate()), ("https://b", b"CA".to_vec()));
     }
 }

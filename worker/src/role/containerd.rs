@@ -4,6 +4,7 @@
 //! containerd restarts, because a process of their own (the shim) holds them. Called by `role`; `images` fills its store.
 
 pub mod client;
+pub(crate) mod drop_ins;
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -15,8 +16,10 @@ use rustix::thread::{CapabilitySet, capabilities};
 use crate::host::executables::{MissingExecutable, SearchPath};
 use crate::host::files::{self, Access, FileError};
 use crate::host::paths::Paths;
+use crate::host::text;
 use crate::supervise::{ComponentSpec, Descendants, Readiness, StopPolicy, component_environment};
 use client::Client;
+use drop_ins::Texts;
 
 pub const NAME: &str = "containerd";
 /// Annotation of pods: those with the same value share one process that holds their containers (the shim).
@@ -25,6 +28,8 @@ pub const SHIM_GROUP: &str = "io.containerd.runc.v2.group";
 /// First line of a file that k0s writes, as in upstream.
 const MANAGED: &str = "# k0s_managed=true";
 const CONFIG_MODE: u32 = 0o644;
+/// A drop-in may contain the password of a registry.
+const COPY_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o755;
 
 #[derive(Debug, thiserror::Error)]
@@ -52,17 +57,35 @@ impl Containerd {
     /// The generation of the result covers the content of all configuration files, so a component made after a change is
     /// another one, and applying it restarts containerd.
     pub fn component(&self) -> Result<ComponentSpec, ContainerdError> {
+        let found = drop_ins::find(&self.paths.containerd_drop_ins());
+        self.component_with(&found.into_iter().filter_map(|(path, text)| Some((path, text.ok()?))).collect())
+    }
+
+    /// Like [`Containerd::component`], with these drop-ins in place of those in the directory.
+    pub(crate) fn component_with(&self, drop_ins: &Texts) -> Result<ComponentSpec, ContainerdError> {
         let paths = &self.paths;
         // containerd starts them by name.
         self.search.find("containerd-shim-runc-v2")?;
         self.search.find("runc")?;
         let config = paths.containerd_config();
         files::ensure_directory(&paths.containerd_drop_ins(), Access::new(DIRECTORY_MODE))?;
-        if is_managed(&config)? {
-            let restricted = !may_lower_oom_scores();
-            let text = configuration(&self.pause_image, &paths.containerd_drop_ins(), restricted);
+        let own = match fs::read(&config) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            read => Some(read.map_err(FileError::on("read", &config))?).filter(|text| !is_managed(text)),
+        };
+        if own.is_none() {
+            let imports =
+                imports(drop_ins, &paths.containerd_drop_ins(), &paths.run_dir.join("containerd.d"))?;
+            let text = configuration(
+                &self.pause_image,
+                &paths.containerd_drop_ins(),
+                &imports,
+                !may_lower_oom_scores(),
+            );
             files::ensure(&config, text.as_bytes(), Access::new(CONFIG_MODE))?;
         }
+        let mut generation = DefaultHasher::new();
+        (own.as_ref().ok_or(&self.pause_image), drop_ins).hash(&mut generation);
         let socket = paths.containerd_socket();
         let client = Client::new(&socket);
         let argument = |name: &str, path: &Path| format!("--{name}={}", path.display());
@@ -81,40 +104,33 @@ impl Containerd {
                 async move { client.runtime_is_ready().await }
             }),
             stop: StopPolicy { descendants: Descendants::Keep, ..StopPolicy::default() },
-            files_generation: self.generation()?,
+            files_generation: generation.finish(),
             ..ComponentSpec::new(NAME, self.search.find(NAME)?)
         })
     }
+}
 
-    /// Hash of the names and contents of all configuration files.
-    fn generation(&self) -> Result<u64, FileError> {
-        let mut hash = DefaultHasher::new();
-        for file in configuration_files(&self.paths)? {
-            let content = fs::read(&file).map_err(FileError::on("read", &file))?;
-            (file, content).hash(&mut hash);
+/// The files that give containerd exactly these drop-ins. One whose bytes differ from its text gets a copy in `copies`.
+fn imports(drop_ins: &Texts, directory: &Path, copies: &Path) -> Result<Vec<PathBuf>, FileError> {
+    let mut imports = Vec::new();
+    for (path, text) in drop_ins {
+        if path.is_file() && fs::read(path).is_ok_and(|bytes| bytes == text.as_bytes()) {
+            imports.push(path.clone());
+            continue;
         }
-        Ok(hash.finish())
+        let copy = copies.join(path.file_name().expect("it is an entry of a directory"));
+        files::ensure_directory(copies, Access::new(DIRECTORY_MODE))?;
+        files::ensure(&copy, text.as_bytes(), Access::new(COPY_MODE))?;
+        imports.push(copy);
     }
+    let is_everything =
+        drop_ins::entries(directory).iter().filter(|path| drop_ins::is_drop_in(path)).eq(&imports);
+    Ok(if is_everything { vec![directory.join("*.toml")] } else { imports })
 }
 
-fn configuration_files(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
-    let drop_ins = paths.containerd_drop_ins();
-    let entries = fs::read_dir(&drop_ins)
-        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>())
-        .map_err(FileError::on("list", &drop_ins))?;
-    let mut files = vec![paths.containerd_config()];
-    files.extend(entries.into_iter().filter(|file| file.extension().is_some_and(|end| end == "toml")));
-    files.sort();
-    Ok(files)
-}
-
-/// Returns true if the file does not exist or begins with our line.
-fn is_managed(config: &Path) -> Result<bool, FileError> {
-    match fs::read_to_string(config) {
-        Ok(text) => Ok(text.lines().next() == Some(MANAGED)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        Err(error) => Err(FileError::on("read", config)(error)),
-    }
+/// Returns true if a configuration begins with our line, also after an editor has saved it, or is empty after a power cut.
+pub(crate) fn is_managed(config: &[u8]) -> bool {
+    text::decode(config).is_ok_and(|text| text.lines().next().is_none_or(|first| first.trim_end() == MANAGED))
 }
 
 /// Containers of important pods get a lower OOM score than k0s has. In some virtual machines and containers not even root may do
@@ -124,7 +140,12 @@ fn may_lower_oom_scores() -> bool {
 }
 
 /// `restrict_oom_scores` keeps containers at the OOM score of containerd or above it.
-fn configuration(pause_image: &str, drop_ins: &Path, restrict_oom_scores: bool) -> String {
+fn configuration(
+    pause_image: &str,
+    drop_ins: &Path,
+    imports: &[PathBuf],
+    restrict_oom_scores: bool,
+) -> String {
     // Basic strings of TOML are written like those of JSON.
     let quoted = |text: &str| serde_json::Value::from(text).to_string();
     format!(
@@ -142,7 +163,7 @@ fn configuration(pause_image: &str, drop_ins: &Path, restrict_oom_scores: bool) 
          [plugins.\"io.containerd.cri.v1.runtime\".containerd.runtimes.runc]\n\
          pod_annotations = [\"{SHIM_GROUP}\"]\n",
         drop_ins = drop_ins.display(),
-        imports = quoted(&drop_ins.join("*.toml").display().to_string()),
+        imports = imports.iter().map(|path| quoted(&path.to_string_lossy())).collect::<Vec<_>>().join(", "),
         pause_image = quoted(pause_image),
     )
 }
@@ -153,12 +174,23 @@ mod tests {
 
     #[test]
     fn configuration_of_the_user_is_recognised_by_its_first_line() {
+        assert!(is_managed(configuration("pause:1", Path::new("/d"), &[], false).as_bytes()));
+        assert!(!is_managed(b"version = 3\n# k0s_managed=true\n"));
+    }
+
+    #[test]
+    fn containerd_imports_the_directory_only_while_it_can_use_every_file_as_it_is() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("containerd.toml");
-        assert!(is_managed(&file).unwrap());
-        fs::write(&file, configuration("pause:1", dir.path(), false)).unwrap();
-        assert!(is_managed(&file).unwrap());
-        fs::write(&file, "version = 3\n# k0s_managed=true\n").unwrap();
-        assert!(!is_managed(&file).unwrap());
+        let at = |name: &str| dir.path().join(name);
+        let imports = |used: &[&str]| {
+            let used = used.iter().map(|name| (at(name), "version = 3".to_owned())).collect();
+            imports(&used, dir.path(), &at("copies")).unwrap()
+        };
+        fs::write(at("a.toml"), "version = 3").unwrap();
+        assert_eq!(imports(&["a.toml"]), [at("*.toml")]);
+        fs::write(at("b.toml"), "\u{feff}version = 3").unwrap();
+        assert_eq!(imports(&["a.toml"]), [at("a.toml")]);
+        assert_eq!(imports(&["a.toml", "b.toml"]), [at("a.toml"), at("copies/b.toml")]);
+        assert_eq!(fs::read(at("copies/b.toml")).unwrap(), b"version = 3");
     }
 }

@@ -6,11 +6,14 @@
 //! `role` says which controllers there are; `load_balancer` forwards the connections.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::io;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::role::bootstrap::ApiAccess;
+use crate::role::controller_health::{self, Readyz};
 use crate::role::load_balancer::{First, LoadBalancer, Servers};
 use crate::role::profile::Profile;
 
@@ -24,8 +27,10 @@ pub struct ListenError {
 /// Dropping it closes the ports.
 #[derive(Debug, Default)]
 pub struct ControllerPorts {
-    /// `host:port` of the API server that this node was given. `None` on a controller.
-    given: Option<String>,
+    /// `host:port` of the API servers that this node was given. Empty on a controller.
+    given: Servers,
+    /// Unhealthy API servers.
+    avoided: watch::Sender<BTreeSet<String>>,
     api_servers: watch::Sender<Servers>,
     konnectivity_servers: watch::Sender<Servers>,
     /// Open ports of node-local load balancing.
@@ -34,9 +39,10 @@ pub struct ControllerPorts {
 }
 
 impl ControllerPorts {
-    /// Ports of a worker that was given one API server and remembers others.
-    pub fn of_worker(given: String, remembered: &[String]) -> ControllerPorts {
-        let ports = ControllerPorts { given: Some(given), ..ControllerPorts::default() };
+    /// Ports of a worker that was given some API servers and remembers others.
+    pub fn of_worker(mut given: Servers, remembered: &[String]) -> ControllerPorts {
+        given.dedup();
+        let ports = ControllerPorts { given, ..ControllerPorts::default() };
         ports.api_servers.send_replace(ports.servers(remembered));
         ports
     }
@@ -53,7 +59,7 @@ impl ControllerPorts {
     pub async fn follow(&mut self, profile: &Profile) -> Result<(), ListenError> {
         let servers = self.servers(&profile.api_server_addresses);
         self.konnectivity_servers.send_replace(with_port(&servers, profile.konnectivity.agent_port));
-        self.api_servers.send_replace(servers);
+        self.api_servers.send_if_modified(|known| std::mem::replace(known, servers.clone()) != servers);
         let Some(ports) = profile.node_local_load_balancing.ports() else { return Ok(()) };
         self.open(ports.api_server_bind_port, self.api_servers.subscribe(), First::LastUsed).await?;
         if profile.konnectivity.enabled {
@@ -64,17 +70,21 @@ impl ControllerPorts {
         Ok(())
     }
 
+    /// Keeps the ports away from unhealthy controllers.
+    pub fn follow_health<'a>(&self, access: &'a ApiAccess) -> impl Future<Output = Infallible> + use<'a> {
+        let (servers, avoided) = (self.api_servers.subscribe(), self.avoided.clone());
+        async move { controller_health::follow(servers, &avoided, |server| Readyz::new(access, server)).await }
+    }
+
     pub async fn close(&mut self) {
         self.tasks.shutdown().await;
         self.open.clear();
     }
 
-    /// The server that this node was given comes first.
+    /// The servers that this node was given come first.
     fn servers(&self, others: &[String]) -> Servers {
         let mut others = BTreeSet::from_iter(others);
-        if let Some(given) = &self.given {
-            others.remove(given);
-        }
+        others.retain(|other| !self.given.contains(other));
         self.given.iter().chain(others).cloned().collect()
     }
 
@@ -98,7 +108,8 @@ impl ControllerPorts {
         first: First,
     ) -> Result<u16, ListenError> {
         let failed = |source| ListenError { port, source };
-        let balancer = LoadBalancer::bind(port, servers, first).await.map_err(failed)?;
+        let balancer =
+            LoadBalancer::bind(port, servers, self.avoided.subscribe(), first).await.map_err(failed)?;
         let port = balancer.address().map_err(failed)?.port();
         self.tasks.spawn(balancer.run());
         Ok(port)
@@ -158,7 +169,7 @@ mod tests {
 
     #[test]
     fn the_given_server_comes_first_and_only_once() {
-        let ports = ControllerPorts::of_worker("b:1".to_owned(), &["a:1".to_owned(), "b:1".to_owned()]);
+        let ports = ControllerPorts::of_worker(vec!["b:1".to_owned()], &["a:1".to_owned(), "b:1".to_owned()]);
         assert_eq!(*ports.api_servers.borrow(), ["b:1", "a:1"]);
         assert_eq!(with_port(&["b:1".to_owned(), "[fd00::1]:1".to_owned()], 2), ["b:2", "[fd00::1]:2"]);
     }

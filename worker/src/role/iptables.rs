@@ -2,12 +2,13 @@
 //!
 //! Its rules live in one of two places of the kernel, and programs that use different ones do not see each other's rules. So the
 //! mode is chosen once, by what the host uses already, and links in `<data>/bin`, which comes first in PATH, lead to the
-//! program of that mode. A host whose own iptables is in PATH keeps it, unless the user asks for a mode or the host's rules
-//! are in the other mode.
+//! program of that mode. A host whose own iptables is in PATH keeps it, unless the user asks for a mode, the host's rules
+//! are in the other mode, or it is older than ours in mode nft, where a release cannot always read the rules of a later one.
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::symlink;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::str::FromStr;
@@ -73,7 +74,13 @@ pub fn provide(choice: ModeChoice, search: &SearchPath, bin_dir: &Path) -> Resul
                 .as_ref()
                 .zip(legacy.as_ref())
                 .and_then(|(nft, legacy)| detect(&rules(nft), &rules(legacy)));
-            if search.find(NAMES[0]).is_ok_and(|own| in_use.is_none_or(|mode| mode == mode_of(&own))) {
+            let fits = |own: PathBuf| {
+                let own = version(&own);
+                let is_older = mode_of(&own) == Mode::Nft
+                    && nft.as_ref().is_some_and(|nft| release(&own) < release(&version(nft)));
+                !is_older && in_use.is_none_or(|mode| mode == mode_of(&own))
+            };
+            if search.find(NAMES[0]).is_ok_and(fits) {
                 return Ok(());
             }
             if in_use == Some(Mode::Legacy) { legacy } else { nft.or(legacy) }
@@ -114,11 +121,20 @@ fn rules(program: &PathBuf) -> String {
     saved.concat()
 }
 
-/// The mode of the host's own iptables. Releases before 1.8 name none, and are legacy.
-fn mode_of(iptables: &Path) -> Mode {
-    let output = Command::new(iptables).arg("--version").stdin(Stdio::null()).output();
-    let is_nft = output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("nf_tables"));
-    if is_nft { Mode::Nft } else { Mode::Legacy }
+/// Output of `iptables --version`, such as `iptables v1.8.9 (nf_tables)`.
+fn version(program: &Path) -> String {
+    let output = Command::new(program).arg0(NAMES[0]).arg("--version").stdin(Stdio::null()).output();
+    output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+}
+
+/// Releases before 1.8 name no mode, and are legacy.
+fn mode_of(version: &str) -> Mode {
+    if version.contains("nf_tables") { Mode::Nft } else { Mode::Legacy }
+}
+
+fn release(version: &str) -> Vec<u32> {
+    let number = version.split_whitespace().find_map(|word| word.strip_prefix('v')).unwrap_or_default();
+    number.split('.').map_while(|part| part.parse().ok()).collect()
 }
 
 /// The mode that a Kubernetes node has used on this host, else legacy if it has more rules. `None` if the rules do not decide it.
@@ -195,5 +211,12 @@ mod tests {
             let expected = linked.map(|mode| at("bins").join(mode.program()));
             assert_eq!(fs::read_link(at("bins/iptables")).ok(), expected, "{host}, {nft:?}, {legacy:?}");
         }
+    }
+
+    #[test]
+    fn releases_are_compared_by_their_numbers() {
+        let [old, ours, new] =
+            ["1.8.5", "1.8.9", "1.8.11"].map(|number| release(&format!("iptables v{number} (nf_tables)\n")));
+        assert!(old < ours && ours < new);
     }
 }

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use procfs::process::{MountInfo, MountOptFields};
 
-use crate::host::mounts;
+use crate::host::{addresses, mounts};
 
 /// Modules, and a path that exists when the kernel has their function.
 const MODULES: [(&str, &str); 4] = [
@@ -21,14 +21,14 @@ const MODULES: [(&str, &str); 4] = [
 ];
 
 /// Below `/proc/sys`. Traffic between pods crosses a bridge, and the rules for services must see it.
-const ENABLED: [&str; 6] = [
+const ENABLED: [&str; 4] = [
     "net/ipv4/conf/all/forwarding",
     "net/ipv4/conf/default/forwarding",
-    "net/ipv6/conf/all/forwarding",
-    "net/ipv6/conf/default/forwarding",
     "net/bridge/bridge-nf-call-iptables",
     "net/bridge/bridge-nf-call-ip6tables",
 ];
+/// Has a directory of settings for each interface, and `all` and `default`.
+const IPV6_SETTINGS: &str = "/proc/sys/net/ipv6/conf";
 
 /// Root of the cgroups, as pods use it.
 const CGROUPS: &str = "/sys/fs/cgroup";
@@ -49,6 +49,31 @@ pub fn prepare() {
     if let Err(error) = leave_root_cgroup() {
         tracing::warn!("cannot move the processes of this container out of {CGROUPS}: {error}");
     }
+}
+
+/// Turns on forwarding of IPv6 packets, for a cluster whose pods have such addresses.
+pub fn forward_ipv6() {
+    if let Err(error) = forward_ipv6_in(Path::new(IPV6_SETTINGS)) {
+        tracing::warn!("cannot turn on forwarding in {IPV6_SETTINGS}: {error}");
+    }
+}
+
+/// An interface that forwards drops its advertised default route and ignores further advertisements, unless `accept_ra` is 2.
+fn forward_ipv6_in(settings: &Path) -> io::Result<()> {
+    for interface in fs::read_dir(settings)? {
+        let interface = interface?;
+        let name = interface.file_name().to_string_lossy().into_owned();
+        let is = |setting: &str, value: &str| {
+            fs::read_to_string(interface.path().join(setting)).is_ok_and(|found| found.trim() == value)
+        };
+        // The interfaces of pods get the `default` settings, and no pod may become this machine's router.
+        let is_of_host = addresses::is_suitable(&name) && !["all", "default"].contains(&name.as_str());
+        if is_of_host && is("accept_ra", "1") && is("forwarding", "0") {
+            fs::write(interface.path().join("accept_ra"), "2")?;
+        }
+    }
+    enable(&settings.join("all/forwarding"))?;
+    enable(&settings.join("default/forwarding"))
 }
 
 fn load(module: &str) {
@@ -132,5 +157,28 @@ mod tests {
         assert!(!is_shared(private));
         assert!(is_shared(&format!("{private}{shared}")));
         assert!(!is_shared(&format!("{shared}{private}")));
+    }
+
+    #[test]
+    fn interfaces_that_follow_router_advertisements_go_on_doing_so_with_forwarding() {
+        let dir = tempfile::tempdir().unwrap();
+        let interfaces = [
+            ("eth0", "1", "2"),
+            ("eth1", "0", "0"),
+            ("veth7", "1", "1"),
+            ("all", "1", "1"),
+            ("default", "1", "1"),
+        ];
+        for (name, before, _) in interfaces {
+            fs::create_dir(dir.path().join(name)).unwrap();
+            fs::write(dir.path().join(name).join("accept_ra"), before).unwrap();
+            fs::write(dir.path().join(name).join("forwarding"), "0\n").unwrap();
+        }
+        forward_ipv6_in(dir.path()).unwrap();
+        let read = |file: &str| fs::read_to_string(dir.path().join(file)).unwrap();
+        assert_eq!(read("all/forwarding"), "1");
+        for (name, _, after) in interfaces {
+            assert_eq!(read(&format!("{name}/accept_ra")), after, "{name}");
+        }
     }
 }

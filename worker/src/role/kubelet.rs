@@ -22,7 +22,6 @@ use crate::host::http;
 use crate::host::paths::Paths;
 use crate::host::ports::PortClaim;
 use crate::role::bootstrap::{KubeletFiles, certificate_dir};
-use crate::role::resolv_conf;
 use crate::supervise::{ComponentSpec, Readiness, SETTLE, component_environment};
 
 pub const NAME: &str = "kubelet";
@@ -62,6 +61,13 @@ pub struct Taint {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} must be key=value:effect with one of the effects NoSchedule, PreferNoSchedule, NoExecute")]
 pub struct TaintError(String);
+
+impl Taint {
+    /// Checks the rules of Kubernetes for its key and value.
+    pub fn check(&self) -> Result<(), &'static str> {
+        super::labels::check_pair(&self.key, &self.value)
+    }
+}
 
 impl FromStr for Taint {
     type Err = TaintError;
@@ -114,6 +120,9 @@ pub struct Facts<'a> {
     pub profile: &'a Map<String, Value>,
     /// The node's addresses if the kubelet does not find them by itself.
     pub node_ips: Vec<IpAddr>,
+    pub node_name: &'a str,
+    /// The file that pods with the host's DNS get their name servers from, unless the user has chosen one.
+    pub resolv_conf: Option<&'a Path>,
     /// URL of the container runtime's socket.
     pub runtime_endpoint: &'a str,
     pub credentials: &'a KubeletFiles,
@@ -144,25 +153,21 @@ impl KubeletOptions {
         }
         let (ca, config) = (run_dir.join("ca.crt"), run_dir.join("config.yaml"));
         files::ensure(&ca, facts.ca_certificate, Access::new(CA_MODE))?;
-        let resolv_conf = match facts.profile.get(RESOLV_CONF).and_then(Value::as_str) {
-            Some(chosen) => chosen.into(),
-            None => resolv_conf::for_pods(&resolv_conf::OF_HOST, &run_dir)?,
-        };
-        let configuration = self.configuration(facts, &ca, &Machine::detect(&self.root_dir, resolv_conf));
+        let has_own_containerd =
+            facts.runtime_endpoint.ends_with(&*paths.containerd_socket().to_string_lossy());
+        let machine = Machine::detect(&self.root_dir, has_own_containerd.then(|| paths.containerd_dir()));
+        let configuration = self.configuration(facts, &ca, &machine);
         let text = serde_saphyr::to_string(&configuration).expect("the document has string keys only");
         files::ensure(&config, text.as_bytes(), Access::new(CONFIG_MODE))?;
 
-        let port = |name: &str, usual: u16| {
-            configuration
-                .get(name)
-                .and_then(Value::as_u64)
-                .and_then(|port| port.try_into().ok())
-                .unwrap_or(usual)
-        };
-        let healthz = port("healthzPort", HEALTHZ_PORT);
-        let claim =
-            |port, address| PortClaim { component: NAME, address, port, configured_by: "the worker profile" };
-        let ports = vec![claim(port("port", PORT), None), claim(healthz, Some(Ipv4Addr::LOCALHOST.into()))];
+        let port = self.setting(&configuration, "port", "port").unwrap_or(PORT);
+        let healthz = self.healthz(&configuration);
+        let configured_by = "the worker profile or --kubelet-extra-args";
+        let claim = |port, address| PortClaim { component: NAME, address, port, configured_by };
+        let ports = vec![
+            claim(port, self.setting(&configuration, "address", "address")),
+            claim(healthz.port(), Some(healthz.ip())),
+        ];
         let mut overridden = Vec::new();
         let runtime = facts.runtime_endpoint.trim_start_matches("unix://").to_owned();
         let environment = facts.environment.iter().cloned().chain([(CONTAINERD_ADDRESS.to_owned(), runtime)]);
@@ -179,6 +184,25 @@ impl KubeletOptions {
         Ok(Kubelet { component, ports, overridden })
     }
 
+    /// The value of a flag in `--kubelet-extra-args`, else that of the field in the configuration, as the kubelet decides it.
+    fn setting<T: FromStr>(&self, configuration: &Map<String, Value>, flag: &str, field: &str) -> Option<T> {
+        let written = configuration
+            .get(field)
+            .map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+        self.extra_args.get(flag).cloned().or(written)?.parse().ok()
+    }
+
+    fn healthz(&self, configuration: &Map<String, Value>) -> SocketAddr {
+        let address = self.setting(configuration, "healthz-bind-address", "healthzBindAddress");
+        let address = address
+            .filter(|address: &IpAddr| !address.is_unspecified())
+            .unwrap_or(Ipv4Addr::LOCALHOST.into());
+        SocketAddr::new(
+            address,
+            self.setting(configuration, "healthz-port", "healthzPort").unwrap_or(HEALTHZ_PORT),
+        )
+    }
+
     fn configuration(&self, facts: &Facts<'_>, ca: &Path, machine: &Machine) -> Map<String, Value> {
         let mut configuration = facts.profile.clone();
         let mut set_default = |name: &str, value: Value| {
@@ -186,19 +210,25 @@ impl KubeletOptions {
         };
         set_default("apiVersion", json!("kubelet.config.k8s.io/v1beta1"));
         set_default("kind", json!("KubeletConfiguration"));
-        set_default(RESOLV_CONF, json!(machine.resolv_conf));
+        if let Some(file) = facts.resolv_conf {
+            set_default(RESOLV_CONF, json!(file));
+        }
         if machine.has_cgroup_v1 {
             // Without it the kubelet refuses to start since Kubernetes 1.35.
             set_default("failCgroupV1", json!(false));
         }
-        if let Some(reserve) = DiskReserve::of(machine.disk_bytes) {
-            set_default("evictionHard", reserve.eviction());
-            // One of them must be below the other, so the user's is not combined with ours.
-            if !IMAGE_LIMITS.iter().any(|name| facts.profile.contains_key(*name)) {
-                let [high, low] = IMAGE_LIMITS;
-                set_default(high, json!(reserve.images_percent_max));
-                set_default(low, json!(reserve.images_percent_max - 5));
-            }
+        let (of_pods, of_images) =
+            (DiskReserve::of(machine.pods_disk_bytes), DiskReserve::of(machine.images_disk_bytes));
+        if of_pods.is_some() || of_images.is_some() {
+            set_default("evictionHard", eviction(of_pods.as_ref(), of_images.as_ref()));
+        }
+        // One of them must be below the other, so the user's is not combined with ours.
+        if let Some(reserve) =
+            of_images.filter(|_| !IMAGE_LIMITS.iter().any(|name| facts.profile.contains_key(*name)))
+        {
+            let [high, low] = IMAGE_LIMITS;
+            set_default(high, json!(reserve.images_percent_max));
+            set_default(low, json!(reserve.images_percent_max - 5));
         }
         configuration.insert("containerRuntimeEndpoint".to_owned(), json!(facts.runtime_endpoint));
         let certificates = object(object(&mut configuration, "authentication"), "x509");
@@ -236,13 +266,18 @@ impl KubeletOptions {
             arguments.set("cloud-provider", "external");
         }
         overridden.extend(arguments.override_with(NAME, &self.extra_args, "--kubelet-extra-args"));
-        arguments.set(HOSTNAME_OVERRIDE, self.node_name());
+        arguments.set(HOSTNAME_OVERRIDE, facts.node_name);
         arguments.into_argv(&[])
     }
 
     /// True if the user has chosen the node's addresses.
     pub fn names_addresses(&self) -> bool {
         self.extra_args.contains_key(NODE_IP)
+    }
+
+    /// True if the user has chosen the file with the name servers of pods.
+    pub(super) fn names_resolv_conf(&self, profile: &Map<String, Value>) -> bool {
+        self.extra_args.contains_key("resolv-conf") || profile.get(RESOLV_CONF).is_some_and(Value::is_string)
     }
 
     /// Name of this node in the cluster: the host's, unless the user has chosen another, in lower case.
@@ -266,17 +301,21 @@ fn object<'a>(fields: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<Str
 #[derive(Debug)]
 struct Machine {
     has_cgroup_v1: bool,
-    /// The file that pods with the host's DNS get their name servers from.
-    resolv_conf: PathBuf,
     /// Size of the file system with the kubelet's directory.
-    disk_bytes: u64,
+    pods_disk_bytes: u64,
+    /// Size of the file system with the images; 0 if the runtime is the user's, whose directory is unknown.
+    images_disk_bytes: u64,
 }
 
 impl Machine {
-    fn detect(root_dir: &Path, resolv_conf: PathBuf) -> Machine {
+    fn detect(root_dir: &Path, containerd_dir: Option<PathBuf>) -> Machine {
         let has_cgroup_v1 = !Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
-        let disk = rustix::fs::statvfs(root_dir).map_or(0, |disk| disk.f_blocks * disk.f_frsize);
-        Machine { has_cgroup_v1, resolv_conf, disk_bytes: disk }
+        let size = |dir: &Path| rustix::fs::statvfs(dir).map_or(0, |disk| disk.f_blocks * disk.f_frsize);
+        Machine {
+            has_cgroup_v1,
+            pods_disk_bytes: size(root_dir),
+            images_disk_bytes: containerd_dir.as_deref().map_or(0, size),
+        }
     }
 }
 
@@ -299,25 +338,24 @@ impl DiskReserve {
         let images_percent_max = used_max * 100 / disk_bytes;
         (images_percent_max > Self::USUAL_PERCENT_MAX).then_some(DiskReserve { images_percent_max })
     }
-
-    /// The kubelet's values but for the space: what is not named here would be turned off.
-    fn eviction(&self) -> Value {
-        json!({
-            "memory.available": "100Mi",
-            "nodefs.available": "5Gi",
-            "nodefs.inodesFree": "5%",
-            "imagefs.available": "5Gi",
-            "imagefs.inodesFree": "5%",
-        })
-    }
 }
 
-/// The kubelet answers `/healthz` on loopback, without TLS. Port 0 turns it off.
-fn readiness(port: u16) -> Readiness {
-    if port == 0 {
+/// The kubelet's own limits, but for the space on large disks. A limit that is not named here would be turned off.
+fn eviction(of_pods: Option<&DiskReserve>, of_images: Option<&DiskReserve>) -> Value {
+    json!({
+        "memory.available": "100Mi",
+        "nodefs.available": of_pods.map_or("10%", |_| "5Gi"),
+        "nodefs.inodesFree": "5%",
+        "imagefs.available": of_images.map_or("15%", |_| "5Gi"),
+        "imagefs.inodesFree": "5%",
+    })
+}
+
+/// The kubelet answers `/healthz` without TLS. Port 0 turns it off.
+fn readiness(address: SocketAddr) -> Readiness {
+    if address.port() == 0 {
         return Readiness::RunningFor(SETTLE);
     }
-    let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port);
     Readiness::probe(move || async move {
         let stream =
             TcpStream::connect(address).await.map_err(|_| format!("it does not listen on {address} yet"))?;
@@ -370,6 +408,8 @@ mod tests {
             environment: &[],
             profile: profile.as_object().unwrap(),
             node_ips: vec!["192.0.2.1".parse().unwrap(), "fd00::1".parse().unwrap()],
+            node_name: "node-1",
+            resolv_conf: None,
             runtime_endpoint: "unix:///run/k0s/containerd.sock",
             credentials: &credentials,
             ca_certificate: b"",
@@ -384,8 +424,7 @@ mod tests {
             log_level: "1".into(),
             ..Default::default()
         };
-        let machine =
-            Machine { has_cgroup_v1: true, resolv_conf: "/etc/resolv.conf".into(), disk_bytes: 1 << 30 };
+        let machine = Machine { has_cgroup_v1: true, pods_disk_bytes: 1 << 30, images_disk_bytes: 1 << 30 };
         assert_eq!(
             Value::from(options.configuration(&facts, Path::new("/ca"), &machine)),
             json!({
@@ -399,7 +438,12 @@ mod tests {
                 "resolvConf": "/own",
             })
         );
-        let large = Machine { disk_bytes: 250 << 30, ..machine };
+        let small_images_disk = Machine { pods_disk_bytes: 250 << 30, ..machine };
+        let configuration = options.configuration(&facts, Path::new("/ca"), &small_images_disk);
+        let limits =
+            ["nodefs.available", "imagefs.available"].map(|name| configuration["evictionHard"][name].clone());
+        assert_eq!((limits, configuration.get(IMAGE_LIMITS[0])), (["5Gi", "15%"].map(Value::from), None));
+        let large = Machine { images_disk_bytes: 250 << 30, ..machine };
         let configuration = options.configuration(&facts, Path::new("/ca"), &large);
         assert_eq!(IMAGE_LIMITS.map(|name| configuration[name].clone()), [96, 91]);
         let profile = json!({"imageGCHighThresholdPercent": 85});
@@ -414,5 +458,19 @@ mod tests {
              --runtime-cgroups=/system.slice/containerd.service --v=5"
         );
         assert_eq!(overridden.len(), 1);
+    }
+
+    #[test]
+    fn the_health_port_is_that_of_the_flag_and_else_that_of_the_profile() {
+        let healthz = |flags: &str, profile: Value| {
+            let options = KubeletOptions {
+                extra_args: crate::host::arguments::parse_extra(flags).unwrap(),
+                ..Default::default()
+            };
+            options.healthz(profile.as_object().unwrap()).to_string()
+        };
+        assert_eq!(healthz("", json!({"healthzBindAddress": "0.0.0.0"})), "127.0.0.1:10248");
+        assert_eq!(healthz("", json!({"healthzBindAddress": "::1", "healthzPort": 7})), "[::1]:7");
+        assert_eq!(healthz("--healthz-port=10348", json!({"healthzPort": 7})), "127.0.0.1:10348");
     }
 }

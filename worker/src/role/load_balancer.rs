@@ -2,8 +2,9 @@
 //!
 //! Upstream runs Envoy in a pod for this; here it is a task of the k0s process. Invariant: a connection reaches a server that
 //! accepted it, or is closed; TLS passes through untouched, so the client still checks the server's certificate.
-//! `controller_ports` decides who connects here and which servers there are.
+//! `controller_ports` decides who connects here and which servers there are, and `controller_health` which ones are avoided.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -42,6 +43,8 @@ pub enum First {
 pub struct LoadBalancer {
     listener: TcpListener,
     servers: watch::Receiver<Servers>,
+    /// Servers that are tried last, and whose connections are closed.
+    avoided: watch::Receiver<BTreeSet<String>>,
     first: First,
     /// Place of the server that the next connection tries first.
     next: Arc<AtomicUsize>,
@@ -52,10 +55,11 @@ impl LoadBalancer {
     pub async fn bind(
         port: u16,
         servers: watch::Receiver<Servers>,
+        avoided: watch::Receiver<BTreeSet<String>>,
         first: First,
     ) -> io::Result<LoadBalancer> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
-        Ok(LoadBalancer { listener, servers, first, next: Arc::default() })
+        Ok(LoadBalancer { listener, servers, avoided, first, next: Arc::default() })
     }
 
     pub fn address(&self) -> io::Result<SocketAddr> {
@@ -66,21 +70,35 @@ impl LoadBalancer {
     pub async fn run(self) {
         let serve = |(client, _)| {
             let servers = self.servers.borrow().clone();
-            let (first, next) = (self.first, Arc::clone(&self.next));
-            async move { forward(client, &servers, first, &next).await }
+            let (avoided, first, next) = (self.avoided.clone(), self.first, Arc::clone(&self.next));
+            async move { forward(client, &servers, avoided, first, &next).await }
         };
         accept::connections("load balancer", CONNECTIONS_MAX, || self.listener.accept(), serve).await;
     }
 }
 
-async fn forward(mut client: TcpStream, servers: &[String], first: First, next: &AtomicUsize) {
+async fn forward(
+    mut client: TcpStream,
+    servers: &[String],
+    mut avoided: watch::Receiver<BTreeSet<String>>,
+    first: First,
+    next: &AtomicUsize,
+) {
     let begin = next.load(Ordering::Relaxed);
-    for place in (0..servers.len()).map(|n| (begin + n) % servers.len()) {
+    let mut places: Vec<usize> = (0..servers.len()).map(|n| (begin + n) % servers.len()).collect();
+    let at_first = avoided.borrow_and_update().clone();
+    places.sort_by_key(|place| at_first.contains(&servers[*place]));
+    for place in places {
         match connect(&servers[place]).await {
             Ok(mut server) => {
                 next.store(place + usize::from(first == First::Next), Ordering::Relaxed);
-                // Either side may end the connection in any way.
-                copy_bidirectional(&mut client, &mut server).await.ok();
+                // An avoided server that was the last resort keeps its connection until there is news.
+                let is_left = |now: &BTreeSet<String>| *now != at_first && now.contains(&servers[place]);
+                tokio::select! {
+                    // Either side may end the connection in any way.
+                    _ = copy_bidirectional(&mut client, &mut server) => {}
+                    true = async { avoided.wait_for(is_left).await.is_ok() } => {}
+                }
                 return;
             }
             Err(error) => {
@@ -88,7 +106,7 @@ async fn forward(mut client: TcpStream, servers: &[String], first: First, next: 
             }
         }
     }
-    tracing::warn!("no controller accepts a connection; tried {}", servers.join(", "));
+    tracing::debug!("no controller accepts a connection; tried {}", servers.join(", "));
 }
 
 async fn connect(server: &str) -> io::Result<TcpStream> {
@@ -131,7 +149,8 @@ mod tests {
         let (mut one, mut two) = (JoinSet::new(), JoinSet::new());
         let servers = vec![server(1, &mut one).await, server(2, &mut two).await];
         let (list, watched) = watch::channel(servers.clone());
-        let balancer = LoadBalancer::bind(0, watched, First::LastUsed).await.unwrap();
+        let balancer =
+            LoadBalancer::bind(0, watched, watch::channel(BTreeSet::new()).1, First::LastUsed).await.unwrap();
         let address = balancer.address().unwrap();
         let _runs = tokio::spawn(balancer.run());
         let ask = || answer(address);
@@ -150,11 +169,29 @@ mod tests {
         let mut tasks = JoinSet::new();
         let servers = vec![server(1, &mut tasks).await, server(2, &mut tasks).await];
         let (_list, watched) = watch::channel(servers);
-        let balancer = LoadBalancer::bind(0, watched, First::Next).await.unwrap();
+        let balancer =
+            LoadBalancer::bind(0, watched, watch::channel(BTreeSet::new()).1, First::Next).await.unwrap();
         let address = balancer.address().unwrap();
         tasks.spawn(balancer.run());
         for expected in [1, 2, 1] {
             assert_eq!(answer(address).await, [expected]);
         }
+    }
+
+    #[tokio::test]
+    async fn an_avoided_server_loses_its_connections_and_gets_no_new_ones() {
+        let hanging = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let mut tasks = JoinSet::new();
+        let servers = vec![hanging.local_addr().unwrap().to_string(), server(2, &mut tasks).await];
+        let (avoid, avoided) = watch::channel(BTreeSet::new());
+        let balancer =
+            LoadBalancer::bind(0, watch::channel(servers.clone()).1, avoided, First::LastUsed).await.unwrap();
+        let address = balancer.address().unwrap();
+        tasks.spawn(balancer.run());
+        let waiting = tokio::spawn(answer(address));
+        let _accepted = hanging.accept().await.unwrap();
+        avoid.send_replace([servers[0].clone()].into());
+        assert_eq!(waiting.await.unwrap(), [0; 0]);
+        assert_eq!(answer(address).await, [2]);
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -16,15 +17,17 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::host::causes::with_causes;
+use super::api_client::Failure;
+use super::readiness::START_USUALLY_WITHIN;
 use crate::host::files::{self, Access};
 use crate::host::paths::Paths;
+use crate::status::problems::{Reporter, Severity};
 
 const NAMESPACE: &str = "kube-system";
 const CACHE_MODE: u32 = 0o644;
 const RETRY_EVERY: Duration = Duration::from_millis(500);
-/// Interval of the log lines that say what a node waits for.
-const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+/// Time after which a node says what it waits for.
+const REPORTED_AFTER: Duration = Duration::from_secs(10);
 /// Time for the cluster to answer before a node that has joined earlier uses its last profile.
 const CACHE_AFTER: Duration = Duration::from_secs(15);
 
@@ -41,6 +44,8 @@ pub struct Profile {
     pub dual_stack_enabled: bool,
     /// `IPv6`, or `IPv4` for any other value.
     pub primary_address_family: String,
+    /// Not in upstream: the ranges of services.
+    pub service_cidrs: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +86,7 @@ pub enum ProfileError {
     /// Not tried again: the credentials do not become valid by waiting.
     #[error(
         "the cluster does not accept this node's credentials: make a new token with `k0s token create --role=worker` on a \
-         controller, remove {kubeconfig} here, and start k0s with that token"
+         controller, and start k0s with it"
     )]
     Unauthorized { kubeconfig: String },
     #[error("{0}")]
@@ -91,6 +96,16 @@ pub enum ProfileError {
 impl Default for LoadBalancerPorts {
     fn default() -> LoadBalancerPorts {
         LoadBalancerPorts { api_server_bind_port: 7443, konnectivity_server_bind_port: 7132 }
+    }
+}
+
+impl Profile {
+    pub(super) fn cluster_dns(&self) -> Option<IpAddr> {
+        self.kubelet_configuration.get("clusterDNS")?[0].as_str()?.parse().ok()
+    }
+
+    pub(super) fn cluster_domain(&self) -> &str {
+        self.kubelet_configuration.get("clusterDomain").and_then(Value::as_str).unwrap_or("cluster.local")
     }
 }
 
@@ -138,43 +153,45 @@ impl Source {
 
     /// Asks until there is an answer. A node that has joined earlier goes on with its last profile after a while.
     pub async fn load(&self, client: &Client) -> Result<Profile, ProfileError> {
+        self.load_or(client, self.cached()).await
+    }
+
+    pub(super) async fn load_or(
+        &self,
+        client: &Client,
+        mut last: Option<Profile>,
+    ) -> Result<Profile, ProfileError> {
         let started = Instant::now();
-        let mut said = started;
+        let reporter = Reporter::new("node");
         loop {
-            let missing = match self.fetch(client).await {
-                Ok(profile) => return Ok(profile),
-                Err(ProfileError::NotYet(reason)) => reason,
-                Err(error) => return Err(error),
-            };
-            if started.elapsed() > CACHE_AFTER
-                && let Some(profile) = self.cached()
-            {
+            let (failure, remedy) =
+                match Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get(&self.name()).await {
+                    Ok(map) => return self.remember(map),
+                    // Nodes may read only the profiles that exist.
+                    Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => (
+                        Failure::Refused(status.message),
+                        "check --profile, and that the controllers are not older than this worker",
+                    ),
+                    Err(error) => (Failure::of(&error), Failure::of(&error).remedy()),
+                };
+            if failure == Failure::Unauthorized {
+                return Err(ProfileError::Unauthorized {
+                    kubeconfig: self.paths.kubelet_kubeconfig().display().to_string(),
+                });
+            }
+            let (missing, waited) = (failure.message(), started.elapsed());
+            if let Some(profile) = last.take_if(|_| waited > CACHE_AFTER) {
                 tracing::warn!("{missing}: starting with the worker profile of the last start");
                 return Ok(profile);
             }
-            if said.elapsed() > PROGRESS_EVERY {
-                tracing::info!(
-                    "waiting for the worker profile, {}s so far: {missing}",
-                    started.elapsed().as_secs()
-                );
-                said = Instant::now();
+            let message = format!("waiting for the worker profile: {missing}");
+            if failure.is_final() || waited > START_USUALLY_WITHIN {
+                reporter.report(Severity::NotReady, message, remedy);
+            } else if waited > REPORTED_AFTER {
+                reporter.report(Severity::Waiting, message, remedy);
             }
             tokio::time::sleep(RETRY_EVERY).await;
         }
-    }
-
-    /// Asks once, and remembers the answer for the next start.
-    async fn fetch(&self, client: &Client) -> Result<Profile, ProfileError> {
-        let map = match Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get(&self.name()).await {
-            Ok(map) => map,
-            Err(kube::Error::Api(status)) if status.code == 401 => {
-                let kubeconfig = self.paths.kubelet_kubeconfig().display().to_string();
-                return Err(ProfileError::Unauthorized { kubeconfig });
-            }
-            Err(kube::Error::Api(status)) => return Err(ProfileError::NotYet(status.message.clone())),
-            Err(error) => return Err(ProfileError::NotYet(with_causes(&error))),
-        };
-        self.remember(map)
     }
 
     /// Waits until the cluster has another profile than `known`, and remembers it for the next start.
@@ -214,6 +231,7 @@ fn parse(name: &str, data: &BTreeMap<String, String>) -> Result<Profile, Profile
         pause_image: field(name, data, "pauseImage")?,
         dual_stack_enabled: field(name, data, "dualStackEnabled")?,
         primary_address_family: field(name, data, "primaryAddressFamily")?,
+        service_cidrs: field(name, data, "serviceCIDRs")?,
     })
 }
 

@@ -1,12 +1,13 @@
 //! Chooses the file that pods with the host's DNS get their name servers from. CoreDNS is one of them.
 //!
-//! Invariant: the file names a server that is not on loopback. CoreDNS exits without any server, and on loopback it would ask itself;
-//! then the cluster's own names would not resolve either. Called by `kubelet` at each start.
+//! Invariant: the file names at least one server, and none that a pod cannot reach. CoreDNS exits without any server, and on loopback or
+//! at the cluster's DNS address it would ask itself; then the cluster's own names would not resolve either.
 
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use super::network::Family;
 use crate::host::files::{self, Access, FileError};
 
 /// The host's own file, then those in which caches on loopback list the servers that they ask.
@@ -21,25 +22,61 @@ const PLACEHOLDER: &str =
     "# Written by k0s: this machine has no name server that pods can reach.\nnameserver 192.0.2.53\n";
 const MODE: u32 = 0o644;
 
-/// The first of `candidates` with a server that pods can reach, or else a placeholder that is written to `run_dir`.
-pub fn for_pods(candidates: &[impl AsRef<Path>], run_dir: &Path) -> Result<PathBuf, FileError> {
-    let is_usable = |file: &&Path| fs::read_to_string(file).is_ok_and(|text| has_reachable_server(&text));
-    if let Some(file) = candidates.iter().map(AsRef::as_ref).find(is_usable) {
-        return Ok(file.to_owned());
-    }
-    tracing::warn!(
-        "/etc/resolv.conf contains no name server that pods can reach: they resolve only the names of the cluster"
-    );
-    let file = run_dir.join("resolv.conf");
-    files::ensure(&file, PLACEHOLDER.as_bytes(), Access::new(MODE))?;
-    Ok(file)
+/// The network of the pods, as far as it limits their name servers.
+pub(super) struct Pods<'a> {
+    pub families: &'a [Family],
+    pub cluster_dns: Option<IpAddr>,
 }
 
-fn has_reachable_server(resolv_conf: &str) -> bool {
-    let servers = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
-    // An IPv6 address may be followed by its interface: `fe80::1%eth0`.
-    let mut addresses = servers.filter_map(|rest| rest.trim().split([' ', '\t', '%']).next()?.parse().ok());
-    addresses.any(|address: IpAddr| !address.is_loopback() && !address.is_unspecified())
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Chosen {
+    pub file: PathBuf,
+    /// False for the placeholder.
+    pub has_servers: bool,
+}
+
+/// The first of `candidates` with a server that pods can reach. If it names others too, a copy without them is written to `run_dir`,
+/// and a placeholder if there is no such candidate.
+pub(super) fn for_pods(
+    candidates: &[impl AsRef<Path>],
+    pods: &Pods<'_>,
+    run_dir: &Path,
+) -> Result<Chosen, FileError> {
+    let written = |text: &str, has_servers| {
+        let file = run_dir.join("resolv.conf");
+        files::ensure(&file, text.as_bytes(), Access::new(MODE)).map(|()| Chosen { file, has_servers })
+    };
+    for file in candidates.iter().map(AsRef::as_ref) {
+        let bytes = fs::read(file).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        let (kept, dropped): (Vec<_>, Vec<_>) =
+            text.lines().partition(|line| server(line).is_none_or(|server| pods.reach(server)));
+        match (kept.iter().any(|line| server(line).is_some()), dropped.is_empty()) {
+            (false, _) => {}
+            (true, true) => return Ok(Chosen { file: file.to_owned(), has_servers: true }),
+            (true, false) => return written(&(kept.join("\n") + "\n"), true),
+        }
+    }
+    written(PLACEHOLDER, false)
+}
+
+fn server(line: &str) -> Option<&str> {
+    let mut words = line.split_whitespace();
+    (words.next()? == "nameserver").then(|| words.next().unwrap_or_default())
+}
+
+impl Pods<'_> {
+    /// A server with an interface (`fe80::1%eth0`) does not parse, and is not reached either.
+    fn reach(&self, server: &str) -> bool {
+        server.parse().is_ok_and(|address: IpAddr| {
+            let is_on_link = matches!(address, IpAddr::V6(address) if address.is_unicast_link_local());
+            self.families.contains(&Family::of(address))
+                && !(address.is_loopback()
+                    || address.is_unspecified()
+                    || is_on_link
+                    || self.cluster_dns == Some(address))
+        })
+    }
 }
 
 #[cfg(test)]
@@ -47,25 +84,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_always_get_a_name_server_that_is_not_on_loopback() {
+    fn pods_get_only_name_servers_that_they_can_reach_and_at_least_one() {
         let dir = tempfile::tempdir().unwrap();
         let candidates = ["host", "cache"].map(|name| dir.path().join(name));
         let [host, cache] = &candidates;
-        let chosen = || for_pods(&candidates, dir.path()).unwrap();
-        let placeholder = chosen();
-        assert!(has_reachable_server(&fs::read_to_string(&placeholder).unwrap()));
-        for text in
-            ["", "# nameserver 192.0.2.1", "nameserver 127.0.0.53", "nameserver ::1\nnameserver 0.0.0.0"]
+        let pods = Pods { families: &[Family::Ipv4], cluster_dns: "10.96.0.10".parse().ok() };
+        let chosen = || for_pods(&candidates, &pods, dir.path()).unwrap();
+        let text = || fs::read_to_string(chosen().file).unwrap();
+        assert_eq!((chosen().has_servers, text().as_str()), (false, PLACEHOLDER));
+        for server in
+            ["127.0.0.53", "::1", "0.0.0.0", "fe80::1%eth0", "2001:db8::53", "10.96.0.10", "dns.example.com"]
         {
-            fs::write(host, text).unwrap();
+            fs::write(host, format!("# nameserver 192.0.2.1\nnameserver {server}")).unwrap();
             fs::write(cache, "# No DNS servers known.").unwrap();
-            assert_eq!(chosen(), placeholder, "{text}");
+            assert!(!chosen().has_servers, "{server}");
             fs::write(cache, "nameserver 192.0.2.1").unwrap();
-            assert_eq!(chosen(), *cache, "{text}");
+            assert_eq!(chosen().file, *cache, "{server}");
+            fs::write(host, format!("search lan\nnameserver {server}\nnameserver\t192.0.2.2 # office"))
+                .unwrap();
+            assert_eq!(text(), "search lan\nnameserver\t192.0.2.2 # office\n");
         }
-        for text in ["nameserver 127.0.0.53\nnameserver\t192.0.2.1 # office", "nameserver fe80::1%eth0"] {
-            fs::write(host, text).unwrap();
-            assert_eq!(chosen(), *host, "{text}");
-        }
+        // Clouds have their name server at a link-local address.
+        fs::write(host, b"# B\xfcro\nnameserver 169.254.169.254\n").unwrap();
+        assert_eq!(chosen().file, *host);
     }
 }

@@ -7,11 +7,11 @@ use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Client, Config};
+use kube::config::Kubeconfig;
 
 use super::ConnectionStatus;
 use crate::host::causes::with_causes;
+use crate::role::api_client;
 
 /// Time for an answer, as in upstream. Clients of the status socket wait longer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
@@ -30,8 +30,7 @@ async fn ask(kubeconfig: &Path) -> Result<(), Box<dyn Error + Send + Sync>> {
         return Err("this node has not joined the cluster yet".into());
     }
     let kubeconfig = Kubeconfig::read_from(kubeconfig)?;
-    let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-    Client::try_from(config)?.apiserver_version().await?;
+    api_client::client(api_client::config(kubeconfig).await?)?.apiserver_version().await?;
     Ok(())
 }
 

@@ -12,8 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::host::accept;
-use crate::supervise::ComponentStatus;
+use crate::role::readiness::Refresh;
+use crate::supervise::{ComponentStatus, State};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
@@ -23,7 +25,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use time::OffsetDateTime;
 use tokio::net::UnixListener;
 
-use super::{Components, ConnectionStatus, Database, Status, connection};
+use super::problems::{self, Problem, Severity};
+use super::{Components, ConnectionStatus, Database, Datastore, Status, connection};
 
 /// As upstream's socket; only the owner may write to it, which connecting needs.
 const MODE: u32 = 0o755;
@@ -36,11 +39,14 @@ const ENTRIES_DEFAULT: usize = 1;
 
 /// Source of the replies.
 pub struct StatusSource {
-    /// Without the database and the connection to the API.
+    /// The fields that do not change.
     pub status: Status,
     /// The kubelet's kubeconfig; `None` if this node runs no pods.
     pub kubeconfig: Option<PathBuf>,
     pub database: Box<dyn Fn() -> Option<Database> + Send + Sync>,
+    /// Examines the datastore, and reports its problems.
+    pub datastore: Box<dyn Fn() -> BoxFuture<'static, Option<Datastore>> + Send + Sync>,
+    pub node: Refresh,
     pub components: Box<dyn Fn() -> Vec<ComponentStatus> + Send + Sync>,
 }
 
@@ -130,13 +136,7 @@ async fn answer(request: &Parts, source: &StatusSource) -> Response<Full<Bytes>>
         return plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n");
     }
     match request.uri.path() {
-        "/status" => {
-            let worker_to_api = match &source.kubeconfig {
-                Some(kubeconfig) => connection::of_kubelet(kubeconfig).await,
-                None => ConnectionStatus::default(),
-            };
-            json(&Status { worker_to_api, database: (source.database)(), ..source.status.clone() })
-        }
+        "/status" => json(&status(source).await),
         "/components" => {
             let Some(entries) = entries_max(request.uri.query()) else {
                 return plain(StatusCode::BAD_REQUEST, "maxCount must be a number\n");
@@ -145,6 +145,49 @@ async fn answer(request: &Parts, source: &StatusSource) -> Response<Full<Bytes>>
         }
         _ => plain(StatusCode::NOT_FOUND, "the known paths are /status and /components\n"),
     }
+}
+
+async fn status(source: &StatusSource) -> Status {
+    let connection = async {
+        match &source.kubeconfig {
+            Some(kubeconfig) => connection::of_kubelet(kubeconfig).await,
+            None => ConnectionStatus::default(),
+        }
+    };
+    let (worker_to_api, datastore, ()) = tokio::join!(connection, (source.datastore)(), source.node.now());
+    let mut problems = problems::current();
+    for component in (source.components)() {
+        if !problems.iter().any(|problem| problem.subject == component.name) {
+            problems.extend(problem_of(component));
+        }
+    }
+    problems.sort_by_key(|problem| problem.severity);
+    let ready = Some(!problems.iter().any(|problem| problem.severity.prevents_readiness()));
+    Status {
+        worker_to_api,
+        database: (source.database)(),
+        datastore,
+        ready,
+        problems,
+        ..source.status.clone()
+    }
+}
+
+fn problem_of(component: ComponentStatus) -> Option<Problem> {
+    let ComponentStatus { name, state, reason, started_at_unix_seconds, .. } = component;
+    let (severity, message) = match (state, reason) {
+        (State::Ready, None) => return None,
+        (State::Ready, Some(reason)) => (Severity::NotReady, format!("runs, but is not healthy: {reason}")),
+        (State::Starting, reason) => {
+            (Severity::Waiting, format!("starting: {}", reason.as_deref().unwrap_or("not ready yet")))
+        }
+        (_, reason) => {
+            (Severity::NotReady, format!("does not run: {}", reason.as_deref().unwrap_or("it was stopped")))
+        }
+    };
+    let since =
+        super::rfc3339(started_at_unix_seconds.and_then(super::at).unwrap_or_else(OffsetDateTime::now_utc));
+    Some(Problem { remedy: format!("see `k0s logs {name}`"), subject: name, severity, message, since })
 }
 
 fn entries_max(query: Option<&str>) -> Option<usize> {
@@ -189,9 +232,19 @@ mod tests {
             cluster_config: serde_json::json!({"spec": {}}),
             k0s_vars: K0sVars::new(paths, "id".into(), None),
             database: None,
+            ready: None,
+            problems: Vec::new(),
+            datastore: None,
         };
         let kubeconfig = Some(paths.kubelet_kubeconfig_in_use());
-        StatusSource { status, kubeconfig, database: Box::new(|| None), components: Box::new(Vec::new) }
+        StatusSource {
+            status,
+            kubeconfig,
+            database: Box::new(|| None),
+            datastore: Box::new(|| Box::pin(async { None })),
+            node: Refresh::default(),
+            components: Box::new(Vec::new),
+        }
     }
 
     #[tokio::test]
@@ -210,7 +263,7 @@ mod tests {
         keys.sort_unstable();
         assert_eq!(
             keys.join(" "),
-            "Args ClusterConfig K0sVars Output PPid Pid Role SingleNode StubFile SysInit Version \
+            "Args ClusterConfig K0sVars Output PPid Pid Problems Ready Role SingleNode StubFile SysInit Version \
              WorkerToAPIConnectionStatus Workloads"
         );
         assert_eq!(

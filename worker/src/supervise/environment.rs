@@ -7,20 +7,40 @@ use std::path::Path;
 /// Marks a process as started by k0s, as upstream does.
 pub const MANAGED: (&str, &str) = ("_K0S_MANAGED", "yes");
 
-/// The service manager's variables, with which a component could impersonate k0s, and upstream's variable for a join token, which
-/// is a secret.
-const NOT_INHERITED: [&str; 8] = [
+/// Beginnings of the names of variables that are k0s's alone: the service manager's, with which a component could impersonate k0s, its
+/// own, such as the join token, and those for its database.
+const NOT_INHERITED: [&str; 11] = [
     "NOTIFY_SOCKET",
-    "WATCHDOG_PID",
-    "WATCHDOG_USEC",
+    "WATCHDOG_",
     "LISTEN_PID",
-    "LISTEN_FDS",
-    "LISTEN_FDNAMES",
-    "K0S_TOKEN",
-    payload::LAUNCHED_FROM,
+    "LISTEN_FD",
+    "CREDENTIALS_DIRECTORY",
+    "K0S_",
+    "KINE_",
+    "MYSQL_",
+    "PGPASS",
+    "PGSSL",
+    "DATABASE_URL",
 ];
+/// Words in the name of a variable that make it a secret.
+const OF_SECRETS: [&str; 6] = ["PASSWORD", "PASSWD", "PASSPHRASE", "SECRET", "TOKEN", "KEY"];
+/// Beginnings of the secrets that plugins of the kubelet and of containerd log in to a cloud's registry with.
+const OF_CLOUDS: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "ALIBABA_"];
+const PULL_IMAGES: [&str; 2] = ["kubelet", "containerd"];
+const PROXIES: [&str; 4] = ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"];
 
-/// The variables of `inherited` for `component`: all but the service manager's, where a variable with the upper-cased component name and `_` in
+fn is_inherited(name: &str, component: &str) -> bool {
+    let name = name.to_uppercase();
+    let begins_with = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
+    let is_secret = name.split('_').any(|word| OF_SECRETS.contains(&word));
+    // The URL of a proxy may contain a password.
+    let is_proxy_of_another =
+        PROXIES.iter().any(|proxy| name.strip_suffix(proxy).is_some_and(|rest| rest.ends_with('_')));
+    let is_needed = PULL_IMAGES.contains(&component) && begins_with(&OF_CLOUDS);
+    !begins_with(&NOT_INHERITED) && !is_proxy_of_another && (!is_secret || is_needed)
+}
+
+/// The variables of `inherited` for `component`: all but k0s's own and secrets, where a variable with the upper-cased component name and `_` in
 /// front (`CONTAINERD_HTTPS_PROXY`, `KUBE_APISERVER_HTTPS_PROXY`) loses that prefix and wins over the plain one.
 /// Dashes of the name may be written as they are or, because shells cannot export them, as `_`. `bin_dir` comes first
 /// in `PATH`. The result is sorted by name.
@@ -37,7 +57,7 @@ pub fn component_environment(
         let bare = name.strip_prefix(&exact).or_else(|| name.strip_prefix(&exportable));
         match bare {
             Some(bare) if !bare.is_empty() => own.push((bare.to_owned(), value)),
-            _ if NOT_INHERITED.contains(&name.as_str()) => {}
+            _ if !is_inherited(&name, component) => {}
             _ => {
                 plain.insert(name, value);
             }
@@ -81,5 +101,30 @@ mod tests {
             &[("PATH", "/usr/bin:/bin"), ("NOTIFY_SOCKET", "/run/notify"), ("LANG", "C")],
             &[("LANG", "C"), ("PATH", "/k0s/bin:/usr/bin:/bin"), MANAGED],
         );
+    }
+
+    #[test]
+    fn a_secret_reaches_only_the_component_that_it_is_for() {
+        let names = [
+            "AWS_SECRET_ACCESS_KEY",
+            "CONTAINERD_HTTPS_PROXY",
+            "GITHUB_TOKEN",
+            "HTTPS_PROXY",
+            "KUBE_SCHEDULER_API_KEY",
+            "MYSQL_PWD",
+            "PGPASSWORD",
+            "SSL_CERT_FILE",
+            payload::LAUNCHED_FROM,
+        ];
+        let inherited = |component| {
+            let all = component_environment(
+                component,
+                names.map(|name| (name.to_owned(), String::new())),
+                Path::new("/bin"),
+            );
+            all.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(inherited("kube-scheduler"), "API_KEY HTTPS_PROXY PATH SSL_CERT_FILE _K0S_MANAGED");
+        assert_eq!(inherited("kubelet"), "AWS_SECRET_ACCESS_KEY HTTPS_PROXY PATH SSL_CERT_FILE _K0S_MANAGED");
     }
 }

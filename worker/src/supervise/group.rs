@@ -48,6 +48,28 @@ impl Group {
         Ok(())
     }
 
+    /// Like [`Group::apply`] for one stage. The others are neither changed nor waited for.
+    pub async fn apply_stage(&mut self, stage: usize, specs: Vec<ComponentSpec>) -> Result<(), StartError> {
+        self.replace_stage(stage, specs).await?;
+        try_join_all(self.stages.get(stage).into_iter().flatten().map(Supervisor::ready)).await.map(drop)
+    }
+
+    /// Like [`Group::apply_stage`], but returns as soon as the processes run.
+    pub async fn replace_stage(&mut self, stage: usize, specs: Vec<ComponentSpec>) -> Result<(), StartError> {
+        let specs_of = |stage: &Vec<Supervisor>| stage.iter().map(|running| running.spec().clone()).collect();
+        let mut plan: Vec<Vec<ComponentSpec>> = self.stages.iter().map(specs_of).collect();
+        if let Some(planned) = plan.get_mut(stage) {
+            planned.clone_from(&specs);
+        }
+        self.stop_unplanned(&plan).await?;
+        for spec in specs {
+            if !self.runs(&spec) {
+                self.start(stage, spec).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Stops components that are not in the plan, or not in this form, the last stage first.
     async fn stop_unplanned(&mut self, plan: &[Vec<ComponentSpec>]) -> Result<(), StartError> {
         for stage in (0..self.stages.len()).rev() {

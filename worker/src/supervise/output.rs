@@ -41,6 +41,17 @@ impl LastLines {
     }
 }
 
+/// The line that most likely says why a process has exited: the last one that is an error, else the last one.
+pub fn error_line(lines: &[String]) -> &str {
+    let is_error = |line: &&String| {
+        level(line) == Level::ERROR
+            || ["Error:", "panic:", "containerd:"].iter().any(|start| line.starts_with(start))
+    };
+    let line = lines.iter().rfind(is_error).or(lines.last()).map_or("", String::as_str);
+    // klog's header has the time, which the log has already.
+    line.split_once("] ").filter(|_| level(line) == Level::ERROR).map_or(line, |(_, message)| message)
+}
+
 /// The pipe that a component writes to.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Stream {
@@ -263,5 +274,16 @@ mod tests {
         assert_eq!(rate.admit(start), Admitted::No);
         assert_eq!(rate.admit(start + RATE_WINDOW), Admitted::After(2));
         assert_eq!(rate.admit(start + RATE_WINDOW), Admitted::Yes);
+    }
+
+    #[test]
+    fn the_last_error_explains_an_exit() {
+        let lines = [
+            "E0102 15:04:05.6 1 a.go:1] first",
+            "E0102 15:04:05.7 1 b.go:2] mask too big",
+            "I0102 15:04:05.8 1 c.go:3] bye",
+        ];
+        assert_eq!(error_line(&lines.map(str::to_owned)), "mask too big");
+        assert_eq!(error_line(&["usage".to_owned()]), "usage");
     }
 }

@@ -8,19 +8,21 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::launcher::Launcher;
 use super::orphan::OrphanError;
-use super::output::{LastLines, Stream, pump};
+use super::output::{LastLines, Stream, error_line, pump};
 use super::process::{Process, Unkillable};
 use super::restart::{Restarts, Run, Verdict};
 use super::spawn::{Launched, SpawnError};
 use super::spec::{ComponentSpec, Probe, Readiness};
 use super::status::{Check, ComponentStatus, Exit, State};
 use crate::host::causes::with_causes;
+use crate::status::problems::{Reporter, Severity};
 
 /// Pause between two questions to the probe of a component that is not ready yet.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
@@ -30,6 +32,8 @@ const PROBE_WITHIN: Duration = Duration::from_secs(5);
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// Time limit for the last output of a process that has ended: a descendant may hold the pipe open.
 const LAST_OUTPUT_WITHIN: Duration = Duration::from_secs(1);
+/// Exits in a row from which on a component counts as one that keeps exiting.
+const EXITS_REPORTED_FROM: u32 = 3;
 /// The name of a component is part of file names (followed by `.process.json.new`) and of cgroup names.
 const NAME_BYTES_MAX: usize = 64;
 
@@ -111,6 +115,7 @@ impl Supervisor {
             stop: stop_asked,
             restarts: Restarts::new(spec.restart),
             last_lines: last_lines.clone(),
+            exits: Reporter::new(&spec.name),
         };
         let mut tasks = JoinSet::new();
         tasks.spawn(task.run(first));
@@ -238,6 +243,7 @@ struct Task {
     stop: watch::Receiver<Option<Instant>>,
     restarts: Restarts,
     last_lines: LastLines,
+    exits: Reporter,
 }
 
 /// End of the supervision of one process.
@@ -265,6 +271,11 @@ impl Task {
                 Verdict::RestartIn(delay) => delay,
                 Verdict::GiveUp => return self.give_up(),
             };
+            if self.restarts.in_a_row() >= EXITS_REPORTED_FROM {
+                let message = format!("keeps exiting: {}", error_line(&self.last_lines.snapshot()));
+                let remedy = format!("check its settings, and see `k0s logs {}`", self.spec.name);
+                self.exits.report(Severity::NotReady, message, remedy);
+            }
             if self.back_off(delay).await {
                 return self.publish(|status| status.state = State::Stopped);
             }
@@ -294,6 +305,7 @@ impl Task {
             let mut ready = pin!(self.until_ready());
             let mut checks = pin!(self.check_for_ever());
             let mut stop = pin!(self.stop_asked());
+            let mut healthy = pin!(sleep(self.spec.restart.healthy_after).fuse());
             loop {
                 tokio::select! {
                     biased;
@@ -307,6 +319,7 @@ impl Task {
                             status.reason = None;
                         });
                     }
+                    () = &mut healthy, if was_ready => self.exits.resolve(),
                     never = &mut checks, if was_ready => match never {},
                 }
             }

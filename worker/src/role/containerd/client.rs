@@ -3,6 +3,7 @@
 //! The messages have only the fields that are used here; their numbers are those of `runtime/v1/api.proto` of Kubernetes' CRI and of
 //! `images.proto` and `introspection.proto` in `services` of containerd. Every call uses a new connection, because containerd restarts.
 
+mod plugins;
 mod pods;
 
 use std::collections::HashMap;

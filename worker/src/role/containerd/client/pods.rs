@@ -1,4 +1,4 @@
-//! Removes the pods of a container runtime, for `k0s reset` on a node whose runtime is the user's own.
+//! Stops the pods of a container runtime: for `k0s reset` on a node whose runtime is the user's own, and when a node's pod range changes.
 //!
 //! Only a kubelet makes pods in a runtime, so all of them are k0s's.
 
@@ -12,6 +12,7 @@ use super::Client;
 
 /// Time for a runtime to stop the containers of a pod.
 const STOPPED_WITHIN: Duration = Duration::from_secs(60);
+const STOP: &str = "/runtime.v1.RuntimeService/StopPodSandbox";
 
 #[derive(Clone, PartialEq, Message)]
 struct ListPodSandboxRequest {}
@@ -28,7 +29,7 @@ struct PodSandbox {
     id: String,
 }
 
-/// Request to stop or to remove a pod with its containers.
+/// Request about one pod with its containers.
 #[derive(Clone, PartialEq, Message)]
 struct PodSandboxRequest {
     #[prost(string, tag = "1")]
@@ -38,17 +39,57 @@ struct PodSandboxRequest {
 #[derive(Clone, PartialEq, Message)]
 struct Empty {}
 
+#[derive(Clone, PartialEq, Message)]
+struct PodSandboxStatusResponse {
+    #[prost(message, optional, tag = "1")]
+    status: Option<PodSandboxStatus>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct PodSandboxStatus {
+    #[prost(message, optional, tag = "5")]
+    network: Option<NetworkStatus>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct NetworkStatus {
+    /// Empty for a pod in the host's network.
+    #[prost(string, tag = "1")]
+    ip: String,
+}
+
 impl Client {
+    /// Stops every pod that is not in the host's network. The kubelet starts them again, with new addresses.
+    pub(crate) async fn stop_pods_with_own_address(&self) -> Result<(), Status> {
+        let client = Client { answer_within: STOPPED_WITHIN, ..self.clone() };
+        for pod in client.pods().await? {
+            let request = PodSandboxRequest { pod_sandbox_id: pod.id };
+            let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/PodSandboxStatus");
+            // The kubelet may have removed it meanwhile.
+            let Ok(PodSandboxStatusResponse { status }) = client.call(path, request.clone()).await else {
+                continue;
+            };
+            if status.and_then(|status| status.network).is_some_and(|network| !network.ip.is_empty()) {
+                let _: Empty = client.call(PathAndQuery::from_static(STOP), request).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn pods(&self) -> Result<Vec<PodSandbox>, Status> {
+        let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/ListPodSandbox");
+        let list: ListPodSandboxResponse = self.call(path, ListPodSandboxRequest {}).await?;
+        Ok(list.items)
+    }
+
     /// Stops and removes every pod.
     ///
     /// # Errors
     /// The first one. All other pods are removed all the same.
     pub async fn remove_pods(&self) -> Result<(), Status> {
         let client = Client { answer_within: STOPPED_WITHIN, ..self.clone() };
-        let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/ListPodSandbox");
-        let list: ListPodSandboxResponse = client.call(path, ListPodSandboxRequest {}).await?;
         let mut result = Ok(());
-        for pod in list.items {
+        for pod in client.pods().await? {
             let removed = client.remove_pod(pod.id).await;
             result = result.and(removed);
         }
@@ -57,9 +98,8 @@ impl Client {
 
     async fn remove_pod(&self, pod_sandbox_id: String) -> Result<(), Status> {
         let request = PodSandboxRequest { pod_sandbox_id };
-        let stop = PathAndQuery::from_static("/runtime.v1.RuntimeService/StopPodSandbox");
         let remove = PathAndQuery::from_static("/runtime.v1.RuntimeService/RemovePodSandbox");
-        let _: Empty = self.call(stop, request.clone()).await?;
+        let _: Empty = self.call(PathAndQuery::from_static(STOP), request.clone()).await?;
         let _: Empty = self.call(remove, request).await?;
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use worker::host::netlink::{ROUTE, dump, find};
+use crate::host::netlink::{ROUTE, dump, find};
 
 /// The addresses the defaults are made of.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl HostAddresses {
     /// # Errors
     /// If the kernel does not answer.
     pub fn detect() -> Result<Self, HostError> {
-        Ok(Self::of(&interfaces()?))
+        Ok(Self::of(&Vec::from_iter(interfaces_by_index()?.into_values())))
     }
 
     pub fn of(interfaces: &[Interface]) -> Self {
@@ -73,14 +73,14 @@ impl InterfaceAddress {
 }
 
 /// Interfaces of pod networks and virtual services are not what a host is known by.
-fn is_suitable(name: &str) -> bool {
+pub(crate) fn is_suitable(name: &str) -> bool {
     !["lo", "vxlan.calico", "kube-bridge", "dummyvip0"].contains(&name)
         && !name.starts_with("veth")
         && !name.starts_with("cali")
 }
 
 /// Go's "global unicast": private addresses are, link-local ones are not.
-fn is_global(address: IpAddr) -> bool {
+pub(crate) fn is_global(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => {
             !(v4.is_unspecified()
@@ -106,7 +106,7 @@ const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
 const IFA_F_SECONDARY: u8 = 1;
 
-fn interfaces() -> io::Result<Vec<Interface>> {
+pub(crate) fn interfaces_by_index() -> io::Result<BTreeMap<u32, Interface>> {
     let links = dump(ROUTE, RTM_GETLINK, &[0; IFINFOMSG_LEN])?;
     let mut interfaces: BTreeMap<u32, Interface> = links
         .iter()
@@ -120,7 +120,7 @@ fn interfaces() -> io::Result<Vec<Interface>> {
             interface.addresses.push(address);
         }
     }
-    Ok(interfaces.into_values().collect())
+    Ok(interfaces)
 }
 
 /// Index and name of an interface: `struct ifinfomsg`, then attributes.
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn loopback_interface_is_listed() {
-        let interfaces = interfaces().unwrap();
+        let interfaces = Vec::from_iter(interfaces_by_index().unwrap().into_values());
         let loopback =
             interfaces.iter().find(|interface| interface.name == "lo").expect("every Linux has lo");
         assert!(

@@ -1,0 +1,148 @@
+//! Condition of the running datastore, as `k0s status` shows it, and its problems: no leader, alarms, members that lag, a lost database.
+//!
+//! Asks nothing that would write to the datastore.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use kine_rs::backend::SqlHealth;
+use tokio::time::{sleep, timeout};
+use worker::host::paths::Paths;
+use worker::status::Datastore;
+use worker::status::problems::{Reporter, Severity};
+
+use super::members::{Group, Members, Progress};
+use crate::config::DatastoreKind;
+
+const LOOK_EVERY: Duration = Duration::from_secs(30);
+const ANSWERED_WITHIN: Duration = Duration::from_secs(4);
+/// Entries by which a member may be behind the leader. A busy cluster writes this many in a few seconds.
+const LAG_ENTRIES_MAX: u64 = 5_000;
+
+pub struct Condition {
+    kind: DatastoreKind,
+    members: Members,
+    database: SqlHealth,
+    /// False until a member has a leader for the first time: that wait has a message of its own.
+    has_started: AtomicBool,
+    own: Reporter,
+    others: Reporter,
+}
+
+impl Condition {
+    pub fn new(kind: DatastoreKind, paths: &Paths, database: SqlHealth) -> Arc<Condition> {
+        Arc::new(Condition {
+            kind,
+            members: Members::of(&paths.datastore_socket()),
+            database,
+            has_started: AtomicBool::new(false),
+            own: Reporter::new("datastore"),
+            others: Reporter::new("other controllers"),
+        })
+    }
+
+    /// Keeps the problems current, also while nobody asks for the status.
+    pub async fn follow(self: Arc<Condition>) {
+        loop {
+            sleep(LOOK_EVERY).await;
+            self.examine().await;
+        }
+    }
+
+    pub async fn examine(&self) -> Datastore {
+        let mut found = Datastore { kind: self.kind.to_string(), ..Datastore::default() };
+        if self.kind != DatastoreKind::ExternalEtcd {
+            // The fields that were found in time are shown.
+            timeout(ANSWERED_WITHIN, self.ask(&mut found)).await.ok();
+        }
+        found
+    }
+
+    async fn ask(&self, found: &mut Datastore) {
+        if let Some(outage) = self.database.report().outage {
+            let remedy = "check the database server and the network to it";
+            return self.own.report(Severity::NotReady, outage.reason, remedy);
+        }
+        // It has not started yet.
+        let Ok(status) = self.members.status().await else { return };
+        found.size_bytes = Some(status.db_size);
+        let alarms = status.errors.iter().filter_map(|error| error.split_once("alarm:"));
+        found.alarms = alarms.map(|(_, alarm)| alarm.trim().to_owned()).collect();
+        let is_raft = self.kind == DatastoreKind::Raft;
+        if is_raft {
+            let role = if status.leader == status.member_id() { "leader" } else { "follower" };
+            found.role = Some(if status.is_learner { "learner" } else { role }.to_owned());
+        }
+        if is_raft && status.leader == 0 {
+            let severity =
+                if self.has_started.load(Ordering::Relaxed) { Severity::NotReady } else { Severity::Waiting };
+            let remedy = "start the other controllers, and check that they reach each other on port 2380";
+            return self.own.report(
+                severity,
+                "has no leader, because most controllers are unreachable",
+                remedy,
+            );
+        }
+        self.has_started.store(true, Ordering::Relaxed);
+        match found.alarms.first() {
+            None => self.own.resolve(),
+            Some(alarm) => {
+                let message = format!("refuses writes because of the alarm {alarm}");
+                self.own.report(
+                    Severity::NotReady,
+                    message,
+                    "remove its cause, then run `k0s etcd alarm disarm`",
+                );
+            }
+        }
+        if is_raft
+            && let (Ok(progress), Ok(group)) = tokio::join!(self.members.progress(), self.members.known())
+        {
+            found.lag_entries = Some(progress.last.saturating_sub(status.raft_applied_index));
+            match laggards(&progress, &group).as_slice() {
+                [] => self.others.resolve(),
+                laggards => {
+                    let remedy = "see `k0s status` there, and remove a controller that is gone with `k0s etcd leave --peer-address`";
+                    self.others.report(Severity::Error, laggards.join(", "), remedy);
+                }
+            }
+        }
+    }
+}
+
+fn laggards(progress: &Progress, group: &Group) -> Vec<String> {
+    let mut laggards = Vec::new();
+    for member in &progress.members {
+        // A learner is behind until it has joined.
+        let Some(voter) = group.member(member.id).filter(|known| !known.is_learner) else { continue };
+        if !member.active {
+            laggards.push(format!("{} takes no part in writes", voter.name));
+        } else if progress.last.saturating_sub(member.matched) > LAG_ENTRIES_MAX {
+            laggards.push(format!("{} lags by more than {LAG_ENTRIES_MAX} entries", voter.name));
+        }
+    }
+    laggards
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn voters_that_are_unreachable_or_far_behind_are_named() {
+        let members = [(1, 9000, true), (2, 9000, false), (3, 10, true), (4, 0, false)];
+        let reached =
+            members.map(|(id, matched, active)| json!({"id": id, "matched": matched, "active": active}));
+        let known = members
+            .map(|(id, ..)| json!({"ID": id.to_string(), "name": format!("c{id}"), "isLearner": id == 4}));
+        let progress = from_value(json!({"leader": 1, "last": 9001, "members": reached})).unwrap();
+        let group = from_value(json!({"members": known})).unwrap();
+        assert_eq!(
+            laggards(&progress, &group),
+            ["c2 takes no part in writes", "c3 lags by more than 5000 entries"]
+        );
+    }
+}

@@ -1,0 +1,88 @@
+//! Notices that a controller has lost the address that it started with, as after a new DHCP lease.
+//!
+//! The address is in its certificates, in the service `kubernetes` and in the datastore's member list, and a start renews all three. So
+//! the controller starts again if that helps: when its configuration names no address, and the machine has another one.
+
+use std::ffi::OsString;
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::time::Duration;
+
+use worker::host::logs;
+use worker::status::problems::{Reporter, Severity};
+
+use super::Options;
+use crate::config::{self, HostAddresses, Overrides, Source, Spec, StorageType};
+
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// Looks in a row without the address after which it counts as lost. An interface that restarts has it back earlier.
+const LOOKS_MISSING_MAX: u32 = 3;
+
+/// Completes with the machine's new address when a new start is the remedy.
+pub(super) async fn changed(options: &Options) -> IpAddr {
+    let reporter = Reporter::new("address");
+    // One that the machine never had belongs to a router that translates it.
+    let own = |address: &(_, IpAddr)| options.host.addresses.contains(&address.1);
+    let used: Vec<_> = addresses(&options.config.spec).into_iter().filter(own).collect();
+    let started_without = options.config.spec.api.address.is_loopback();
+    let mut looks_missing = 0;
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let Ok(host) = HostAddresses::detect() else { continue };
+        let lost = used.iter().find(|(_, address)| !host.addresses.contains(address));
+        let has_first = started_without && options.host.address.is_loopback() && !host.address.is_loopback();
+        if lost.is_none() && !has_first {
+            looks_missing = 0;
+            reporter.resolve();
+            continue;
+        }
+        looks_missing += 1;
+        if looks_missing < LOOKS_MISSING_MAX {
+            continue;
+        }
+        if a_start_finds_addresses(options, &host) {
+            return host.address;
+        }
+        if let Some((field, address)) = lost {
+            let remedy = format!("bring it back, or set {field} to the new one and restart k0s");
+            reporter.report(
+                Severity::NotReady,
+                format!("this machine no longer has the address {address}"),
+                remedy,
+            );
+        }
+    }
+}
+
+fn addresses(spec: &Spec) -> Vec<(&'static str, IpAddr)> {
+    let peer = spec.storage.etcd.peer_address.parse().ok().filter(|_| spec.storage.is_managed_etcd());
+    let peer = peer.map(|address| ("spec.storage.etcd.peerAddress", address));
+    std::iter::once(("spec.api.address", spec.api.address)).chain(peer).collect()
+}
+
+fn a_start_finds_addresses(options: &Options, host: &HostAddresses) -> bool {
+    let Some(file) = options.config_file.as_deref().filter(|_| options.is_repeatable) else { return false };
+    let source = Source::from_flag(Some(file).filter(|file| file.as_os_str() != config::DEFAULT_FILE));
+    let default_storage =
+        if options.config.spec.storage.is_managed_etcd() { StorageType::Etcd } else { StorageType::Kine };
+    let overrides = Overrides { storage: None, default_storage, data_dir: &options.paths.data_dir };
+    let loaded = config::load(&source, &overrides, host);
+    loaded.is_ok_and(|loaded| {
+        addresses(&loaded.config.spec).iter().all(|(_, address)| host.addresses.contains(address))
+    })
+}
+
+/// Replaces this process by a new start with the same arguments. Returns only if that fails.
+pub(super) fn start_again() -> io::Error {
+    logs::flush();
+    // An upgrade may have replaced the file. Otherwise its path is better, because it becomes the name of the process.
+    let program =
+        std::env::current_exe().ok().filter(|file| file.exists()).unwrap_or_else(|| "/proc/self/exe".into());
+    let mut arguments = std::env::args_os();
+    Command::new(program)
+        .arg0(arguments.next().unwrap_or_else(|| OsString::from("k0s")))
+        .args(arguments)
+        .exec()
+}

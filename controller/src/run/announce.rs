@@ -1,0 +1,84 @@
+//! Says when this machine is ready: in the log, to the service manager, and on a terminal with the commands to try next.
+
+use std::time::{Duration, Instant};
+
+use sd_notify::NotifyState;
+use tokio::sync::oneshot;
+use worker::host::logs;
+use worker::host::paths::{PathChoices, Paths};
+use worker::status::problems;
+
+use super::systemd::notify;
+
+/// Time after which a unit of type `notify` counts as started anyway. Whatever starts several controllers one after the other would wait
+/// for ever for the first one, which needs the others.
+const NOTIFIED_AFTER_MAX: Duration = Duration::from_secs(90);
+
+/// A command of k0s, and what it is for.
+pub(super) type Next = (&'static str, &'static str);
+
+pub(super) const NODES: Next = ("kubectl get nodes", "list the nodes");
+pub(super) const TOKEN: Next = ("token create --role=worker", "make a token with which a worker joins");
+const ALWAYS: [Next; 2] =
+    [("status", "show the state of this machine"), ("logs -f", "follow the logs of all components")];
+
+pub(super) struct Announcement {
+    /// `node` or `controller`.
+    pub subject: &'static str,
+    pub started: Instant,
+    pub paths: Paths,
+    pub next: Vec<Next>,
+}
+
+impl Announcement {
+    /// `components` is sent when all processes run. Never completes.
+    pub async fn run(self, mut components: oneshot::Receiver<()>) {
+        let is_late = tokio::time::timeout(NOTIFIED_AFTER_MAX, &mut components).await.is_err();
+        notify(NotifyState::Ready).await;
+        if is_late {
+            notify(NotifyState::Status("see `k0s status`")).await;
+            components.await.ok();
+        }
+        problems::until_ready().await;
+        tracing::info!("this {} is ready after {:.1} s", self.subject, self.started.elapsed().as_secs_f64());
+        logs::show(&self.summary());
+        std::future::pending().await
+    }
+
+    fn summary(&self) -> String {
+        let lines = self
+            .next
+            .iter()
+            .chain(&ALWAYS)
+            .map(|(command, purpose)| format!("  # {purpose}\n  {}\n", self.typed(command)));
+        format!(
+            "\nk0s keeps running here until you press Ctrl-C. In another terminal:\n\n{}\n",
+            lines.collect::<String>()
+        )
+    }
+
+    /// The command with k0s called as it is now, and with the directories that are not the default ones.
+    fn typed(&self, command: &str) -> String {
+        let quoted = |word: &str| {
+            shlex::try_quote(word).map_or_else(|_| word.to_owned(), |quoted| quoted.into_owned())
+        };
+        let usual = |data_dir| {
+            Paths::resolve(
+                PathChoices { data_dir, ..PathChoices::default() },
+                rustix::process::geteuid().is_root(),
+            )
+        };
+        let Paths { data_dir, run_dir, .. } = &self.paths;
+        let mut typed =
+            format!("{} {command}", quoted(&std::env::args().next().unwrap_or_else(|| "k0s".to_owned())));
+        if !usual(None).is_ok_and(|usual| usual.data_dir == *data_dir) {
+            typed += &format!(" --data-dir {}", quoted(&data_dir.to_string_lossy()));
+        }
+        if !usual(Some(data_dir.clone())).is_ok_and(|usual| usual.run_dir == *run_dir)
+            && *run_dir != data_dir.join("run")
+        {
+            typed += &format!(" --run-dir {}", quoted(&run_dir.to_string_lossy()));
+        }
+        typed
+    }
+}

@@ -1,0 +1,116 @@
+//! Client of the Kubernetes API from a kubeconfig, and the meaning of its failures for an operator.
+//!
+//! Invariant: no proxy is used, because the server is always on this machine, and every request has a time limit and is sent once.
+
+use std::time::Duration;
+
+use kube::client::ClientBuilder;
+use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
+use kube::{Client, Config};
+use tower::timeout::TimeoutLayer;
+
+use crate::host::causes::with_causes;
+
+/// Time for the beginning of a reply.
+const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+/// Time without a byte on a connection. The server ends a watch after 290 s.
+const SILENT_MAX: Duration = Duration::from_secs(300);
+
+pub(super) const NEW_TOKEN: &str =
+    "make a token with `k0s token create --role=worker` on a controller, and restart k0s with it";
+
+pub(crate) async fn config(mut kubeconfig: Kubeconfig) -> Result<Config, KubeconfigError> {
+    // Without a proxy in the kubeconfig, kube parses `HTTPS_PROXY`, and refuses values that Go's programs take.
+    for cluster in kubeconfig.clusters.iter_mut().filter_map(|named| named.cluster.as_mut()) {
+        cluster.proxy_url = Some("http://unused".to_owned());
+    }
+    let mut config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
+    config.proxy_url = None;
+    config.default_retry = false;
+    config.read_timeout = Some(SILENT_MAX);
+    Ok(config)
+}
+
+pub(crate) fn client(config: Config) -> kube::Result<Client> {
+    Ok(ClientBuilder::try_from(config)?.with_layer(&TimeoutLayer::new(ANSWER_WITHIN)).build())
+}
+
+/// Reason why a request failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Failure {
+    Unauthorized,
+    /// The server's certificate is from another CA than this node's.
+    OtherCa,
+    /// The server's certificate is not valid at this machine's time.
+    OtherTime,
+    /// The server has answered with an error.
+    Refused(String),
+    Unreachable(String),
+}
+
+impl Failure {
+    pub fn of(error: &kube::Error) -> Failure {
+        match error {
+            kube::Error::Api(status) if status.code == 401 => Failure::Unauthorized,
+            kube::Error::Api(status) => Failure::Refused(status.message.clone()),
+            error => match tls_error(error) {
+                Some(rustls::Error::InvalidCertificate(invalid)) => Failure::of_certificate(invalid),
+                _ => Failure::Unreachable(with_causes(error)),
+            },
+        }
+    }
+
+    fn of_certificate(invalid: &rustls::CertificateError) -> Failure {
+        use rustls::CertificateError as Invalid;
+        match invalid {
+            // The CAs of all clusters have the same name, so another one shows in the signature.
+            Invalid::UnknownIssuer | Invalid::BadSignature => Failure::OtherCa,
+            Invalid::ExpiredContext { .. } | Invalid::NotValidYetContext { .. } => Failure::OtherTime,
+            invalid => Failure::Unreachable(invalid.to_string()),
+        }
+    }
+
+    /// True if waiting does not help.
+    pub fn is_final(&self) -> bool {
+        matches!(self, Failure::Unauthorized | Failure::OtherCa | Failure::OtherTime)
+    }
+
+    pub fn message(&self) -> String {
+        match self {
+            Failure::Unauthorized => "the cluster does not accept this node's credentials".to_owned(),
+            Failure::OtherCa => {
+                "the controller has another CA than the cluster that this node joined".to_owned()
+            }
+            Failure::OtherTime => {
+                "the controller's certificate is not valid at this machine's time".to_owned()
+            }
+            Failure::Refused(message) => message.clone(),
+            Failure::Unreachable(reason) => format!("the Kubernetes API is unreachable ({reason})"),
+        }
+    }
+
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Failure::Unauthorized | Failure::OtherCa => NEW_TOKEN,
+            Failure::OtherTime => "set the clocks of both machines",
+            Failure::Refused(_) => "see `k0s status` on the controllers",
+            Failure::Unreachable(_) => {
+                "check that a controller runs and that no firewall blocks its API port; if the controllers have new addresses, restart \
+                 k0s with a new token"
+            }
+        }
+    }
+}
+
+/// The TLS error among the causes. `io::Error` leaves the error that it wraps out of its chain of sources.
+fn tls_error<'a>(mut error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
+    loop {
+        if let Some(found) = error.downcast_ref() {
+            return Some(found);
+        }
+        error = match error.downcast_ref::<std::io::Error>() {
+            Some(wrapper) => wrapper.get_ref()?,
+            None => error.source()?,
+        };
+    }
+}

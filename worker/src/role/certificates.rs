@@ -1,0 +1,85 @@
+//! The kubelet's two certificates: the one for the API server, and the one that it serves with.
+//!
+//! The kubelet requests and renews both. It compares neither with the node's name, and does not start with a damaged one.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use time::OffsetDateTime;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+use super::bootstrap::certificate_dir;
+
+/// The kubelet renews a certificate when a tenth of its life is left, at the latest. With less than this part, renewing fails.
+const OVERDUE_PART: u32 = 12;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Certificate {
+    pub node: String,
+    not_before: OffsetDateTime,
+    pub not_after: OffsetDateTime,
+}
+
+/// The kubelet keeps the newest certificate under this name, with the key.
+pub(super) fn client_file(kubelet_dir: &Path) -> PathBuf {
+    certificate_dir(kubelet_dir).join("kubelet-client-current.pem")
+}
+
+pub(super) fn serving_file(kubelet_dir: &Path) -> PathBuf {
+    certificate_dir(kubelet_dir).join("kubelet-server-current.pem")
+}
+
+impl Certificate {
+    /// `None` if the file is missing or damaged.
+    pub fn read(file: &Path) -> Option<Certificate> {
+        let pem = fs::read(file).ok()?;
+        PrivateKeyDer::from_pem_slice(&pem).ok()?;
+        let der = CertificateDer::from_pem_slice(&pem).ok()?;
+        let (_, parsed) = X509Certificate::from_der(&der).ok()?;
+        let name = parsed.subject().iter_common_name().next()?.as_str().ok()?;
+        Some(Certificate {
+            node: name.trim_start_matches("system:node:").to_owned(),
+            not_before: parsed.validity().not_before.to_datetime(),
+            not_after: parsed.validity().not_after.to_datetime(),
+        })
+    }
+
+    pub fn is_overdue(&self, now: OffsetDateTime) -> bool {
+        self.not_after - now < (self.not_after - self.not_before) / OVERDUE_PART
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use rcgen::{CertificateParams, DnType, KeyPair};
+    use time::macros::datetime;
+
+    use super::*;
+
+    /// Writes a certificate for the year 2030, as the kubelet does.
+    pub fn write(file: &Path, node: &str) {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
+        (params.not_before, params.not_after) =
+            (datetime!(2030-01-01 0:00 UTC), datetime!(2031-01-01 0:00 UTC));
+        let key = KeyPair::generate().unwrap();
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, params.self_signed(&key).unwrap().pem() + &key.serialize_pem()).unwrap();
+    }
+
+    #[test]
+    fn a_certificate_is_overdue_after_the_kubelet_should_have_renewed_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = client_file(dir.path());
+        write(&file, "box");
+        let certificate = Certificate::read(&file).unwrap();
+        assert_eq!(certificate.node, "box");
+        assert!(!certificate.is_overdue(datetime!(2030-11-25 0:00 UTC)));
+        assert!(certificate.is_overdue(datetime!(2030-12-10 0:00 UTC)));
+        let whole = fs::read(&file).unwrap();
+        fs::write(&file, &whole[..whole.len() - 60]).unwrap();
+        assert_eq!(Certificate::read(&file), None, "its key is cut off");
+    }
+}

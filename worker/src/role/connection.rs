@@ -1,0 +1,217 @@
+//! Connects a node with its cluster: chooses its credentials, opens the port that leads to the controllers, and gets the worker profile.
+//!
+//! `identity` says when stored credentials are replaced, and `bootstrap` keeps them.
+
+use std::time::Duration;
+
+use kube::Client;
+
+use super::api_client::Failure;
+use super::bootstrap::{AccessError, ApiAccess, Join};
+use super::controller_ports::ControllerPorts;
+use super::identity::Stale;
+use super::profile::{Profile, ProfileError, Source};
+use super::{Options, WorkerError};
+
+/// Time for the cluster to reject stored credentials. Without an answer the node goes on with them.
+const REJECTED_WITHIN: Duration = Duration::from_secs(5);
+
+/// The API as this node reaches it.
+pub(super) struct Connection {
+    pub access: ApiAccess,
+    /// URL for the kubelet and for k0s itself.
+    pub server: String,
+    /// Set while a worker that joins again still has its old certificate.
+    stale: Option<Stale>,
+}
+
+impl Connection {
+    pub async fn open(
+        options: &Options,
+        source: &Source,
+        controllers: &mut ControllerPorts,
+    ) -> Result<Connection, WorkerError> {
+        let (paths, kubelet_dir) = (&options.paths, &options.kubelet.root_dir);
+        let access = ApiAccess::find(paths, kubelet_dir, &options.join)?;
+        let stale = Stale::of(kubelet_dir, &options.kubelet.node_name());
+        let Join::Cluster(token) = &options.join else {
+            if let Some(stale) = stale {
+                if paths.kubelet_kubeconfig().exists() {
+                    stale.log_new_certificate();
+                }
+                access.forget_certificates(paths)?;
+            }
+            // A controller's own API server is the nearest.
+            return Ok(Connection { server: access.server().to_owned(), access, stale: None });
+        };
+        if !access.has_joined() {
+            return Connection::through_port(access, None, &[], controllers).await;
+        }
+
+        let offered = ApiAccess::to_join(paths, kubelet_dir, token.as_ref()).ok();
+        let is_same_cluster = offered.as_ref().is_some_and(|offered| offered.shares_a_ca_with(&access));
+        // The controller that this node joined through may be gone, and a new token names one that is not.
+        let named = offered.as_ref().filter(|_| is_same_cluster).map(ApiAccess::server_address);
+        let known = source.cached().unwrap_or_default().api_server_addresses;
+        let stale = match stale {
+            Some(stale) => stale,
+            None => {
+                let stored = Connection::through_port(access, named, &known, controllers).await?;
+                if offered.is_none() || !stored.is_rejected().await {
+                    if offered.is_some() && !is_same_cluster {
+                        tracing::warn!(
+                            "the join token is for another cluster than this node's, and is ignored: to move the node there, run `k0s reset` \
+                             first"
+                        );
+                    }
+                    return Ok(stored);
+                }
+                Stale::Rejected
+            }
+        };
+        let Some(offered) = offered else { return Err(refusal(&stale).into()) };
+        let known = if is_same_cluster { known.as_slice() } else { &[] };
+        let connection = Connection::through_port(offered, None, known, controllers).await?;
+        Ok(Connection { stale: Some(stale), ..connection })
+    }
+
+    async fn through_port(
+        access: ApiAccess,
+        named: Option<String>,
+        known: &[String],
+        controllers: &mut ControllerPorts,
+    ) -> Result<Connection, WorkerError> {
+        let given = std::iter::once(access.server_address()).chain(named).collect();
+        *controllers = ControllerPorts::of_worker(given, known);
+        let port = controllers.open_for_kubelet().await?;
+        Ok(Connection { access, server: format!("https://127.0.0.1:{port}"), stale: None })
+    }
+
+    async fn is_rejected(&self) -> bool {
+        let Ok(client) = self.client().await else { return false };
+        let answer = tokio::time::timeout(REJECTED_WITHIN, client.list_core_api_versions()).await;
+        matches!(answer, Ok(Err(error)) if matches!(Failure::of(&error), Failure::Unauthorized | Failure::OtherCa))
+    }
+
+    pub async fn client(&self) -> Result<Client, AccessError> {
+        self.access.client(&self.server).await
+    }
+
+    /// Gets the worker profile. That proves the token of a worker that joins again, which then gives up its old certificates.
+    pub async fn profile(&mut self, source: &Source) -> Result<Profile, WorkerError> {
+        let client = self.client().await?;
+        let Some(stale) = self.stale.take() else { return Ok(source.load(&client).await?) };
+        let profile = match source.load_or(&client, None).await {
+            Err(ProfileError::Unauthorized { .. }) => return Err(refusal(&stale).into()),
+            loaded => loaded?,
+        };
+        stale.log_new_certificate();
+        self.access.forget_certificates(&source.paths)?;
+        Ok(profile)
+    }
+}
+
+fn refusal(stale: &Stale) -> AccessError {
+    AccessError::Stale { reason: stale.to_string(), remedy: stale.remedy() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::net::Ipv4Addr;
+
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::super::certificates;
+    use super::super::iptables::ModeChoice;
+    use super::super::kubelet::KubeletOptions;
+    use super::*;
+    use crate::host::join_token::{BootstrapToken, JoinToken, Role};
+    use crate::host::paths::{PathChoices, Paths};
+
+    /// A worker that has joined through a controller that is gone, and the controller that is left.
+    struct Joined {
+        options: Options,
+        source: Source,
+        other: TcpListener,
+        _dir: tempfile::TempDir,
+    }
+
+    impl Joined {
+        async fn new() -> Joined {
+            let dir = tempfile::tempdir().unwrap();
+            let choices = PathChoices { data_dir: Some(dir.path().to_owned()), ..Default::default() };
+            let paths = Paths::resolve(choices, false).unwrap();
+            let kubeconfig = "clusters: [{name: c, cluster: {server: 'https://127.0.0.1:1', certificate-authority-data: Q0E=}}]";
+            fs::write(paths.kubelet_kubeconfig(), kubeconfig).unwrap();
+            let kubelet = KubeletOptions { root_dir: paths.kubelet_dir(), ..Default::default() };
+            certificates::tests::write(&certificates::client_file(&kubelet.root_dir), &kubelet.node_name());
+            let source = Source { profile: "default".into(), release: "1.37".into(), paths: paths.clone() };
+            let options = Options {
+                join: Join::Cluster(None),
+                kubelet,
+                profile: source.profile.clone(),
+                release: source.release.clone(),
+                own_runtime: None,
+                pause_image: String::new(),
+                iptables_mode: ModeChoice::Auto,
+                containerd_log_level: String::new(),
+                environment: Vec::new(),
+                paths,
+            };
+            Joined {
+                options,
+                source,
+                other: TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap(),
+                _dir: dir,
+            }
+        }
+
+        fn give_token(&mut self) {
+            self.options.join = Join::Cluster(Some(JoinToken {
+                role: Role::Worker,
+                server: format!("https://{}", self.other.local_addr().unwrap()),
+                ca_certificate: "CA".to_owned(),
+                bootstrap: BootstrapToken::parse("abcdef.0123456789abcdef").unwrap(),
+            }));
+        }
+
+        async fn reaches_the_other_controller(&self) -> Connection {
+            let mut ports = ControllerPorts::default();
+            let connection = Connection::open(&self.options, &self.source, &mut ports).await.unwrap();
+            let _client = TcpStream::connect(connection.server.trim_start_matches("https://")).await.unwrap();
+            self.other.accept().await.unwrap();
+            connection
+        }
+    }
+
+    #[tokio::test]
+    async fn a_restarted_worker_reaches_another_controller_than_the_one_it_joined_through() {
+        let joined = Joined::new().await;
+        let known = joined.other.local_addr().unwrap();
+        let profile =
+            format!("name: worker-config-default-1.37\nprofile: {{apiServerAddresses: ['{known}']}}\n");
+        fs::write(joined.options.paths.profile_cache(), profile).unwrap();
+        joined.reaches_the_other_controller().await;
+    }
+
+    #[tokio::test]
+    async fn a_new_token_leads_a_worker_to_controllers_with_new_addresses() {
+        let mut joined = Joined::new().await;
+        joined.give_token();
+        assert!(joined.reaches_the_other_controller().await.access.has_joined());
+    }
+
+    #[tokio::test]
+    async fn a_renamed_worker_needs_a_token_and_keeps_its_certificate_until_that_is_accepted() {
+        let mut joined = Joined::new().await;
+        joined.options.kubelet.extra_args.insert("hostname-override".into(), "renamed".into());
+        let refused =
+            Connection::open(&joined.options, &joined.source, &mut ControllerPorts::default()).await;
+        let error = refused.err().unwrap().to_string();
+        assert!(error.contains("host name has changed") && error.contains("to become renamed"), "{error}");
+        joined.give_token();
+        assert!(!joined.reaches_the_other_controller().await.access.has_joined());
+        assert!(certificates::client_file(&joined.options.kubelet.root_dir).exists());
+    }
+}

@@ -1,0 +1,193 @@
+//! Facts of the machine that the kubelet is started with, and their changes while it runs: addresses, name servers, the host name, and
+//! the time that its certificates have left.
+//!
+//! `role` restarts the kubelet when [`Machine::look`] says so. Pods keep running meanwhile.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use time::OffsetDateTime;
+use tokio::time::Instant;
+
+use super::certificates::{self, Certificate};
+use super::network::{self, MissingFamily};
+use super::profile::Profile;
+use super::readiness::START_USUALLY_WITHIN;
+use super::{Options, WorkerError, resolv_conf};
+use crate::host::addresses::HostAddresses;
+use crate::host::causes::with_causes;
+use crate::host::files::FileError;
+use crate::status::problems::{Reporter, Severity};
+
+pub(super) struct Machine<'a> {
+    options: &'a Options,
+    profile: &'a Profile,
+    /// Name of the node since the start.
+    pub name: String,
+    /// The node's addresses, if the kubelet does not find them by itself.
+    pub addresses: Vec<IpAddr>,
+    /// `None` if the worker profile names the file.
+    pub resolv_conf: Option<PathBuf>,
+    has_overdue_certificate: bool,
+    started: Instant,
+    reporters: Reporters,
+}
+
+struct Reporters {
+    name: Reporter,
+    name_servers: Reporter,
+    route: Reporter,
+    certificates: Reporter,
+}
+
+impl<'a> Machine<'a> {
+    pub fn detect(
+        options: &'a Options,
+        profile: &'a Profile,
+        name: &str,
+    ) -> Result<Machine<'a>, WorkerError> {
+        let reporters = Reporters {
+            name: Reporter::new("host name"),
+            name_servers: Reporter::new("name servers"),
+            route: Reporter::new("routes"),
+            certificates: Reporter::new("kubelet's certificates"),
+        };
+        let mut machine = Machine {
+            options,
+            profile,
+            name: name.to_owned(),
+            addresses: Vec::new(),
+            resolv_conf: None,
+            has_overdue_certificate: false,
+            started: Instant::now(),
+            reporters,
+        };
+        machine.addresses = machine.wanted_addresses()?;
+        machine.resolv_conf = machine.choose_resolv_conf()?;
+        // The kubelet renews such a one as soon as it starts.
+        machine.has_overdue_certificate = machine.overdue_certificate().is_some();
+        machine.route_services();
+        Ok(machine)
+    }
+
+    /// Compares the facts with the last ones, and mends or reports what has changed. Returns the reason if the kubelet must restart.
+    pub fn look(&mut self) -> Option<&'static str> {
+        self.route_services();
+        self.compare_name();
+        let changes = [
+            (self.follow_addresses(), "this machine's addresses have changed"),
+            (self.follow_name_servers(), "this machine's name servers have changed"),
+            (self.follow_certificates(), "one of its certificates should have been renewed by now"),
+        ];
+        changes.into_iter().find(|(has_changed, _)| *has_changed).map(|(_, reason)| reason)
+    }
+
+    fn wanted_addresses(&self) -> Result<Vec<IpAddr>, MissingFamily> {
+        let kubelet = &self.options.kubelet;
+        match kubelet.names_addresses() || kubelet.has_cloud_provider && !self.profile.dual_stack_enabled {
+            true => Ok(Vec::new()),
+            false => network::node_addresses(self.profile),
+        }
+    }
+
+    /// Addresses stay as long as the machine has them, so that a route that comes and goes restarts nothing.
+    fn follow_addresses(&mut self) -> bool {
+        let is_gone = |address| HostAddresses::detect().is_ok_and(|host| !host.addresses.contains(address));
+        let may_change = self.addresses.is_empty() || self.addresses.iter().any(is_gone);
+        let wanted = may_change.then(|| self.wanted_addresses().ok()).flatten();
+        wanted.is_some_and(|wanted| std::mem::replace(&mut self.addresses, wanted.clone()) != wanted)
+    }
+
+    fn route_services(&self) {
+        match network::route_services(self.profile) {
+            Ok(()) => self.reporters.route.resolve(),
+            Err(error) => {
+                let message = format!(
+                    "this machine has no default route, and a route to the services cannot be added: {error}"
+                );
+                self.reporters.route.report(
+                    Severity::Error,
+                    message,
+                    "add one: `ip route add default dev INTERFACE`",
+                );
+            }
+        }
+    }
+
+    fn choose_resolv_conf(&self) -> Result<Option<PathBuf>, FileError> {
+        if self.options.kubelet.names_resolv_conf(&self.profile.kubelet_configuration) {
+            return Ok(None);
+        }
+        let pods = resolv_conf::Pods {
+            families: &network::families(self.profile),
+            cluster_dns: self.profile.cluster_dns(),
+        };
+        let chosen =
+            resolv_conf::for_pods(&resolv_conf::OF_HOST, &pods, &self.options.paths.kubelet_run_dir())?;
+        match chosen.has_servers {
+            true => self.reporters.name_servers.resolve(),
+            false => self.reporters.name_servers.report(
+                Severity::Warning,
+                "/etc/resolv.conf contains no name server that pods can reach: they resolve only the names of the cluster",
+                "if they need others, add one, and then delete the pods of CoreDNS",
+            ),
+        }
+        Ok(Some(chosen.file))
+    }
+
+    fn follow_name_servers(&mut self) -> bool {
+        match self.choose_resolv_conf() {
+            Ok(file) => std::mem::replace(&mut self.resolv_conf, file.clone()) != file,
+            Err(error) => {
+                self.reporters.name_servers.report(Severity::Error, with_causes(&error), "");
+                false
+            }
+        }
+    }
+
+    fn compare_name(&self) {
+        let (old, new) = (&self.name, self.options.kubelet.node_name());
+        match *old == new {
+            true => self.reporters.name.resolve(),
+            false => self.reporters.name.report(
+                Severity::Warning,
+                format!("has changed from {old} to {new}, so the next start of k0s makes this machine another node"),
+                format!("to stay {old}, set it back or start with --kubelet-extra-args=--hostname-override={old}"),
+            ),
+        }
+    }
+
+    fn overdue_certificate(&self) -> Option<Certificate> {
+        let dir = &self.options.kubelet.root_dir;
+        let files = [certificates::client_file(dir), certificates::serving_file(dir)];
+        files
+            .iter()
+            .filter_map(|file| Certificate::read(file))
+            .find(|found| found.is_overdue(OffsetDateTime::now_utc()))
+    }
+
+    /// The kubelet plans a renewal with a timer, which does not notice a clock that is set or a machine that sleeps. It restarts once.
+    fn follow_certificates(&mut self) -> bool {
+        let overdue = self.overdue_certificate();
+        let was_overdue = std::mem::replace(&mut self.has_overdue_certificate, overdue.is_some());
+        let requests_serving =
+            self.profile.kubelet_configuration.get("serverTLSBootstrap").is_some_and(|value| value == true);
+        let lacks_serving =
+            requests_serving && !certificates::serving_file(&self.options.kubelet.root_dir).exists();
+        let reporter = &self.reporters.certificates;
+        let remedy = "check the clocks, and look for a pending request with `k0s kubectl get csr`";
+        match overdue {
+            _ if self.started.elapsed() < START_USUALLY_WITHIN => {}
+            Some(overdue) if was_overdue => {
+                let message = format!("one is valid until {} and was not renewed", overdue.not_after.date());
+                reporter.report(Severity::Warning, message, remedy);
+            }
+            None if lacks_serving => {
+                let message = "the cluster has issued no serving certificate, so `kubectl logs` and `exec` fail on this node";
+                reporter.report(Severity::Error, message, remedy);
+            }
+            _ => reporter.resolve(),
+        }
+        self.has_overdue_certificate && !was_overdue
+    }
+}

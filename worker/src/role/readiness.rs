@@ -1,0 +1,220 @@
+//! Finds out whether this machine is a node that pods can use, and reports why not.
+//!
+//! Invariant: the node has no problem that prevents readiness only while its Node object is Ready and has an address, the pods of its
+//! network are ready, and the cluster's DNS answers it. `diagnosis` decides; this reads the cluster, with the rights of any node.
+
+mod diagnosis;
+mod dns;
+
+use std::convert::Infallible;
+use std::path::Path;
+use std::time::Duration;
+
+use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::fmt::rfc2822::DateTimeParser;
+use kube::Client;
+use kube::client::Body;
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::api_client::Failure;
+use super::connection::Connection;
+use super::containerd::client;
+use super::profile::Profile;
+use super::{kubelet, pod_range};
+use crate::host::causes::with_causes;
+use crate::status::problems::{Reporter, Severity};
+use crate::supervise::StatusBoard;
+use diagnosis::{Reason, Seen, items};
+
+/// Time in which a healthy node gets ready, also on a slow machine. From then on, waiting is an error.
+pub(super) const START_USUALLY_WITHIN: Duration = Duration::from_secs(120);
+const LOOK_AT_START_EVERY: Duration = Duration::from_secs(2);
+const LOOK_NOT_READY_EVERY: Duration = Duration::from_secs(10);
+/// Long, because a cluster may have thousands of nodes. `k0s status` causes a look of its own.
+const LOOK_READY_EVERY: Duration = Duration::from_secs(60);
+/// Time for which `k0s status` waits for that look.
+const REFRESH_WITHIN: Duration = Duration::from_secs(5);
+/// Tokens of service accounts allow this difference between two clocks.
+const CLOCKS_DIFFER_MAX_SECONDS: i64 = 60;
+/// Time for containerd to read the changed file of the pod network.
+const NETWORK_RELOADED_AFTER: Duration = Duration::from_secs(1);
+const DNS_PORT: u16 = 53;
+
+/// Lets the status server have the node examined now.
+#[derive(Debug, Clone, Default)]
+pub struct Refresh {
+    /// Number of the last request.
+    asked: watch::Sender<u64>,
+    /// Number of the last request before a look that has ended.
+    answered: watch::Sender<u64>,
+}
+
+impl Refresh {
+    /// Returns when the node's problems are current, and at once while the kubelet has not started.
+    pub async fn now(&self) {
+        if self.asked.receiver_count() > 0 {
+            self.asked.send_modify(|asked| *asked += 1);
+            let (number, mut answered) = (*self.asked.borrow(), self.answered.subscribe());
+            timeout(REFRESH_WITHIN, answered.wait_for(|answered| *answered >= number)).await.ok();
+        }
+    }
+}
+
+/// The node that is examined.
+pub(super) struct Node<'a> {
+    pub name: &'a str,
+    pub connection: &'a Connection,
+    pub profile: &'a Profile,
+    pub components: StatusBoard,
+    pub runtime: client::Client,
+}
+
+struct Examiner<'a> {
+    node: Node<'a>,
+    clock: Reporter,
+    resources: Reporter,
+    /// Kept until the node is ready: the kubelet's last lines soon are others, and each attempt has another id in its error.
+    sandbox_error: Option<String>,
+}
+
+pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refresh) -> Infallible {
+    let (clock, resources) = (Reporter::new("clock"), Reporter::new("resources"));
+    let mut examiner = Examiner { node, clock, resources, sandbox_error: None };
+    let mut asked = refresh.asked.subscribe();
+    let mut start_ends = Instant::now() + START_USUALLY_WITHIN;
+    loop {
+        let number = *asked.borrow_and_update();
+        let pause = match examiner.look().await {
+            Ok(()) => {
+                reporter.resolve();
+                (start_ends, examiner.sandbox_error) = (Instant::now(), None);
+                LOOK_READY_EVERY
+            }
+            Err(reason) if reason.is_usual_at_start && Instant::now() < start_ends => {
+                reporter.report(Severity::Waiting, format!("starting: {}", reason.message), "");
+                LOOK_AT_START_EVERY
+            }
+            Err(reason) => {
+                reporter.report(Severity::NotReady, format!("not ready: {}", reason.message), reason.remedy);
+                LOOK_NOT_READY_EVERY
+            }
+        };
+        refresh.answered.send_replace(number);
+        timeout(pause, asked.changed()).await.ok();
+    }
+}
+
+impl Examiner<'_> {
+    async fn look(&mut self) -> Result<(), Reason> {
+        let Node { name, connection, profile, .. } = self.node;
+        let client = connection.client().await.map_err(|error| Failure::Unreachable(with_causes(&error)))?;
+        // Version 0 is answered from the API server's cache.
+        let node = self.get(&client, &format!("/api/v1/nodes/{name}?resourceVersion=0")).await?;
+        let on_node = format!(
+            "/api/v1/namespaces/kube-system/pods?resourceVersion=0&fieldSelector=spec.nodeName%3D{name}"
+        );
+        let pods = self.get(&client, &on_node).await?.unwrap_or_default();
+        if let Some(node) = &node {
+            self.report_shortage(node);
+            self.follow_pod_range(node).await;
+        }
+        if self.sandbox_error.is_none() {
+            let kubelet =
+                self.node.components.snapshot().into_iter().find(|found| found.name == kubelet::NAME);
+            self.sandbox_error =
+                kubelet.and_then(|kubelet| diagnosis::sandbox_error(&kubelet.last_log_lines));
+        }
+        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let seen = Seen {
+            name,
+            node: node.as_ref(),
+            pods: pods["items"].as_array().map_or(&[], Vec::as_slice),
+            boot_id: boot_id.trim(),
+            sandbox_error: self.sandbox_error.as_deref(),
+        };
+        if let Some(reason) = seen.reason() {
+            return Err(reason);
+        }
+        let Some(dns) = profile.cluster_dns() else { return Ok(()) };
+        if dns::answers((dns, DNS_PORT).into(), profile.cluster_domain()).await {
+            return Ok(());
+        }
+        if self.get(&client, "/api/v1/namespaces/kube-system/services/kube-dns").await?.is_none() {
+            // CoreDNS is turned off.
+            return Ok(());
+        }
+        let endpoints = self.get(&client, "/api/v1/namespaces/kube-system/endpoints/kube-dns").await;
+        Err(seen.reason_of_dns(&endpoints.ok().flatten().unwrap_or_default()))
+    }
+
+    /// Reads an object; `None` if it does not exist. Every reply also shows the controller's time.
+    async fn get(&self, client: &Client, path: &str) -> Result<Option<Value>, Failure> {
+        let request = hyper::Request::get(path).body(Body::empty()).expect("the node's name was checked");
+        let (head, body) = client.send(request).await.map_err(|error| Failure::of(&error))?.into_parts();
+        let date = head.headers.get(hyper::header::DATE);
+        if let Some(Ok(theirs)) = date.map(|date| DateTimeParser::new().parse_timestamp(date.as_bytes())) {
+            self.compare_clocks(theirs);
+        }
+        let body = body.collect_bytes().await.map_err(|error| Failure::of(&error))?;
+        let object: Value = serde_json::from_slice(&body).unwrap_or_default();
+        match head.status.as_u16() {
+            200 => Ok(Some(object)),
+            404 => Ok(None),
+            401 => Err(Failure::Unauthorized),
+            _ => Err(Failure::Refused(object["message"].as_str().unwrap_or(head.status.as_str()).to_owned())),
+        }
+    }
+
+    fn compare_clocks(&self, controller: Timestamp) {
+        match Timestamp::now().as_second() - controller.as_second() {
+            ahead if ahead.abs() <= CLOCKS_DIFFER_MAX_SECONDS => self.clock.resolve(),
+            ahead => {
+                let direction = if ahead > 0 { "ahead of" } else { "behind" };
+                let message =
+                    format!("this machine's clock is more than a minute {direction} the controller's");
+                self.clock.report(
+                    Severity::Warning,
+                    message,
+                    "synchronise the clocks, or new certificates may be refused",
+                );
+            }
+        }
+    }
+
+    fn report_shortage(&self, node: &Value) {
+        match diagnosis::shortage(node) {
+            None => self.resources.resolve(),
+            Some(resource) => {
+                let message =
+                    format!("the node is short of {resource}, so pods are evicted and new ones kept away");
+                self.resources.report(Severity::Error, message, "free some, or move pods to other nodes");
+            }
+        }
+    }
+
+    async fn follow_pod_range(&self, node: &Value) {
+        let ranges: Vec<&str> = items(&node["spec"]["podCIDRs"]).filter_map(Value::as_str).collect();
+        match pod_range::replace_stale(Path::new(pod_range::KUBE_ROUTER_FILE), &ranges) {
+            Ok(stale) if stale.is_empty() => {}
+            Ok(stale) => {
+                tracing::warn!(
+                    "this node's pod range has changed from {} to {}: its pods are started again with new addresses",
+                    stale.join(", "),
+                    ranges.join(", ")
+                );
+                sleep(NETWORK_RELOADED_AFTER).await;
+                if let Err(error) = self.node.runtime.stop_pods_with_own_address().await {
+                    tracing::error!(
+                        "cannot stop the pods with old addresses, so delete them: {}",
+                        error.message()
+                    );
+                }
+            }
+            Err(error) => {
+                tracing::error!("cannot give the pod network this node's new range: {}", with_causes(&error))
+            }
+        }
+    }
+}

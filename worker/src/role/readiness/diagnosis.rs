@@ -1,0 +1,264 @@
+//! Names the reason why a node is not ready, and the remedy, from its Node object and its system pods.
+//!
+//! Pure. The first reason is the one that causes the others: a pod network whose image is missing, not the node that has no network.
+
+use serde_json::Value;
+
+use crate::role::api_client::Failure;
+
+/// Values of the label `k8s-app` of the pods that a node's network needs.
+const NETWORK_PODS: [&str; 3] = ["kube-proxy", "kube-router", "calico-node"];
+const DNS_POD: &str = "kube-dns";
+const IMAGES: &str =
+    "let this machine reach the registry (HTTPS_PROXY), or put an image bundle into <data-dir>/images";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Reason {
+    pub message: String,
+    pub remedy: String,
+    /// True if a healthy start passes through this state.
+    pub is_usual_at_start: bool,
+}
+
+/// Everything that is known about a node.
+pub(super) struct Seen<'a> {
+    pub name: &'a str,
+    /// `None` if it does not exist.
+    pub node: Option<&'a Value>,
+    /// Those of `kube-system` on this node.
+    pub pods: &'a [Value],
+    pub boot_id: &'a str,
+    /// The kubelet's error from its last attempt to create the sandbox of a pod.
+    pub sandbox_error: Option<&'a str>,
+}
+
+fn waiting(message: impl Into<String>, remedy: impl Into<String>) -> Reason {
+    Reason { message: message.into(), remedy: remedy.into(), is_usual_at_start: true }
+}
+
+fn failed(message: impl Into<String>, remedy: impl Into<String>) -> Reason {
+    Reason { is_usual_at_start: false, ..waiting(message, remedy) }
+}
+
+impl From<Failure> for Reason {
+    fn from(failure: Failure) -> Reason {
+        Reason { is_usual_at_start: !failure.is_final(), ..waiting(failure.message(), failure.remedy()) }
+    }
+}
+
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
+    items(&object["status"]["conditions"]).find(|found| found["type"] == kind).unwrap_or(&Value::Null)
+}
+
+impl Seen<'_> {
+    /// The first reason apart from DNS.
+    pub fn reason(&self) -> Option<Reason> {
+        let Some(node) = self.node else {
+            return Some(waiting(
+                format!("the cluster has no node {}", self.name),
+                "if it was deleted, restart k0s to register it again; otherwise `k0s logs kubelet` says why the kubelet cannot",
+            ));
+        };
+        let ready = condition(node, "Ready");
+        // After a reboot, the object keeps its last state for a while.
+        if node["status"]["nodeInfo"]["bootID"] != self.boot_id || ready["status"] == "Unknown" {
+            return Some(waiting(
+                "this machine's kubelet does not report the node's state",
+                "see `k0s logs kubelet`, and check that no other machine has the same host name",
+            ));
+        }
+        self.missing_address(node).or_else(|| self.failing_pod(&NETWORK_PODS)).or_else(|| not_ready(ready))
+    }
+
+    fn missing_address(&self, node: &Value) -> Option<Reason> {
+        if items(&node["spec"]["taints"])
+            .any(|taint| taint["key"] == "node.cloudprovider.kubernetes.io/uninitialized")
+        {
+            return Some(waiting(
+                "no cloud provider has initialized the node",
+                "install the provider's controller, or start without --enable-cloud-provider",
+            ));
+        }
+        let has_address =
+            items(&node["status"]["addresses"]).any(|address| text(&address["type"]).ends_with("IP"));
+        (!has_address).then(|| {
+            waiting(
+                "the node has no IP address",
+                "give this machine an address and a default route, or check --kubelet-extra-args=--node-ip",
+            )
+        })
+    }
+
+    /// The reason of the first pod of these programs that is not ready; one that has failed comes before one that starts.
+    fn failing_pod(&self, programs: &[&str]) -> Option<Reason> {
+        let is_failing = |pod: &&Value| {
+            programs.contains(&text(&pod["metadata"]["labels"]["k8s-app"]))
+                && pod["metadata"]["deletionTimestamp"].is_null()
+                && pod["status"]["phase"] != "Failed"
+                && condition(pod, "Ready")["status"] != "True"
+        };
+        self.pods
+            .iter()
+            .filter(is_failing)
+            .map(|pod| self.reason_of_pod(pod))
+            .min_by_key(|reason| reason.is_usual_at_start)
+    }
+
+    fn reason_of_pod(&self, pod: &Value) -> Reason {
+        let name = text(&pod["metadata"]["name"]);
+        let status = &pod["status"];
+        for container in items(&status["initContainerStatuses"]).chain(items(&status["containerStatuses"])) {
+            let state = &container["state"]["waiting"];
+            match text(&state["reason"]) {
+                "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" => {
+                    return failed(
+                        format!("the pod {name} cannot get its image {}", text(&container["image"])),
+                        IMAGES,
+                    );
+                }
+                "CrashLoopBackOff" => {
+                    let remedy = format!(
+                        "see `k0s kubectl -n kube-system logs {name} -c {}`",
+                        text(&container["name"])
+                    );
+                    let last = text(&container["lastState"]["terminated"]["message"]);
+                    let last = last.lines().next_back().map(|line| format!(" ({line})")).unwrap_or_default();
+                    return failed(format!("the pod {name} keeps exiting{last}"), remedy);
+                }
+                "CreateContainerError" | "RunContainerError" => {
+                    let message = format!("the pod {name} cannot start: {}", text(&state["message"]));
+                    return failed(message, "see `k0s sysinfo` and `k0s logs containerd`");
+                }
+                _ => {}
+            }
+        }
+        match self.sandbox_error.filter(|_| condition(pod, "PodReadyToStartContainers")["status"] != "True") {
+            Some(error) if error.contains("failed to pull") => {
+                failed(format!("no pod can start: {error}"), IMAGES)
+            }
+            Some(error) => waiting(format!("the pod {name} cannot start: {error}"), "see `k0s sysinfo`"),
+            None => waiting(
+                format!("the pod {name} is not ready"),
+                format!("see `k0s kubectl -n kube-system describe pod {name}`"),
+            ),
+        }
+    }
+
+    /// The reason why the cluster's DNS does not answer this node. `endpoints` are those of its service.
+    pub fn reason_of_dns(&self, endpoints: &Value) -> Reason {
+        if items(&endpoints["subsets"]).any(|subset| items(&subset["addresses"]).next().is_some()) {
+            return waiting(
+                "CoreDNS runs, but does not answer this node",
+                "check that kube-proxy runs, and that no firewall or network policy blocks traffic between nodes and pods",
+            );
+        }
+        self.failing_pod(&[DNS_POD]).unwrap_or_else(|| {
+            waiting(
+                "no pod of CoreDNS is ready",
+                "see `k0s kubectl -n kube-system describe pods -l k8s-app=kube-dns`",
+            )
+        })
+    }
+}
+
+fn not_ready(ready: &Value) -> Option<Reason> {
+    match text(&ready["message"]) {
+        _ if ready["status"] == "True" => None,
+        message if message.contains("NetworkPluginNotReady") => Some(waiting(
+            "the node has no pod network",
+            "with spec.network.provider: custom, install one; otherwise see `k0s status` on the controllers",
+        )),
+        message => Some(waiting(format!("the kubelet is not ready: {message}"), "see `k0s logs kubelet`")),
+    }
+}
+
+/// The resource that the node is short of, if the kubelet evicts pods because of one.
+pub(super) fn shortage(node: &Value) -> Option<&'static str> {
+    let conditions =
+        [("DiskPressure", "disk space"), ("MemoryPressure", "memory"), ("PIDPressure", "process ids")];
+    conditions
+        .into_iter()
+        .find(|(kind, _)| condition(node, kind)["status"] == "True")
+        .map(|(_, resource)| resource)
+}
+
+/// The error in the kubelet's last line about a sandbox that it could not create. A pod's status does not have it.
+pub(super) fn sandbox_error(kubelet_lines: &[String]) -> Option<String> {
+    let line = kubelet_lines.iter().rfind(|line| line.contains("\"Failed to create sandbox for pod\""))?;
+    let error = line.split_once(" err=\"")?.1.rsplit_once("\" pod=")?.0;
+    Some(error.rsplit_once("desc = ").map_or(error, |(_, description)| description).replace("\\\"", "\""))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(ready: &str, message: &str) -> Value {
+        json!({"status": {
+            "nodeInfo": {"bootID": "now"},
+            "addresses": [{"type": "Hostname"}, {"type": "InternalIP"}],
+            "conditions": [{"type": "Ready", "status": ready, "message": message}],
+        }})
+    }
+
+    fn pod(program: &str, waiting: &str) -> Value {
+        json!({"metadata": {"name": format!("{program}-x"), "labels": {"k8s-app": program}}, "status": {
+            "containerStatuses": [{"name": "c", "image": "i:1", "state": {"waiting": {"reason": waiting}}}],
+        }})
+    }
+
+    fn seen<'a>(node: &'a Value, pods: &'a [Value]) -> Seen<'a> {
+        Seen { name: "box", node: Some(node), pods, boot_id: "now", sandbox_error: None }
+    }
+
+    #[test]
+    fn a_node_is_ready_with_an_address_a_fresh_state_and_its_network_pods() {
+        let message = |seen: Seen<'_>| seen.reason().map(|reason| reason.message).unwrap_or_default();
+        let ready = node("True", "");
+        assert_eq!(message(seen(&ready, &[pod("metrics-server", "CrashLoopBackOff")])), "");
+        assert_eq!(message(Seen { node: None, ..seen(&ready, &[]) }), "the cluster has no node box");
+        assert!(message(Seen { boot_id: "later", ..seen(&ready, &[]) }).contains("does not report"));
+        assert_eq!(
+            message(seen(&ready, &[pod("kube-router", "CrashLoopBackOff")])),
+            "the pod kube-router-x keeps exiting"
+        );
+        let mut without_address = ready.clone();
+        without_address["status"]["addresses"] = json!([{"type": "Hostname"}]);
+        assert_eq!(message(seen(&without_address, &[])), "the node has no IP address");
+    }
+
+    #[test]
+    fn the_cause_is_named_before_its_effects() {
+        let node = node("False", "NetworkReady=false reason:NetworkPluginNotReady");
+        assert_eq!(seen(&node, &[]).reason().unwrap().message, "the node has no pod network");
+        let pods = [pod("kube-proxy", "ContainerCreating"), pod("kube-router", "ImagePullBackOff")];
+        assert_eq!(
+            seen(&node, &pods).reason(),
+            Some(failed("the pod kube-router-x cannot get its image i:1", IMAGES))
+        );
+
+        let line = r#"E0102 1 kuberuntime_sandbox.go:71] "Failed to create sandbox for pod" err="rpc error: code = Unknown desc = failed to pull image \"pause\"" pod="kube-system/a""#;
+        let error = sandbox_error(&[line.to_owned(), "other".to_owned()]);
+        let seen = Seen { sandbox_error: error.as_deref(), ..seen(&node, &pods[..1]) };
+        assert_eq!(seen.reason(), Some(failed("no pod can start: failed to pull image \"pause\"", IMAGES)));
+    }
+
+    #[test]
+    fn dns_that_runs_is_told_from_dns_that_does_not() {
+        let (node, pods) = (node("True", ""), [pod("kube-dns", "CrashLoopBackOff")]);
+        let running = json!({"subsets": [{"addresses": [{"ip": "10.244.1.2"}]}]});
+        assert!(seen(&node, &pods).reason_of_dns(&running).remedy.contains("firewall"));
+        assert!(seen(&node, &pods).reason_of_dns(&Value::Null).message.contains("kube-dns-x keeps exiting"));
+        assert_eq!(seen(&node, &[]).reason_of_dns(&Value::Null).message, "no pod of CoreDNS is ready");
+    }
+}

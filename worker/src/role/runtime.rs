@@ -1,0 +1,195 @@
+//! Keeps containerd running with its configuration, and restarts it when that changes. Pods keep running.
+//!
+//! `containerd::drop_ins` decides which of the user's files are used; this runs the trials and reports the rest.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::containerd::client::Client;
+use super::containerd::drop_ins::{self, Found, Texts, Trial};
+use super::containerd::{self, Containerd};
+use crate::host::causes::with_causes;
+use crate::status::problems::{Reporter, Severity};
+use crate::supervise::{Group, StartError, error_line};
+
+/// containerd starts before the kubelet, and stops after it.
+const STAGE: usize = 0;
+/// Interval of looking for changes of containerd's configuration. A change must be the same at two looks to count.
+const LOOK_EVERY: Duration = Duration::from_secs(3);
+/// Time for containerd to read its configuration without starting.
+const CHECKED_WITHIN: Duration = Duration::from_secs(60);
+
+#[derive(Debug, thiserror::Error)]
+#[error("containerd does not start: {0}")]
+pub struct RuntimeError(String);
+
+pub(super) struct Runtime {
+    pub containerd: Containerd,
+    /// Generation of the configuration that a healthy containerd runs with.
+    running: Option<u64>,
+    /// The files at the last attempt.
+    tried: Files,
+    used: Texts,
+    refused: BTreeMap<PathBuf, Reporter>,
+    reporter: Reporter,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Files {
+    drop_ins: Found,
+    /// The main file, if it is the user's.
+    own: Option<Vec<u8>>,
+}
+
+struct Restart<'a> {
+    containerd: &'a Containerd,
+    group: &'a mut Group,
+    running: &'a mut Option<u64>,
+}
+
+impl Runtime {
+    pub fn new(containerd: Containerd) -> Runtime {
+        let reporter = Reporter::new("containerd's configuration");
+        Runtime {
+            containerd,
+            running: None,
+            tried: Files::default(),
+            used: Texts::new(),
+            refused: BTreeMap::new(),
+            reporter,
+        }
+    }
+
+    /// Runs containerd with the files as they are now. Does nothing if it does so already. Cancel safe.
+    pub async fn apply(&mut self, group: &mut Group) -> Result<(), RuntimeError> {
+        self.tried = files(&self.containerd);
+        let mut restart = Restart { containerd: &self.containerd, group, running: &mut self.running };
+        let outcome = match self.tried.own {
+            None => drop_ins::adopt(&self.tried.drop_ins, &self.used, &mut restart).await,
+            // The user's file decides what is imported.
+            Some(_) => {
+                let all = self
+                    .tried
+                    .drop_ins
+                    .iter()
+                    .map(|(path, text)| (path.clone(), text.clone().unwrap_or_default()));
+                restart.run_with(&all.collect()).await.map(|()| drop_ins::Outcome::default())
+            }
+        };
+        let outcome = outcome.map_err(RuntimeError)?;
+        self.refused.retain(|path, _| outcome.refused.contains_key(path));
+        for (path, reason) in outcome.refused {
+            let effect = if outcome.used.contains_key(&path) {
+                "keeps this file's earlier settings"
+            } else {
+                "runs without this file"
+            };
+            let reporter =
+                self.refused.entry(path.clone()).or_insert_with(|| Reporter::new(path.display().to_string()));
+            reporter.report(
+                Severity::Error,
+                format!("containerd {effect}: {reason}"),
+                "correct or remove it",
+            );
+        }
+        self.used = outcome.used;
+        Ok(())
+    }
+
+    /// Waits until the files differ from those of the last attempt, and have stopped changing. Cancel safe.
+    pub async fn changed(&self) {
+        changed_from(&self.containerd, &self.tried).await;
+    }
+
+    /// Applies changed files. A further change ends the attempt, so a correction never waits for a containerd that hangs.
+    pub async fn follow_change(&mut self, group: &mut Group) {
+        tracing::info!("containerd's configuration has changed; pods keep running while it restarts");
+        let (containerd, tried) = (self.containerd.clone(), files(&self.containerd));
+        let applied = tokio::select! {
+            applied = self.apply(group) => applied,
+            () = changed_from(&containerd, &tried) => return,
+        };
+        let remedy = format!(
+            "correct {} or the files that it imports",
+            containerd.paths.containerd_config().display()
+        );
+        match applied {
+            Ok(()) => self.reporter.resolve(),
+            Err(error) if self.running.is_some() => {
+                self.reporter.report(Severity::Error, format!("the change is not used: {}", error.0), remedy);
+            }
+            Err(error) => self.reporter.report(Severity::NotReady, error.to_string(), remedy),
+        }
+    }
+}
+
+fn files(containerd: &Containerd) -> Files {
+    let paths = &containerd.paths;
+    let own = fs::read(paths.containerd_config()).ok().filter(|text| !containerd::is_managed(text));
+    Files { drop_ins: drop_ins::find(&paths.containerd_drop_ins()), own }
+}
+
+async fn changed_from(containerd: &Containerd, tried: &Files) {
+    let mut seen = None;
+    loop {
+        sleep(LOOK_EVERY).await;
+        let found = files(containerd);
+        if found != *tried && seen.as_ref() == Some(&found) {
+            return;
+        }
+        seen = Some(found);
+    }
+}
+
+impl Trial for Restart<'_> {
+    async fn run_with(&mut self, drop_ins: &Texts) -> Result<(), String> {
+        let component = self.containerd.component_with(drop_ins).map_err(|error| with_causes(&error))?;
+        let generation = component.files_generation;
+        match *self.running {
+            Some(running) if running == generation => return Ok(()),
+            Some(_) => self.check().await?,
+            None => {}
+        }
+        *self.running = None;
+        // First, so that no answer below is that of the last process.
+        self.group.apply_stage(STAGE, Vec::new()).await.map_err(reason)?;
+        let client = Client::new(&self.containerd.paths.containerd_socket());
+        tokio::select! {
+            started = self.group.apply_stage(STAGE, vec![component]) => started.map_err(reason)?,
+            reason = client.until_without_cri() => return Err(reason),
+        }
+        *self.running = Some(generation);
+        Ok(())
+    }
+}
+
+impl Restart<'_> {
+    /// Has containerd read its configuration without starting, which spares a restart for most mistakes.
+    async fn check(&self) -> Result<(), String> {
+        let program = self.containerd.search.find(containerd::NAME).map_err(|error| error.to_string())?;
+        let mut command = tokio::process::Command::new(program);
+        command.arg("--config").arg(self.containerd.paths.containerd_config()).args(["config", "dump"]);
+        match timeout(CHECKED_WITHIN, command.stdin(Stdio::null()).kill_on_drop(true).output()).await {
+            // Warnings come first.
+            Ok(Ok(output)) if !output.status.success() => {
+                Err(String::from_utf8_lossy(&output.stderr).lines().last().unwrap_or_default().to_owned())
+            }
+            // Without a verdict, the start shows it.
+            _ => Ok(()),
+        }
+    }
+}
+
+fn reason(error: StartError) -> String {
+    match &error {
+        StartError::Failed { last_log_lines, .. } if !last_log_lines.is_empty() => {
+            error_line(last_log_lines).to_owned()
+        }
+        _ => with_causes(&error),
+    }
+}
