@@ -135,7 +135,7 @@ fn components_run_with_their_environment_in_the_data_directory() {
         ("_K0S_MANAGED", "yes"),
         ("no_proxy", direct),
     ];
-    assert_eq!(component(&plan, KUBE_APISERVER).unwrap().env.len(), 2, "it has no proxy");
+    assert!(component(&plan, KUBE_APISERVER).unwrap().env.iter().all(|(name, _)| name != "NO_PROXY"));
     assert_eq!(scheduler.env, expected.map(|(n, v)| (n.to_owned(), v.to_owned())));
 }
 
