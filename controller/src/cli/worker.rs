@@ -87,8 +87,7 @@ pub struct NodeFlags {
 impl Worker {
     pub fn run(mut self, started: Instant) -> anyhow::Result<()> {
         self.logs.install();
-        // containerd makes the root directory of every container with it.
-        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+        worker::host::files::use_usual_umask();
         let ignore_checks = self.ignore_pre_flight_checks;
         let token = token_source(self.join_token.take(), self.token_file.take())?;
         let mut options = self.options(started)?;

@@ -434,9 +434,7 @@ fn workers_survive_the_controller_that_they_joined_through(
         first.processes().into_iter().find(|(_, name)| name == "kube-apiserver").unwrap().0,
     );
     until("a worker to leave the controller that hangs", || {
-        let status = workers[1].k0s(&["status"]);
-        (status.contains("prefers the others") && status.contains("\nKube-api probing successful: true\n"))
-            .then_some(())
+        workers[1].k0s(&["status"]).contains("\nKube-api probing successful: true\n").then_some(())
     });
     first.kill();
     others.iter().for_each(logs_are_shown);

@@ -61,9 +61,11 @@ impl Probe for Readyz<'_> {
     }
 }
 
-/// Keeps in `avoided` the `servers` that are unhealthy.
+/// Keeps in `avoided` the `servers` that are unhealthy. Only those that the cluster has `listed` are reported: the controller that a node
+/// joined through may be gone for good.
 pub(super) async fn follow<P: Probe>(
     mut servers: watch::Receiver<Servers>,
+    listed: &watch::Sender<Servers>,
     avoided: &watch::Sender<BTreeSet<String>>,
     probe: impl Fn(&str) -> P,
 ) -> Infallible {
@@ -71,7 +73,7 @@ pub(super) async fn follow<P: Probe>(
         let current = servers.borrow_and_update().clone();
         let (unhealthy, mut changes) = watch::channel(BTreeSet::new());
         let asked = current.iter().filter(|_| current.len() > 1);
-        let ask = join_all(asked.map(|server| ask_for_ever(server, probe(server), &unhealthy)));
+        let ask = join_all(asked.map(|server| ask_for_ever(server, probe(server), listed, &unhealthy)));
         let publish = async {
             loop {
                 let found =
@@ -87,7 +89,12 @@ pub(super) async fn follow<P: Probe>(
     }
 }
 
-async fn ask_for_ever(server: &String, mut probe: impl Probe, unhealthy: &watch::Sender<BTreeSet<String>>) {
+async fn ask_for_ever(
+    server: &String,
+    mut probe: impl Probe,
+    listed: &watch::Sender<Servers>,
+    unhealthy: &watch::Sender<BTreeSet<String>>,
+) {
     let reporter = Reporter::new(format!("controller {server}"));
     loop {
         let ready = async {
@@ -101,11 +108,14 @@ async fn ask_for_ever(server: &String, mut probe: impl Probe, unhealthy: &watch:
             sleep(ASK_EVERY).await;
         } else {
             unhealthy.send_if_modified(|unhealthy| unhealthy.insert(server.clone()));
-            reporter.report(
-                Severity::Warning,
-                "is unreachable or not ready, so this node prefers the others",
-                "",
-            );
+            match listed.borrow().contains(server) {
+                true => reporter.report(
+                    Severity::Warning,
+                    "is unreachable or not ready, so this node prefers the others",
+                    "",
+                ),
+                false => reporter.resolve(),
+            }
         }
     }
 }
@@ -134,7 +144,7 @@ mod tests {
     #[tokio::test]
     async fn a_controller_that_hangs_or_fails_is_avoided_while_another_one_is_healthy() {
         let [a, b] = [Answer::Ready; 2].map(watch::Sender::new);
-        let (_list, servers) = watch::channel(vec!["a:1".to_owned(), "b:1".to_owned()]);
+        let (list, servers) = watch::channel(vec!["a:1".to_owned(), "b:1".to_owned()]);
         let avoided = watch::Sender::new(BTreeSet::new());
         let until =
             async |expected: &[&str]| drop(avoided.subscribe().wait_for(|now| now.iter().eq(expected)).await);
@@ -149,7 +159,7 @@ mod tests {
         };
         tokio::select! {
             () = story => {}
-            never = follow(servers, &avoided, |server| if server == "a:1" { &a } else { &b }.subscribe()) => match never {},
+            never = follow(servers, &list, &avoided, |server| if server == "a:1" { &a } else { &b }.subscribe()) => match never {},
         }
     }
 }

@@ -29,6 +29,8 @@ pub struct ListenError {
 pub struct ControllerPorts {
     /// `host:port` of the API servers that this node was given. Empty on a controller.
     given: Servers,
+    /// API servers in the worker profile.
+    listed: watch::Sender<Servers>,
     /// Unhealthy API servers.
     avoided: watch::Sender<BTreeSet<String>>,
     api_servers: watch::Sender<Servers>,
@@ -57,6 +59,7 @@ impl ControllerPorts {
     /// # Errors
     /// If a port cannot be opened. The next call tries again.
     pub async fn follow(&mut self, profile: &Profile) -> Result<(), ListenError> {
+        self.listed.send_replace(profile.api_server_addresses.clone());
         let servers = self.servers(&profile.api_server_addresses);
         self.konnectivity_servers.send_replace(with_port(&servers, profile.konnectivity.agent_port));
         self.api_servers.send_if_modified(|known| std::mem::replace(known, servers.clone()) != servers);
@@ -72,8 +75,11 @@ impl ControllerPorts {
 
     /// Keeps the ports away from unhealthy controllers.
     pub fn follow_health<'a>(&self, access: &'a ApiAccess) -> impl Future<Output = Infallible> + use<'a> {
-        let (servers, avoided) = (self.api_servers.subscribe(), self.avoided.clone());
-        async move { controller_health::follow(servers, &avoided, |server| Readyz::new(access, server)).await }
+        let (servers, listed, avoided) =
+            (self.api_servers.subscribe(), self.listed.clone(), self.avoided.clone());
+        async move {
+            controller_health::follow(servers, &listed, &avoided, |server| Readyz::new(access, server)).await
+        }
     }
 
     pub async fn close(&mut self) {

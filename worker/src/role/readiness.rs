@@ -75,7 +75,7 @@ struct Examiner<'a> {
     node: Node<'a>,
     clock: Reporter,
     resources: Reporter,
-    /// Kept until the node is ready: the kubelet's last lines soon are others, and each attempt has another id in its error.
+    /// Kept until the node is ready: the kubelet's last lines soon are others.
     sandbox_error: Option<String>,
 }
 
@@ -120,12 +120,9 @@ impl Examiner<'_> {
             self.report_shortage(node);
             self.follow_pod_range(node).await;
         }
-        if self.sandbox_error.is_none() {
-            let kubelet =
-                self.node.components.snapshot().into_iter().find(|found| found.name == kubelet::NAME);
-            self.sandbox_error =
-                kubelet.and_then(|kubelet| diagnosis::sandbox_error(&kubelet.last_log_lines));
-        }
+        let kubelet = self.node.components.snapshot().into_iter().find(|found| found.name == kubelet::NAME);
+        let newest = kubelet.and_then(|kubelet| diagnosis::sandbox_error(&kubelet.last_log_lines));
+        self.sandbox_error = newest.or(self.sandbox_error.take());
         let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let seen = Seen {
             name,

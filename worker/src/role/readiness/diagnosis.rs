@@ -8,6 +8,7 @@ use crate::role::api_client::Failure;
 
 /// Values of the label `k8s-app` of the pods that a node's network needs.
 const NETWORK_PODS: [&str; 3] = ["kube-proxy", "kube-router", "calico-node"];
+const ID_DIGITS: usize = 64;
 const DNS_POD: &str = "kube-dns";
 const IMAGES: &str =
     "let this machine reach the registry (HTTPS_PROXY), or put an image bundle into <data-dir>/images";
@@ -117,6 +118,13 @@ impl Seen<'_> {
         let status = &pod["status"];
         for container in items(&status["initContainerStatuses"]).chain(items(&status["containerStatuses"])) {
             let state = &container["state"]["waiting"];
+            let last = &container["lastState"]["terminated"];
+            let cannot_start = |message: &Value| {
+                failed(
+                    format!("the pod {name} cannot start: {}", text(message)),
+                    "see `k0s sysinfo` and `k0s logs containerd`",
+                )
+            };
             match text(&state["reason"]) {
                 "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" => {
                     return failed(
@@ -124,18 +132,16 @@ impl Seen<'_> {
                         IMAGES,
                     );
                 }
+                "CreateContainerError" | "RunContainerError" => return cannot_start(&state["message"]),
+                "CrashLoopBackOff" if last["reason"] == "StartError" => {
+                    return cannot_start(&last["message"]);
+                }
                 "CrashLoopBackOff" => {
                     let remedy = format!(
                         "see `k0s kubectl -n kube-system logs {name} -c {}`",
                         text(&container["name"])
                     );
-                    let last = text(&container["lastState"]["terminated"]["message"]);
-                    let last = last.lines().next_back().map(|line| format!(" ({line})")).unwrap_or_default();
-                    return failed(format!("the pod {name} keeps exiting{last}"), remedy);
-                }
-                "CreateContainerError" | "RunContainerError" => {
-                    let message = format!("the pod {name} cannot start: {}", text(&state["message"]));
-                    return failed(message, "see `k0s sysinfo` and `k0s logs containerd`");
+                    return failed(format!("the pod {name} keeps exiting"), remedy);
                 }
                 _ => {}
             }
@@ -194,7 +200,13 @@ pub(super) fn shortage(node: &Value) -> Option<&'static str> {
 pub(super) fn sandbox_error(kubelet_lines: &[String]) -> Option<String> {
     let line = kubelet_lines.iter().rfind(|line| line.contains("\"Failed to create sandbox for pod\""))?;
     let error = line.split_once(" err=\"")?.1.rsplit_once("\" pod=")?.0;
-    Some(error.rsplit_once("desc = ").map_or(error, |(_, description)| description).replace("\\\"", "\""))
+    let error =
+        error.rsplit_once("desc = ").map_or(error, |(_, description)| description).replace("\\\"", "\"");
+    // Each attempt has another id, and is the same problem.
+    let is_id = |word: &str| {
+        word.chars().filter(char::is_ascii_hexdigit).count() == ID_DIGITS && word.starts_with('"')
+    };
+    Some(error.split(' ').filter(|word| !is_id(word)).collect::<Vec<_>>().join(" "))
 }
 
 #[cfg(test)]
