@@ -1,7 +1,7 @@
 //! Objects that k0s keeps up to date in the Kubernetes API while it runs.
 //!
 //! ```text
-//! every controller           controllers, configuration ──► Desired ──► run: arguments of components
+//! every controller           controllers, configuration ──► Desired ──► ranges; run: arguments of components
 //! the leader                 stacks (addons, manifests of the user), approvals, nodes, endpoints
 //! one controller a release   worker_config
 //! ```
@@ -22,6 +22,7 @@ mod manifests;
 mod nodes;
 mod objects;
 mod patches;
+mod ranges;
 mod stacks;
 mod worker_config;
 
@@ -31,7 +32,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join;
+use futures::future::{join, join3};
 use kube::Client;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -40,11 +41,14 @@ use worker::host::paths::Paths;
 use crate::api_client;
 use crate::config::ClusterConfig;
 use crate::plan::{self, Disableable};
+use controllers::Machine;
 use leadership::Leadership;
 
 /// Upstream's name of the lease whose holder leads; its first user was the endpoint reconciler.
 const LEADER_LEASE: &str = "k0s-endpoint-reconciler";
 const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(5);
+/// Time that the start of the components waits for the number of controllers.
+const COUNT_WITHIN: Duration = Duration::from_secs(3);
 const RELEASE_WITHIN: Duration = Duration::from_secs(2);
 
 /// Facts about this controller.
@@ -60,6 +64,10 @@ pub struct Settings {
     pub has_dynamic_config: bool,
     /// Names this controller among the others.
     pub host_name: String,
+    /// Name of this machine as a node, whether it runs pods or not.
+    pub node_name: String,
+    /// Names of the arguments in `--kube-controller-manager-extra-args`.
+    pub controller_manager_arguments: Vec<String>,
 }
 
 /// State of the cluster that the components of every controller depend on.
@@ -68,7 +76,17 @@ pub struct Desired {
     pub config: Arc<ClusterConfig>,
     /// Controllers that run.
     pub controllers: u32,
+    /// `None` until the controllers were counted.
+    census: Option<Census>,
     object: ObjectState,
+}
+
+/// Result of counting the controllers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Census {
+    running: u32,
+    /// True if controllers have run side by side at some time.
+    has_had_several: bool,
 }
 
 /// State of the ClusterConfig object, as far as this controller knows it. Without dynamic configuration there is none, and the file counts.
@@ -83,16 +101,27 @@ enum ObjectState {
 
 impl Desired {
     /// Configuration of the objects that k0s keeps in the API. `None` leaves them as they are: this controller's file may differ from the
-    /// configuration that they were made with.
+    /// configuration that they were made with, and without the number of controllers every start would change them for a moment.
     ///
     /// With several controllers and no external address, node-local load balancing is on: kube-proxy and konnectivity's agents take one
     /// address only, and must reach every controller.
     fn of_objects(&self) -> Option<ClusterConfig> {
-        let mut config = (self.object == ObjectState::Used).then(|| ClusterConfig::clone(&self.config))?;
+        let is_known = self.object == ObjectState::Used && self.census.is_some();
+        let mut config = is_known.then(|| ClusterConfig::clone(&self.config))?;
         let spec = &mut config.spec;
         spec.network.node_local_load_balancing.enabled |=
-            self.controllers > 1 && spec.api.external_address.is_none();
+            self.has_had_several() && spec.api.external_address.is_none();
         Some(config)
+    }
+
+    fn has_had_several(&self) -> bool {
+        self.census.is_some_and(|census| census.running > 1 || census.has_had_several)
+    }
+
+    /// Returns true if the census differs from the last.
+    fn take(&mut self, census: Census) -> bool {
+        self.controllers = census.running;
+        self.census.replace(census) != Some(census)
     }
 }
 
@@ -113,11 +142,11 @@ impl Handle {
 
     /// Waits until it is known with which configuration the components start. Cancel safe.
     pub async fn first(&mut self) -> Desired {
-        let known = self.desired.wait_for(|desired| desired.object != ObjectState::Unread).await;
-        match known.map(|desired| desired.clone()) {
-            Ok(desired) => desired,
-            Err(_) => pending().await,
+        if self.desired.wait_for(|desired| desired.object != ObjectState::Unread).await.is_err() {
+            return pending().await;
         }
+        drop(timeout(COUNT_WITHIN, self.desired.wait_for(|desired| desired.census.is_some())).await);
+        self.desired.borrow_and_update().clone()
     }
 
     /// Waits until the components need another plan. Cancel safe.
@@ -143,7 +172,9 @@ impl Handle {
 pub fn new(config: Arc<ClusterConfig>, settings: Settings) -> (Handle, impl Future<Output = ()> + Send) {
     let (credentials, mut renewed) = watch::channel(0);
     let object = if settings.has_dynamic_config { ObjectState::Unread } else { ObjectState::Used };
-    let (publisher, desired) = watch::channel(Desired { config: config.clone(), controllers: 1, object });
+    let census = (!settings.has_peers).then_some(Census { running: 1, has_had_several: false });
+    let (publisher, desired) =
+        watch::channel(Desired { config: config.clone(), controllers: 1, census, object });
     let (stop, mut stopped) = oneshot::channel();
     let (refusal, refused) = watch::channel(String::new());
     let reconciler = Reconciler { settings, own: config, desired: publisher, refused };
@@ -207,21 +238,26 @@ impl Reconciler {
     }
 
     async fn reconcile(&self, client: &Client) -> Infallible {
-        let configuration = configuration::run(client, self);
+        let ranges = ranges::run(client, &self.settings, self.desired.subscribe());
+        let configuration = async { join(configuration::run(client, self), ranges).await.0 };
         if !self.settings.has_peers {
             return join(configuration, join(self.lead(client), self.configure_workers(client))).await.0;
         }
         let [leader, worker_config] = self.leases(client);
         let lead = leader.work(|| self.lead(client));
         let configure_workers = worker_config.work(|| self.configure_workers(client));
-        let identity = self.identity();
-        let count = controllers::run(client, &identity, &self.desired);
+        let (identity, machine) = (self.identity(), self.machine());
+        let count = controllers::run(client, &identity, &machine, &self.desired);
         join(join(configuration, count), join(lead, configure_workers)).await.0.0
     }
 
     /// Names this controller in leases. The address tells controllers apart that have the same host name.
     fn identity(&self) -> String {
         format!("{}-{}", self.settings.host_name, self.own.spec.api.address)
+    }
+
+    fn machine(&self) -> Machine {
+        Machine { node: self.settings.node_name.clone(), address: Some(self.own.spec.api.address) }
     }
 
     fn leases(&self, client: &Client) -> [Leadership; 2] {
@@ -250,7 +286,7 @@ impl Reconciler {
         let (node_count, nodes) = watch::channel(None);
         let stacks = stacks::run(client, settings, self.desired.subscribe(), nodes);
         let nodes = nodes::run(client, &node_count, !settings.disables("node-role"));
-        let reserved = approvals::reserved_names(&own.spec);
+        let reserved = approvals::Reserved::new(&own.spec, self.machine());
         let approvals = async {
             match settings.disables("csr-approver") {
                 true => pending().await,
@@ -260,7 +296,7 @@ impl Reconciler {
         let endpoints = async {
             match plan::external_endpoint(own, &settings.disabled) {
                 None => pending().await,
-                Some(external) => endpoints::run(client, external, own.spec.api.port.get()).await,
+                Some(external) => endpoints::run(client, external, &own.spec).await,
             }
         };
         let configuration = async {
@@ -269,7 +305,7 @@ impl Reconciler {
                 false => pending().await,
             }
         };
-        join(join(stacks, nodes), join(configuration, join(approvals, endpoints))).await.0.0
+        join(join(stacks, nodes), join3(configuration, approvals, endpoints)).await.0.0
     }
 }
 
@@ -279,16 +315,18 @@ mod tests {
 
     #[test]
     fn nodes_balance_between_several_controllers_that_have_no_external_address() {
-        let balances = |config: &ClusterConfig, controllers| {
-            let desired =
-                Desired { config: Arc::new(config.clone()), controllers, object: ObjectState::Used };
+        let balances = |config: &ClusterConfig, running, has_had_several| {
+            let (config, object) = (Arc::new(config.clone()), ObjectState::Used);
+            let mut desired = Desired { config, controllers: 1, census: None, object };
+            assert!(desired.of_objects().is_none());
+            desired.take(Census { running, has_had_several });
             desired.of_objects().unwrap().spec.network.node_local_load_balancing.enabled
         };
         let [usual, mut external, mut enabled] = std::array::from_fn(|_| ClusterConfig::default());
         external.spec.api.external_address = Some("lb.example.com".parse().unwrap());
         enabled.spec.network.node_local_load_balancing.enabled = true;
-        assert!(!balances(&usual, 1) && balances(&usual, 2));
-        assert!(!balances(&external, 3));
-        assert!(balances(&enabled, 1));
+        assert!(!balances(&usual, 1, false) && balances(&usual, 2, false) && balances(&usual, 1, true));
+        assert!(!balances(&external, 3, true));
+        assert!(balances(&enabled, 1, false));
     }
 }

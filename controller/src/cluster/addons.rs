@@ -33,6 +33,8 @@ pub struct Inputs<'a> {
     pub nodes: u32,
     /// Controllers that run, each with a konnectivity server.
     pub controllers: u32,
+    /// True if several controllers run, or have run.
+    pub has_had_several_controllers: bool,
     pub has_konnectivity: bool,
 }
 
@@ -52,7 +54,9 @@ pub fn all(inputs: &Inputs<'_>) -> Vec<Addon> {
     let patched = |objects: fn(&Inputs<'_>) -> Vec<Value>, patches: &[Patch]| {
         let mut objects = objects(inputs);
         share_shim(&mut objects);
-        patches::apply(patches, &mut objects).map(|()| Some(objects))
+        patches::apply(patches, &mut objects)?;
+        kube_router::stamp(&mut objects);
+        Ok(Some(objects))
     };
     let dns_patches =
         network.core_dns.as_ref().map(|core_dns| core_dns.patches.as_slice()).unwrap_or_default();

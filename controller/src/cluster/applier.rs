@@ -1,301 +1,182 @@
-//! Applies stacks of objects, and deletes objects that have left their stack.
+//! Applies the objects of a stack, and deletes objects that have left it.
 //!
 //! ```text
-//! definitions of custom resources ─► namespaces ─► other objects of the cluster ─► objects in namespaces ─► deletions
+//! apply:  definitions of custom resources ─► namespaces ─► other objects of the cluster ─► objects in namespaces
+//! prune:  objects in namespaces ─► objects of the cluster
 //! ```
-//! Invariant: nothing is deleted unless every object of the stack was applied, and only what carries the stack's label. One object
-//! that fails does not keep the others back. The applier remembers the members of every stack; it asks the API server for them once.
+//! Invariant: an object is deleted only if it carries the stack's label and no stack has or needs it. One object that fails or hangs does
+//! not keep the others back. Several stacks may be applied at the same time; callers prune a stack only after all of it was applied.
 
-use std::collections::{BTreeMap, HashMap};
+mod inventory;
+mod kinds;
+mod ledger;
+mod write;
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, Preconditions};
-use kube::core::gvk::{GroupVersion, ParseGroupVersionError};
-use kube::core::{PartialObjectMeta, TypeMeta};
-use kube::discovery::{self, ApiResource, Discovery, Scope, verbs};
+use kube::api::{DeleteParams, DynamicObject, Preconditions};
+use kube::discovery::ApiResource;
 use kube::runtime::wait::{await_condition, conditions};
 use kube::{Api, Client, ResourceExt};
-use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::api;
-use super::objects::{self, CHECKSUM, Manifest, ManifestError, STACK};
+use super::objects::{Manifest, STACK};
+use kinds::{Kind, Kinds};
+use ledger::{Id, Ledger};
+use write::Written;
 
 /// Owner of the fields that k0s applies (as upstream k0s).
 pub const FIELD_MANAGER: &str = "k0s";
 /// Time for a new definition to be served (as upstream k0s).
 const ESTABLISHED_WITHIN: Duration = Duration::from_secs(5);
-/// The API server publishes a new kind a moment after its definition is established.
-const DISCOVERIES_MAX: u32 = 25;
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
-/// Kinds that are listed at the same time.
-const LISTS_MAX: usize = 8;
-/// Kinds whose objects get their labels from the service they belong to.
-const DERIVED: [&str; 2] = ["Endpoints", "EndpointSlice"];
-
-/// Identifies an object, whatever version of its API is used.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Member {
-    /// Objects in namespaces are deleted first.
-    is_in_cluster: bool,
-    group: String,
-    kind: String,
-    namespace: Option<String>,
-    name: String,
-}
-
-type Members = BTreeMap<Member, ApiResource>;
+/// Objects, and stacks, are applied in order. One that takes longer than this goes on beside the next.
+pub const TURN: Duration = Duration::from_secs(2);
+/// Objects of one stack that may be slow at the same time. Further ones wait.
+const WRITES_MAX: usize = 16;
+/// Namespaces that Kubernetes does not delete, or creates again.
+const PERMANENT: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
 
 pub struct Applier {
     client: Client,
-    kinds: HashMap<TypeMeta, Kind>,
-    stacks: BTreeMap<String, Members>,
+    ledger: Mutex<Ledger>,
+    /// Signals that the inventory has found objects.
+    found: Notify,
 }
 
-#[derive(Debug, Clone)]
-struct Kind {
-    resource: ApiResource,
-    is_namespaced: bool,
-}
-
-/// The first line names the object.
-#[derive(Debug, thiserror::Error)]
-pub enum ObjectError {
-    #[error(transparent)]
-    Manifest(#[from] ManifestError),
-    #[error("{object}: the API server does not know this kind ({api_version})")]
-    UnknownKind { object: String, api_version: String },
-    #[error("{object}: {reason}")]
-    Refused { object: String, reason: String },
-}
-
-impl ObjectError {
-    fn refused(object: String) -> impl FnOnce(kube::Error) -> ObjectError {
-        move |error| ObjectError::Refused { object, reason: api::reason(&error) }
-    }
+/// Result of [`Applier::prune`].
+#[derive(Debug, Default)]
+pub struct Pruned {
+    pub errors: Vec<String>,
+    /// Stacks that must be applied again, to take over objects of the pruned one.
+    pub heirs: BTreeSet<String>,
+    /// Version of the ledger when the pruning began.
+    pub version: Option<u64>,
 }
 
 impl Applier {
-    /// Finds the members of all stacks in the cluster.
-    pub async fn new(client: Client) -> kube::Result<Applier> {
-        Applier::for_kinds(client, |_| true).await
+    pub fn new(client: Client) -> Applier {
+        Applier { client, ledger: Mutex::default(), found: Notify::new() }
     }
 
-    /// An applier for stacks with objects of these kinds only.
-    pub async fn for_kinds(client: Client, is_wanted: fn(&str) -> bool) -> kube::Result<Applier> {
-        let discovery = Discovery::new(client.clone()).run_aggregated().await?;
-        let kinds = discovery.groups().flat_map(|group| group.resources_by_stability());
-        let kinds = kinds.filter(|(resource, capabilities)| {
-            let can = |verb| capabilities.supports_operation(verb);
-            let kind = resource.kind.as_str();
-            can(verbs::LIST) && can(verbs::DELETE) && !DERIVED.contains(&kind) && is_wanted(kind)
-        });
-        let lists: Vec<_> = kinds.map(|(resource, _)| labelled(client.clone(), resource)).collect();
-        let found: Vec<_> = stream::iter(lists).buffer_unordered(LISTS_MAX).collect().await;
-        let mut stacks: BTreeMap<String, Members> = BTreeMap::new();
-        for (resource, objects) in found {
-            for object in objects.iter().filter(|object| object.owner_references().is_empty()) {
-                let stack = object.labels().get(STACK).cloned().unwrap_or_default();
-                let member = Member::new(&resource, object.namespace(), object.name_any());
-                stacks.entry(stack).or_default().insert(member, resource.clone());
-            }
-        }
-        Ok(Applier { client, kinds: HashMap::new(), stacks })
+    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().expect("no holder of the lock panics")
     }
 
-    /// Returns true if objects of the stack are in the cluster.
-    pub fn has(&self, stack: &str) -> bool {
-        self.stacks.get(stack).is_some_and(|members| !members.is_empty())
+    /// Waits until the inventory has found further objects.
+    pub async fn found_more(&self) {
+        self.found.notified().await;
     }
 
-    /// Makes the stack consist of exactly these objects; without any, it is deleted. Returns what could not be done.
-    pub async fn apply(&mut self, stack: &str, objects: Vec<Value>) -> Vec<ObjectError> {
+    /// Creates or changes the objects. Returns an error for each one that failed, which begins with its name.
+    pub async fn apply(&self, stack: &str, manifests: &[Manifest]) -> Vec<String> {
+        let mut kinds = Kinds::new(self.client.clone());
         let mut errors = Vec::new();
-        let mut manifests = Vec::new();
-        for object in objects {
-            match Manifest::of(stack, object) {
-                Ok(manifest) => manifests.push(manifest),
-                Err(error) => errors.push(error.into()),
-            }
-        }
         let (definitions, others): (Vec<_>, Vec<_>) =
-            manifests.into_iter().partition(|manifest| manifest.types.kind == "CustomResourceDefinition");
-        let mut members = Members::new();
-        let mut has_new_definitions = false;
-        for manifest in definitions {
-            match self.define(&manifest, &mut members).await {
-                Ok(is_new) => has_new_definitions |= is_new,
-                Err(error) => errors.push(error),
+            manifests.iter().partition(|manifest| Id::of(manifest).is_definition());
+        for manifests in [definitions, others] {
+            let mut known = Vec::new();
+            for manifest in manifests {
+                match kinds.find(&manifest.types).await {
+                    Ok(kind) => known.push((kind, manifest)),
+                    Err(reason) => errors.push(manifest.error(&reason)),
+                }
+            }
+            known.sort_by_key(|(kind, manifest)| (kind.is_namespaced, manifest.types.kind != "Namespace"));
+            let mut writes = FuturesUnordered::new();
+            let mut results = Vec::new();
+            for (kind, manifest) in known {
+                if writes.len() == WRITES_MAX {
+                    results.extend(writes.next().await);
+                }
+                writes.push(async move { (manifest, self.apply_object(stack, &kind, manifest).await) });
+                results.extend(timeout(TURN, writes.next()).await.unwrap_or_default());
+            }
+            results.extend(writes.collect::<Vec<_>>().await);
+            for (manifest, result) in results {
+                match result {
+                    Ok(Written::Changed) if Id::of(manifest).is_definition() => kinds.expect_new(),
+                    Ok(_) => {}
+                    Err(reason) => errors.push(manifest.error(&reason)),
+                }
             }
         }
-        let mut known = Vec::new();
-        for manifest in others {
-            match self.kind(&manifest, has_new_definitions).await {
-                Ok(kind) => known.push((kind, manifest)),
-                Err(error) => errors.push(error),
-            }
-        }
-        known.sort_by_key(|(kind, manifest)| (kind.is_namespaced, manifest.types.kind != "Namespace"));
-        for (kind, manifest) in known {
-            if let Err(error) = self.apply_object(&kind, &manifest, &mut members).await {
-                errors.push(error);
-            }
-        }
-        self.keep(stack, members, &mut errors).await;
+        errors.sort();
         errors
     }
 
-    /// Applies the definition of a custom resource. Returns true if it is new or has changed.
-    async fn define(&mut self, manifest: &Manifest, members: &mut Members) -> Result<bool, ObjectError> {
-        let kind = self.kind(manifest, false).await?;
-        if !self.apply_object(&kind, manifest, members).await? {
-            return Ok(false);
+    async fn apply_object(&self, stack: &str, kind: &Kind, manifest: &Manifest) -> Result<Written, String> {
+        let mut id = Id::of(manifest);
+        id.namespace = id.namespace.filter(|_| kind.is_namespaced);
+        // A request that fails may have created the object all the same.
+        self.ledger().suspect(&id, stack, &kind.resource);
+        let written = write::object(&self.api(&kind.resource, &id), manifest).await?;
+        self.ledger().record(&id, stack, &kind.resource);
+        if written == Written::Unchanged {
+            return Ok(written);
         }
-        let definitions: Api<CustomResourceDefinition> = Api::all(self.client.clone());
-        let established = await_condition(definitions, &manifest.name, conditions::is_crd_established());
-        match timeout(ESTABLISHED_WITHIN, established).await {
-            Ok(Ok(_)) => Ok(true),
-            Ok(Err(error)) => {
-                Err(ObjectError::Refused { object: manifest.title(), reason: error.to_string() })
-            }
-            Err(_) => {
-                let reason = format!("is not established after {ESTABLISHED_WITHIN:?}");
-                Err(ObjectError::Refused { object: manifest.title(), reason })
-            }
+        for other in self.ledger().stacks_with(&id).filter(|other| *other != stack) {
+            tracing::warn!("{id} is in the stacks {other} and {stack}; it is now as {stack} has it");
         }
+        if id.is_definition() {
+            let definitions: Api<CustomResourceDefinition> = Api::all(self.client.clone());
+            let established = await_condition(definitions, &id.name, conditions::is_crd_established());
+            timeout(ESTABLISHED_WITHIN, established)
+                .await
+                .map_err(|_| format!("is not established after {ESTABLISHED_WITHIN:?}"))?
+                .map_err(|error| error.to_string())?;
+        }
+        Ok(written)
     }
 
-    /// Looks a kind up, repeatedly if its definition may have been applied a moment ago.
-    async fn kind(&mut self, manifest: &Manifest, may_be_new: bool) -> Result<Kind, ObjectError> {
-        if let Some(kind) = self.kinds.get(&manifest.types) {
-            return Ok(kind.clone());
-        }
-        let attempts = if may_be_new { DISCOVERIES_MAX } else { 1 };
-        for attempt in 0..attempts {
-            if attempt > 0 {
-                sleep(ASK_AGAIN_AFTER).await;
-            }
-            match self.discover(&manifest.types.api_version).await {
-                Err(error) if !api::is_not_found(&error) => {
-                    return Err(ObjectError::refused(manifest.title())(error));
-                }
-                _ => {}
-            }
-            if let Some(kind) = self.kinds.get(&manifest.types) {
-                return Ok(kind.clone());
+    /// Deletes the objects that carry the stack's label and are no longer in its manifests.
+    pub async fn prune(&self, stack: &str) -> Pruned {
+        let mut pruned = Pruned { version: Some(self.ledger().version()), ..Pruned::default() };
+        let leftovers = self.ledger().leftovers(stack);
+        for (id, resource) in leftovers {
+            match self.delete(stack, &id, &resource).await {
+                Ok(()) => pruned.heirs.extend(self.ledger().stacks_with(&id).map(str::to_owned)),
+                Err(error) => pruned.errors.push(format!("cannot delete {id}: {}", api::reason(&error))),
             }
         }
-        Err(ObjectError::UnknownKind {
-            object: manifest.title(),
-            api_version: manifest.types.api_version.clone(),
-        })
+        pruned
     }
 
-    async fn discover(&mut self, api_version: &str) -> kube::Result<()> {
-        let parsed: Result<GroupVersion, ParseGroupVersionError> = api_version.parse();
-        let Ok(version) = parsed else { return Ok(()) };
-        let group = discovery::pinned_group(&self.client, &version).await?;
-        for (resource, capabilities) in group.recommended_resources() {
-            let types = TypeMeta { api_version: resource.api_version.clone(), kind: resource.kind.clone() };
-            let is_namespaced = capabilities.scope == Scope::Namespaced;
-            self.kinds.insert(types, Kind { resource, is_namespaced });
+    /// Deletes an object, unless it now belongs to something else. One that a stack has or needs remains a leftover.
+    async fn delete(&self, stack: &str, id: &Id, resource: &ApiResource) -> kube::Result<()> {
+        let (api, name) = (self.api(resource, id), api::path_segment(&id.name));
+        let is_permanent = id.is_namespace() && PERMANENT.contains(&id.name.as_str());
+        let live = api::optional(api.get(&name).await)?.filter(|live| {
+            let is_labelled = live.labels().get(STACK).is_some_and(|label| label == stack);
+            is_labelled && live.owner_references().is_empty() && !is_permanent
+        });
+        if let Some(live) = live {
+            if self.ledger().stacks_with(id).next().is_some() {
+                return Ok(());
+            }
+            if self.ledger().is_needed(id, &live.data) {
+                tracing::debug!("{id} has left stack {stack}, and stays while objects of a stack need it");
+                return Ok(());
+            }
+            let uid = Preconditions { uid: live.uid(), resource_version: None };
+            let parameters = DeleteParams { preconditions: Some(uid), ..DeleteParams::foreground() };
+            api::optional(api.delete(&name, &parameters).await)?;
+            tracing::info!("deleted {id}, which is no longer in stack {stack}");
         }
+        self.ledger().forget(id, stack);
         Ok(())
     }
 
-    /// Applies one object unless its manifest is the one that was applied last. Returns true if it has changed.
-    async fn apply_object(
-        &self,
-        kind: &Kind,
-        manifest: &Manifest,
-        members: &mut Members,
-    ) -> Result<bool, ObjectError> {
-        // As kubectl does it.
-        let namespace = || manifest.namespace.clone().unwrap_or_else(|| "default".to_owned());
-        let namespace = kind.is_namespaced.then(namespace);
-        let api = self.api(&kind.resource, namespace.as_deref());
-        let refused = || ObjectError::refused(manifest.title());
-        members.insert(
-            Member::new(&kind.resource, namespace.clone(), manifest.name.clone()),
-            kind.resource.clone(),
-        );
-        let live = api.get_metadata_opt(&manifest.name).await.map_err(refused())?;
-        if live.is_some_and(|live| live.annotations().get(CHECKSUM) == Some(&manifest.checksum)) {
-            return Ok(false);
-        }
-        let parameters = PatchParams::apply(FIELD_MANAGER).force();
-        api.patch(&manifest.name, &parameters, &Patch::Apply(&manifest.object)).await.map_err(refused())?;
-        Ok(true)
-    }
-
-    /// Makes these the members of the stack and deletes the others, or remembers all of them if there were errors.
-    async fn keep(&mut self, stack: &str, members: Members, errors: &mut Vec<ObjectError>) {
-        let mut all = self.stacks.remove(stack).unwrap_or_default();
-        let gone: Vec<Member> = all.keys().filter(|member| !members.contains_key(member)).cloned().collect();
-        all.extend(members);
-        if errors.is_empty() {
-            for member in gone {
-                match self.delete_object(stack, &member, &all[&member]).await {
-                    Ok(()) => drop(all.remove(&member)),
-                    Err(error) => errors.push(ObjectError::refused(member.title())(error)),
-                }
-            }
-        }
-        if !all.is_empty() {
-            self.stacks.insert(stack.to_owned(), all);
-        }
-    }
-
-    /// Deletes an object, unless it now belongs to something else.
-    async fn delete_object(&self, stack: &str, member: &Member, resource: &ApiResource) -> kube::Result<()> {
-        let api = self.api(resource, member.namespace.as_deref());
-        let Some(live) = api.get_metadata_opt(&member.name).await? else { return Ok(()) };
-        if live.labels().get(STACK).is_none_or(|label| label != stack) || !live.owner_references().is_empty()
-        {
-            return Ok(());
-        }
-        let uid = Preconditions { uid: live.uid(), resource_version: None };
-        let parameters = DeleteParams { preconditions: Some(uid), ..DeleteParams::foreground() };
-        match api.delete(&member.name, &parameters).await {
-            Err(error) if !api::is_not_found(&error) => Err(error),
-            _ => {
-                tracing::info!("deleted {}, which is no longer in stack {stack}", member.title());
-                Ok(())
-            }
-        }
-    }
-
-    fn api(&self, resource: &ApiResource, namespace: Option<&str>) -> Api<DynamicObject> {
-        match namespace {
-            Some(namespace) => Api::namespaced_with(self.client.clone(), namespace, resource),
+    fn api(&self, resource: &ApiResource, id: &Id) -> Api<DynamicObject> {
+        match &id.namespace {
+            Some(name) => Api::namespaced_with(self.client.clone(), &api::path_segment(name), resource),
             None => Api::all_with(self.client.clone(), resource),
         }
     }
-}
-
-impl Member {
-    fn new(resource: &ApiResource, namespace: Option<String>, name: String) -> Member {
-        let ApiResource { group, kind, .. } = resource.clone();
-        Member { is_in_cluster: namespace.is_none(), group, kind, namespace, name }
-    }
-
-    fn title(&self) -> String {
-        objects::title(&self.kind, self.namespace.as_deref(), &self.name)
-    }
-}
-
-/// All objects of a kind that belong to a stack. Kinds of other API servers may be unavailable and then have none.
-async fn labelled(
-    client: Client,
-    resource: ApiResource,
-) -> (ApiResource, Vec<PartialObjectMeta<DynamicObject>>) {
-    let api: Api<DynamicObject> = Api::all_with(client, &resource);
-    let listed = api.list_metadata(&ListParams::default().labels(STACK).match_any()).await;
-    let objects = listed.map(|list| list.items).unwrap_or_else(|error| {
-        tracing::debug!("cannot list {}: {}", resource.plural, api::reason(&error));
-        Vec::new()
-    });
-    (resource, objects)
 }

@@ -2,9 +2,10 @@
 //!
 //! kube-controller-manager approves their client certificates, but nobody in Kubernetes approves serving certificates, which
 //! kube-apiserver needs for `kubectl logs` and `exec`. Invariant: only a node gets one, for its own name, and never for a name
-//! under which the cluster's clients look for the API server. A request that breaks a rule stays pending, and the log says why.
+//! under which the cluster's clients look for the API server, unless it is a controller's machine. A request that breaks a rule
+//! stays pending, and is reported until it is approved or removed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
@@ -13,49 +14,110 @@ use futures::StreamExt;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
 use kube::api::{Patch, PatchParams, PostParams};
-use kube::runtime::{WatchStreamExt, watcher};
+use kube::runtime::WatchStreamExt;
+use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, ResourceExt};
 use rustls_pki_types::CertificateSigningRequestDer;
 use rustls_pki_types::pem::PemObject;
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{MissedTickBehavior, interval};
+use worker::status::problems::{Reporter, Severity};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
 use super::api;
+use super::controllers::{self, Machine};
 use crate::config::Spec;
 use crate::pki::names::Name;
 
 const SIGNER: &str = "spec.signerName=kubernetes.io/kubelet-serving";
-const ATTEMPTS: u32 = 5;
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Pause before requests that were not approved are checked again.
+const RETRY_EVERY: Duration = Duration::from_secs(10);
+/// Requests that are reported and checked again. Further ones are checked once.
+const PENDING_MAX: usize = 100;
+const NODE_PREFIX: &str = "system:node:";
 
-/// Names under which pods look for the API server. Hosts may well be called `kubernetes` or `localhost`, so these are not reserved.
-pub fn reserved_names(spec: &Spec) -> BTreeSet<Name> {
-    let service = "kubernetes.default";
-    let domain = &spec.network.cluster_domain;
-    let names = [service.to_owned(), format!("{service}.svc"), format!("{service}.svc.{domain}")];
-    let addresses = spec.network.api_service_addresses(spec.primary_address_family());
-    names.into_iter().map(Name::Dns).chain(addresses.into_iter().map(Name::Ip)).collect()
+/// Names under which clients look for the API server.
+#[derive(Debug)]
+pub struct Reserved {
+    /// Names of the service, which no node may have.
+    of_service: BTreeSet<Name>,
+    /// Names from `spec.api`, which the machines of controllers may have.
+    of_controllers: BTreeSet<Name>,
+    own: Machine,
 }
 
-/// Approves requests as they come. `reserved` are names that no kubelet may have.
-pub async fn run(client: &Client, reserved: &BTreeSet<Name>) -> Infallible {
+impl Reserved {
+    pub fn new(spec: &Spec, own: Machine) -> Reserved {
+        let service = "kubernetes.default";
+        let domain = &spec.network.cluster_domain;
+        let names = [service.to_owned(), format!("{service}.svc"), format!("{service}.svc.{domain}")];
+        let addresses = spec.network.api_service_addresses(spec.primary_address_family());
+        let of_service = names.into_iter().map(Name::Dns).chain(addresses.into_iter().map(Name::Ip));
+        let of_controllers = spec.api.names().into_iter().map(|name| Name::parse(&name));
+        Reserved {
+            of_service: of_service.map(canonical).collect(),
+            of_controllers: of_controllers.map(canonical).collect(),
+            own,
+        }
+    }
+
+    fn forbids(&self, name: &Name, node: &str, controllers: &[Machine]) -> bool {
+        let machines = || controllers.iter().chain([&self.own]);
+        let is_of_controllers = self.of_controllers.contains(name)
+            || match name {
+                Name::Dns(name) if name.contains('*') => return true,
+                // A host may well have one of these names.
+                Name::Dns(name) => ["kubernetes", "localhost"].contains(&name.as_str()) && name != node,
+                Name::Ip(ip) => ip.is_loopback() || machines().any(|machine| machine.address == Some(*ip)),
+            };
+        self.of_service.contains(name) || is_of_controllers && !machines().any(|machine| machine.node == node)
+    }
+}
+
+/// Case does not matter in DNS, a dot may end a name, and an IPv4 address may be written as IPv6.
+fn canonical(name: Name) -> Name {
+    match name {
+        Name::Dns(name) => Name::Dns(name.trim_end_matches('.').to_lowercase()),
+        Name::Ip(address) => Name::Ip(address.to_canonical()),
+    }
+}
+
+/// Approves requests as they come.
+pub async fn run(client: &Client, reserved: &Reserved) -> Infallible {
     let requests: Api<CertificateSigningRequest> = Api::all(client.clone());
+    let config = watcher::Config::default().fields(SIGNER);
+    let mut changes = pin!(watcher::watcher(requests.clone(), config).default_backoff());
+    let mut pending: BTreeMap<String, (CertificateSigningRequest, Reporter)> = BTreeMap::new();
+    let mut retries = interval(RETRY_EVERY);
+    retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let config = watcher::Config::default().fields(SIGNER);
-        let mut changes = pin!(watcher(requests.clone(), config).default_backoff().applied_objects());
-        while let Some(change) = changes.next().await {
-            match change {
-                Ok(request) if is_decided(&request) => {}
-                Ok(request) => match check(&request.spec, reserved) {
-                    Ok(()) => approve(client, &requests, &request).await,
-                    Err(broken) => {
-                        tracing::warn!("did not approve the certificate {}: {broken}", request.name_any());
-                    }
-                },
-                Err(error) => tracing::debug!("cannot watch certificate requests: {error}"),
+        let due: Vec<CertificateSigningRequest> = tokio::select! {
+            Some(change) = changes.next() => match change {
+                Ok(Event::Apply(request) | Event::InitApply(request)) if !is_decided(&request) => vec![request],
+                Ok(Event::Apply(request) | Event::Delete(request)) => {
+                    pending.remove(&request.name_any());
+                    continue;
+                }
+                Ok(Event::Init) => {
+                    pending.clear();
+                    continue;
+                }
+                _ => continue,
+            },
+            _ = retries.tick() => pending.values().map(|(request, _)| request.clone()).collect(),
+        };
+        for request in due {
+            let (name, last) = (request.name_any(), pending.remove(&request.name_any()));
+            let Err(reason) = decide(client, &requests, &request, reserved).await else { continue };
+            let problem =
+                last.map_or_else(|| Reporter::new(format!("certificate request {name}")), |last| last.1);
+            let message = format!("did not approve it for {}: {reason}", requester(&request.spec));
+            let remedy = format!("if the request is right, run: k0s kubectl certificate approve {name}");
+            problem.report(Severity::Warning, message, remedy);
+            if pending.len() < PENDING_MAX {
+                pending.insert(name, (request, problem));
             }
         }
     }
@@ -66,29 +128,23 @@ fn is_decided(request: &CertificateSigningRequest) -> bool {
     conditions.into_iter().any(|condition| ["Approved", "Denied"].contains(&condition.type_.as_str()))
 }
 
-async fn approve(
+/// Approves a request, or returns the reason why it stays pending.
+async fn decide(
     client: &Client,
     requests: &Api<CertificateSigningRequest>,
     request: &CertificateSigningRequest,
-) {
-    let name = request.name_any();
-    for attempt in 1..=ATTEMPTS {
-        match try_approve(client, requests, request).await {
-            Ok(true) => {
-                return tracing::info!("approved the serving certificate of {}", requester(&request.spec));
-            }
-            Ok(false) => {
-                let user = requester(&request.spec);
-                return tracing::warn!("did not approve the certificate {name}: {user} may not request any");
-            }
-            // It was removed, or another controller has decided.
-            Err(error) if api::is_not_found(&error) || api::is_conflict(&error) => return,
-            Err(error) if attempt == ATTEMPTS => {
-                tracing::error!("cannot approve the certificate {name}: {}", api::reason(&error));
-            }
-            Err(_) => sleep(RETRY_AFTER).await,
-        }
+    reserved: &Reserved,
+) -> Result<(), String> {
+    let controllers = controllers::machines(client).await.map_err(|error| api::reason(&error))?;
+    check(&request.spec, reserved, &controllers).map_err(|broken| broken.to_string())?;
+    match try_approve(client, requests, request).await {
+        Ok(true) => tracing::info!("approved the serving certificate of {}", requester(&request.spec)),
+        Ok(false) => return Err("it may not request certificates".to_owned()),
+        // It was removed, or another controller has decided.
+        Err(error) if api::is_not_found(&error) || api::is_conflict(&error) => {}
+        Err(error) => return Err(api::reason(&error)),
     }
+    Ok(())
 }
 
 /// Returns false if the requester may not create certificate requests.
@@ -152,7 +208,11 @@ enum Broken {
     Reserved(String),
 }
 
-fn check(spec: &CertificateSigningRequestSpec, reserved: &BTreeSet<Name>) -> Result<(), Broken> {
+fn check(
+    spec: &CertificateSigningRequestSpec,
+    reserved: &Reserved,
+    controllers: &[Machine],
+) -> Result<(), Broken> {
     let der =
         CertificateSigningRequestDer::from_pem_slice(&spec.request.0).map_err(|_| Broken::Unreadable)?;
     let (_, request) = X509CertificationRequest::from_der(&der).map_err(|_| Broken::Unreadable)?;
@@ -163,11 +223,11 @@ fn check(spec: &CertificateSigningRequestSpec, reserved: &BTreeSet<Name>) -> Res
     }
     let common_names: Vec<_> = subject.iter_common_name().filter_map(|name| name.as_str().ok()).collect();
     let common_name = common_names.join(",");
-    if !common_name.starts_with("system:node:") || common_name != requester(spec) {
+    let Some(node) = common_name.strip_prefix(NODE_PREFIX).filter(|_| common_name == requester(spec)) else {
         return Err(Broken::CommonName(common_name));
-    }
-    for name in names(&request)? {
-        if is_reserved(&name, reserved) {
+    };
+    for name in names(&request)?.into_iter().map(canonical) {
+        if reserved.forbids(&name, node, controllers) {
             return Err(Broken::Reserved(match name {
                 Name::Dns(name) => name,
                 Name::Ip(address) => address.to_string(),
@@ -201,17 +261,6 @@ fn names(request: &X509CertificationRequest<'_>) -> Result<Vec<Name>, Broken> {
     if names.is_empty() { Err(Broken::Names) } else { Ok(names) }
 }
 
-fn is_reserved(name: &Name, reserved: &BTreeSet<Name>) -> bool {
-    match name {
-        // Case does not matter in DNS, and a dot may end a name.
-        Name::Dns(name) => {
-            let name = name.trim_end_matches('.').to_lowercase();
-            name.contains('*') || reserved.contains(&Name::Dns(name))
-        }
-        Name::Ip(_) => reserved.contains(name),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use k8s_openapi::ByteString;
@@ -234,6 +283,11 @@ mod tests {
     };
 
     fn checked(wanted: &Wanted<'_>) -> Result<(), Broken> {
+        checked_beside("c2", wanted)
+    }
+
+    /// The second controller's machine is the node `controller`.
+    fn checked_beside(controller: &str, wanted: &Wanted<'_>) -> Result<(), Broken> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::OrganizationName, wanted.organization);
         params.distinguished_name.push(DnType::CommonName, wanted.common_name);
@@ -253,7 +307,30 @@ mod tests {
             usages: Some(wanted.usages.iter().map(|usage| (*usage).to_owned()).collect()),
             ..CertificateSigningRequestSpec::default()
         };
-        check(&spec, &["kubernetes.default.svc", "10.96.0.1"].map(Name::parse).into())
+        let mut config = Spec::default();
+        config.api.external_address = Some("lb.example.com".parse().unwrap());
+        config.api.sans = vec!["API.example.com".to_owned()];
+        let machine =
+            |node: &str, address: &str| Machine { node: node.to_owned(), address: address.parse().ok() };
+        check(&spec, &Reserved::new(&config, machine("c1", "192.0.2.1")), &[machine(controller, "192.0.2.2")])
+    }
+
+    #[test]
+    fn names_of_controllers_are_for_their_machines_only() {
+        for name in [
+            "lb.example.com",
+            "api.example.com",
+            "192.0.2.1",
+            "::ffff:192.0.2.2",
+            "127.0.0.2",
+            "::1",
+            "localhost",
+        ] {
+            let wanted = Wanted { names: &["n1", name], ..USUAL };
+            assert!(matches!(checked(&wanted), Err(Broken::Reserved(_))), "{name}");
+            assert_eq!(checked_beside("n1", &wanted), Ok(()));
+        }
+        assert!(checked_beside("n1", &Wanted { names: &["10.96.0.1"], ..USUAL }).is_err());
     }
 
     #[test]

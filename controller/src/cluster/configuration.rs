@@ -1,10 +1,12 @@
 //! Dynamic configuration: the cluster-wide settings are an object in the API, and every controller follows its changes.
 //!
-//! Invariant: an object that is not valid changes nothing, also at a start. Every controller reports the outcome as an event on the
+//! Invariant: an object that is not valid changes nothing, also at a start, and a setting that is not supported is left out
+//! alone. Every controller reports the outcome as an event on the
 //! object, where `k0s config status` shows it. Without dynamic configuration the file counts, and is reported once.
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +23,11 @@ use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Client, ResourceExt};
 use serde_json::Value;
 use tokio::time::sleep;
+use worker::status::problems::{Reporter, Severity};
 
 use super::objects::STACK;
 use super::{ObjectState, Reconciler, addons, api};
-use crate::config::{ClusterConfig, Provider};
+use crate::config::{ClusterConfig, FieldError, Loaded, Problems, Provider};
 
 /// Upstream's name of the stack with the object's definition.
 pub const DEFINITION_STACK: &str = "api-config";
@@ -32,6 +35,7 @@ const NAME: &str = "k0s";
 const NAMESPACE: &str = "kube-system";
 const API_VERSION: &str = "k0s.k0sproject.io/v1beta1";
 const KIND: &str = "ClusterConfig";
+const PROVIDER: &str = "/spec/network/provider";
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The API server refuses longer ones.
 const MESSAGE_BYTES_MAX: usize = 1024;
@@ -82,6 +86,7 @@ pub(super) async fn run(client: &Client, reconciler: &Reconciler) -> Infallible 
     let mut changes = pin!(watcher::watch_object(objects(client), NAME).default_backoff());
     let mut refused = reconciler.refused.clone();
     refused.mark_unchanged();
+    let problem = Reporter::new("the ClusterConfig object");
     let mut current: Option<DynamicObject> = None;
     loop {
         let object = tokio::select! {
@@ -105,11 +110,27 @@ pub(super) async fn run(client: &Client, reconciler: &Reconciler) -> Infallible 
         if current.as_ref().map(content) == Some(content(&object)) {
             continue;
         }
-        let outcome = accept(client, reconciler, &object).await;
-        if let Err(problems) = &outcome {
-            tracing::error!("the ClusterConfig object has no effect: {problems}");
-            settle(reconciler, ObjectState::Unusable);
-        }
+        let remedy = "change it with `k0s config edit`";
+        let outcome = match accept(client, reconciler, &object).await {
+            Ok(left_out) if left_out.is_empty() => {
+                problem.resolve();
+                Ok(())
+            }
+            Ok(left_out) => {
+                let message = format!("{}; all other settings apply", left_out.join("; "));
+                problem.report(Severity::Error, &message, remedy);
+                Err(message)
+            }
+            Err(problems) => {
+                problem.report(
+                    Severity::Error,
+                    format!("it has no effect: {}", in_one_line(&problems)),
+                    remedy,
+                );
+                settle(reconciler, ObjectState::Unusable);
+                Err(problems)
+            }
+        };
         report(client, Some(&object), outcome).await;
         current = Some(object);
     }
@@ -126,13 +147,22 @@ fn settle(reconciler: &Reconciler, state: ObjectState) {
     });
 }
 
-async fn accept(client: &Client, reconciler: &Reconciler, object: &DynamicObject) -> Result<(), String> {
-    if let Some(provider) = object.data.pointer("/spec/network/provider").and_then(Value::as_str) {
-        check_provider(client, provider).await?;
+/// Publishes the object's configuration. Returns the settings that were left out.
+async fn accept(
+    client: &Client,
+    reconciler: &Reconciler,
+    object: &DynamicObject,
+) -> Result<Vec<String>, String> {
+    let (mut data, mut left_out) = (object.data.clone(), Vec::new());
+    if let Some(provider) = data.pointer_mut(PROVIDER)
+        && let Some(name) = provider.as_str().filter(|name| !name.is_empty())
+        && let Err(refusal) = check_provider(client, name).await
+    {
+        left_out.push(refusal);
+        *provider = Provider::KubeRouter.as_str().into();
     }
-    let loaded = reconciler
-        .own
-        .with_cluster_wide(&object.data, &reconciler.settings.paths.data_dir)
+    let data_dir = &reconciler.settings.paths.data_dir;
+    let loaded = supported_part(&reconciler.own, data, data_dir, &mut left_out)
         .map_err(|problems| problems.to_string())?;
     for warning in loaded.warnings {
         tracing::warn!("{warning}");
@@ -144,7 +174,49 @@ async fn accept(client: &Client, reconciler: &Reconciler, object: &DynamicObject
         }
         is_new
     });
-    Ok(())
+    Ok(left_out)
+}
+
+/// Loads the object without the settings that this release does not support or know, and adds those to `left_out`.
+fn supported_part(
+    own: &ClusterConfig,
+    mut object: Value,
+    data_dir: &Path,
+    left_out: &mut Vec<String>,
+) -> Result<Loaded, Problems> {
+    loop {
+        let problems = match own.with_cluster_wide(&object, data_dir) {
+            Ok(loaded) => return Ok(loaded),
+            Err(problems) => problems,
+        };
+        let before = left_out.len();
+        for error in &problems.errors {
+            if leave_out(&mut object, error).is_some() {
+                left_out.push(error.to_string());
+            }
+        }
+        if left_out.len() == before {
+            return Err(problems);
+        }
+    }
+}
+
+/// Removes the setting that an error is about. `None` if the others cannot do without it.
+fn leave_out(object: &mut Value, error: &FieldError) -> Option<()> {
+    let pointer = format!("/{}", error.path().as_str().replace(']', "").replace(['.', '['], "/"));
+    match error {
+        // The default would install a second pod network.
+        FieldError::NotBuilt { .. } if pointer == PROVIDER => {
+            *object.pointer_mut(PROVIDER)? = Provider::Custom.as_str().into();
+            return Some(());
+        }
+        // The default would give pods other addresses.
+        FieldError::NotBuilt { .. } if pointer.ends_with("CIDR") => return None,
+        FieldError::NotBuilt { .. } | FieldError::Unknown { .. } => {}
+        _ => return None,
+    }
+    let (section, field) = pointer.rsplit_once('/')?;
+    object.pointer_mut(section)?.as_object_mut()?.remove(field).map(drop)
 }
 
 /// Refuses to replace the default pod network while pods use it.
@@ -208,5 +280,32 @@ async fn report(client: &Client, object: Option<&DynamicObject>, outcome: Result
     let events: Api<Event> = Api::namespaced(client.clone(), NAMESPACE);
     if let Err(error) = events.create(&PostParams::default(), &event).await {
         tracing::warn!("cannot report the state of the configuration: {}", api::reason(&error));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn unsupported_settings_are_left_out_alone_and_mistakes_refuse_all() {
+        let mut own = ClusterConfig::default();
+        own.spec.api.address = "192.0.2.1".parse().unwrap();
+        own.spec.storage.etcd.peer_address = "192.0.2.1".to_owned();
+        let mut left_out = Vec::new();
+        let mut load = |spec| supported_part(&own, json!({"spec": spec}), Path::new("/data"), &mut left_out);
+        let spec = json!({
+            "extensions": {"helm": {"charts": [{"name": "a", "chartname": "r/a", "namespace": "default"}]}},
+            "network": {"provider": "calico"},
+            "scheduler": {"extraArgs": {"v": "2"}, "ofTheFuture": 1},
+        });
+        let spec = load(spec).unwrap().config.spec;
+        assert_eq!((spec.network.provider, spec.scheduler.extra_args["v"].as_str()), (Provider::Custom, "2"));
+        for range in ["nonsense", "fd00::/108"] {
+            assert!(load(json!({"network": {"podCIDR": range}})).is_err());
+        }
+        assert_eq!(left_out.len(), 3, "{left_out:?}");
     }
 }

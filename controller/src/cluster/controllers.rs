@@ -1,87 +1,209 @@
 //! The controllers that run: each renews a lease of its own, and counts those of all.
 //!
-//! The number decides how many konnectivity servers an agent connects to.
+//! The number decides how many konnectivity servers an agent connects to. Invariant: once two controllers have run side by side, their
+//! leases record that, so that the settings of nodes do not change when one of them stops.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::net::IpAddr;
+use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams};
-use kube::{Api, Client};
+use kube::{Api, Client, ResourceExt};
 use serde_json::json;
+use sha2::{Digest, Sha256};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use worker::status::problems::{Reporter, Severity};
 
 use super::applier::FIELD_MANAGER;
-use super::leadership::{LEASE, NAMESPACE, RENEW_EVERY, is_held};
-use super::{Desired, api, objects};
+use super::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting, holder};
+use super::{Census, Desired, api, objects};
 
 const COMPONENT: &str = "controller";
+/// Upstream's prefix of the leases' names.
+const PREFIX: &str = "k0s-ctrl-";
+/// Annotation of a lease whose controller has seen another one run.
+const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
+/// Annotations with the name that the controller's machine has as a node, and with its `spec.api.address`.
+const NODE: &str = "k0s.k0sproject.io/node";
+const ADDRESS: &str = "k0s.k0sproject.io/address";
+const RETRY_AFTER: Duration = Duration::from_secs(2);
 
-/// Upstream's prefix. The name of an object has no colons and does not end with a dash.
-fn lease(identity: &str) -> String {
-    format!("k0s-ctrl-{}", identity.trim_end_matches(':').replace(':', "-"))
+/// The machine of a controller.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Machine {
+    /// Its name as a node, whether it runs pods or not.
+    pub node: String,
+    pub address: Option<IpAddr>,
 }
 
-pub async fn run(client: &Client, identity: &str, desired: &watch::Sender<Desired>) -> Infallible {
+/// Name of a controller's lease. Host names may have characters that the names of objects may not.
+fn lease(identity: &str) -> String {
+    let name = format!("{PREFIX}{}", identity.trim_end_matches(':').replace(':', "-"));
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_label = |label: &str| {
+        label.starts_with(is_plain)
+            && label.ends_with(is_plain)
+            && label.chars().all(|c| is_plain(c) || c == '-')
+    };
+    if name.split('.').all(is_label) {
+        return name;
+    }
+    format!("{}-{}", name.replace(|c| !is_plain(c), "-"), objects::hex(&Sha256::digest(identity)[..4]))
+}
+
+pub async fn run(
+    client: &Client,
+    identity: &str,
+    machine: &Machine,
+    desired: &watch::Sender<Desired>,
+) -> Infallible {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
+    let problem = Reporter::new("lease of this controller");
+    let mut others = BTreeMap::new();
+    let mut has_failed = false;
     loop {
-        match timeout(RENEW_EVERY, renew_and_count(&leases, identity)).await {
-            Ok(Ok(number)) => {
-                let changed = desired.send_if_modified(|desired| {
-                    std::mem::replace(&mut desired.controllers, number) != number
-                });
-                if changed {
-                    tracing::info!("{number} controllers are running");
-                }
+        let round = async {
+            let all = list(&leases).await?;
+            let census = count(&all, &lease(identity), &mut others, (Timestamp::now(), Instant::now()));
+            if desired.send_if_modified(|desired| desired.take(census)) {
+                tracing::info!("{} controllers are running", census.running);
             }
-            Ok(Err(error)) => tracing::warn!("cannot renew this controller's lease: {}", api::reason(&error)),
-            Err(_) => tracing::warn!("cannot renew this controller's lease: no answer"),
+            renew(&leases, identity, machine, census).await
+        };
+        let outcome = match timeout(RENEW_EVERY, round).await {
+            Ok(outcome) => outcome.map_err(|error| api::reason(&error)),
+            Err(_) => Err("no answer".to_owned()),
+        };
+        match &outcome {
+            Ok(()) => problem.resolve(),
+            Err(reason) if has_failed => {
+                problem.report(Severity::Warning, format!("cannot renew it: {reason}"), "")
+            }
+            // A new API server creates the namespace a moment after it is ready.
+            Err(_) => {}
         }
-        sleep(RENEW_EVERY).await;
+        has_failed = outcome.is_err();
+        sleep(if has_failed { RETRY_AFTER } else { RENEW_EVERY }).await;
     }
 }
 
-async fn renew_and_count(leases: &Api<Lease>, identity: &str) -> kube::Result<u32> {
-    let now = Timestamp::now();
-    write(leases, identity, Some((identity, now))).await?;
+async fn list(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
     let labels = format!("app.kubernetes.io/component={COMPONENT},app.kubernetes.io/name=k0s");
-    let all = leases.list(&ListParams::default().labels(&labels)).await?;
-    let held = all.iter().filter(|lease| is_held(lease, now)).count();
-    Ok(u32::try_from(held).unwrap_or(u32::MAX).max(1))
+    Ok(leases.list(&ListParams::default().labels(&labels)).await?.items)
+}
+
+/// Counts this controller and those with a lease in force. `others` has their leases as they were seen before.
+fn count(
+    all: &[Lease],
+    own: &str,
+    others: &mut BTreeMap<String, Sighting>,
+    (clock, now): (Timestamp, Instant),
+) -> Census {
+    let mut earlier = std::mem::take(others);
+    let mut has_had_several = all.iter().any(|lease| lease.annotations().contains_key(SEVERAL));
+    let mut running = 1;
+    for lease in all.iter().filter(|lease| lease.name_any() != own) {
+        let sighting = Sighting::of(lease, earlier.remove(&lease.name_any()), clock, now);
+        if sighting.is_held() && now < sighting.expires() {
+            running += 1;
+            // A lease that is never renewed may be this controller's under an earlier name.
+            has_had_several |= sighting.has_changed();
+        }
+        others.insert(lease.name_any(), sighting);
+    }
+    Census { running, has_had_several }
+}
+
+async fn renew(leases: &Api<Lease>, identity: &str, machine: &Machine, census: Census) -> kube::Result<()> {
+    let name = lease(identity);
+    let mut annotations = BTreeMap::from([(NODE, machine.node.clone())]);
+    annotations.extend(machine.address.map(|address| (ADDRESS, address.to_string())));
+    annotations.extend(census.has_had_several.then(|| (SEVERAL, "true".to_owned())));
+    let lease = json!({
+        "apiVersion": "coordination.k8s.io/v1",
+        "kind": "Lease",
+        "metadata": {"name": name, "labels": objects::common_labels(COMPONENT), "annotations": annotations},
+        "spec": {
+            "holderIdentity": identity,
+            "leaseDurationSeconds": LEASE.as_secs(),
+            "renewTime": format!("{:.6}", Timestamp::now()),
+        },
+    });
+    let parameters = PatchParams::apply(FIELD_MANAGER).force();
+    leases.patch(&name, &parameters, &Patch::Apply(lease)).await.map(drop)
 }
 
 /// Gives the lease up, so that the others notice at once that this controller has stopped.
 pub async fn release(client: &Client, identity: &str) {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
-    if let Err(error) = write(&leases, identity, None).await {
+    let patch = Patch::Merge(json!({"spec": {"holderIdentity": null, "renewTime": null}}));
+    if let Err(error) = leases.patch(&lease(identity), &PatchParams::default(), &patch).await {
         tracing::debug!("cannot release this controller's lease: {error}");
     }
 }
 
-async fn write(leases: &Api<Lease>, identity: &str, held: Option<(&str, Timestamp)>) -> kube::Result<()> {
-    let name = lease(identity);
-    let labels = objects::common_labels(COMPONENT);
-    let mut lease = json!({
-        "apiVersion": "coordination.k8s.io/v1",
-        "kind": "Lease",
-        "metadata": {"name": name, "labels": labels},
-        "spec": {"leaseDurationSeconds": LEASE.as_secs()},
-    });
-    if let Some((holder, renewed)) = held {
-        lease["spec"]["holderIdentity"] = holder.into();
-        lease["spec"]["renewTime"] = format!("{renewed:.6}").into();
+/// Machines of the controllers that have not given up their lease.
+pub async fn machines(client: &Client) -> kube::Result<Vec<Machine>> {
+    Ok(list(&Api::namespaced(client.clone(), NAMESPACE)).await?.iter().filter_map(machine).collect())
+}
+
+fn machine(lease: &Lease) -> Option<Machine> {
+    let holder = holder(lease)?;
+    let annotations = lease.annotations();
+    if let Some(node) = annotations.get(NODE) {
+        let address = annotations.get(ADDRESS).and_then(|address| address.parse().ok());
+        return Some(Machine { node: node.clone(), address });
     }
-    let parameters = PatchParams::apply(FIELD_MANAGER).force();
-    leases.patch(&name, &parameters, &Patch::Apply(lease)).await.map(drop)
+    // Earlier releases have host and address in the holder's name; upstream k0s has the host in the lease's.
+    Some(match holder.rsplit_once('-').map(|(host, address)| (host, address.parse())) {
+        Some((host, Ok(address))) => Machine { node: host.to_owned(), address: Some(address) },
+        _ => Machine { node: lease.name_any().strip_prefix(PREFIX)?.to_owned(), address: None },
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn held(identity: &str, renewed: i64) -> Lease {
+        let renewed = format!("{:.6}", Timestamp::from_second(renewed).unwrap());
+        let spec = json!({"holderIdentity": identity, "leaseDurationSeconds": 60, "renewTime": renewed});
+        serde_json::from_value(json!({"metadata": {"name": lease(identity)}, "spec": spec})).unwrap()
+    }
+
     #[test]
-    fn leases_of_controllers_with_ipv6_addresses_have_valid_names() {
+    fn leases_have_valid_names_whatever_the_address_and_the_host_name() {
         assert_eq!(["a-fd00::1", "a-fd00::"].map(lease), ["k0s-ctrl-a-fd00--1", "k0s-ctrl-a-fd00"]);
+        assert_eq!(lease("a.b-10.0.0.1"), "k0s-ctrl-a.b-10.0.0.1");
+        let [underscore, dot] = ["a_-10.0.0.1", "a.-10.0.0.1"].map(lease);
+        assert!(underscore.starts_with("k0s-ctrl-a--10-0-0-1-") && dot.starts_with("k0s-ctrl-a--10-0-0-1-"));
+        assert_ne!(underscore, dot);
+    }
+
+    #[test]
+    fn controllers_count_while_their_leases_change_whatever_their_clocks_say() {
+        let (mut seen, clock) = (BTreeMap::new(), Timestamp::from_second(100_000).unwrap());
+        let first = Instant::now();
+        let mut counted = |all: &[Lease], now| {
+            let Census { running, has_had_several } = count(all, "k0s-ctrl-own", &mut seen, (clock, now));
+            (running, has_had_several)
+        };
+        let all = |behind| [held("behind", behind), held("ahead", 900_000), held("dead", 99_990)];
+        assert_eq!(counted(&all(1), first), (2, false));
+        assert_eq!(counted(&all(1), first + LEASE), (1, false));
+        assert_eq!(counted(&all(2), first + LEASE), (2, true));
+        let mut own = held("own", 1);
+        own.annotations_mut().insert(SEVERAL.to_owned(), "true".to_owned());
+        assert_eq!(counted(&[own], first + LEASE), (1, true));
+    }
+
+    #[test]
+    fn machines_of_earlier_releases_are_known() {
+        let expected = Machine { node: "c-1".to_owned(), address: "fd00::1".parse().ok() };
+        assert_eq!(machine(&held("c-1-fd00::1", 1)), Some(expected));
     }
 }

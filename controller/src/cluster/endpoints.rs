@@ -13,17 +13,19 @@ use k8s_openapi::api::core::v1::Endpoints;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{DeleteParams, Patch, PatchParams};
 use kube::{Api, Client};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::net::lookup_host;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
+use worker::status::problems::{Reporter, Severity};
 
 use super::api;
 use super::applier::FIELD_MANAGER;
-use crate::config::HostPort;
+use crate::config::{HostPort, Spec};
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// The endpoints can be lost by a restored backup or a curious administrator.
 const WRITE_AGAIN_AFTER: u32 = 30;
+const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
 const NAME: &str = "kubernetes";
 
 #[derive(Debug, thiserror::Error)]
@@ -32,19 +34,26 @@ enum EndpointsError {
     Resolve(#[from] io::Error),
     #[error("it has no address")]
     NoAddress,
+    #[error("it has no {0} address, as the service kubernetes needs, so pods cannot reach the API")]
+    OtherFamily(&'static str),
     #[error("{}", api::reason(.0))]
     Api(#[from] kube::Error),
 }
 
-pub async fn run(client: &Client, external: &HostPort, default_port: u16) -> Infallible {
-    let (host, port) = (external.host(), external.port().unwrap_or(default_port));
+pub async fn run(client: &Client, external: &HostPort, spec: &Spec) -> Infallible {
+    let (host, port) = (external.host(), external.port().unwrap_or(spec.api.port.get()));
+    let is_ipv6 = spec.service_cidrs()[0].is_ipv6();
+    let problem = Reporter::new(format!("spec.api.externalAddress ({host})"));
     let mut written = BTreeSet::new();
     for n in 0.. {
         if n % WRITE_AGAIN_AFTER == 0 {
             written.clear();
         }
-        if let Err(error) = reconcile(client, host, port, &mut written).await {
-            tracing::warn!("cannot write the endpoints of spec.api.externalAddress ({host}): {error}");
+        match reconcile(client, (host, port), is_ipv6, &mut written).await {
+            Ok(()) => problem.resolve(),
+            Err(error) => {
+                problem.report(Severity::Warning, format!("cannot write the endpoints: {error}"), "")
+            }
         }
         sleep(CHECK_EVERY).await;
     }
@@ -53,12 +62,15 @@ pub async fn run(client: &Client, external: &HostPort, default_port: u16) -> Inf
 
 async fn reconcile(
     client: &Client,
-    host: &str,
-    port: u16,
+    (host, port): (&str, u16),
+    is_ipv6: bool,
     written: &mut BTreeSet<IpAddr>,
 ) -> Result<(), EndpointsError> {
-    let addresses: BTreeSet<IpAddr> = lookup_host((host, port)).await?.map(|address| address.ip()).collect();
-    let Some(is_ipv6) = addresses.first().map(IpAddr::is_ipv6) else { return Err(EndpointsError::NoAddress) };
+    let resolved = timeout(RESOLVE_WITHIN, lookup_host((host, port))).await.map_err(io::Error::from)??;
+    let addresses: BTreeSet<IpAddr> = resolved.map(|address| address.ip()).collect();
+    if addresses.is_empty() {
+        return Err(EndpointsError::NoAddress);
+    }
     if addresses == *written {
         return Ok(());
     }
@@ -79,24 +91,48 @@ async fn reconcile(
 
     // A slice has addresses of one family, which cannot be changed.
     let family = if is_ipv6 { "IPv6" } else { "IPv4" };
+    let endpoints = slice_endpoints(&addresses, is_ipv6);
+    if endpoints.is_empty() {
+        return Err(EndpointsError::OtherFamily(family));
+    }
     let slices: Api<EndpointSlice> = Api::namespaced(client.clone(), "default");
     if slices.get_opt(NAME).await?.is_some_and(|slice| slice.address_type != family) {
         slices.delete(NAME, &DeleteParams::default()).await?;
     }
-    let of_family = addresses.iter().filter(|address| address.is_ipv6() == is_ipv6);
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
         "metadata": {"name": NAME, "labels": {"kubernetes.io/service-name": NAME}},
         "addressType": family,
-        "endpoints": [{
-            "addresses": of_family.map(IpAddr::to_string).collect::<Vec<_>>(),
-            "conditions": {"ready": true},
-        }],
+        "endpoints": endpoints,
         "ports": [{"name": "https", "port": port, "protocol": "TCP"}],
     });
     slices.patch(NAME, &parameters, &Patch::Apply(slice)).await?;
     tracing::info!("the service kubernetes points to {} (port {port})", ips.join(", "));
     *written = addresses;
     Ok(())
+}
+
+/// One endpoint for each address of the service's family: kube-proxy uses only the first address of an endpoint.
+fn slice_endpoints(addresses: &BTreeSet<IpAddr>, is_ipv6: bool) -> Vec<Value> {
+    let of_family = addresses.iter().filter(|address| address.is_ipv6() == is_ipv6);
+    of_family.map(|address| json!({"addresses": [address], "conditions": {"ready": true}})).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_address_of_the_family_is_an_endpoint() {
+        let addresses = ["192.0.2.1", "192.0.2.2", "2001:db8::1"].map(|ip| ip.parse().unwrap()).into();
+        let listed = |is_ipv6| -> Value {
+            slice_endpoints(&addresses, is_ipv6)
+                .iter()
+                .map(|endpoint| endpoint["addresses"].clone())
+                .collect()
+        };
+        assert_eq!(listed(false), json!([["192.0.2.1"], ["192.0.2.2"]]));
+        assert_eq!(listed(true), json!([["2001:db8::1"]]));
+    }
 }

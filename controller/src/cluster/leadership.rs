@@ -1,18 +1,17 @@
 //! A lease that one controller holds at a time, and work that only its holder does.
 //!
-//! Invariant: work stops before another controller may take the lease, as long as no clock is wrong by more than the difference of
-//! [`LEASE`] and [`GIVE_UP_AFTER`]. Work is idempotent, so a wrong clock costs requests and no consistency. The holder has the same
-//! identity after a restart and goes on at once.
+//! Invariant: work stops before another controller may take the lease. Each controller measures on its own monotonic clock how long a
+//! lease has been unchanged, so clocks need not agree. The holder has the same identity after a restart and goes on at once.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use k8s_openapi::jiff::Timestamp;
 use kube::api::PostParams;
 use kube::{Api, Client};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::api;
 
@@ -25,6 +24,50 @@ pub const RENEW_EVERY: Duration = Duration::from_secs(15);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(40);
 const RETRY_EVERY: Duration = Duration::from_secs(5);
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
+/// Time in which a running holder renews its lease. A controller watches a lease this long before it believes the times in it.
+const WATCH_FOR: Duration = Duration::from_secs(20);
+
+/// A lease as this controller has seen it.
+#[derive(Debug, Clone)]
+pub struct Sighting {
+    spec: LeaseSpec,
+    /// When it was first seen with this content.
+    since: Instant,
+    /// Time for which it is in force from then on.
+    remaining: Duration,
+    has_changed: bool,
+}
+
+impl Sighting {
+    /// `clock` counts only at the first sight: a lease that was renewed far from that time, before or after, has nothing remaining.
+    pub fn of(lease: &Lease, last: Option<Sighting>, clock: Timestamp, now: Instant) -> Sighting {
+        let spec = lease.spec.clone().unwrap_or_default();
+        let duration = Duration::from_secs(spec.lease_duration_seconds.unwrap_or(0).try_into().unwrap_or(0));
+        let remaining = match (&last, &spec.renew_time) {
+            (Some(last), _) if last.spec == spec => return last.clone(),
+            (Some(_), _) => duration,
+            (None, Some(renewed)) => duration.saturating_sub(clock.duration_since(renewed.0).unsigned_abs()),
+            (None, None) => Duration::ZERO,
+        };
+        Sighting { spec, since: now, remaining, has_changed: last.is_some() }
+    }
+
+    pub fn is_held(&self) -> bool {
+        self.spec.holder_identity.as_ref().is_some_and(|holder| !holder.is_empty())
+    }
+
+    pub fn expires(&self) -> Instant {
+        self.since + self.remaining
+    }
+
+    pub fn has_changed(&self) -> bool {
+        self.has_changed
+    }
+
+    fn is_free(&self, now: Instant) -> bool {
+        !self.is_held() || now >= self.expires().max(self.since + WATCH_FOR)
+    }
+}
 
 pub struct Leadership {
     leases: Api<Lease>,
@@ -40,12 +83,14 @@ impl Leadership {
 
     /// Does the work whenever this controller holds the lease.
     pub async fn work<F: Future<Output = Infallible>>(&self, work: impl Fn() -> F) -> Infallible {
+        let mut seen = None;
         loop {
-            if self.hold().await {
+            let began = Instant::now();
+            if self.hold(&mut seen).await {
                 tracing::info!("this controller holds the lease {}", self.name);
                 tokio::select! {
                     never = work() => match never {},
-                    () = self.keep() => tracing::warn!("this controller has lost the lease {}", self.name),
+                    () = self.keep(began, &mut seen) => tracing::warn!("this controller has lost the lease {}", self.name),
                 }
             }
             sleep(RETRY_EVERY).await;
@@ -53,22 +98,28 @@ impl Leadership {
     }
 
     /// Renews the lease until it is lost.
-    async fn keep(&self) {
-        let mut renewed = Instant::now();
-        while renewed.elapsed() < GIVE_UP_AFTER {
-            sleep(RENEW_EVERY).await;
-            let began = Instant::now();
-            match timeout(REQUEST_WITHIN, self.try_hold()).await {
-                Ok(Ok(true)) => renewed = began,
-                Ok(Ok(false)) => return,
-                Ok(Err(error)) => tracing::debug!("cannot renew the lease {}: {error}", self.name),
-                Err(_) => tracing::debug!("cannot renew the lease {}: no answer", self.name),
-            }
+    async fn keep(&self, mut renewed: Instant, seen: &mut Option<Sighting>) {
+        while let Ok(Some(again)) = timeout_at(renewed + GIVE_UP_AFTER, self.renew(seen)).await {
+            renewed = again;
         }
     }
 
-    async fn hold(&self) -> bool {
-        match timeout(REQUEST_WITHIN, self.try_hold()).await {
+    /// Tries until the lease is renewed, and returns when that request began. `None` if another controller has it.
+    async fn renew(&self, seen: &mut Option<Sighting>) -> Option<Instant> {
+        sleep(RENEW_EVERY).await;
+        loop {
+            let began = Instant::now();
+            match timeout(REQUEST_WITHIN, self.try_hold(seen)).await {
+                Ok(Ok(is_held)) => return is_held.then_some(began),
+                Ok(Err(error)) => tracing::debug!("cannot renew the lease {}: {error}", self.name),
+                Err(_) => tracing::debug!("cannot renew the lease {}: no answer", self.name),
+            }
+            sleep(RETRY_EVERY).await;
+        }
+    }
+
+    async fn hold(&self, seen: &mut Option<Sighting>) -> bool {
+        match timeout(REQUEST_WITHIN, self.try_hold(seen)).await {
             Ok(Ok(held)) => held,
             Ok(Err(error)) => {
                 tracing::warn!("cannot take the lease {}: {}", self.name, api::reason(&error));
@@ -79,7 +130,7 @@ impl Leadership {
     }
 
     /// Takes or renews the lease. Returns false if another controller has it.
-    async fn try_hold(&self) -> kube::Result<bool> {
+    async fn try_hold(&self, seen: &mut Option<Sighting>) -> kube::Result<bool> {
         let now = Timestamp::now();
         let parameters = PostParams::default();
         let written = match self.leases.get_opt(&self.name).await? {
@@ -88,7 +139,7 @@ impl Leadership {
                 let spec = Some(self.renewed(LeaseSpec::default(), now));
                 self.leases.create(&parameters, &Lease { metadata, spec }).await
             }
-            Some(lease) if !self.may_hold(&lease, now) => return Ok(false),
+            Some(lease) if !self.may_hold(&lease, seen, now) => return Ok(false),
             Some(mut lease) => {
                 lease.spec = Some(self.renewed(lease.spec.take().unwrap_or_default(), now));
                 self.leases.replace(&self.name, &parameters, &lease).await
@@ -100,9 +151,9 @@ impl Leadership {
         }
     }
 
-    fn may_hold(&self, lease: &Lease, now: Timestamp) -> bool {
-        let holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_deref());
-        holder == Some(&self.identity) || !is_held(lease, now)
+    fn may_hold(&self, lease: &Lease, seen: &mut Option<Sighting>, now: Timestamp) -> bool {
+        let sighting = Sighting::of(lease, seen.take(), now, Instant::now());
+        seen.insert(sighting).is_free(Instant::now()) || holder(lease) == Some(&self.identity)
     }
 
     fn renewed(&self, old: LeaseSpec, now: Timestamp) -> LeaseSpec {
@@ -134,14 +185,47 @@ impl Leadership {
     }
 }
 
-/// Returns true if the lease has a holder who has renewed it in time.
-pub fn is_held(lease: &Lease, now: Timestamp) -> bool {
-    let Some(spec) = &lease.spec else { return false };
-    let is_named = spec.holder_identity.as_ref().is_some_and(|holder| !holder.is_empty());
-    let seconds = spec.lease_duration_seconds.unwrap_or(0);
-    let is_fresh = spec
-        .renew_time
-        .as_ref()
-        .is_some_and(|renewed| now.duration_since(renewed.0) <= SignedDuration::from_secs(seconds.into()));
-    is_named && is_fresh
+pub fn holder(lease: &Lease) -> Option<&str> {
+    lease.spec.as_ref()?.holder_identity.as_deref().filter(|holder| !holder.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use hyper::{Request, Response};
+    use kube::client::Body;
+    use tower::service_fn;
+
+    use super::*;
+
+    #[test]
+    fn a_lease_is_free_when_it_stays_unchanged_whatever_time_is_in_it() {
+        let (clock, first) = (Timestamp::from_second(100_000).unwrap(), Instant::now());
+        let lease = |renewed| {
+            let spec = LeaseSpec {
+                holder_identity: Some("other".to_owned()),
+                lease_duration_seconds: Some(60),
+                renew_time: Some(MicroTime(Timestamp::from_second(renewed).unwrap())),
+                ..LeaseSpec::default()
+            };
+            Lease { spec: Some(spec), ..Lease::default() }
+        };
+        for (renewed, free_after) in [(0, WATCH_FOR), (100_000, LEASE), (900_000, WATCH_FOR)] {
+            let seen = Sighting::of(&lease(renewed), None, clock, first);
+            let (before, then) = (first + free_after - RETRY_EVERY, first + free_after);
+            let unchanged = Sighting::of(&lease(renewed), Some(seen.clone()), clock, before);
+            assert!(!unchanged.is_free(before) && unchanged.is_free(then), "{renewed}");
+            let changed = Sighting::of(&lease(renewed + 15), Some(seen), clock, before);
+            assert!(!changed.is_free(before + GIVE_UP_AFTER) && changed.is_free(before + LEASE), "{renewed}");
+        }
+    }
+
+    #[tokio::test]
+    async fn work_stops_at_its_deadline_and_not_after_the_next_attempt_to_renew() {
+        let silent = service_fn(|_: Request<Body>| pending::<Result<Response<Body>, Infallible>>());
+        let leadership = Leadership::new(&Client::new(silent, NAMESPACE), "lease", "own");
+        let renewed = Instant::now() - GIVE_UP_AFTER + Duration::from_millis(50);
+        timeout(RENEW_EVERY, leadership.keep(renewed, &mut None)).await.unwrap();
+    }
 }

@@ -1,98 +1,219 @@
 //! The directory `<data>/manifests`: reads its stacks, writes those of k0s, and notices changes.
 //!
-//! Each directory in it is a stack and has the stack's name. Its objects are in the `*.yaml` files directly inside.
+//! Each directory in it is a stack and has the stack's name. Its objects are in the `*.yaml` files directly inside. Invariant: a
+//! file or directory that cannot be read is an error of its own stack, and of no other.
+
+mod changes;
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use rustix::io::Errno;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
-use tokio::time::{sleep, timeout};
 use worker::host::files::{self, Access, FileError};
 
-use super::objects;
-use crate::config::document::{self, DocumentError};
+use super::objects::{self, Manifest};
+use super::worker_config;
+use crate::config::document::{self, DocumentError, MANIFESTS_BYTES_MAX};
+pub use changes::Changes;
 
 const DIRECTORY_MODE: u32 = 0o755;
 const FILE_MODE: u32 = 0o644;
 /// Stacks that upstream k0s applies from memory. It ignores directories of these names, which old releases have left.
 const NOT_FROM_FILES: [&str; 6] =
     ["api-config", "autopilot", "bootstraprbac", "etcd-member", "helm", "windows"];
-/// Time without changes after which files are read: an editor may write them in several steps.
-const QUIET: Duration = Duration::from_secs(1);
-/// Limit of waiting for such a time.
-const QUIET_WITHIN: Duration = Duration::from_secs(10);
-/// Pause between two looks where the kernel reports no changes.
-const LOOK_EVERY: Duration = Duration::from_secs(15);
+/// Ignored files that are named in the log, and the directories below a stack that are searched for them.
+const IGNORED_MAX: usize = 100;
+/// Limit of all files of one stack together.
+const STACK_BYTES_MAX: usize = 4 * MANIFESTS_BYTES_MAX;
+/// Limit of a label's value, and so of a stack's name.
+const NAME_BYTES_MAX: usize = 63;
 
-/// The files of one stack by their path, in the order of their names.
+/// Content of the directory.
+#[derive(Debug, Default)]
+pub struct Found {
+    pub stacks: BTreeMap<String, Files>,
+    /// Files that are not applied, with the reason.
+    pub ignored: BTreeMap<PathBuf, &'static str>,
+}
+
+/// The files of one stack in the order of their names: the bytes of each, or the reason why it cannot be read.
 #[derive(Debug)]
-pub struct Files(BTreeMap<PathBuf, Vec<u8>>);
+pub struct Files(BTreeMap<PathBuf, Result<Vec<u8>, String>>);
 
-#[derive(Debug, thiserror::Error)]
-#[error("{path} {source}")]
-pub struct UnreadableManifest {
-    path: PathBuf,
-    source: DocumentError,
+/// The objects of one stack.
+#[derive(Debug, Default)]
+pub struct Content {
+    pub manifests: Vec<Manifest>,
+    /// Each names its file. With an error, `manifests` is not complete.
+    pub errors: Vec<String>,
+    /// True if a whole file is missing. The other files may depend on it, so the stack stays as it is.
+    pub is_unreadable: bool,
 }
 
 impl Files {
     pub fn checksum(&self) -> [u8; 32] {
         let mut hasher = Sha256::new();
         for (path, content) in &self.0 {
+            let bytes = content.as_deref().unwrap_or_else(|error| error.as_bytes());
             hasher.update(path.as_os_str().as_encoded_bytes());
-            hasher.update(content.len().to_le_bytes());
-            hasher.update(content);
+            hasher.update(bytes.len().to_le_bytes());
+            hasher.update(bytes);
         }
         hasher.finalize().into()
     }
 
-    /// All objects, or an error for the first file that cannot be read: half a stack would remove the other half.
-    pub fn objects(&self) -> Result<Vec<Value>, UnreadableManifest> {
-        let mut objects = Vec::new();
-        for (path, content) in &self.0 {
-            let documents = document::parse_all(content)
-                .map_err(|source| UnreadableManifest { path: path.clone(), source })?;
-            objects.extend(documents.into_iter().flat_map(objects::flattened));
+    pub fn content(self, stack: &str) -> Content {
+        let mut content = Content::default();
+        for (path, bytes) in self.0 {
+            match bytes.and_then(|bytes| document::parse_all(&bytes).map_err(|error| error.to_string())) {
+                Ok(documents) => content.add(stack, &path, documents),
+                Err(error) => {
+                    content.errors.push(format!("{} {error}", path.display()));
+                    content.is_unreadable = true;
+                }
+            }
         }
-        Ok(objects)
+        objects::keep_last_of_each(&mut content.manifests);
+        content
+    }
+}
+
+impl Content {
+    /// Content of a stack without files.
+    pub fn built_in(stack: &str, objects: Vec<Value>) -> Content {
+        let complete = |object| Manifest::of(stack, object).expect("k0s' own objects are complete");
+        Content { manifests: objects.into_iter().map(complete).collect(), ..Content::default() }
+    }
+
+    fn add(&mut self, stack: &str, path: &Path, documents: Vec<Value>) {
+        for (index, object) in documents.into_iter().flat_map(objects::flattened).enumerate() {
+            match Manifest::of(stack, object) {
+                Ok(manifest) => self.manifests.push(Manifest { file: Some(path.to_owned()), ..manifest }),
+                Err(error) => self.errors.push(format!("{}, object {}: {error}", path.display(), index + 1)),
+            }
+        }
     }
 }
 
 /// Reads every stack.
-pub fn read(directory: &Path) -> Result<BTreeMap<String, Files>, FileError> {
-    let mut stacks = BTreeMap::new();
-    for stack in entries(directory)? {
-        let Some(name) = stack.file_name().and_then(|name| name.to_str()) else { continue };
-        if !stack.is_dir() || name.starts_with('.') || NOT_FROM_FILES.contains(&name) {
-            continue;
+pub fn read(directory: &Path) -> Result<Found, FileError> {
+    let mut found = Found::default();
+    for path in entries(directory)?.into_iter().filter(|path| !is_hidden(path)) {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        if fs::metadata(&path).is_ok_and(|metadata| !metadata.is_dir()) {
+            found.ignore(path, "move it into a directory, whose name becomes the name of its stack");
+        } else if NOT_FROM_FILES.contains(&name.as_str()) || name == worker_config::lease() {
+            found.ignore(path, "k0s reserves the name of its directory");
+        } else {
+            let files = found.read_stack(&path, &name);
+            found.stacks.insert(name, files.unwrap_or_else(|error| Files([(path, Err(error))].into())));
         }
-        let mut files = BTreeMap::new();
-        for file in entries(&stack)? {
-            let name = file.file_name().unwrap_or_default().to_string_lossy();
-            if name.ends_with(".yaml") && !name.starts_with('.') && !file.is_dir() {
-                let content = fs::read(&file).map_err(FileError::on("read", &file))?;
-                files.insert(file, content);
-            }
-        }
-        stacks.insert(name.to_owned(), Files(files));
     }
-    Ok(stacks)
+    Ok(found)
 }
 
+impl Found {
+    fn read_stack(&mut self, directory: &Path, name: &str) -> Result<Files, String> {
+        let mut files = BTreeMap::new();
+        let mut bytes = 0;
+        let paths = entries(directory).map_err(|error| unreadable(directory, &error.source))?;
+        for path in paths.into_iter().filter(|path| !is_hidden(path)) {
+            if path.is_dir() {
+                self.ignore(path, "it is in a subdirectory of its stack");
+            } else if path.ends_with("kustomization.yaml") {
+                self.ignore(
+                    path,
+                    "k0s does not run kustomize; save the output of `kubectl kustomize` instead",
+                );
+            } else if path.extension().is_none_or(|extension| extension != "yaml") {
+                self.ignore(path, "the name of a manifest must end with .yaml");
+            } else {
+                let content = read_file(&path);
+                bytes += content.as_ref().map_or(0, Vec::len);
+                if bytes > STACK_BYTES_MAX {
+                    return Err(format!(
+                        "has more than {STACK_BYTES_MAX} bytes of manifests: split the stack"
+                    ));
+                }
+                files.insert(path, content);
+            }
+        }
+        if files.is_empty() && directory.is_symlink() {
+            // A new checkout begins as an empty directory.
+            return Err(
+                "links to a directory without manifests: to delete the stack, remove the link".to_owned()
+            );
+        }
+        if !files.is_empty() && !is_label_value(name) {
+            return Err(format!(
+                "must be renamed: the name of a stack has at most {NAME_BYTES_MAX} letters, digits, '-', '_' and '.', \
+                 and begins and ends with a letter or digit"
+            ));
+        }
+        Ok(Files(files))
+    }
+
+    /// Notes a file, or the files below a directory.
+    fn ignore(&mut self, path: PathBuf, why: &'static str) {
+        let mut paths = vec![path];
+        for _ in 0..IGNORED_MAX {
+            let Some(path) = paths.pop().filter(|_| self.ignored.len() < IGNORED_MAX) else { return };
+            match entries(&path) {
+                Ok(inner) => paths.extend(inner.into_iter().filter(|path| !is_hidden(path))),
+                Err(_) => drop(self.ignored.insert(path, why)),
+            }
+        }
+    }
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+    let failed = |error| unreadable(path, &error);
+    if !fs::metadata(path).map_err(failed)?.is_file() {
+        return Err("is not a regular file".to_owned());
+    }
+    // It may have become a pipe meanwhile, whose opening would wait for a writer.
+    let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).map_err(failed)?;
+    if file.metadata().map_err(failed)?.len() > MANIFESTS_BYTES_MAX as u64 {
+        return Err(DocumentError::TooLarge(MANIFESTS_BYTES_MAX).to_string());
+    }
+    let mut bytes = Vec::new();
+    file.take(MANIFESTS_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(failed)?;
+    Ok(bytes)
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> String {
+    match fs::read_link(path) {
+        Ok(target) => format!("links to {}, which cannot be read: {error}", target.display()),
+        Err(_) => format!("cannot be read: {error}"),
+    }
+}
+
+/// Returns true for hidden files, and for the backups of editors.
+fn is_hidden(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+    matches!(name, [b'.', ..] | [.., b'~'] | [b'#', .., b'#'])
+}
+
+fn is_label_value(name: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+    name.len() <= NAME_BYTES_MAX
+        && name.starts_with(is_alphanumeric)
+        && name.ends_with(is_alphanumeric)
+        && name.chars().all(|c| is_alphanumeric(c) || "-_.".contains(c))
+}
+
+/// In the order of their names.
 fn entries(directory: &Path) -> Result<Vec<PathBuf>, FileError> {
     let failed = |error| FileError::on("read directory", directory)(error);
     let entries = fs::read_dir(directory).map_err(failed)?;
-    entries.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<_>>().map_err(failed)
+    let paths = entries.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<_>>();
+    let mut paths: Vec<PathBuf> = paths.map_err(failed)?;
+    paths.sort();
+    Ok(paths)
 }
 
 /// Writes the file of a stack, or removes it if there are no objects. Files that the user put beside it stay.
@@ -118,124 +239,95 @@ pub fn write(path: &Path, objects: Option<&[Value]>) -> Result<(), FileError> {
     files::ensure(path, documents.join("---\n").as_bytes(), Access::new(FILE_MODE))
 }
 
-/// Reports changes below the directory.
-pub struct Changes(Option<AsyncFd<OwnedFd>>);
-
-impl Changes {
-    pub fn new() -> Changes {
-        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(io::Error::from);
-        // SAFETY: the `OwnedFd` is open, moves into the `AsyncFd`, and is only borrowed from there.
-        let register = |fd| unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
-        match inotify.and_then(|fd| Ok(register(fd)?)) {
-            Ok(inotify) => Changes(Some(inotify)),
-            Err(error) => {
-                tracing::warn!(
-                    "polling for changed manifests every {LOOK_EVERY:?}: no inotify instance: {error}"
-                );
-                Changes(None)
-            }
-        }
-    }
-
-    /// Includes the directory and those in it. Call it before reading them, so that no change is missed.
-    pub fn watch(&mut self, directory: &Path) {
-        let Some(inotify) = &self.0 else { return };
-        let flags = WatchFlags::CLOSE_WRITE
-            | WatchFlags::CREATE
-            | WatchFlags::DELETE
-            | WatchFlags::DELETE_SELF
-            | WatchFlags::MOVE
-            | WatchFlags::MOVE_SELF;
-        let stacks = entries(directory).unwrap_or_default().into_iter().filter(|path| path.is_dir());
-        for path in stacks.chain([directory.to_owned()]) {
-            match inotify::add_watch(inotify, &path, flags) {
-                // It was removed a moment ago.
-                Ok(_) | Err(Errno::NOENT) => {}
-                Err(error) => {
-                    tracing::warn!(
-                        "polling for changed manifests every {LOOK_EVERY:?}: cannot watch {}: {error}",
-                        path.display()
-                    );
-                    self.0 = None;
-                    return;
-                }
-            }
-        }
-    }
-
-    /// Waits for a change, and then until no more follow.
-    pub async fn settled(&self) {
-        self.next().await;
-        let quiet = async { while timeout(QUIET, self.next()).await.is_ok() {} };
-        // Files that change all the time are read at some point, too.
-        timeout(QUIET_WITHIN, quiet).await.unwrap_or_default();
-    }
-
-    async fn next(&self) {
-        let Some(inotify) = &self.0 else { return sleep(LOOK_EVERY).await };
-        let mut events = [MaybeUninit::uninit(); 4096];
-        loop {
-            let Ok(mut readable) = inotify.readable().await else { return sleep(LOOK_EVERY).await };
-            match rustix::io::read(inotify, &mut events) {
-                Err(Errno::WOULDBLOCK) => readable.clear_ready(),
-                Err(Errno::INTR) => {}
-                _ => return,
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+
+    use rustix::fs::{CWD, FileType, Mode, mknodat};
     use serde_json::json;
 
     use super::*;
 
+    const OBJECT: &str = "{apiVersion: v1, kind: A, metadata: {name: mine}}";
+
+    fn put(directory: &Path, file: &str, text: &str) {
+        let path = directory.join(file);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn content(directory: &Path, stack: &str) -> Content {
+        read(directory).unwrap().stacks.remove(stack).unwrap().content(stack)
+    }
+
     #[test]
     fn written_manifests_are_read_and_a_users_files_survive_their_removal() {
         let dir = tempfile::tempdir().unwrap();
-        let object = |name: &str| json!({"kind": "A", "metadata": {"name": name}, "text": "a\n  b\n"});
+        let object = |name: &str| json!({"apiVersion": "v1", "kind": "A", "metadata": {"name": name}, "text": "a\n  b\n"});
+        let names = || content(dir.path(), "dns").manifests.into_iter().map(|m| m.name).collect::<Vec<_>>();
+        let checksum = || read(dir.path()).unwrap().stacks["dns"].checksum();
         let path = dir.path().join("dns/dns.yaml");
         write(&path, Some(&[object("x"), object("y")])).unwrap();
-        fs::write(dir.path().join("dns/mine.yaml"), "kind: List\nitems: [{kind: B}]\n---\n").unwrap();
-        fs::write(dir.path().join("dns/notes.txt"), "[").unwrap();
-        fs::create_dir(dir.path().join("helm")).unwrap();
-
-        let stacks = read(dir.path()).unwrap();
-        assert_eq!(stacks.keys().collect::<Vec<_>>(), ["dns"]);
-        assert_eq!(stacks["dns"].objects().unwrap(), [object("x"), object("y"), json!({"kind": "B"})]);
-        let before = stacks["dns"].checksum();
+        put(dir.path(), "dns/mine.yaml", &format!("kind: List\nitems: [{OBJECT}]\n---\n{OBJECT}"));
+        assert_eq!(names(), ["x", "y", "mine"]);
+        assert_eq!(content(dir.path(), "dns").manifests[0].object["text"], "a\n  b\n");
+        let before = checksum();
 
         write(&path, None).unwrap();
-        let stacks = read(dir.path()).unwrap();
-        assert_eq!(stacks["dns"].objects().unwrap(), [json!({"kind": "B"})]);
-        assert_ne!(stacks["dns"].checksum(), before);
+        assert_eq!(names(), ["mine"]);
+        assert_ne!(checksum(), before);
         fs::remove_file(dir.path().join("dns/mine.yaml")).unwrap();
-        fs::remove_file(dir.path().join("dns/notes.txt")).unwrap();
         write(&path, None).unwrap();
-        assert!(read(dir.path()).unwrap().is_empty());
+        assert!(read(dir.path()).unwrap().stacks.is_empty());
     }
 
     #[test]
-    fn one_broken_file_makes_the_whole_stack_unreadable() {
+    fn a_file_that_cannot_be_read_is_an_error_of_its_stack_alone() {
         let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("s")).unwrap();
-        fs::write(dir.path().join("s/a.yaml"), "kind: A").unwrap();
-        fs::write(dir.path().join("s/b.yaml"), "kind: A\n---\na: 1\na: 2\n").unwrap();
-        let error = read(dir.path()).unwrap()["s"].objects().unwrap_err().to_string();
-        assert!(error.contains("s/b.yaml line 4, column 1: field \"a\" is given twice"), "{error}");
+        let at = |path: &str| dir.path().join(path);
+        for stack in ["good", "dangling", "pipe", "huge", "broken", "my stack"] {
+            put(dir.path(), &format!("{stack}/a.yaml"), OBJECT);
+        }
+        symlink("gone", at("dangling/b.yaml")).unwrap();
+        mknodat(CWD, at("pipe/b.yaml"), FileType::Fifo, Mode::RWXU, 0).unwrap();
+        fs::File::create(at("huge/b.yaml")).unwrap().set_len(1 << 32).unwrap();
+        put(dir.path(), "broken/b.yaml", "kind: [");
+        symlink("gone", at("away")).unwrap();
+        fs::create_dir(at(".empty")).unwrap();
+        symlink(".empty", at("cloning")).unwrap();
+        for (stack, error) in [
+            ("dangling", "dangling/b.yaml links to gone, which cannot be read"),
+            ("pipe", "pipe/b.yaml is not a regular file"),
+            ("huge", "huge/b.yaml is larger than"),
+            ("broken", "broken/b.yaml is not valid YAML"),
+            ("my stack", "my stack must be renamed"),
+            ("away", "away links to gone"),
+            ("cloning", "cloning links to a directory without manifests"),
+        ] {
+            let content = content(dir.path(), stack);
+            assert!(content.is_unreadable && content.errors[0].contains(error), "{content:?}");
+        }
+        let good = content(dir.path(), "good");
+        assert_eq!((good.manifests.len(), good.errors.len()), (1, 0));
     }
 
-    #[tokio::test]
-    async fn changes_of_files_in_a_stack_are_noticed() {
+    #[test]
+    fn files_that_are_not_applied_are_named_unless_an_editor_has_made_them() {
         let dir = tempfile::tempdir().unwrap();
-        let stack = dir.path().join("s");
-        fs::create_dir(&stack).unwrap();
-        let mut changes = Changes::new();
-        changes.watch(dir.path());
-        fs::write(stack.join("a.yaml"), "").unwrap();
-        changes.next().await;
-        fs::remove_dir_all(&stack).unwrap();
-        changes.next().await;
+        let ignored = [
+            "helm/a.yaml",
+            "s/a.YAML",
+            "s/a.json",
+            "s/a.yml",
+            "s/kustomization.yaml",
+            "s/sub/a.yaml",
+            "top.yaml",
+        ];
+        for file in ignored.iter().chain(&["s/a.yaml~", "s/.a.yaml.swp", "s/#a.yaml#", "s/.git/HEAD"]) {
+            put(dir.path(), file, OBJECT);
+        }
+        let found = read(dir.path()).unwrap();
+        assert_eq!(found.ignored.into_keys().collect::<Vec<_>>(), ignored.map(|file| dir.path().join(file)));
+        assert!(content(dir.path(), "s").manifests.is_empty());
     }
 }

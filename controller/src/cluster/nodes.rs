@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::pin::pin;
+use std::time::Duration;
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
@@ -13,12 +14,15 @@ use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::api;
 
 /// Label that k0s gives to kubelet. Kubernetes does not let a kubelet label its own node with a role.
 const WANTED_ROLE: &str = "node.k0sproject.io/role";
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
+/// The count of nodes waits for this request.
+const LABEL_WITHIN: Duration = Duration::from_secs(5);
 
 /// Publishes the number of Linux nodes once it is known, and labels nodes with their role if `gives_roles`.
 pub async fn run(client: &Client, count: &watch::Sender<Option<u32>>, gives_roles: bool) -> Infallible {
@@ -74,7 +78,11 @@ async fn give_role(nodes: &Api<PartialObjectMeta<Node>>, node: &PartialObjectMet
     let label = format!("{ROLE_PREFIX}{role}");
     let patch = Patch::Merge(json!({"metadata": {"labels": {label: "true"}}}));
     // The next change of the node, at the latest its next report in five minutes, is the next attempt.
-    if let Err(error) = nodes.patch(&node.name_any(), &PatchParams::default(), &patch).await {
-        tracing::warn!("cannot give node {} the role {role}: {}", node.name_any(), api::reason(&error));
-    }
+    let name = node.name_any();
+    let reason = match timeout(LABEL_WITHIN, nodes.patch(&name, &PatchParams::default(), &patch)).await {
+        Ok(Ok(_)) => return,
+        Ok(Err(error)) => api::reason(&error),
+        Err(_) => "no answer".to_owned(),
+    };
+    tracing::warn!("cannot give node {name} the role {role}: {reason}");
 }

@@ -2,8 +2,11 @@
 //!
 //! Pure. The labels and annotations are upstream's, so that its tools find the objects of a stack.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use kube::core::TypeMeta;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
@@ -12,8 +15,8 @@ use sha2::{Digest, Sha256};
 pub const STACK: &str = "k0s.k0sproject.io/stack";
 /// Annotation with a checksum of the manifest. An object whose manifest has not changed is left alone, with what others changed in it.
 pub const CHECKSUM: &str = "k0s.k0sproject.io/stack-checksum";
-/// Annotation with the manifest itself, for upstream k0s.
-const LAST_APPLIED: &str = "k0s.k0sproject.io/last-applied-configuration";
+/// Annotation with the manifest itself, from which a patch learns the fields to remove.
+pub const LAST_APPLIED: &str = "k0s.k0sproject.io/last-applied-configuration";
 /// All annotations of an object together may have 256 KiB, which the definitions of large custom resources exceed.
 const LAST_APPLIED_BYTES_MAX: usize = 128 * 1024;
 
@@ -29,6 +32,8 @@ pub struct Manifest {
     pub name: String,
     pub checksum: String,
     pub object: Value,
+    /// For messages. `None` for objects that k0s applies from memory.
+    pub file: Option<PathBuf>,
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,13 +53,17 @@ impl Manifest {
         };
         let metadata =
             object.get_mut("metadata").and_then(Value::as_object_mut).ok_or(ManifestError::Incomplete)?;
-        let name = text(metadata.get("name")).ok_or(ManifestError::Incomplete)?;
+        let name =
+            text(metadata.get("name")).filter(|name| !name.is_empty()).ok_or(ManifestError::Incomplete)?;
         let namespace = text(metadata.get("namespace")).filter(|namespace| !namespace.is_empty());
         metadata.retain(|key, value| !SERVERS_OWN.contains(&key.as_str()) && !value.is_null());
         let not_strings =
             |field| ManifestError::NotStrings { kind: types.kind.clone(), name: name.clone(), field };
         let labels = strings(metadata, "labels").ok_or_else(|| not_strings("labels"))?;
         labels.insert(STACK.to_owned(), stack.into());
+        if (types.api_version.as_str(), types.kind.as_str()) == ("v1", "Secret") {
+            encode_string_data(&mut object).ok_or_else(|| not_strings("stringData"))?;
+        }
 
         let text = object.to_string();
         let checksum = hex(&Sha256::digest(&text));
@@ -64,13 +73,42 @@ impl Manifest {
         if text.len() <= LAST_APPLIED_BYTES_MAX {
             annotations.insert(LAST_APPLIED.to_owned(), text.into());
         }
-        Ok(Manifest { types, namespace, name, checksum, object })
+        Ok(Manifest { types, namespace, name, checksum, object, file: None })
     }
 
     /// For messages: `Deployment kube-system/coredns`.
     pub fn title(&self) -> String {
         title(&self.types.kind, self.namespace.as_deref(), &self.name)
     }
+
+    /// A message that names the object and its file.
+    pub fn error(&self, reason: &str) -> String {
+        let file = self.file.as_ref().map(|file| format!(" in {}", file.display())).unwrap_or_default();
+        format!("{}{file}: {reason}", self.title())
+    }
+}
+
+/// Of several manifests of one object the last counts. Applying all would change the object back and forth.
+pub fn keep_last_of_each(manifests: &mut Vec<Manifest>) {
+    let mut seen = BTreeSet::new();
+    manifests.reverse();
+    manifests.retain(|manifest| seen.insert((manifest.types.api_version.clone(), manifest.title())));
+    manifests.reverse();
+}
+
+/// Moves a Secret's `stringData` to `data`. The API server does so too, but then never removes a key that has left the manifest.
+fn encode_string_data(secret: &mut Value) -> Option<()> {
+    let secret = secret.as_object_mut()?;
+    if secret.get("stringData").is_none_or(Value::is_null) {
+        return Some(());
+    }
+    let texts = std::mem::take(strings(secret, "stringData")?);
+    secret.retain(|key, value| key != "stringData" && !value.is_null());
+    let data = strings(secret, "data")?;
+    for (key, text) in texts {
+        data.insert(key, STANDARD.encode(text.as_str()?).into());
+    }
+    Some(())
 }
 
 pub fn title(kind: &str, namespace: Option<&str>, name: &str) -> String {
@@ -82,20 +120,34 @@ pub fn title(kind: &str, namespace: Option<&str>, name: &str) -> String {
 
 /// The objects of a document, with those of a `List` one by one.
 pub fn flattened(document: Value) -> Vec<Value> {
-    let is_list = document["kind"].as_str().is_some_and(|kind| kind.ends_with("List"));
-    match document {
-        Value::Null => Vec::new(),
-        Value::Object(mut map) if is_list && map.get("items").is_some_and(Value::is_array) => {
-            let Some(Value::Array(items)) = map.remove("items") else { unreachable!("it is an array") };
+    let of_items = document["kind"].as_str().and_then(|kind| kind.strip_suffix("List")).map(str::to_owned);
+    // The kind of a custom resource may end with `List`, too.
+    let is_empty_list =
+        document["items"].is_null() && document["metadata"]["name"].as_str().is_none_or(str::is_empty);
+    match (document, of_items) {
+        (Value::Null, _) => Vec::new(),
+        (_, Some(_)) if is_empty_list => Vec::new(),
+        (mut list, Some(kind)) if list["items"].is_array() => {
+            let Value::Array(mut items) = list["items"].take() else { unreachable!("it is an array") };
+            // The API server leaves these out of the items of a `ConfigMapList`.
+            for item in items.iter_mut().filter_map(Value::as_object_mut) {
+                if !kind.is_empty() && !item.contains_key("kind") {
+                    item.insert("kind".to_owned(), kind.as_str().into());
+                    item.insert("apiVersion".to_owned(), list["apiVersion"].clone());
+                }
+            }
             items.into_iter().flat_map(flattened).collect()
         }
-        object => vec![object],
+        (object, _) => vec![object],
     }
 }
 
+/// The mapping of strings in a field. A key without a value has an empty one, as for kubectl.
 fn strings<'a>(metadata: &'a mut Map<String, Value>, field: &str) -> Option<&'a mut Map<String, Value>> {
     let entry = metadata.entry(field).or_insert_with(|| Value::Object(Map::new()));
-    entry.as_object_mut().filter(|map| map.values().all(Value::is_string))
+    let map = entry.as_object_mut()?;
+    map.values_mut().filter(|value| value.is_null()).for_each(|value| *value = "".into());
+    map.values().all(Value::is_string).then_some(map)
 }
 
 pub fn hex(bytes: &[u8]) -> String {
@@ -161,5 +213,21 @@ mod tests {
             json!({"kind": "List", "items": [{"kind": "A"}, {"kind": "BList", "items": [{"kind": "B"}]}]});
         assert_eq!(flattened(list), [json!({"kind": "A"}), json!({"kind": "B"})]);
         assert_eq!(flattened(Value::Null), [] as [Value; 0]);
+        assert_eq!(flattened(json!({"kind": "List", "items": null})), [] as [Value; 0]);
+        let typed = json!({"apiVersion": "v1", "kind": "PodList", "items": [{}]});
+        assert_eq!(flattened(typed), [json!({"apiVersion": "v1", "kind": "Pod"})]);
+        let custom = json!({"kind": "AccessList", "metadata": {"name": "a"}});
+        assert_eq!(flattened(custom.clone()), [custom]);
+    }
+
+    #[test]
+    fn secrets_have_only_data_and_missing_values_are_empty() {
+        let secret = json!({
+            "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s", "annotations": {"a": null}},
+            "data": {"a": "eA==", "b": "eA=="}, "stringData": {"b": "y", "c": null},
+        });
+        let object = Manifest::of("s", secret).unwrap().object;
+        assert_eq!(object["data"], json!({"a": "eA==", "b": "eQ==", "c": ""}));
+        assert_eq!((object.get("stringData"), &object["metadata"]["annotations"]["a"]), (None, &json!("")));
     }
 }

@@ -2,221 +2,197 @@
 //!
 //! Invariant: a stack is deleted only if this controller has seen its directory disappear, or if it is one of k0s' own that was
 //! turned off. Another controller's manifests may be missing here, and their objects must survive a change of the leader. Stacks of
-//! k0s stay as they are until the cluster's configuration is known.
+//! k0s stay as they are until the cluster's configuration, its nodes and its controllers are known.
+//!
+//! This file decides which stacks exist; `schedule` decides when each is applied.
+
+mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures::future::join;
 use kube::Client;
-use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
+use worker::status::problems::{Reporter, Severity};
 
 use super::addons::{self, Addon, Inputs};
 use super::applier::Applier;
-use super::manifests::{self, Changes};
-use super::{Desired, Settings, api, bootstrap_rbac, configuration};
+use super::manifests::{self, Changes, Files};
+use super::{Desired, Settings, bootstrap_rbac, configuration};
 use crate::blocking::blocking;
 use crate::config::{self, ClusterConfig, Provider};
+use schedule::{Schedule, Source};
 
-/// Pause after an error; doubled with each one that follows.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+/// Pause before the directory of manifests is written and read again after an error.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-pub struct Stacks<'a> {
+struct Stacks<'a> {
     settings: &'a Settings,
-    applier: Applier,
-    /// True if the configuration of the stacks of k0s is known.
-    has_configuration: bool,
-    /// Stacks whose directories were seen.
-    states: BTreeMap<String, State>,
-}
-
-/// The last attempt to apply a stack.
-struct State {
-    checksum: [u8; 32],
-    /// Time of the next attempt and the pause before it, if this one has failed.
-    retry: Option<(Instant, Duration)>,
-    /// The last errors. They are not logged again until they change.
-    errors: Vec<String>,
+    applier: &'a Applier,
+    schedule: Schedule<'a>,
+    /// Stacks of k0s that are turned off. `None` until their configuration is known.
+    turned_off: Option<BTreeSet<&'static str>>,
+    /// Files that were logged as ignored.
+    ignored: BTreeSet<PathBuf>,
+    own_problem: Reporter,
+    directory_problem: Reporter,
 }
 
 /// Applies the stacks, and again whenever a manifest, the configuration or the number of nodes changes.
 pub async fn run(
     client: &Client,
     settings: &Settings,
-    mut desired: watch::Receiver<Desired>,
-    mut nodes: watch::Receiver<Option<u32>>,
+    desired: watch::Receiver<Desired>,
+    nodes: watch::Receiver<Option<u32>>,
 ) -> Infallible {
-    let applier = loop {
-        match Applier::new(client.clone()).await {
-            Ok(applier) => break applier,
-            Err(error) => tracing::warn!("cannot list the objects of stacks: {}", api::reason(&error)),
-        }
-        sleep(RETRY_AFTER).await;
+    let applier = Applier::new(client.clone());
+    // Workloads show which of k0s' own stacks are installed. Other kinds may take long, or never answer.
+    applier.take_inventory(|kind| kind.group == "apps" && kind.kind != "ControllerRevision").await;
+    let stacks = Stacks {
+        settings,
+        applier: &applier,
+        schedule: Schedule::new(&applier),
+        turned_off: None,
+        ignored: BTreeSet::new(),
+        own_problem: Reporter::new("manifests of k0s"),
+        directory_problem: Reporter::new("manifests"),
     };
-    let mut stacks = Stacks { settings, applier, has_configuration: false, states: BTreeMap::new() };
-    // Otherwise each start would reduce the replicas for a moment.
-    let mut nodes_now = listed(&mut nodes).await;
-    let mut changes = Changes::new();
-    let directory = settings.paths.manifests_dir();
-    loop {
-        let current = desired.borrow_and_update().clone();
-        if let Some(config) = &current.of_objects() {
-            let inputs = Inputs {
-                config,
-                disabled: &settings.disabled,
-                nodes: nodes_now,
-                controllers: current.controllers,
-                has_konnectivity: settings.has_konnectivity,
-            };
-            stacks.write_addons(&inputs).await;
-            stacks.has_configuration = true;
-        }
-        changes.watch(&directory);
-        stacks.apply_all().await;
-        tokio::select! {
-            () = changes.settled() => {}
-            Ok(()) = desired.changed() => {}
-            number = listed(&mut nodes) => nodes_now = number,
-            () = stacks.next_retry() => {}
-        }
-    }
-}
-
-/// The next number of nodes that differs from the last.
-async fn listed(nodes: &mut watch::Receiver<Option<u32>>) -> u32 {
-    loop {
-        if nodes.changed().await.is_err() {
-            return std::future::pending().await;
-        }
-        if let Some(number) = *nodes.borrow_and_update() {
-            return number;
-        }
-    }
+    join(stacks.follow(desired, nodes), applier.take_inventory(|_| true)).await.0
 }
 
 impl Stacks<'_> {
-    /// Writes the manifests of k0s' own stacks where all manifests are.
-    async fn write_addons(&mut self, inputs: &Inputs<'_>) {
+    async fn follow(
+        mut self,
+        mut desired: watch::Receiver<Desired>,
+        mut nodes: watch::Receiver<Option<u32>>,
+    ) -> Infallible {
+        let mut changes = Changes::new();
+        loop {
+            let current = desired.borrow_and_update().clone();
+            let nodes_now = *nodes.borrow_and_update();
+            let mut has_failed = false;
+            if let (Some(config), Some(nodes)) = (&current.of_objects(), nodes_now) {
+                let inputs = Inputs {
+                    config,
+                    disabled: &self.settings.disabled,
+                    nodes,
+                    controllers: current.controllers,
+                    has_had_several_controllers: current.has_had_several(),
+                    has_konnectivity: self.settings.has_konnectivity,
+                };
+                has_failed = !self.write_addons(&inputs).await;
+            }
+            changes.watch(&self.settings.paths.manifests_dir());
+            self.add_built_in().await;
+            if !self.settings.disables("applier-manager") {
+                has_failed |= !self.read().await;
+            }
+            tokio::select! {
+                () = changes.settled() => {}
+                Ok(()) = desired.changed() => {}
+                Ok(()) = nodes.changed() => {}
+                () = self.schedule.work() => {}
+                () = sleep(RETRY_AFTER), if has_failed => {}
+            }
+        }
+    }
+
+    /// Writes the manifests of k0s' own stacks where all manifests are. Returns false if a file could not be written.
+    async fn write_addons(&mut self, inputs: &Inputs<'_>) -> bool {
         let mut addons = addons::all(inputs);
+        let mut problems = Vec::new();
         if let Some(problem) = self.changed_provider(inputs.config) {
-            tracing::error!("{problem}");
+            problems.push(problem);
             addons.retain(|addon| addon.stack != addons::KUBE_ROUTER);
         }
-        if inputs.nodes == 0 && !self.applier.has(addons::METRICS_SERVER) {
+        if inputs.nodes == 0 && !self.applier.ledger().has(addons::METRICS_SERVER) {
             // Kubernetes deletes no namespace while an API has no server, and this one needs a node to run on.
             addons.retain(|addon| addon.stack != addons::METRICS_SERVER);
         }
-        let mut files = Vec::new();
+        let (mut files, mut turned_off) = (Vec::new(), BTreeSet::new());
         for Addon { stack, file, objects } in addons {
             match objects {
                 Ok(objects) => {
-                    files.push((self.settings.paths.manifests_dir().join(stack).join(file), objects))
+                    turned_off.extend(objects.is_none().then_some(stack));
+                    files.push((self.settings.paths.manifests_dir().join(stack).join(file), objects));
                 }
                 // The manifest stays as it was.
-                Err(error) => tracing::error!("stack {stack}: {error}"),
+                Err(error) => problems.push(format!("stack {stack}: {error}")),
             }
         }
-        let written = blocking(move || {
-            let write =
-                |(path, objects): (PathBuf, Option<Vec<Value>>)| manifests::write(&path, objects.as_deref());
-            files.into_iter().map(write).collect::<Vec<_>>()
-        });
-        for error in written.await.into_iter().filter_map(Result::err) {
-            tracing::error!("{error}: {}", error.source);
+        self.turned_off = Some(turned_off);
+        let errors: Vec<_> = blocking(move || {
+            files
+                .iter()
+                .filter_map(|(path, objects)| manifests::write(path, objects.as_deref()).err())
+                .collect()
+        })
+        .await;
+        problems.extend(errors.iter().map(|error| format!("{error}: {}", error.source)));
+        match problems.is_empty() {
+            true => self.own_problem.resolve(),
+            false => self.own_problem.report(Severity::Error, problems.join("; "), ""),
         }
+        errors.is_empty()
     }
 
     /// Removing the pod network of a running cluster would cut off every pod.
     fn changed_provider(&self, config: &ClusterConfig) -> Option<String> {
         let provider = config.spec.network.provider;
         let is_disabled = self.settings.disables("network-provider");
-        let has_kube_router = self.applier.has(addons::KUBE_ROUTER);
+        let has_kube_router = self.applier.ledger().has(addons::KUBE_ROUTER);
         (provider != Provider::KubeRouter && has_kube_router && !is_disabled)
             .then(|| format!("cannot change CNI provider from {} to {provider}", Provider::KubeRouter))
     }
 
-    async fn apply_all(&mut self) {
-        let directory: PathBuf = self.settings.paths.manifests_dir();
-        let mut found = match blocking(move || manifests::read(&directory)).await {
-            Ok(found) => found,
-            Err(error) => return tracing::error!("{error}: {}", error.source),
-        };
+    async fn add_built_in(&mut self) {
         if !self.settings.disables("system-rbac") {
-            let objects = bootstrap_rbac::objects();
-            self.apply(bootstrap_rbac::STACK, [0; 32], || Ok(objects)).await;
+            self.schedule.set(bootstrap_rbac::STACK, Source::BuiltIn(bootstrap_rbac::objects)).await;
         }
         if self.settings.has_dynamic_config {
-            self.apply(configuration::DEFINITION_STACK, [0; 32], || Ok(vec![config::definition()])).await;
+            let source = Source::BuiltIn(|| vec![config::definition()]);
+            self.schedule.set(configuration::DEFINITION_STACK, source).await;
         }
-        if self.settings.disables("applier-manager") {
-            return;
+    }
+
+    /// Gives the schedule the stacks as they are on the disk. Returns false if the directory could not be read.
+    async fn read(&mut self) -> bool {
+        let directory = self.settings.paths.manifests_dir();
+        let found = match blocking(move || manifests::read(&directory)).await {
+            Ok(found) => found,
+            Err(error) => {
+                let message = format!("{error}: {}", error.source);
+                self.directory_problem.report(Severity::Error, message, "all stacks stay as they are");
+                return false;
+            }
+        };
+        self.directory_problem.resolve();
+        for (path, why) in found.ignored.iter().filter(|(path, _)| !self.ignored.contains(*path)) {
+            tracing::warn!("{} is not applied: {why}", path.display());
         }
-        let mut own = BTreeSet::from(addons::STACKS);
-        if !self.has_configuration {
+        self.ignored = found.ignored.into_keys().collect();
+
+        let is_own = |stack: &str| addons::STACKS.contains(&stack);
+        let mut gone = self.schedule.with_files();
+        gone.retain(|stack| !is_own(stack));
+        gone.extend(self.turned_off.iter().flatten().map(|stack| (*stack).to_owned()));
+        gone.retain(|stack| !found.stacks.contains_key(stack));
+        let (mut own, users): (BTreeMap<String, Files>, _) =
+            found.stacks.into_iter().partition(|(stack, _)| is_own(stack));
+        if self.turned_off.is_none() {
             // Files of an earlier time as the leader may be older than the objects.
-            found.retain(|stack, _| !own.contains(stack.as_str()));
             own.clear();
         }
-        for (stack, files) in &found {
-            self.apply(stack, files.checksum(), || files.objects().map_err(|error| error.to_string())).await;
+        for (stack, files) in own.into_iter().chain(users) {
+            self.schedule.set(&stack, Source::Files(files)).await;
         }
-        own.retain(|stack| self.applier.has(stack));
-        let is_built_in =
-            |stack: &str| [bootstrap_rbac::STACK, configuration::DEFINITION_STACK].contains(&stack);
-        let seen = self.states.keys().map(String::as_str).filter(|stack| !is_built_in(stack));
-        let gone: BTreeSet<String> =
-            seen.chain(own).filter(|stack| !found.contains_key(*stack)).map(str::to_owned).collect();
         for stack in gone {
-            self.apply(&stack, [0; 32], || Ok(Vec::new())).await;
-            if self.states.get(&stack).is_some_and(|state| state.retry.is_none()) {
-                self.states.remove(&stack);
-            }
+            self.schedule.set(&stack, Source::Gone).await;
         }
-    }
-
-    /// Applies a stack if it has changed, or if it is time for another attempt.
-    async fn apply(
-        &mut self,
-        stack: &str,
-        checksum: [u8; 32],
-        objects: impl FnOnce() -> Result<Vec<Value>, String>,
-    ) {
-        let last = self.states.get(stack).filter(|last| last.checksum == checksum);
-        let is_due = |last: &State| last.retry.is_some_and(|(at, _)| at <= Instant::now());
-        if last.is_some_and(|last| !is_due(last)) {
-            return;
-        }
-        let pause = last.and_then(|last| last.retry).map_or(RETRY_AFTER, |(_, pause)| pause * 2);
-        let pause = pause.min(RETRY_AFTER_MAX);
-        let errors: Vec<String> = match objects() {
-            Ok(objects) => {
-                let number = objects.len();
-                let errors = self.applier.apply(stack, objects).await;
-                if errors.is_empty() {
-                    tracing::info!("stack {stack} has {number} objects");
-                }
-                errors.iter().map(ToString::to_string).collect()
-            }
-            Err(error) => vec![error],
-        };
-        if self.states.get(stack).is_none_or(|last| last.errors != errors) {
-            for error in &errors {
-                tracing::error!("stack {stack}: {error}");
-            }
-        }
-        let retry = (!errors.is_empty()).then(|| (Instant::now() + pause, pause));
-        self.states.insert(stack.to_owned(), State { checksum, retry, errors });
-    }
-
-    /// Waits until a stack that has failed is due again.
-    async fn next_retry(&self) {
-        match self.states.values().filter_map(|state| state.retry).min() {
-            Some((at, _)) => sleep_until(at).await,
-            None => std::future::pending().await,
-        }
+        true
     }
 }

@@ -15,9 +15,11 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::sleep;
+use worker::status::problems::{Reporter, Severity};
 
 use super::applier::Applier;
-use super::{Desired, api, objects};
+use super::manifests::Content;
+use super::{Desired, objects};
 use crate::config::{ClusterConfig, join_host_port};
 use crate::plan::CIPHER_SUITES;
 use crate::release;
@@ -42,14 +44,14 @@ pub async fn run(
     mut desired: watch::Receiver<Desired>,
     has_konnectivity: bool,
 ) -> Infallible {
-    let is_wanted = |kind: &str| ["ConfigMap", "Role", "RoleBinding"].contains(&kind);
-    let mut applier = loop {
-        match Applier::for_kinds(client.clone(), is_wanted).await {
-            Ok(applier) => break applier,
-            Err(error) => tracing::warn!("cannot read the worker configuration: {}", api::reason(&error)),
-        }
-        sleep(RETRY_AFTER).await;
-    };
+    let applier = Applier::new(client.clone());
+    applier
+        .take_inventory(|kind| {
+            ["", "rbac.authorization.k8s.io"].contains(&kind.group.as_str())
+                && ["ConfigMap", "Role", "RoleBinding"].contains(&kind.kind.as_str())
+        })
+        .await;
+    let (stack, problem) = (lease(), Reporter::new("worker configuration"));
     let endpoints: Api<Endpoints> = Api::namespaced(client.clone(), "default");
     let mut changes = pin!(watcher::watch_object(endpoints, "kubernetes").default_backoff());
     let mut api_servers = Vec::new();
@@ -68,10 +70,16 @@ pub async fn run(
         }
         let current = desired.borrow_and_update().clone();
         let Some(config) = current.of_objects().filter(|_| !api_servers.is_empty()) else { continue };
-        let errors = applier.apply(&lease(), objects(&config, &api_servers, has_konnectivity)).await;
+        let manifests = Content::built_in(&stack, objects(&config, &api_servers, has_konnectivity)).manifests;
+        applier.ledger().declare(&stack, &manifests);
+        let mut errors = applier.apply(&stack, &manifests).await;
+        if errors.is_empty() {
+            errors = applier.prune(&stack).await.errors;
+        }
         has_failed = !errors.is_empty();
-        for error in errors {
-            tracing::error!("cannot write the worker configuration: {error}");
+        match has_failed {
+            true => problem.report(Severity::Error, errors.join("; "), ""),
+            false => problem.resolve(),
         }
     }
 }

@@ -3,17 +3,20 @@
 //! Kubernetes configuration is YAML 1.1 in practice (`yes`, `on`, `0777`), so that is what is accepted. Invariant:
 //! the constants below bound time and memory for any input; a document beyond them is an error.
 
+use std::borrow::Cow;
+
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
-use serde_saphyr::{Error, Options, budget, options};
+use serde_saphyr::{DuplicateKeyPolicy, Error, Options, budget, options};
+use worker::host::text::{self, NotText};
 
 /// The largest file that is read. etcd, where the configuration may live, takes 1.5 MiB.
 pub const BYTES_MAX: usize = 1024 * 1024;
 /// The deepest real field of the configuration is nine deep.
-const SIZE_MAX: Size = Size { levels: 48, values: 100_000 };
+const SIZE_MAX: Size = Size { levels: 48, values: 100_000, aliases: 1_000 };
 /// Limit for a file of manifests: definitions of custom resources are long and deep.
-const MANIFESTS_BYTES_MAX: usize = 32 * 1024 * 1024;
-const MANIFESTS_SIZE_MAX: Size = Size { levels: 120, values: 4_000_000 };
-const ALIASES_MAX: usize = 1_000;
+pub const MANIFESTS_BYTES_MAX: usize = 32 * 1024 * 1024;
+const MANIFESTS_SIZE_MAX: Size = Size { levels: 120, values: 4_000_000, aliases: 100_000 };
 
 /// Limits of a document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +25,7 @@ pub struct Size {
     levels: usize,
     /// Those that aliases repeat included.
     values: usize,
+    aliases: usize,
 }
 
 /// The first document of the input.
@@ -40,8 +44,8 @@ pub enum DocumentError {
     #[error("is not UTF-8 at byte {0}")]
     NotUtf8(usize),
     #[error(
-        "is too complex: the limits are {levels} levels, {values} values and {ALIASES_MAX} YAML aliases",
-        levels = .0.levels, values = .0.values
+        "is too complex: the limits are {levels} levels, {values} values and {aliases} YAML aliases",
+        levels = .0.levels, values = .0.values, aliases = .0.aliases
     )]
     TooComplex(Size),
     #[error("line {line}, column {column}: field {key:?} is given twice")]
@@ -58,38 +62,85 @@ pub enum DocumentError {
 /// If it is not valid or exceeds the limits. The rest of the input is only inspected enough to see
 /// that a second document follows.
 pub fn parse(bytes: &[u8]) -> Result<Document, DocumentError> {
-    let mut reader = text(bytes, BYTES_MAX)?.as_bytes();
-    let mut documents = serde_saphyr::read_with_options::<_, Value>(&mut reader, limits(SIZE_MAX));
-    let root = documents.next().transpose().map_err(|error| reworded(&error, SIZE_MAX))?.unwrap_or_default();
+    let (text, damage) = decode(bytes, BYTES_MAX)?;
+    let mut reader = text.as_bytes();
+    let options = limits(SIZE_MAX, DuplicateKeyPolicy::Error);
+    let mut documents = serde_saphyr::read_with_options::<_, Value>(&mut reader, options);
+    let root = documents.next().transpose().map_err(|error| reworded(&error, SIZE_MAX));
+    let root = undamaged(root.map(Option::unwrap_or_default), damage)?;
     let is_followed = documents.next().is_some();
     Ok(Document { root, is_followed })
 }
 
-/// Reads all documents of a file of manifests.
+/// Reads all documents of a file of manifests as kubectl does: the last of two equal keys counts, and JSON objects need no `---`.
 ///
 /// # Errors
-/// If one of them is not valid or exceeds the limits.
+/// If one of them is not valid, or if together they exceed the limits.
 pub fn parse_all(bytes: &[u8]) -> Result<Vec<Value>, DocumentError> {
-    let mut reader = text(bytes, MANIFESTS_BYTES_MAX)?.as_bytes();
-    let documents = serde_saphyr::read_with_options(&mut reader, limits(MANIFESTS_SIZE_MAX));
-    documents.collect::<Result<_, Error>>().map_err(|error| reworded(&error, MANIFESTS_SIZE_MAX))
+    let (text, damage) = decode(bytes, MANIFESTS_BYTES_MAX)?;
+    // Files that were joined with `cat` have their byte order marks in the middle.
+    let text = text.replace("\n\u{feff}", "\n");
+    let mut values = 0;
+    let mut checked = |document| {
+        let document = undamaged(document, damage)?;
+        values += count(&document);
+        let is_small = values <= MANIFESTS_SIZE_MAX.values;
+        is_small.then_some(document).ok_or(DocumentError::TooComplex(MANIFESTS_SIZE_MAX))
+    };
+    let json = || serde_json::Deserializer::from_str(&text);
+    if text.trim_start().starts_with('{') && json().into_iter::<IgnoredAny>().all(|value| value.is_ok()) {
+        let syntax = |error: serde_json::Error| DocumentError::Syntax(error.to_string());
+        return json().into_iter().map(|document| checked(document.map_err(syntax))).collect();
+    }
+    let mut reader = text.as_bytes();
+    let options = limits(MANIFESTS_SIZE_MAX, DuplicateKeyPolicy::LastWins);
+    serde_saphyr::read_with_options(&mut reader, options)
+        .map(|document| checked(document.map_err(|error| reworded(&error, MANIFESTS_SIZE_MAX))))
+        .collect()
 }
 
-fn text(bytes: &[u8], bytes_max: usize) -> Result<&str, DocumentError> {
+/// The text, and the place of the first byte that is not UTF-8. Such bytes are replaced: they do no harm in comments.
+fn decode(bytes: &[u8], bytes_max: usize) -> Result<(Cow<'_, str>, Option<usize>), DocumentError> {
     if bytes.len() > bytes_max {
         return Err(DocumentError::TooLarge(bytes_max));
     }
-    std::str::from_utf8(bytes).map_err(|error| DocumentError::NotUtf8(error.valid_up_to()))
+    Ok(match text::decode(bytes) {
+        Ok(text) => (text, None),
+        Err(NotText(place)) => (String::from_utf8_lossy(bytes), Some(place)),
+    })
 }
 
-fn limits(size: Size) -> Options {
+/// Refuses a document that has a replaced byte outside of its comments.
+fn undamaged(document: Result<Value, DocumentError>, damage: Option<usize>) -> Result<Value, DocumentError> {
+    let is_whole = |value: &Value| !value.to_string().contains(char::REPLACEMENT_CHARACTER);
+    match damage {
+        Some(place) if !document.as_ref().is_ok_and(is_whole) => Err(DocumentError::NotUtf8(place)),
+        _ => document,
+    }
+}
+
+fn count(value: &Value) -> usize {
+    1 + match value {
+        Value::Array(items) => items.iter().map(count).sum(),
+        Value::Object(map) => map.values().map(count).sum(),
+        _ => 0,
+    }
+}
+
+fn limits(size: Size, duplicate_keys: DuplicateKeyPolicy) -> Options {
     options! {
         budget: budget! {
             max_depth: size.levels,
             max_nodes: size.values,
-            max_aliases: ALIASES_MAX,
-            max_anchors: ALIASES_MAX,
+            // A collection has an event at each end.
+            max_events: 2 * size.values,
+            max_documents: size.values,
+            max_aliases: size.aliases,
+            max_anchors: size.aliases,
+            max_merge_keys: size.aliases,
+            enforce_alias_anchor_ratio: false,
         },
+        duplicate_keys: duplicate_keys,
         legacy_octal_numbers: true,
         // A snippet could contain a password, and errors are logged.
         with_snippet: false,
@@ -253,6 +304,32 @@ mod tests {
             root("a: &x {p: 1, q: 2}\nb: {<<: *x, q: 3}"),
             json!({"a": {"p": 1, "q": 2}, "b": {"p": 1, "q": 3}})
         );
+    }
+
+    #[test]
+    fn utf16_and_latin1_in_comments_are_fine() {
+        let utf16: Vec<u8> = "\u{feff}a: é\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [&utf16[..], b"# Andr\xe9\na: \xc3\xa9"] {
+            assert_eq!(parse(bytes).unwrap().root, json!({"a": "é"}));
+            assert_eq!(parse_all(bytes).unwrap(), [json!({"a": "é"})]);
+        }
+        assert!(matches!(parse_all(b"a: Andr\xe9"), Err(DocumentError::NotUtf8(7))));
+    }
+
+    #[test]
+    fn manifests_are_read_as_kubectl_reads_them() {
+        for text in [
+            "a: 0\na: 1\n---\nb: 2",
+            "\u{feff}a: 1\n---\n\u{feff}b: 2",
+            "a: 1\n\u{feff}---\nb: 2",
+            "{\n\t\"a\": 1\n}\n{\"b\": 2}",
+            "{\"a\": 1}\n---\n{b: 2}",
+        ] {
+            assert_eq!(parse_all(text.as_bytes()).unwrap(), [json!({"a": 1}), json!({"b": 2})], "{text:?}");
+        }
+        let aliases = format!("- &a {{x: 1}}\n{}", "- {<<: *a}\n".repeat(2000));
+        assert_eq!(parse_all(aliases.as_bytes()).unwrap()[0][2000], json!({"x": 1}));
+        assert_eq!(parse_all("---\na: 1\n".repeat(2000).as_bytes()).unwrap().len(), 2000);
     }
 
     #[test]

@@ -91,12 +91,15 @@ pub fn konnectivity(
 }
 
 pub fn of_cluster(options: &Options, facts: &plan::Facts) -> cluster::Settings {
+    let host_name = rustix::system::uname().nodename().to_string_lossy().to_lowercase();
     cluster::Settings {
         paths: options.paths.clone(),
         disabled: options.disabled.clone(),
         has_peers: facts.has_peers,
         has_konnectivity: facts.konnectivity.is_some(),
         has_dynamic_config: options.has_dynamic_config,
-        host_name: rustix::system::uname().nodename().to_string_lossy().to_lowercase(),
+        node_name: options.worker.as_ref().map_or(host_name.clone(), |worker| worker.kubelet.node_name()),
+        host_name,
+        controller_manager_arguments: options.controller_manager_extra_args.keys().cloned().collect(),
     }
 }

@@ -22,14 +22,18 @@ fn a_controller_keeps_stacks_nodes_and_configuration_as_they_are_wanted() {
     fs::write(cluster.config(), config.replace("api: {", &api)).unwrap();
     let manifests = cluster.data_dir().join("manifests");
     write(&manifests.join("mine/objects.yaml"), MINE);
+    // It keeps no other stack from being applied.
+    std::os::unix::fs::symlink("moved-away", manifests.join("away")).unwrap();
     cluster.start();
     cluster.wait_until_up();
 
     a_kubelet_joins(&cluster);
     a_stack_follows_its_files(&cluster, &manifests);
+    stacks_share_objects_and_take_what_kubectl_takes(&cluster, &manifests);
     // With nodes comes metrics-server, which has no node here to run on. Kubernetes then deletes no namespace.
     nodes_get_their_role_and_more_of_them_more_dns(&cluster);
     changes_of_the_configuration_are_applied_and_mistakes_reported(&cluster);
+    make_a_kind_that_cannot_be_listed(&cluster);
 
     cluster.signal("TERM");
     assert!(cluster.wait_until_ended().0.success(), "{}", cluster.log());
@@ -49,6 +53,8 @@ fn a_controller_keeps_stacks_nodes_and_configuration_as_they_are_wanted() {
     for once in ["kube-scheduler: started", "stack kuberouter has"] {
         assert_eq!(log.matches(once).count(), 1, "{once}: {log}");
     }
+    logged(&cluster, "cannot list things of example.com/v2");
+    a_changed_pod_range_is_reported(&cluster);
     cluster.signal("TERM");
     assert!(cluster.wait_until_ended().0.success(), "{}", cluster.log());
 }
@@ -114,7 +120,7 @@ fn a_kubelet_joins(cluster: &Cluster) {
     certificate(cluster, client, &["client auth"], &[], &bootstrapper);
     let node = ["--as=system:node:n1", "--as-group=system:nodes"];
     let serving = "kubernetes.io/kubelet-serving";
-    certificate(cluster, serving, &["server auth"], &["n1", "192.0.2.7"], &node);
+    certificate(cluster, serving, &["server auth"], &["n1", "192.0.2.8"], &node);
 }
 
 /// Requests a certificate of node `n1`, and waits until it is approved and signed.
@@ -227,6 +233,108 @@ fn a_stack_follows_its_files(cluster: &Cluster, manifests: &Path) {
     });
 }
 
+fn logged(cluster: &Cluster, text: &str) {
+    until(text, || cluster.log().contains(text).then_some(()));
+}
+
+fn stacks_share_objects_and_take_what_kubectl_takes(cluster: &Cluster, manifests: &Path) {
+    let has = |object: &str, path: &str, expected: &str| {
+        let get = ["-n", "shared", "get", object, "-o", &format!("jsonpath={{{path}}}")];
+        until(&format!("{path} of {object} to be {expected}"), || {
+            (cluster.try_kubectl(&get).stdout == expected.as_bytes()).then_some(())
+        });
+    };
+    let app = |variables: &str| {
+        format!(
+            "{{apiVersion: v1, kind: PodTemplate, metadata: {{name: app, namespace: shared}},
+              template: {{spec: {{containers: [{{name: c, image: x, env: [{variables}]}}]}}}}}}\n---\n"
+        )
+    };
+    let settings = |data: &str| {
+        format!(
+            "{{apiVersion: v1, kind: Secret, stringData: {{{data}}},
+              metadata: {{name: s, namespace: shared, finalizers: [example.com/slow]}}}}\n---\n"
+        )
+    };
+    let role =
+        "{apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: 'a b?', namespace: shared}}";
+    let (variables, stack) =
+        (".template.spec.containers[0].env[*].name", r".metadata.labels.k0s\.k0sproject\.io/stack");
+    let web = manifests.join("web/a.yaml");
+    write(&manifests.join("base/a.yaml"), "{apiVersion: v1, kind: Namespace, metadata: {name: shared}}");
+    write(&manifests.join("web/b.yml"), "");
+    // Server-side apply refuses a name that is given twice.
+    write(&web, &(app("{name: A}, {name: A}, {name: B}") + &settings("a: x, b: x") + role));
+    has("podtemplate/app", variables, "A A B");
+    has("role/a b?", stack, "web");
+    write(&web, &(app("{name: A}, {name: A}, {name: C}") + &settings("a: x")));
+    has("podtemplate/app", variables, "A A C");
+    has("secret/s", ".data", r#"{"a":"eA=="}"#);
+    let last = app("{name: A}") + &settings("a: x");
+    write(&web, &last);
+    has("podtemplate/app", variables, "A");
+
+    let uid = cluster.kubectl(&["-n", "shared", "get", "podtemplate/app", "-o", "jsonpath={.metadata.uid}"]);
+    write(&manifests.join("web.bak/a.yaml"), &last);
+    has("secret/s", stack, "web.bak");
+    for removed in ["base", "web.bak"] {
+        fs::remove_dir_all(manifests.join(removed)).unwrap();
+    }
+    has("secret/s", stack, "web");
+    has("podtemplate/app", ".metadata.uid", &uid);
+
+    // An object that is put back while it is being deleted is created again.
+    write(&web, &app("{name: A}"));
+    logged(cluster, "deleted Secret shared/s");
+    write(&web, &(app("{name: A}") + &settings("c: x")));
+    logged(cluster, "it is being deleted");
+    cluster.kubectl(&[
+        "-n",
+        "shared",
+        "patch",
+        "secret/s",
+        "--type=merge",
+        "-p",
+        r#"{"metadata":{"finalizers":null}}"#,
+    ]);
+    has("secret/s", ".data", r#"{"c":"eA=="}"#);
+    has("namespace/shared", ".status.phase", "Active");
+
+    fs::remove_dir_all(manifests.join("web")).unwrap();
+    logged(cluster, "deleted Namespace shared");
+    for once in ["web/b.yml is not applied", "away links to moved-away"] {
+        assert_eq!(cluster.log().matches(once).count(), 1, "{once}: {}", cluster.log());
+    }
+}
+
+/// A custom resource whose conversion webhook has no service.
+fn make_a_kind_that_cannot_be_listed(cluster: &Cluster) {
+    let file = cluster.dir().join("definition.yaml");
+    fs::write(&file, MINE.rsplit("---").next().unwrap()).unwrap();
+    cluster.kubectl(&["create", "-f", file.to_str().unwrap()]);
+    fs::write(&file, "apiVersion: example.com/v1\nkind: Thing\nmetadata: {name: a}").unwrap();
+    until("an object of the kind", || {
+        cluster.try_kubectl(&["apply", "-f", file.to_str().unwrap()]).status.success().then_some(())
+    });
+    let version = json!({"name": "v2", "served": true, "storage": false, "schema": {"openAPIV3Schema": {"type": "object"}}});
+    let service = json!({"service": {"name": "none", "namespace": "default"}});
+    let webhook = json!({"conversionReviewVersions": ["v1"], "clientConfig": service});
+    let patch = json!([
+        {"op": "add", "path": "/spec/versions/-", "value": version},
+        {"op": "add", "path": "/spec/conversion", "value": {"strategy": "Webhook", "webhook": webhook}},
+    ]);
+    cluster.kubectl(&["patch", "crd", "things.example.com", "--type=json", "-p", &patch.to_string()]);
+}
+
+fn a_changed_pod_range_is_reported(cluster: &Cluster) {
+    until("a node to get its range", || {
+        cluster.kubectl_json(&["get", "node", "n1"])["spec"]["podCIDR"].as_str().map(drop)
+    });
+    let patch = r#"{"spec":{"network":{"podCIDR":"10.9.0.0/16"}}}"#;
+    cluster.kubectl(&[&SYSTEM[..], &["patch", "clusterconfig", "k0s", "--type=merge", "-p", patch]].concat());
+    logged(cluster, "which is outside of 10.9.0.0/16");
+}
+
 fn changes_of_the_configuration_are_applied_and_mistakes_reported(cluster: &Cluster) {
     let pid = |name: &str| cluster.component(name).unwrap().0;
     let before = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"].map(pid);
@@ -249,8 +357,10 @@ fn changes_of_the_configuration_are_applied_and_mistakes_reported(cluster: &Clus
     change(r#"{"network":{"provider":"kuberouter","podCIDR":"invalid ip address"}}"#);
     reported("spec.network.podCIDR: Invalid value");
     change(
-        r#"{"network":{"podCIDR":null,"kuberouter":{"autoMTU":false,"mtu":1300}},"scheduler":{"extraArgs":{"v":"2"}}}"#,
+        r#"{"network":{"podCIDR":null,"kuberouter":{"autoMTU":false,"mtu":1300}},"scheduler":{"extraArgs":{"v":"2"}},
+            "extensions":{"helm":{"charts":[{"name":"a","chartname":"r/a","namespace":"default"}]}}}"#,
     );
+    reported("not supported yet: spec.extensions.helm.charts; all other settings apply");
     until("the new setting of the network", || (mtu(cluster) == "1300").then_some(()));
     until("the scheduler to be restarted", || {
         let (pid, _, state) = cluster.component("kube-scheduler")?;

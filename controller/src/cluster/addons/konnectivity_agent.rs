@@ -1,4 +1,7 @@
 //! konnectivity-agent on every node: keeps a connection to each controller, through which the API server reaches the node.
+//!
+//! Invariant: the pods do not depend on the number of controllers that run. Agents learn it by counting the leases in a namespace
+//! of their own, of which the stack has one for each controller.
 
 use serde_json::{Value, json};
 
@@ -7,6 +10,10 @@ use crate::plan::KONNECTIVITY_AUDIENCE;
 
 const TOKEN_DIR: &str = "/var/run/secrets/tokens";
 const TOKEN: &str = "konnectivity-agent-token";
+/// Agents watch all leases of a namespace, so it must not be that of the nodes' leases.
+const LEASE_NAMESPACE: &str = "k0s-konnectivity";
+/// Minor version of the first agents (0.32) that count leases in any namespace.
+const COUNTS_LEASES_SINCE: u32 = 32;
 
 /// Address that the agents connect to.
 struct Server {
@@ -20,7 +27,7 @@ pub fn objects(inputs: &Inputs<'_>) -> Vec<Value> {
     let cluster_service = json!({"kubernetes.io/cluster-service": "true"});
     let mut account = super::service_account("konnectivity-agent");
     account["metadata"]["labels"] = cluster_service.clone();
-    vec![
+    let mut objects = vec![
         account,
         // Lets the server check the tokens of agents.
         json!({
@@ -36,8 +43,62 @@ pub fn objects(inputs: &Inputs<'_>) -> Vec<Value> {
                 {"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "system:konnectivity-server"},
             ],
         }),
-        daemon_set(inputs),
-    ]
+    ];
+    if inputs.has_had_several_controllers {
+        objects.extend(leases(inputs.controllers));
+    }
+    objects.push(daemon_set(inputs));
+    objects
+}
+
+/// A lease for each server, and the right to read them. They never expire, because agents judge that by the clock of their node.
+fn leases(servers: u32) -> Vec<Value> {
+    let metadata = json!({"name": "konnectivity-agent", "namespace": LEASE_NAMESPACE});
+    let mut objects = vec![
+        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": LEASE_NAMESPACE}}),
+        json!({
+            "apiVersion": "rbac.authorization.k8s.io/v1",
+            "kind": "Role",
+            "metadata": metadata,
+            "rules": [{"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["list", "watch"]}],
+        }),
+        json!({
+            "apiVersion": "rbac.authorization.k8s.io/v1",
+            "kind": "RoleBinding",
+            "metadata": metadata,
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "konnectivity-agent"},
+            "subjects": [{"kind": "ServiceAccount", "name": "konnectivity-agent", "namespace": "kube-system"}],
+        }),
+    ];
+    objects.extend((1..=servers).map(|number| {
+        json!({
+            "apiVersion": "coordination.k8s.io/v1",
+            "kind": "Lease",
+            "metadata": {
+                "name": format!("server-{number}"),
+                "namespace": LEASE_NAMESPACE,
+                "labels": {"k8s-app": "konnectivity-server"},
+            },
+            "spec": {"leaseDurationSeconds": i32::MAX, "renewTime": "2026-01-01T00:00:00.000000Z"},
+        })
+    }));
+    objects
+}
+
+/// Arguments with which an agent finds the servers that start after it.
+fn counting_arguments(inputs: &Inputs<'_>) -> Vec<String> {
+    let version = inputs.config.spec.images.konnectivity.version.trim_start_matches('v');
+    let minor = version.strip_prefix("0.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+    match minor {
+        _ if !inputs.has_had_several_controllers => Vec::new(),
+        // These keep trying new connections instead.
+        Some(minor) if minor < COUNTS_LEASES_SINCE => vec!["--sync-forever".to_owned()],
+        _ => vec![
+            "--count-server-leases".to_owned(),
+            format!("--lease-namespace={LEASE_NAMESPACE}"),
+            "--lease-label=k8s-app=konnectivity-server".to_owned(),
+        ],
+    }
 }
 
 fn server(inputs: &Inputs<'_>) -> Server {
@@ -58,6 +119,24 @@ fn server(inputs: &Inputs<'_>) -> Server {
 fn daemon_set(inputs: &Inputs<'_>) -> Value {
     let images = &inputs.config.spec.images;
     let Server { host, port, is_on_node } = server(inputs);
+    let mut environment =
+        vec![json!({"name": "NODE_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}})];
+    if is_on_node {
+        // Through the node's balancer, logs of pods can be read while kube-proxy is broken.
+        let api_port = inputs.config.spec.network.node_local_load_balancing.ports().api_server;
+        environment.push(json!({"name": "KUBERNETES_SERVICE_HOST", "value": host}));
+        environment.push(json!({"name": "KUBERNETES_SERVICE_PORT", "value": api_port.to_string()}));
+    }
+    let mut arguments = vec![
+        "--logtostderr=true".to_owned(),
+        "--ca-cert=/var/run/secrets/kubernetes.io/serviceaccount/ca.crt".to_owned(),
+        format!("--proxy-server-host={host}"),
+        format!("--proxy-server-port={port}"),
+        format!("--service-account-token-path={TOKEN_DIR}/{TOKEN}"),
+        "--agent-identifiers=host=$(NODE_IP)".to_owned(),
+        "--agent-id=$(NODE_IP)".to_owned(),
+    ];
+    arguments.extend(counting_arguments(inputs));
     let probe = |path: &str| json!({"httpGet": {"path": path, "port": 8093}, "initialDelaySeconds": 15, "timeoutSeconds": 15});
     json!({
         "apiVersion": "apps/v1",
@@ -86,20 +165,8 @@ fn daemon_set(inputs: &Inputs<'_>) -> Value {
                         "name": "konnectivity-agent",
                         "image": images.reference(&images.konnectivity),
                         "imagePullPolicy": images.default_pull_policy.as_str(),
-                        "env": [
-                            // Not read by the agent: agents are replaced when the number of servers changes.
-                            {"name": "K0S_CONTROLLER_COUNT", "value": inputs.controllers.to_string()},
-                            {"name": "NODE_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}},
-                        ],
-                        "args": [
-                            "--logtostderr=true",
-                            "--ca-cert=/var/run/secrets/kubernetes.io/serviceaccount/ca.crt",
-                            format!("--proxy-server-host={host}"),
-                            format!("--proxy-server-port={port}"),
-                            format!("--service-account-token-path={TOKEN_DIR}/{TOKEN}"),
-                            "--agent-identifiers=host=$(NODE_IP)",
-                            "--agent-id=$(NODE_IP)",
-                        ],
+                        "env": environment,
+                        "args": arguments,
                         "livenessProbe": probe("/healthz"),
                         "readinessProbe": probe("/readyz"),
                         "securityContext": {

@@ -1,6 +1,7 @@
 //! kube-router: the default pod network, with routes over BGP and network policies.
 
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use super::Inputs;
 use crate::config::{AddressFamily, Hairpin, KubeRouter};
@@ -8,14 +9,21 @@ use crate::config::{AddressFamily, Hairpin, KubeRouter};
 const CNI_DIR: &str = "/etc/cni/net.d";
 const CNI_FILE: &str = "/etc/cni/net.d/10-kuberouter.conflist";
 
-/// Writes the network's configuration only once, because kube-router adds the node's address ranges to it. Files of another network
-/// that kubelet would prefer are removed. An empty file, as a power cut leaves it, is replaced.
+/// Writes the network's configuration only when its checksum has changed, because kube-router adds the node's address ranges to it.
+/// Before the first time, files of another network that kubelet would prefer are removed. An empty file, as a power cut leaves it, is
+/// replaced. The image has no `grep`.
 const INSTALL_CONFIGURATION: &str = "\
 set -e
-[ ! -s /etc/cni/net.d/10-kuberouter.conflist ] || exit 0
-rm -f /etc/cni/net.d/*.conf
+file=/etc/cni/net.d/10-kuberouter.conflist
+if [ -s $file ]; then
+  checksum=`cat /etc/kube-router/cni-conf.json`
+  checksum=${checksum#*k0s-checksum-}
+  case `cat $file` in *k0s-checksum-${checksum%%[!0-9a-f]*}*) exit 0 ;; esac
+else
+  rm -f /etc/cni/net.d/*.conf
+fi
 cp /etc/kube-router/cni-conf.json /etc/cni/net.d/.tmp-kuberouter-cfg
-mv /etc/cni/net.d/.tmp-kuberouter-cfg /etc/cni/net.d/10-kuberouter.conflist
+mv /etc/cni/net.d/.tmp-kuberouter-cfg $file
 ";
 
 pub fn objects(inputs: &Inputs<'_>) -> Vec<Value> {
@@ -26,6 +34,23 @@ pub fn objects(inputs: &Inputs<'_>) -> Vec<Value> {
         config_map(&inputs.config.spec.network.kube_router),
         daemon_set(inputs),
     ]
+}
+
+/// Puts the checksum of the network's configuration into it and into kube-router's pods, so that a change reaches every node. Call it
+/// after the user's patches. Objects of other stacks stay as they are.
+pub fn stamp(objects: &mut [Value]) -> Option<()> {
+    let is =
+        |object: &Value, kind: &str, name: &str| object["kind"] == kind && object["metadata"]["name"] == name;
+    let config_map = objects.iter_mut().find(|object| is(object, "ConfigMap", "kube-router-cfg"))?;
+    let text = config_map.pointer_mut("/data/cni-conf.json")?;
+    let checksum = format!("k0s-checksum-{}", hex::encode(&Sha256::digest(text.as_str()?)[..8]));
+    let mut configuration: Value = serde_json::from_str(text.as_str()?).ok()?;
+    configuration.as_object_mut()?.insert("k0sChecksum".to_owned(), checksum.as_str().into());
+    *text = format!("{configuration:#}\n").into();
+    let daemon_set = objects.iter_mut().find(|object| is(object, "DaemonSet", "kube-router"))?;
+    let annotations = daemon_set.pointer_mut("/spec/template/metadata/annotations")?.as_object_mut()?;
+    annotations.insert("k0s.k0sproject.io/cni-checksum".to_owned(), checksum.into());
+    Some(())
 }
 
 /// True if pods reach themselves through a service: on the bridge, and by kube-router's own rules.
@@ -61,6 +86,8 @@ fn config_map(router: &KubeRouter) -> Value {
         "type": "bridge",
         "bridge": "kube-bridge",
         "isDefaultGateway": true,
+        // A node that joins again gets another range, and the bridge still has an address of the old one.
+        "forceAddress": true,
         "hairpinMode": hairpin,
         "ipMasq": router.ip_masq,
         "ipam": {"type": "host-local"},

@@ -6,6 +6,10 @@ use super::*;
 use crate::config::{self, HostAddresses, Overrides, document};
 
 fn addons(config: &str, disabled: &[&str], nodes: u32) -> Vec<Addon> {
+    with_controllers(3, config, disabled, nodes)
+}
+
+fn with_controllers(controllers: u32, config: &str, disabled: &[&str], nodes: u32) -> Vec<Addon> {
     let address = "192.0.2.1".parse().unwrap();
     let host = HostAddresses { address, addresses: vec![address] };
     let overrides = Overrides {
@@ -15,8 +19,15 @@ fn addons(config: &str, disabled: &[&str], nodes: u32) -> Vec<Addon> {
     };
     let config = config::parse(config.as_bytes(), &overrides, &host).unwrap().config;
     let disabled = disabled.iter().map(|name| name.parse().unwrap()).collect();
-    let has_konnectivity = true;
-    all(&Inputs { config: &config, disabled: &disabled, nodes, controllers: 3, has_konnectivity })
+    let (has_konnectivity, has_had_several_controllers) = (true, true);
+    all(&Inputs {
+        config: &config,
+        disabled: &disabled,
+        nodes,
+        controllers,
+        has_had_several_controllers,
+        has_konnectivity,
+    })
 }
 
 fn object<'a>(addons: &'a [Addon], kind: &str, name: &str) -> Option<&'a Value> {
@@ -103,5 +114,41 @@ spec:
 
     let agent = container(&addons, "DaemonSet", "konnectivity-agent");
     assert!(has_argument(agent, "--proxy-server-host=lb.example.com"));
-    assert_eq!(agent["env"][0]["value"], "3");
+    assert!(has_argument(agent, "--count-server-leases"));
+}
+
+#[test]
+fn the_number_of_controllers_changes_only_leases() {
+    let objects = |controllers| -> (Vec<Value>, Vec<Value>) {
+        let addons = with_controllers(controllers, "", &[], 1).into_iter();
+        addons.flat_map(|addon| addon.objects.unwrap().unwrap()).partition(|object| object["kind"] == "Lease")
+    };
+    let [(one, with_one), (three, with_three)] = [1, 3].map(objects);
+    assert_eq!((one.len(), three.len()), (1, 3));
+    assert_eq!(with_one, with_three);
+}
+
+#[test]
+fn a_changed_network_configuration_replaces_the_pods_and_the_file_of_a_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let [source, installed] = ["kube-router/cni-conf.json", "cni/net.d/10-kuberouter.conflist"].map(|file| {
+        std::fs::create_dir_all(dir.path().join(file).parent().unwrap()).unwrap();
+        dir.path().join(file)
+    });
+    let start_pod = |config: &str| {
+        let addons = addons(config, &[], 1);
+        let text = object(&addons, "ConfigMap", "kube-router-cfg").unwrap()["data"]["cni-conf.json"].as_str();
+        std::fs::write(&source, text.unwrap()).unwrap();
+        let pod = object(&addons, "DaemonSet", "kube-router").unwrap()["spec"]["template"].clone();
+        let script = pod["spec"]["initContainers"][1]["command"][2].as_str().unwrap().replace("/etc/", "./");
+        let mut shell = std::process::Command::new("sh");
+        assert!(shell.args(["-c", &script]).current_dir(&dir).status().unwrap().success());
+        (pod, std::fs::read_to_string(&installed).unwrap())
+    };
+    let (first, file) = start_pod("");
+    let with_range = file.replace("host-local", "host-local with the node's range");
+    std::fs::write(&installed, &with_range).unwrap();
+    assert_eq!(start_pod(""), (first.clone(), with_range));
+    let (second, file) = start_pod("spec: {network: {kuberouter: {ipMasq: true}}}");
+    assert!(second != first && file.contains("\"ipMasq\": true"), "{file}");
 }

@@ -1,0 +1,70 @@
+//! Finds the API of a manifest's kind. Answers are kept for one attempt to apply a stack, because definitions change.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use kube::Client;
+use kube::core::TypeMeta;
+use kube::core::gvk::GroupVersion;
+use kube::discovery::{self, ApiResource, Scope};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::api;
+
+/// The API server publishes a new kind a moment after its definition is established.
+const PUBLISHED_WITHIN: Duration = Duration::from_secs(5);
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+
+pub struct Kinds {
+    client: Client,
+    /// By `apiVersion`.
+    versions: HashMap<String, Result<Vec<Kind>, String>>,
+    /// Until this time, a kind that is missing is asked for again.
+    patient_until: Instant,
+}
+
+#[derive(Debug, Clone)]
+pub struct Kind {
+    pub resource: ApiResource,
+    pub is_namespaced: bool,
+}
+
+impl Kinds {
+    pub fn new(client: Client) -> Kinds {
+        Kinds { client, versions: HashMap::new(), patient_until: Instant::now() }
+    }
+
+    /// Call it when a definition was applied.
+    pub fn expect_new(&mut self) {
+        self.patient_until = Instant::now() + PUBLISHED_WITHIN;
+    }
+
+    pub async fn find(&mut self, types: &TypeMeta) -> Result<Kind, String> {
+        let version = &types.api_version;
+        loop {
+            if !self.versions.contains_key(version) {
+                let kinds = self.discover(version).await.map_err(|error| api::reason(&error));
+                self.versions.insert(version.clone(), kinds);
+            }
+            let kinds = self.versions[version].as_ref()?;
+            if let Some(kind) = kinds.iter().find(|kind| kind.resource.kind == types.kind) {
+                return Ok(kind.clone());
+            }
+            if Instant::now() >= self.patient_until {
+                return Err(format!("the API server does not know this kind ({version})"));
+            }
+            self.versions.remove(version);
+            sleep(ASK_AGAIN_AFTER).await;
+        }
+    }
+
+    async fn discover(&self, api_version: &str) -> kube::Result<Vec<Kind>> {
+        let Ok(version) = api_version.parse::<GroupVersion>() else { return Ok(Vec::new()) };
+        let group = api::optional(discovery::pinned_group(&self.client, &version).await)?;
+        let resources = group.map(|group| group.recommended_resources()).unwrap_or_default();
+        let kinds = resources
+            .into_iter()
+            .map(|(resource, can)| Kind { resource, is_namespaced: can.scope == Scope::Namespaced });
+        Ok(kinds.collect())
+    }
+}

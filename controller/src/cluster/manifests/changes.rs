@@ -1,0 +1,125 @@
+//! Notices changes of the manifests: through inotify, and by looking again where that does not see everything.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::io::Errno;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::time::{sleep, timeout};
+
+use super::{entries, is_hidden};
+
+/// Time without changes after which files are read: an editor may write them in several steps.
+const QUIET: Duration = Duration::from_secs(1);
+/// Limit of waiting for such a time.
+const QUIET_WITHIN: Duration = Duration::from_secs(10);
+/// Pause between two looks where the kernel reports no changes.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+
+/// Reports changes below the directory.
+pub struct Changes {
+    inotify: Option<AsyncFd<OwnedFd>>,
+    /// The target of a link can appear or be replaced without an event, by a change of any directory on the way to it.
+    has_links: bool,
+}
+
+impl Changes {
+    pub fn new() -> Changes {
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(io::Error::from);
+        // SAFETY: the `OwnedFd` is open, moves into the `AsyncFd`, and is only borrowed from there.
+        let register = |fd| unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
+        match inotify.and_then(|fd| Ok(register(fd)?)) {
+            Ok(inotify) => Changes { inotify: Some(inotify), has_links: false },
+            Err(error) => {
+                tracing::warn!(
+                    "polling for changed manifests every {LOOK_EVERY:?}: no inotify instance: {error}"
+                );
+                Changes { inotify: None, has_links: false }
+            }
+        }
+    }
+
+    /// Includes the directory, those in it, and the targets of their links. Call it before reading them, so that no change is missed.
+    pub fn watch(&mut self, directory: &Path) {
+        let Some(inotify) = &self.inotify else { return };
+        let flags = WatchFlags::CLOSE_WRITE
+            | WatchFlags::CREATE
+            | WatchFlags::DELETE
+            | WatchFlags::DELETE_SELF
+            | WatchFlags::MOVE
+            | WatchFlags::MOVE_SELF;
+        let visible =
+            |path: &Path| entries(path).unwrap_or_default().into_iter().filter(|path| !is_hidden(path));
+        let mut paths = vec![directory.to_owned()];
+        for stack in visible(directory).filter(|path| path.is_dir() || path.is_symlink()) {
+            paths.extend(visible(&stack).filter(|file| file.is_symlink()));
+            paths.push(stack);
+        }
+        self.has_links = paths.iter().any(|path| path.is_symlink());
+        for path in paths {
+            match inotify::add_watch(inotify, &path, flags) {
+                // Reading it reports the error.
+                Ok(_) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::ACCESS) => {}
+                Err(error) => {
+                    tracing::warn!(
+                        "polling for changed manifests every {LOOK_EVERY:?}: cannot watch {}: {error}",
+                        path.display()
+                    );
+                    self.inotify = None;
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Waits for a change, and then until no more follow.
+    pub async fn settled(&self) {
+        tokio::select! {
+            () = self.next() => {}
+            () = sleep(LOOK_EVERY), if self.has_links => {}
+        }
+        let quiet = async { while timeout(QUIET, self.next()).await.is_ok() {} };
+        // Files that change all the time are read at some point, too.
+        timeout(QUIET_WITHIN, quiet).await.unwrap_or_default();
+    }
+
+    async fn next(&self) {
+        let Some(inotify) = &self.inotify else { return sleep(LOOK_EVERY).await };
+        let mut events = [MaybeUninit::uninit(); 4096];
+        loop {
+            let Ok(mut readable) = inotify.readable().await else { return sleep(LOOK_EVERY).await };
+            match rustix::io::read(inotify, &mut events) {
+                Err(Errno::WOULDBLOCK) => readable.clear_ready(),
+                Err(Errno::INTR) => {}
+                _ => return,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn changes_of_files_in_a_stack_and_behind_its_links_are_noticed() {
+        let [dir, outside] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (stack, target) = (dir.path().join("s"), outside.path().join("a"));
+        fs::create_dir(&stack).unwrap();
+        fs::write(&target, "").unwrap();
+        std::os::unix::fs::symlink(&target, stack.join("linked.yaml")).unwrap();
+        for changed in [target, stack.join("a.yaml")] {
+            let mut changes = Changes::new();
+            changes.watch(dir.path());
+            fs::write(changed, "a").unwrap();
+            timeout(LOOK_EVERY * 4, changes.next()).await.unwrap();
+        }
+    }
+}
