@@ -3,9 +3,12 @@
 //! containerd downloads and exports them, in a directory and a process of its own that end with the command. The archive has OCI image
 //! layout; a node imports it from `<data>/images`. Called by `k0s airgap`.
 
-use std::collections::BTreeSet;
+mod login;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
@@ -13,11 +16,18 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 use worker::host::executables::{MissingExecutable, SearchPath};
+use worker::host::files::{self, Access};
+use worker::host::progress;
+use worker::role::images::reference::Reference;
 
-use crate::config::{ClusterConfig, Provider};
+use crate::config::{ClusterConfig, Provider, Secret};
+
+pub use login::{LoginError, Logins};
 
 const ANSWERS_WITHIN: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
+/// Words in the errors of `ctr` when a registry wants another login.
+const REFUSALS: [&str; 3] = ["authorization failed", "401 Unauthorized", "403 Forbidden"];
 
 /// Ways to reach a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,22 +81,29 @@ pub fn images(config: &ClusterConfig, all: bool) -> BTreeSet<String> {
 
 /// The full name of an image, as Docker completes short ones.
 pub fn full_name(name: &str) -> String {
-    let is_host = |part: &str| part.contains(['.', ':']) || part == "localhost";
-    let mut full = match name.split_once('/') {
-        Some((host, _)) if is_host(host) => name.to_owned(),
-        Some(_) => format!("docker.io/{name}"),
-        None => format!("docker.io/library/{name}"),
-    };
-    let has_tag = full.rsplit('/').next().is_some_and(|last| last.contains([':', '@']));
-    if !has_tag {
-        full.push_str(":latest");
-    }
-    full
+    Reference::parse(name).to_string()
 }
 
 /// Downloads the images and writes the archive to `output`, which `ctr` opens itself.
 pub fn bundle(search: &SearchPath, download: &Download, output: &Path) -> Result<(), AirgapError> {
-    let containerd = Containerd::start(search)?;
+    bundle_with_logins(search, download, &Logins::default(), output)
+}
+
+/// Like [`bundle`], for registries that need a login.
+pub fn bundle_with_logins(
+    search: &SearchPath,
+    download: &Download,
+    logins: &Logins,
+    output: &Path,
+) -> Result<(), AirgapError> {
+    let mut containerd = Containerd::start(search)?;
+    let registries: BTreeSet<String> =
+        download.images.iter().map(|image| Reference::parse(image).registry).collect();
+    for registry in registries {
+        if let Some(authorization) = logins.authorization(&registry) {
+            containerd.log_in(registry, &authorization).map_err(AirgapError::Directory)?;
+        }
+    }
     let queue = Mutex::new(download.images.iter());
     let next = || queue.lock().expect("taking from an iterator does not panic").next();
     let work = || std::iter::from_fn(next).try_for_each(|image| containerd.fetch(image, download));
@@ -94,8 +111,18 @@ pub fn bundle(search: &SearchPath, download: &Download, output: &Path) -> Result
         let workers: Vec<_> = (0..download.concurrency).map(|_| scope.spawn(work)).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("downloading does not panic"))
     })?;
+    // The runtime does not find an image that is named `name:tag@digest`.
+    let mut names = download.images.clone();
+    for image in &download.images {
+        for alias in Reference::parse(image).runtime_names() {
+            if names.insert(alias.clone()) {
+                run(containerd.ctr().args(["images", "tag", "--local", image, &alias]))?;
+            }
+        }
+    }
+    let _bar = progress::waiting("writing the archive");
     let mut export = containerd.ctr();
-    export.args(["images", "export", "--platform", &download.platform]).arg(output).args(&download.images);
+    export.args(["images", "export", "--platform", &download.platform]).arg(output).args(&names);
     // With `-` the archive goes to standard output.
     run(export.stdout(Stdio::inherit()))
 }
@@ -105,20 +132,25 @@ struct Containerd {
     process: Child,
     directory: TempDir,
     ctr: PathBuf,
+    /// By registry: the directory for `--hosts-dir` that has its login.
+    logins: BTreeMap<String, PathBuf>,
 }
 
 impl Containerd {
     fn start(search: &SearchPath) -> Result<Containerd, AirgapError> {
         let (program, ctr) = (search.find("containerd")?, search.find("ctr")?);
-        let directory =
-            tempfile::Builder::new().prefix("k0s-airgap-").tempdir().map_err(AirgapError::Directory)?;
+        let directory = tempfile::Builder::new()
+            .prefix("k0s-airgap-")
+            .permissions(fs::Permissions::from_mode(0o700))
+            .tempdir()
+            .map_err(AirgapError::Directory)?;
         let config = directory.path().join("config.toml");
         fs::write(&config, configuration(directory.path())).map_err(AirgapError::Directory)?;
         let log = fs::File::create(directory.path().join("log")).map_err(AirgapError::Directory)?;
         let mut command = Command::new(&program);
         command.arg("--config").arg(config).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let process = command.spawn().map_err(|source| AirgapError::Run { program, source })?;
-        let mut containerd = Containerd { process, directory, ctr };
+        let mut containerd = Containerd { process, directory, ctr, logins: BTreeMap::new() };
         containerd.wait_until_ready()?;
         Ok(containerd)
     }
@@ -144,8 +176,42 @@ impl Containerd {
         command
     }
 
+    /// Puts the login into a file, because every user can read arguments. containerd sends the header to the registry and to the token
+    /// server that the registry names.
+    fn log_in(&mut self, registry: String, authorization: &Secret) -> io::Result<()> {
+        let hosts = self.directory.path().join(format!("hosts-{}", self.logins.len()));
+        fs::create_dir_all(hosts.join("_default"))?;
+        let text = format!("[header]\nAuthorization = {}\n", serde_json::Value::from(authorization.reveal()));
+        files::replace(&hosts.join("_default/hosts.toml"), text.as_bytes(), Access::new(0o600))
+            .map_err(io::Error::other)?;
+        self.logins.insert(registry, hosts);
+        Ok(())
+    }
+
     fn fetch(&self, image: &str, download: &Download) -> Result<(), AirgapError> {
         eprintln!("downloading {image}");
+        let registry = Reference::parse(image).registry;
+        let anonymously = || run(self.fetch_command(download).arg(image));
+        let (fetched, remedy) = match self.logins.get(&registry) {
+            Some(hosts) => {
+                let fetched = run(self.fetch_command(download).arg("--hosts-dir").arg(hosts).arg(image));
+                // A public image needs no login, so one that has expired does no harm.
+                (
+                    fetched.or_else(|error| anonymously().map_err(|_| error)),
+                    "the stored login was not accepted: renew it",
+                )
+            }
+            None => (anonymously(), "no login is stored: name a file with --registries-config, or make one"),
+        };
+        fetched.map_err(|error| match error {
+            AirgapError::Images(reason) if REFUSALS.iter().any(|words| reason.contains(words)) => {
+                AirgapError::Images(format!("{reason}; {remedy} with `docker login {registry}`"))
+            }
+            error => error,
+        })
+    }
+
+    fn fetch_command(&self, download: &Download) -> Command {
         let mut fetch = self.ctr();
         fetch.args(["content", "fetch", "--platform", &download.platform]);
         match download.security {
@@ -153,7 +219,7 @@ impl Containerd {
             Security::Unverified => drop(fetch.arg("--skip-verify")),
             Security::PlainHttp => drop(fetch.arg("--plain-http")),
         }
-        run(fetch.arg(image))
+        fetch
     }
 }
 

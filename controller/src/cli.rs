@@ -422,7 +422,7 @@ mod tests {
         );
         for part in [
             "init_only: true",
-            "verbose: false",
+            "verbose: Some(false)",
             "debug: true",
             "data_dir: Some(\"b\")",
             "coredns",

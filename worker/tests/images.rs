@@ -1,6 +1,7 @@
 //! Image bundles and a real containerd.
 
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use testkit::programs::{bin_dir, upstream};
 use testkit::requirement;
 use worker::role::containerd::client::Client;
 use worker::role::images::{Bundles, Progress};
+use worker::status::problems::{self, Severity};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const PINNED: &str = "io.cri-containerd.pinned";
@@ -60,6 +62,44 @@ async fn images_are_pinned_as_long_as_a_file_has_them() {
         bundles.look().await;
     }
     assert_eq!(containerd.pinned().await, ["example.com/a:2", "example.com/b:1", "example.com/d:1"]);
+
+    // Pods name an image by tag or by digest, whichever of them the bundle has.
+    let manifest = |content: &str| digest(&Image::new(content).manifest);
+    let client = Client::new(&containerd.socket);
+    let by_digest = format!("example.com/d@{}", manifest("example.com/d:1"));
+    assert!(client.image(&by_digest).await.unwrap().is_some());
+    let (tagged, by_digest) = ("example.com/e:1", format!("example.com/e@{}", manifest("e")));
+    let both = format!("{tagged}@{}", manifest("e"));
+    let mut bzip2 = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());
+    bzip2.write_all(&archive_of(Image::new("e"), name, &both)).unwrap();
+    write("pinned.tar.bz2", bzip2.finish().unwrap());
+    write("pinned.tar.bz2.sha256", b"00  pinned.tar.bz2\n".to_vec());
+    write("unnamed.tar", archive("other", "f"));
+    write("unfinished.tar.partial", archive(name, "example.com/g:1"));
+    write("wrong.tar", b"<html>".to_vec());
+    bundles.update().await;
+    assert_eq!(containerd.pinned().await[3..], [tagged, &both, &by_digest]);
+    let problems = problems::current();
+    let severity = |file: &str| {
+        problems.iter().find(|problem| problem.message.contains(file)).map(|problem| problem.severity)
+    };
+    assert_eq!([".sha256", "unnamed.tar", ".partial"].map(severity), [Some(Severity::Warning); 3]);
+    assert_eq!((severity("wrong.tar"), problems.len()), (Some(Severity::Error), 4), "{problems:?}");
+
+    // As an earlier release has left it.
+    let mut remove = Command::new(&bundles.ctr);
+    remove
+        .arg("--address")
+        .arg(&containerd.socket)
+        .args(["-n", "k8s.io", "images", "rm", tagged, &by_digest]);
+    assert!(remove.output().unwrap().status.success());
+    bundles.progress = Progress::default();
+    bundles.update().await;
+    assert_eq!(containerd.pinned().await[3..], [tagged, &both, &by_digest]);
+
+    fs::remove_dir_all(&bundles.directory).unwrap();
+    bundles.update().await;
+    assert_eq!((containerd.pinned().await, problems::current()), (vec![], vec![]));
 }
 
 #[tokio::test]
@@ -84,7 +124,10 @@ async fn files_of_an_imported_image_survive_a_power_cut() {
 
 /// An OCI layout with one image, whose name is in this annotation.
 fn archive(annotation: &str, name: &str) -> Vec<u8> {
-    let image = Image::new(name);
+    archive_of(Image::new(name), annotation, name)
+}
+
+fn archive_of(image: Image, annotation: &str, name: &str) -> Vec<u8> {
     let mut manifest = descriptor(MANIFEST_TYPE, &image.manifest);
     manifest["annotations"] = json!({annotation: name});
     let mut files = vec![

@@ -6,17 +6,18 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use flate2::{Compression, write::GzEncoder};
 use kine_rs::snapshot::Arriving;
-use serde_json::json;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tar::{Builder, Header};
 use time::OffsetDateTime;
 use worker::host::files::FileError;
 use worker::host::paths::Paths;
+use worker::host::progress;
 
 use super::{CONFIGURATION, ETCD_SNAPSHOT, KEYS, SHARED};
 use crate::datastore::gateway;
@@ -28,6 +29,8 @@ const SECRET_MODE: u32 = 0o600;
 const CURRENT_WITHIN: Duration = Duration::from_secs(20);
 /// A snapshot ends with the SHA-256 of everything before.
 const DIGEST_BYTES: u64 = 32;
+/// Arguments that name a file which the component writes.
+const OUTPUT_ARGUMENTS: [&str; 2] = ["audit-log-path", "log-file"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -70,7 +73,50 @@ pub fn write(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), 
         return Err(error);
     }
     let finished = archive.builder.into_inner().and_then(GzEncoder::finish);
-    finished.and_then(|mut out| out.flush()).map_err(BackupError::Write)
+    finished.and_then(|mut out| out.flush()).map_err(BackupError::Write)?;
+    for (field, file) in files_left_out(configuration, &paths.data_dir) {
+        tracing::warn!(
+            "the archive lacks {}, which {field} names: keep a copy with the archive, and put it back before the restored cluster starts",
+            file.display()
+        );
+    }
+    Ok(())
+}
+
+/// Existing files that the components' extra arguments name and the archive does not have, each with its field.
+fn files_left_out(configuration: &str, data_dir: &Path) -> Vec<(String, PathBuf)> {
+    let document: Value = serde_saphyr::from_str(configuration).unwrap_or_default();
+    let mut arguments = Vec::new();
+    for section in ["api", "controllerManager", "scheduler", "storage/etcd", "storage/kine"] {
+        let Some(component) = document.pointer(&format!("/spec/{section}")) else { continue };
+        let field = format!("spec.{}", section.replace('/', "."));
+        for (name, value) in component["extraArgs"].as_object().into_iter().flatten() {
+            arguments.extend(
+                value.as_str().map(|value| (format!("{field}.extraArgs.{name}"), name.as_str(), value)),
+            );
+        }
+        let mut name = "";
+        for word in component["rawArgs"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+            let mut value = word;
+            if let Some(flag) = word.strip_prefix("--") {
+                (name, value) = flag.split_once('=').unwrap_or((flag, ""));
+            }
+            arguments.push((format!("{field}.rawArgs"), name, value));
+        }
+    }
+    let is_archived = |file: &Path| {
+        let is_below = [KEYS].iter().chain(&SHARED).any(|name| file.starts_with(data_dir.join(name)));
+        is_below && file.components().all(|part| part != Component::ParentDir)
+    };
+    let mut left_out = Vec::new();
+    for (field, _, value) in arguments.into_iter().filter(|(_, name, _)| !OUTPUT_ARGUMENTS.contains(name)) {
+        // A value may be a list, as in `a.crt,a.key:example.com`. Components run in the data directory.
+        let files = value.split([',', ':']).map(|part| data_dir.join(part));
+        left_out.extend(
+            files.filter(|file| file.is_file() && !is_archived(file)).map(|file| (field.clone(), file)),
+        );
+    }
+    left_out
 }
 
 /// A snapshot that is compared with its digest while it is read.
@@ -125,11 +171,14 @@ impl<W: Write> Archive<W> {
             hash: Sha256::new(),
             sent: Vec::new(),
         };
-        self.add(Path::new(ETCD_SNAPSHOT), SECRET_MODE, len, &mut snapshot)?;
+        let bar = progress::bytes("saving the datastore", Some(len));
+        self.add(Path::new(ETCD_SNAPSHOT), SECRET_MODE, len, bar.wrap_read(&mut snapshot))?;
+        drop(bar);
         snapshot.check().map_err(BackupError::Datastore)?;
         for name in [KEYS].iter().chain(&SHARED) {
             let directory = paths.data_dir.join(name);
             tracing::info!("Backup step: filesystem path `{}`", directory.display());
+            let _bar = progress::waiting(format!("saving {}", directory.display()));
             self.add_directory(&directory, Path::new(name))?;
         }
         tracing::info!("Backup step: k0s-config");
@@ -197,6 +246,27 @@ mod tests {
 
     use super::super::unpack::unpack;
     use super::*;
+
+    #[test]
+    fn files_of_extra_arguments_that_the_archive_lacks_are_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        fs::create_dir(at("pki")).unwrap();
+        for name in ["enc.yaml", "pki/a.crt", "a.key", "audit.log", "scheduler.yaml"] {
+            fs::write(at(name), "").unwrap();
+        }
+        let extra = json!({
+            "audit-log-path": at("audit.log"),
+            "encryption-provider-config": at("enc.yaml"),
+            "tls-sni-cert-key": "pki/a.crt,a.key:example.com",
+            "v": "2",
+        });
+        let spec = json!({"api": {"extraArgs": extra}, "scheduler": {"rawArgs": ["--config", at("scheduler.yaml")]}});
+        let found = files_left_out(&json!({"spec": spec}).to_string(), dir.path());
+        assert_eq!(found[0].0, "spec.api.extraArgs.encryption-provider-config");
+        let files: Vec<PathBuf> = found.into_iter().map(|(_, file)| file).collect();
+        assert_eq!(files, ["enc.yaml", "a.key", "scheduler.yaml"].map(at));
+    }
 
     #[test]
     fn a_backup_that_failed_is_no_archive() {

@@ -4,13 +4,17 @@ use std::collections::BTreeSet;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use worker::host::executables::SearchPath;
+use worker::host::{paths, text};
 
 use super::{LogFlags, PathFlags, instance};
-use crate::airgap::{self, Download, Security};
+use crate::airgap::{self, Download, Logins, Security};
 use crate::config::{self, HostAddresses, Overrides, Source, StorageType};
+
+/// A list of images has about 100 bytes for each.
+const LIST_BYTES_MAX: u64 = 1024 * 1024;
 
 #[derive(Debug, Args)]
 pub struct Airgap {
@@ -56,6 +60,9 @@ struct Bundle {
     /// Registries whose TLS certificate cannot be verified
     #[arg(long, value_name = "HOW", default_value = "no")]
     insecure_registries: Insecure,
+    /// File with logins to registries, in the format of Docker's config.json; may be repeated [default: config.json in $DOCKER_CONFIG or ~/.docker]
+    #[arg(long, value_name = "FILE")]
+    registries_config: Vec<PathBuf>,
     /// Directory with containerd, searched before PATH
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
@@ -102,8 +109,11 @@ impl Airgap {
 
 impl Bundle {
     fn run(self, search: &SearchPath) -> anyhow::Result<()> {
+        let is_stdout =
+            |file: &Path| file == Path::new("-") || paths::same_file(file, Path::new("/dev/stdout"));
+        let output = self.output.filter(|file| !is_stdout(file));
         ensure!(
-            self.output.is_some() || !std::io::stdout().is_terminal(),
+            output.is_some() || !std::io::stdout().is_terminal(),
             "the archive is not written to a terminal: name a file with --output"
         );
         ensure!(self.concurrency > 0, "--concurrency must be greater than 0");
@@ -117,12 +127,22 @@ impl Bundle {
             },
             concurrency: self.concurrency.into(),
         };
-        let Some(output) = self.output else { return Ok(airgap::bundle(search, &download, Path::new("-"))?) };
+        let logins = Logins::read(&self.registries_config)?;
+        let write = |file: &Path| {
+            airgap::bundle_with_logins(search, &download, &logins, file).map_err(anyhow::Error::from)
+        };
+        let Some(output) = output else { return write(Path::new("-")) };
+        ensure!(!output.is_dir(), "{} is a directory: name a file with --output", output.display());
+        // A link, a pipe or a device is written through, never replaced.
+        if output.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+            return write(&output);
+        }
         // Under another name, so that no node imports a part of it.
         let mut partial = output.clone().into_os_string();
         partial.push(".partial");
-        let written = airgap::bundle(search, &download, Path::new(&partial)).map_err(anyhow::Error::from);
-        let written = written.and_then(|()| {
+        // Before the download, which may take long.
+        std::fs::File::create(&partial).with_context(|| format!("cannot write {}", output.display()))?;
+        let written = write(Path::new(&partial)).and_then(|()| {
             std::fs::rename(&partial, &output).with_context(|| format!("cannot write {}", output.display()))
         });
         if written.is_err() {
@@ -134,11 +154,13 @@ impl Bundle {
 
 fn named_images(mut names: Vec<String>) -> anyhow::Result<BTreeSet<String>> {
     if names.is_empty() {
-        let mut text = String::new();
-        std::io::stdin()
-            .read_to_string(&mut text)
-            .context("cannot read names of images from standard input")?;
-        names = text.split_whitespace().map(str::to_owned).collect();
+        let failed = "cannot read names of images from standard input";
+        let mut bytes = Vec::new();
+        std::io::stdin().take(LIST_BYTES_MAX + 1).read_to_end(&mut bytes).context(failed)?;
+        ensure!(bytes.len() as u64 <= LIST_BYTES_MAX, "{failed}: it has more than {LIST_BYTES_MAX} bytes");
+        let text = text::decode(&bytes).map_err(|error| anyhow!("{failed}: it {error}"))?;
+        let without_comments = text.lines().filter_map(|line| line.split('#').next());
+        names = without_comments.flat_map(str::split_whitespace).map(str::to_owned).collect();
     }
     if names.is_empty() {
         bail!("no images are named");

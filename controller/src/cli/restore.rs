@@ -44,7 +44,10 @@ impl Restore {
                     .with_context(|| format!("cannot open {}", self.archive.display()))?,
             ),
         };
-        let restore = backup::Restore::prepare(archive, &paths)?;
+        let size = fs::metadata(&self.archive).ok().filter(|file| file.is_file()).map(|file| file.len());
+        let bar = worker::host::progress::bytes("restoring", size);
+        let restore = backup::Restore::prepare(bar.wrap_read(archive), &paths)?;
+        drop(bar);
         let mut next = "k0s controller".to_owned();
         if let Some(configuration) = &restore.configuration {
             let file = self.config_out.unwrap_or_else(|| configuration_file(&self.archive));

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use worker::host::files::FileError;
 use worker::host::join_token::{JoinToken, Role, TokenError};
 use worker::host::paths::Paths;
+use worker::host::text;
 
 use super::client::{self, JoinError, Joined, Newcomer};
 use crate::config::{Datastore, Secret};
@@ -148,7 +149,8 @@ fn read_file(path: &Path) -> Result<String, EntryError> {
 }
 
 fn read_bounded(from: impl Read) -> io::Result<String> {
-    let mut text = String::new();
-    from.take(TOKEN_BYTES_MAX).read_to_string(&mut text)?;
-    Ok(text)
+    let mut bytes = Vec::new();
+    from.take(TOKEN_BYTES_MAX).read_to_end(&mut bytes)?;
+    // A token is ASCII, so text around it may have any encoding.
+    Ok(text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)).into_owned())
 }

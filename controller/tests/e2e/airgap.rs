@@ -1,5 +1,6 @@
 //! `k0s airgap`: images come out of a registry as an archive.
 
+use serde_json::json;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,7 +10,7 @@ use testkit::programs::{bin_dir, k0s};
 
 #[test]
 fn images_of_a_registry_are_bundled() {
-    let registry = start_registry(Image::new("bundled"));
+    let registry = start_registry(Image::new("bundled"), Login::None);
     let dir = tempfile::tempdir().unwrap();
     let bundle = dir.path().join("bundle.tar");
     let bundling = |image: &str| {
@@ -35,21 +36,81 @@ fn images_of_a_registry_are_bundled() {
     assert!(archive.contains(&format!("\"io.containerd.image.name\":\"{registry}/test/image:1\"")));
 }
 
+#[test]
+fn registries_get_the_stored_login_and_a_pinned_image_all_its_names() {
+    let dir = tempfile::tempdir().unwrap();
+    let manifest = digest(&Image::new("private").manifest);
+    for login in [Login::Basic, Login::Token] {
+        let registry = start_registry(Image::new("private"), login);
+        let bundle = |config: serde_json::Value| {
+            fs::write(dir.path().join("config.json"), config.to_string()).unwrap();
+            let mut command = Command::new(k0s());
+            command.args(["airgap", "bundle-artifacts", "--insecure-registries=plain-http", "--bin-dir"]);
+            // A link, so that a k0s that replaces its output harms nothing.
+            command.arg(bin_dir()).arg("-o").arg(dir.path().join("link"));
+            command.arg(format!("{registry}/test/image:1@{manifest}"));
+            command.env("DOCKER_CONFIG", dir.path()).output().unwrap()
+        };
+        std::os::unix::fs::symlink("/dev/stdout", dir.path().join("link")).unwrap();
+        let refused = bundle(json!({"auths": {&registry: {"username": "me", "password": "wrong"}}}));
+        let error = String::from_utf8(refused.stderr).unwrap();
+        assert!(!refused.status.success() && error.contains("the stored login was not accepted"), "{error}");
+
+        let output = bundle(json!({"auths": {&registry: {"auth": CREDENTIALS}}}));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let archive = String::from_utf8_lossy(&output.stdout);
+        for ending in [":1".to_owned(), format!("@{manifest}")] {
+            assert!(
+                archive.contains(&format!("\"io.containerd.image.name\":\"{registry}/test/image{ending}\""))
+            );
+        }
+        fs::remove_file(dir.path().join("link")).unwrap();
+    }
+}
+
+/// `me:secret` in Base64.
+const CREDENTIALS: &str = "bWU6c2VjcmV0";
+
+#[derive(Clone, Copy)]
+enum Login {
+    None,
+    Basic,
+    /// The credentials buy a token at `/token`.
+    Token,
+}
+
 /// A registry with one image, `test/image:1`. Returns its address. It ends with the test's process.
-fn start_registry(image: Image) -> String {
+fn start_registry(image: Image, login: Login) -> String {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    std::thread::spawn(move || listener.incoming().for_each(|client| answer(&client.unwrap(), &image)));
+    std::thread::spawn(move || {
+        listener.incoming().for_each(|client| answer(&client.unwrap(), &image, login))
+    });
     address
 }
 
 /// Answers one request.
-fn answer(mut client: &TcpStream, image: &Image) {
+fn answer(mut client: &TcpStream, image: &Image, login: Login) {
     let mut lines = BufReader::new(client).lines().map_while(Result::ok);
     let request = lines.next().unwrap_or_default();
-    lines.take_while(|line| !line.is_empty()).for_each(drop);
+    let headers: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let has = |authorization: &str| headers.contains(&format!("Authorization: {authorization}"));
     let (method, path) = request.split_once(' ').unwrap_or_default();
     let path = path.split([' ', '?']).next().unwrap_or_default();
+    let has_credentials = has(&format!("Basic {CREDENTIALS}"));
+    let challenge = match login {
+        Login::Basic if !has_credentials => Some("Basic realm=\"test\"".to_owned()),
+        Login::Token if !(has("Bearer bought") || has_credentials && path == "/token") => {
+            Some(format!("Bearer realm=\"http://{}/token\",service=\"test\"", client.local_addr().unwrap()))
+        }
+        _ => None,
+    };
+    if let Some(challenge) = challenge {
+        let head = format!("401 Unauthorized\r\nWWW-Authenticate: {challenge}\r\nContent-Length: 0");
+        write!(client, "HTTP/1.1 {head}\r\nConnection: close\r\n\r\n").ok();
+        return;
+    }
+    let token = json!({"token": "bought"}).to_string().into_bytes();
     let manifest = digest(&image.manifest);
     let found = match path.strip_prefix("/v2/test/image/").and_then(|path| path.split_once('/')) {
         Some(("manifests", name)) if name == "1" || name == manifest => {
@@ -59,7 +120,7 @@ fn answer(mut client: &TcpStream, image: &Image) {
             let blob = image.blobs.iter().find(|blob| digest(blob) == name);
             blob.map(|blob| ("application/octet-stream", blob))
         }
-        _ => None,
+        _ => (path == "/token").then_some(("application/json", &token)),
     };
     let head = match found {
         Some((kind, content)) => format!(

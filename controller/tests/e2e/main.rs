@@ -9,6 +9,7 @@ mod controllers;
 mod database;
 mod interrupted;
 mod life;
+mod logs;
 mod one_file;
 mod ordinary_user;
 mod pods;

@@ -23,6 +23,9 @@ use crate::host::kubeconfig::yaml;
 /// A kubeconfig with one CA has about 2 KiB; a user may have put a chain of CAs into it.
 const KUBECONFIG_BYTES_MAX: usize = 256 * 1024;
 
+/// The first three bytes of gzip data, in Base64.
+const GZIP_START: &str = "H4sI";
+
 const ID_CHARS: usize = 6;
 const SECRET_CHARS: usize = 16;
 const ALPHABET: &[u8; 36] = b"abcdefghijklmnopqrstuvwxyz0123456789";
@@ -176,16 +179,12 @@ impl JoinToken {
         yaml(&document)
     }
 
-    /// Reads a token that was made for `role`.
+    /// Reads a token that was made for `role`. Line breaks in it and other text around it, such as quotes, do no harm.
     ///
     /// # Errors
     /// Names what is wrong without showing any part of the token.
     pub fn decode(text: &str, role: Role) -> Result<JoinToken, TokenError> {
-        let text: String = text.split_whitespace().collect();
-        if text.is_empty() {
-            return Err(TokenError::Damaged("it is empty"));
-        }
-        let compressed = STANDARD.decode(text).map_err(|_| TokenError::Damaged("it is not Base64"))?;
+        let compressed = compressed_in(text)?;
         let mut kubeconfig = String::new();
         GzDecoder::new(compressed.as_slice())
             .take(KUBECONFIG_BYTES_MAX as u64 + 1)
@@ -230,6 +229,32 @@ impl JoinToken {
                 .ok_or_else(|| unusable("no bootstrap token"))?,
         })
     }
+}
+
+/// Finds the Base64 of gzip data in a text and decodes it. Words after it may add bytes, which gzip ignores.
+fn compressed_in(text: &str) -> Result<Vec<u8>, TokenError> {
+    let text: String = text.split_whitespace().collect();
+    let Some(start) = text.find(GZIP_START) else {
+        return Err(TokenError::Damaged(match text.as_str() {
+            "" => "it is empty",
+            text if text.contains("apiVersion") => "it is a kubeconfig or another YAML file",
+            // The Base64 of GZIP_START.
+            text if text.starts_with("SDRzS") => "it was encoded with Base64 a second time",
+            text if is_id(text) || BootstrapToken::parse(text).is_some() => {
+                "it is only a token's ID or secret"
+            }
+            _ => "it is not Base64 that begins with H4sI",
+        }));
+    };
+    // Both k0s and upstream leave the time in the header zero.
+    if text.matches(&format!("{GZIP_START}AAAAAAA")).count() > 1 {
+        return Err(TokenError::Damaged("there are several tokens"));
+    }
+    let is_base64 = |c: &char| c.is_ascii_alphanumeric() || "+/".contains(*c);
+    let mut base64: String = text[start..].chars().take_while(is_base64).collect();
+    let padding = base64.len().next_multiple_of(4) - base64.len();
+    base64.push_str(&"A".repeat(padding));
+    Ok(STANDARD.decode(base64).expect("whole groups of Base64 characters can be decoded"))
 }
 
 /// Keys are in the order in which client-go writes them.
@@ -316,6 +341,27 @@ mod tests {
         let broken = format!(" {}\n{}\n", &text[..50], &text[50..]);
         assert_eq!(JoinToken::decode(&broken, Role::Worker).unwrap(), made);
         assert!(!format!("{made:?}").contains(made.bootstrap.secret()));
+    }
+
+    #[test]
+    fn token_is_found_among_what_shells_and_editors_add() {
+        // Of different lengths, so that the padding differs.
+        for made in (0..12).map(|_| token(Role::Worker)) {
+            let text = made.encode();
+            for form in ["\u{feff}T\r\n", "\"T\"", "'T'", "T%", "WARN a line\nT\nroot@host", "K0S_TOKEN=T"] {
+                for text in [&text, text.trim_end_matches('=')] {
+                    let (before, after) = form.rsplit_once('T').unwrap();
+                    assert_eq!(
+                        JoinToken::decode(&format!("{before}{text}{after}"), Role::Worker).unwrap(),
+                        made
+                    );
+                }
+            }
+            let error = |text: &str| JoinToken::decode(text, Role::Worker).unwrap_err().to_string();
+            assert!(error(&format!("{text}\n{text}")).contains("several tokens"));
+            assert!(error(&STANDARD.encode(&text)).contains("a second time"));
+            assert!(error(&made.to_kubeconfig()).contains("kubeconfig"));
+        }
     }
 
     #[test]

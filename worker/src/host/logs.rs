@@ -40,7 +40,13 @@ const COMPONENT: &str = "component";
 /// Modules whose lines of level info are steps of k0s.
 const STEPS: [&str; 2] = ["controller", "worker"];
 /// Modules among those whose lines of level info are details.
-const DETAILS: [&str; 1] = ["worker::supervise"];
+const DETAILS: [&str; 5] = [
+    "controller::cluster::approvals",
+    "controller::cluster::configuration",
+    "controller::cluster::stacks",
+    "controller::pki::authorities",
+    "worker::supervise",
+];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Console {

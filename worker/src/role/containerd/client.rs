@@ -75,8 +75,18 @@ pub struct Image {
 /// The image's manifest.
 #[derive(Clone, PartialEq, Message)]
 pub struct Target {
+    #[prost(string, tag = "1")]
+    pub media_type: String,
     #[prost(string, tag = "2")]
     pub digest: String,
+    #[prost(int64, tag = "3")]
+    pub size: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct CreateImageRequest {
+    #[prost(message, optional, tag = "1")]
+    image: Option<Image>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -157,8 +167,25 @@ impl Client {
 
     /// Replaces all labels of an image.
     pub async fn set_labels(&self, image: Image) -> Result<(), Status> {
+        self.update(image, "labels").await
+    }
+
+    /// Makes `name` a name of the image with this manifest. A name that exists keeps its labels.
+    pub async fn name_image(&self, name: &str, target: &Target) -> Result<(), Status> {
+        let image = Image { name: name.to_owned(), labels: HashMap::new(), target: Some(target.clone()) };
+        match self.image(name).await? {
+            Some(found) if found.target == image.target => Ok(()),
+            Some(_) => self.update(image, "target").await,
+            None => {
+                let path = PathAndQuery::from_static("/containerd.services.images.v1.Images/Create");
+                self.call(path, CreateImageRequest { image: Some(image) }).await
+            }
+        }
+    }
+
+    async fn update(&self, image: Image, field: &str) -> Result<(), Status> {
         let path = PathAndQuery::from_static("/containerd.services.images.v1.Images/Update");
-        let update_mask = Some(FieldMask { paths: vec!["labels".to_owned()] });
+        let update_mask = Some(FieldMask { paths: vec![field.to_owned()] });
         let request = UpdateImageRequest { image: Some(image), update_mask };
         let _: UpdateImageResponse = self.call(path, request).await?;
         Ok(())

@@ -1,0 +1,67 @@
+//! The log on a terminal and in files, and `k0s logs`.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::fd::{FromRawFd, OwnedFd};
+use std::path::Path;
+use std::process::Command;
+use std::ptr::{null, null_mut};
+
+use payload::{Content, LAUNCHED_FROM, PROGRAM};
+use testkit::programs::k0s;
+
+use crate::refusals::error_of;
+
+/// The k0s inside the one file is a script that runs the k0s under test, whose start then fails, because it has no programs.
+#[test]
+fn terminal_shows_each_step_once_and_the_files_keep_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let [script, file, data] = ["script", "k0s", "data"].map(|name| dir.path().join(name));
+    fs::write(&script, format!("#!/bin/sh\nunset {LAUNCHED_FROM}\nexec '{}' \"$@\"\n", k0s().display()))
+        .unwrap();
+    let content = Content { name: PROGRAM.to_owned(), source: script, links: Vec::new() };
+    payload::append(Path::new("/bin/sh"), vec![content], &file).unwrap();
+    let mut start = Command::new(k0s());
+    start.args(["controller", "--single", "--ignore-pre-flight-checks", "--data-dir"]).arg(&data);
+    start.arg("--run-dir").arg(dir.path().join("run"));
+    start.env(LAUNCHED_FROM, &file).env("PATH", dir.path()).env("TERM", "xterm").env("NO_COLOR", "1");
+    let screen = on_terminal(start);
+    assert!(
+        screen.contains(" unpacking [") && screen.contains("\r\x1b[K") && !screen.contains("INFO"),
+        "{screen}"
+    );
+    let warnings: Vec<&str> =
+        screen.lines().filter_map(|line| Some(line.split_once(" warning: ")?.1)).collect();
+    assert_eq!(BTreeSet::from_iter(&warnings).len(), warnings.len(), "{screen}");
+    let failure = screen.split_once("Error: ").expect(&screen).1.trim();
+
+    let logs = |arguments: &[&str]| {
+        let mut logs = Command::new(k0s());
+        logs.arg("logs").args(arguments).arg("--data-dir").arg(&data);
+        logs
+    };
+    fs::write(data.join("logs/kubelet.log"), "2001-01-01T00:00:00.000000Z INFO  kubelet: old\n").unwrap();
+    let printed = |arguments| String::from_utf8(logs(arguments).output().unwrap().stdout).unwrap();
+    let (all, last) = (printed(&[]), printed(&["-n", "1"]));
+    assert!(all.starts_with("2001") && all.ends_with(&last), "{all}");
+    assert_eq!(last.split_once(' ').unwrap().1, format!("ERROR k0s: {failure}\n"));
+    assert_eq!(printed(&["kubelet"]).lines().count(), 1);
+    assert!(error_of(logs(&["kublet"])).contains("k0s, kubelet"));
+}
+
+/// Runs a command to its end and returns what it has written to a pseudo-terminal.
+fn on_terminal(mut command: Command) -> String {
+    let (mut screen, mut terminal) = (0, 0);
+    // SAFETY: the first two pointers lead to live numbers, and the others may be null.
+    assert_eq!(unsafe { libc::openpty(&mut screen, &mut terminal, null_mut(), null(), null()) }, 0);
+    // SAFETY: both descriptors are new and have no other owner.
+    let (mut screen, terminal) = unsafe { (File::from_raw_fd(screen), OwnedFd::from_raw_fd(terminal)) };
+    let mut child = command.stdout(terminal.try_clone().unwrap()).stderr(terminal).spawn().unwrap();
+    drop(command);
+    let mut bytes = Vec::new();
+    // The end of a pseudo-terminal is an error.
+    screen.read_to_end(&mut bytes).ok();
+    child.wait().unwrap();
+    String::from_utf8(bytes).unwrap()
+}
