@@ -24,6 +24,7 @@ pub(crate) use files::paths::{beside, directory_of, sync_directory};
 pub use interface::{ImageStore, Images};
 pub use raft::{
     Options as RaftOptions, Removal, Suggestions, found_alone, identity as raft_identity, mark_joining,
+    received_bytes as raft_received_bytes,
 };
 /// Types with which an embedding program describes a member.
 pub use raftstore::identity::Identity as RaftIdentity;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::json;
+use worker::host::progress;
 use worker::status::client::{self, AskError};
 
 /// Pause before a member that has just joined asks again whether it may vote.
@@ -226,7 +227,12 @@ impl Members {
         let begun = Instant::now();
         let mut is_logged = false;
         let mut taken_since = None;
+        let mut bar = None;
         while let Err(error) = self.become_voter(peer_url, &mut taken_since).await {
+            if let received @ 1.. = kine_rs::backend::raft_received_bytes() {
+                bar.get_or_insert_with(|| progress::bytes("copying the cluster's data", None))
+                    .set_position(received);
+            }
             if !is_logged && begun.elapsed() >= LOGGED_AFTER {
                 tracing::warn!(
                     "waiting for the other members of the datastore: {error}. If all controllers have new addresses, name those of the \

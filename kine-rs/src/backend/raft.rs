@@ -21,6 +21,7 @@ mod transfer;
 
 pub use open::{OpenError, create, identity, mark_joining, open};
 pub use options::{Options, Removal, Suggestions, found_alone};
+pub use transfer::received_bytes;
 
 use super::interface::{
     Appended, BATCHES_IN_FLIGHT_MAX, CommitError, Event, Listener, Log, NotNow, ReadError, Rows, Size, Ticket,

@@ -16,11 +16,19 @@ use raftstore::snapshot::{CHUNK_BYTES_MAX, SnapshotSink, SnapshotSource};
 use std::any::Any;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bytes of values read at a time.
 const BYTES_MAX: Threshold = Threshold::new(512 << 10, 4 << 10);
 const LENGTH_BYTES: usize = 4;
 const PLACE_BYTES: usize = 16;
+
+static RECEIVED_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// Bytes of the newest copy of a store that this process has received so far. The sender does not know the total.
+pub fn received_bytes() -> u64 {
+    RECEIVED_BYTES.load(Ordering::Relaxed)
+}
 
 /// A pinned view, read to its end.
 pub struct Outgoing {
@@ -94,6 +102,7 @@ pub struct Incoming {
 
 impl Incoming {
     pub fn new(receiver: Receiver) -> Self {
+        RECEIVED_BYTES.store(0, Ordering::Relaxed);
         Incoming { receiver, applied: None, end: None, pending: BytesMut::new() }
     }
 
@@ -105,6 +114,7 @@ impl Incoming {
 
 impl SnapshotSink for Incoming {
     fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
+        RECEIVED_BYTES.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         self.pending.extend_from_slice(chunk);
         if self.applied.is_none() && self.pending.len() >= PLACE_BYTES {
             self.applied = Some(Applied { index: self.pending.get_u64(), term: self.pending.get_u64() });
