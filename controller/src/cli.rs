@@ -437,7 +437,7 @@ mod tests {
             assert!(shown.contains(part), "{part} in {shown}");
         }
         let shown = controller("k0s controller -vd --init-only --init-only=F");
-        for part in ["init_only: false", "verbose: None", "debug: true"] {
+        for part in ["init_only: false", "verbose: Some(true)", "debug: true"] {
             assert!(shown.contains(part), "{part} in {shown}");
         }
     }
@@ -472,7 +472,7 @@ mod tests {
         ] {
             let shown = format!("{:?}", parsed(line).unwrap().command);
             assert!(shown.contains("data_dir: Some(\"a\")"), "{line}: {shown}");
-            assert!(shown.contains("out: Some(Json)") || shown.contains("verbose: None"), "{line}: {shown}");
+            assert!(shown.contains("out: Some(Json)") || shown.contains("verbose: true"), "{line}: {shown}");
         }
     }
 
