@@ -116,9 +116,13 @@ pub(super) fn type_name(found: &StatFs) -> String {
     name.to_owned()
 }
 
+pub(super) fn flags(found: &StatFs) -> libc::c_ulong {
+    found.f_flags as libc::c_ulong
+}
+
 /// k0s unpacks its programs to the data directory, and a pod network installs its own.
 pub(super) fn usable_for_programs(found: &StatFs) -> Outcome {
-    match found.f_flags as u64 & libc::ST_NOEXEC as u64 {
+    match flags(found) & libc::ST_NOEXEC {
         0 => Outcome::pass(type_name(found)),
         _ => Outcome::warning(
             type_name(found),

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use super::host::{file_system_of, type_name, usable_for_programs};
+use super::host::{file_system_of, flags, type_name, usable_for_programs};
 use super::{Findings, Outcome};
 use crate::host::addresses::HostAddresses;
 use crate::role::identity;
@@ -25,7 +25,7 @@ pub(super) fn check(findings: &mut Findings, data_dir: &Path) {
         add(&containers, holds_containers(&type_name(&found)));
     }
     if let Ok(found) = file_system_of(Path::new(NETWORK_PLUGINS)) {
-        let outcome = match found.f_flags as u64 & libc::ST_RDONLY as u64 {
+        let outcome = match flags(&found) & libc::ST_RDONLY {
             0 => usable_for_programs(&found),
             _ => Outcome::warning(
                 type_name(&found),
