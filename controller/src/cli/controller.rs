@@ -67,9 +67,6 @@ pub struct Controller {
     no_taints: bool,
     #[command(flatten)]
     node: NodeFlags,
-    /// Has no effect: it is the address of upstream's profiler
-    #[arg(long = "debugListenOn", hide = true)]
-    _debug_listen_on: Option<String>,
     /// Read the cluster-wide configuration from the ClusterConfig object in the API
     #[arg(long)]
     enable_dynamic_config: bool,

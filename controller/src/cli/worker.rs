@@ -82,6 +82,9 @@ pub struct NodeFlags {
     /// Has no effect, as in upstream
     #[arg(long = "cidr-range", hide = true)]
     _cidr_range: Option<String>,
+    /// Has no effect: it is the address of upstream's profiler
+    #[arg(long = "debugListenOn", hide = true)]
+    _debug_listen_on: Option<String>,
 }
 
 impl Worker {
