@@ -206,7 +206,7 @@ impl ApiAccess {
         self.bootstrap.is_none()
     }
 
-    fn has_certificate(&self) -> bool {
+    pub(super) fn has_certificate(&self) -> bool {
         Certificate::read(&self.certificate()).is_some_and(|found| Some(found) != self.replaced)
     }
 
@@ -236,12 +236,8 @@ impl ApiAccess {
 
     /// Waits until the cluster has issued a certificate, and records that this node has joined.
     pub async fn joined(&self, paths: &Paths) -> Result<(), AccessError> {
-        let mut waits = false;
+        let waits = !self.has_certificate();
         while !self.has_certificate() {
-            if !waits {
-                tracing::info!("waiting for the cluster to issue this node's certificate");
-                waits = true;
-            }
             tokio::time::sleep(LOOK_EVERY).await;
         }
         if waits {

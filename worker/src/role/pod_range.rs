@@ -4,17 +4,94 @@
 //! then. Called by `readiness`, which reads the Node object anyway.
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::host::files::{self, Access, FileError};
+use tokio::time::Instant;
 
-pub(super) const KUBE_ROUTER_FILE: &str = "/etc/cni/net.d/10-kuberouter.conflist";
+use super::containerd::client::Client;
+use crate::host::causes::with_causes;
+use crate::host::files::{self, Access, FileError};
+use crate::status::problems::{Reporter, Severity};
+
+const KUBE_ROUTER_FILE: &str = "/etc/cni/net.d/10-kuberouter.conflist";
 const MODE: u32 = 0o600;
 
+/// Time after a change in which pods with old addresses are looked for. A pod that was being started gets one after the change.
+const SWEPT_FOR: Duration = Duration::from_secs(150);
+
+pub(super) struct PodRange {
+    /// Ranges that were removed, and the end of the search for their pods.
+    stale: Option<(Vec<String>, Instant)>,
+    reporter: Reporter,
+}
+
+impl PodRange {
+    pub fn new() -> PodRange {
+        PodRange { stale: None, reporter: Reporter::new("pod range") }
+    }
+
+    /// True while [`PodRange::follow`] should be called every few seconds.
+    pub fn is_changing(&self) -> bool {
+        self.stale.is_some()
+    }
+
+    /// `ranges` are those of the Node object.
+    pub async fn follow(&mut self, ranges: &[&str], runtime: &Client) {
+        match replace_stale(Path::new(KUBE_ROUTER_FILE), ranges) {
+            Ok(stale) if stale.is_empty() => {}
+            Ok(stale) => {
+                let (old, new) = (stale.join(", "), ranges.join(", "));
+                tracing::warn!(
+                    "this node's pod range has changed from {old} to {new}: its pods are started again with new addresses"
+                );
+                self.stale = Some((stale, Instant::now() + SWEPT_FOR));
+            }
+            Err(error) => {
+                return self.reporter.report(
+                    Severity::NotReady,
+                    format!("is outdated: {}", with_causes(&error)),
+                    "",
+                );
+            }
+        }
+        let Some((stale, ends)) = &self.stale else { return };
+        let is_in = |range: &str, address| contains(range, address).unwrap_or(false);
+        let is_stale = |address| {
+            stale.iter().any(|range| is_in(range, address))
+                && !ranges.iter().any(|range| is_in(range, address))
+        };
+        match (runtime.stop_pods_with(is_stale).await, Instant::now() < *ends) {
+            // The kubelet may be stopping the same pod, so an error is usual at first.
+            (_, true) => {}
+            (Ok(()), false) => {
+                self.stale = None;
+                self.reporter.resolve();
+            }
+            (Err(error), false) => {
+                let message = format!("pods with old addresses cannot be stopped: {}", error.message());
+                self.reporter.report(Severity::Error, message, "delete the pods of this node");
+            }
+        }
+    }
+}
+
+/// `None` if `range` is no CIDR.
+fn contains(range: &str, address: IpAddr) -> Option<bool> {
+    let (network, prefix) = range.split_once('/')?;
+    let common_bits = match (network.parse().ok()?, address) {
+        (IpAddr::V4(network), IpAddr::V4(address)) => (network.to_bits() ^ address.to_bits()).leading_zeros(),
+        (IpAddr::V6(network), IpAddr::V6(address)) => (network.to_bits() ^ address.to_bits()).leading_zeros(),
+        _ => return Some(false),
+    };
+    Some(common_bits >= prefix.parse().ok()?)
+}
+
 /// Replaces the ranges in the file if one of them is not the node's. Returns those that were removed.
-pub(super) fn replace_stale(file: &Path, ranges: &[&str]) -> Result<Vec<String>, FileError> {
+fn replace_stale(file: &Path, ranges: &[&str]) -> Result<Vec<String>, FileError> {
     let read = fs::read(file).ok().and_then(|text| serde_json::from_slice::<Value>(&text).ok());
     let Some(mut network) = read.filter(|_| !ranges.is_empty()) else { return Ok(Vec::new()) };
     let mut plugins = network.get_mut("plugins").and_then(Value::as_array_mut).into_iter().flatten();
@@ -55,5 +132,12 @@ mod tests {
             written["plugins"][0],
             json!({"type": "bridge", "mtu": 1300, "forceAddress": true, "ipam": ipam})
         );
+    }
+
+    #[test]
+    fn an_address_is_in_a_range_of_its_family_with_its_prefix() {
+        let is_in = |range, address: &str| contains(range, address.parse().unwrap()).unwrap();
+        assert!(is_in("10.244.1.0/24", "10.244.1.255") && is_in("fd00::800/117", "fd00::fff"));
+        assert!(!is_in("10.244.1.0/24", "10.244.0.1") && !is_in("fd00::/0", "10.244.1.1"));
     }
 }

@@ -7,7 +7,6 @@ mod diagnosis;
 mod dns;
 
 use std::convert::Infallible;
-use std::path::Path;
 use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
@@ -16,13 +15,14 @@ use kube::Client;
 use kube::client::Body;
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::api_client::Failure;
 use super::connection::Connection;
 use super::containerd::client;
+use super::kubelet;
+use super::pod_range::PodRange;
 use super::profile::Profile;
-use super::{kubelet, pod_range};
 use crate::host::causes::with_causes;
 use crate::status::problems::{Reporter, Severity};
 use crate::supervise::StatusBoard;
@@ -38,8 +38,6 @@ const LOOK_READY_EVERY: Duration = Duration::from_secs(60);
 const REFRESH_WITHIN: Duration = Duration::from_secs(5);
 /// Tokens of service accounts allow this difference between two clocks.
 const CLOCKS_DIFFER_MAX_SECONDS: i64 = 60;
-/// Time for containerd to read the changed file of the pod network.
-const NETWORK_RELOADED_AFTER: Duration = Duration::from_secs(1);
 const DNS_PORT: u16 = 53;
 
 /// Lets the status server have the node examined now.
@@ -75,13 +73,14 @@ struct Examiner<'a> {
     node: Node<'a>,
     clock: Reporter,
     resources: Reporter,
+    pod_range: PodRange,
     /// Kept until the node is ready: the kubelet's last lines soon are others.
     sandbox_error: Option<String>,
 }
 
 pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refresh) -> Infallible {
     let (clock, resources) = (Reporter::new("clock"), Reporter::new("resources"));
-    let mut examiner = Examiner { node, clock, resources, sandbox_error: None };
+    let mut examiner = Examiner { node, clock, resources, pod_range: PodRange::new(), sandbox_error: None };
     let mut asked = refresh.asked.subscribe();
     let mut start_ends = Instant::now() + START_USUALLY_WITHIN;
     loop {
@@ -101,6 +100,7 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
                 LOOK_NOT_READY_EVERY
             }
         };
+        let pause = if examiner.pod_range.is_changing() { LOOK_AT_START_EVERY } else { pause };
         refresh.answered.send_replace(number);
         timeout(pause, asked.changed()).await.ok();
     }
@@ -110,6 +110,11 @@ impl Examiner<'_> {
     async fn look(&mut self) -> Result<(), Reason> {
         let Node { name, connection, profile, .. } = self.node;
         let client = connection.client().await.map_err(|error| Failure::Unreachable(with_causes(&error)))?;
+        if !connection.access.has_certificate() && !connection.access.has_joined() {
+            // A token may not read a node, but shows why the cluster does not answer.
+            self.get(&client, "/api").await?;
+            return Err(diagnosis::without_certificate());
+        }
         // Version 0 is answered from the API server's cache.
         let node = self.get(&client, &format!("/api/v1/nodes/{name}?resourceVersion=0")).await?;
         let on_node = format!(
@@ -118,7 +123,8 @@ impl Examiner<'_> {
         let pods = self.get(&client, &on_node).await?.unwrap_or_default();
         if let Some(node) = &node {
             self.report_shortage(node);
-            self.follow_pod_range(node).await;
+            let ranges: Vec<&str> = items(&node["spec"]["podCIDRs"]).filter_map(Value::as_str).collect();
+            self.pod_range.follow(&ranges, &self.node.runtime).await;
         }
         let kubelet = self.node.components.snapshot().into_iter().find(|found| found.name == kubelet::NAME);
         let newest = kubelet.and_then(|kubelet| diagnosis::sandbox_error(&kubelet.last_log_lines));
@@ -187,30 +193,6 @@ impl Examiner<'_> {
                 let message =
                     format!("the node is short of {resource}, so pods are evicted and new ones kept away");
                 self.resources.report(Severity::Error, message, "free some, or move pods to other nodes");
-            }
-        }
-    }
-
-    async fn follow_pod_range(&self, node: &Value) {
-        let ranges: Vec<&str> = items(&node["spec"]["podCIDRs"]).filter_map(Value::as_str).collect();
-        match pod_range::replace_stale(Path::new(pod_range::KUBE_ROUTER_FILE), &ranges) {
-            Ok(stale) if stale.is_empty() => {}
-            Ok(stale) => {
-                tracing::warn!(
-                    "this node's pod range has changed from {} to {}: its pods are started again with new addresses",
-                    stale.join(", "),
-                    ranges.join(", ")
-                );
-                sleep(NETWORK_RELOADED_AFTER).await;
-                if let Err(error) = self.node.runtime.stop_pods_with_own_address().await {
-                    tracing::error!(
-                        "cannot stop the pods with old addresses, so delete them: {}",
-                        error.message()
-                    );
-                }
-            }
-            Err(error) => {
-                tracing::error!("cannot give the pod network this node's new range: {}", with_causes(&error))
             }
         }
     }

@@ -47,6 +47,13 @@ impl From<Failure> for Reason {
     }
 }
 
+pub(super) fn without_certificate() -> Reason {
+    waiting(
+        "the cluster has not issued this node's certificate",
+        "look for a pending request with `k0s kubectl get csr` on a controller, and at `k0s status` there",
+    )
+}
+
 pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }

@@ -2,6 +2,7 @@
 //!
 //! Only a kubelet makes pods in a runtime, so all of them are k0s's.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use prost::Message;
@@ -53,15 +54,19 @@ struct PodSandboxStatus {
 
 #[derive(Clone, PartialEq, Message)]
 struct NetworkStatus {
-    /// Empty for a pod in the host's network.
+    /// Empty for a pod in the host's network, and for one that was stopped.
     #[prost(string, tag = "1")]
     ip: String,
 }
 
 impl Client {
-    /// Stops every pod that is not in the host's network. The kubelet starts them again, with new addresses.
-    pub(crate) async fn stop_pods_with_own_address(&self) -> Result<(), Status> {
+    /// Stops the pods with such an address. The kubelet starts them again, with new ones.
+    ///
+    /// # Errors
+    /// The first one. All other pods are stopped all the same.
+    pub(crate) async fn stop_pods_with(&self, is_stale: impl Fn(IpAddr) -> bool) -> Result<(), Status> {
         let client = Client { answer_within: STOPPED_WITHIN, ..self.clone() };
+        let mut result = Ok(());
         for pod in client.pods().await? {
             let request = PodSandboxRequest { pod_sandbox_id: pod.id };
             let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/PodSandboxStatus");
@@ -69,11 +74,12 @@ impl Client {
             let Ok(PodSandboxStatusResponse { status }) = client.call(path, request.clone()).await else {
                 continue;
             };
-            if status.and_then(|status| status.network).is_some_and(|network| !network.ip.is_empty()) {
-                let _: Empty = client.call(PathAndQuery::from_static(STOP), request).await?;
+            if status.and_then(|status| status.network?.ip.parse().ok()).is_some_and(&is_stale) {
+                let stopped = client.call(PathAndQuery::from_static(STOP), request).await;
+                result = result.and(stopped.map(|Empty {}| ()));
             }
         }
-        Ok(())
+        result
     }
 
     async fn pods(&self) -> Result<Vec<PodSandbox>, Status> {
