@@ -204,7 +204,8 @@ mod tests {
 
     #[test]
     fn every_compression_is_read_also_in_several_parts() {
-        let compressions: [fn(&[u8]) -> Vec<u8>; 4] = [
+        type Compress = fn(&[u8]) -> Vec<u8>;
+        let compressions: [Compress; 4] = [
             |part| {
                 let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
                 gzip.write_all(part).and_then(|()| gzip.finish()).unwrap()
