@@ -105,6 +105,12 @@ impl PairFiles {
         PairFiles { certificate: dir.join(format!("{name}.crt")), key: dir.join(format!("{name}.key")) }
     }
 
+    /// The error names the file that is damaged.
+    fn unusable(&self, source: CertificateError) -> PkiError {
+        let is_of_key = matches!(source, CertificateError::NotAKey(_) | CertificateError::UnusableKey(_));
+        PkiError::Unusable { path: if is_of_key { &self.key } else { &self.certificate }.clone(), source }
+    }
+
     /// Writes the key first: a key without a certificate is completed by the next start.
     fn write(&self, pair: &CertifiedKey, accounts: &Accounts, owners: PairOwners) -> Result<(), FileError> {
         let key = Access::owned_by(SECRET_MODE, accounts.owner(owners.key));

@@ -235,7 +235,12 @@ impl<W: Write> Archive<W> {
 /// `None` if the file does not exist.
 fn existing<T>(result: io::Result<T>, path: &Path) -> Result<Option<T>, FileError> {
     match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        // A link that leads to itself leads to no file either.
+        Err(error)
+            if error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ELOOP) =>
+        {
+            Ok(None)
+        }
         result => result.map(Some).map_err(FileError::on("read", path)),
     }
 }

@@ -94,6 +94,10 @@ impl Install {
         };
         let service = Service::installable(&definition, self.force)?;
         check_start(&definition, controller.as_ref(), node)?;
+        let paths = controller.as_ref().map(|options| &options.paths).or(node.map(|node| &node.paths));
+        if let Some(doubt) = paths.and_then(|paths| check::machine::doubts(paths, controller.is_some())) {
+            tracing::warn!("the service will not start as things are: {doubt}");
+        }
 
         if let Some(options) = controller {
             users::create(&options.config.spec.install_config.users, &options.paths.data_dir)?;

@@ -1,6 +1,6 @@
 //! Finds the controller that a command refers to: the running one, or the one that these flags would start.
 //!
-//! Invariant: a running instance wins over defaults, never over a flag.
+//! Invariant: a running instance, and then an installed service, wins over defaults, never over a flag.
 
 use std::path::PathBuf;
 
@@ -10,6 +10,7 @@ use worker::host::paths::{self, PathChoices, Paths};
 use worker::status::client::AskError;
 
 use crate::config::{self, ClusterConfig, HostAddresses, Overrides, Source, StorageType};
+use crate::service::{self, Service};
 
 pub struct Located {
     pub paths: Paths,
@@ -44,7 +45,17 @@ pub fn locate(choices: PathChoices) -> anyhow::Result<Located> {
         let paths = Paths { status_socket, ..found };
         return Ok(Located { paths, running: Some(running), hidden: None });
     }
-    Ok(Located { paths: given, running: None, hidden })
+    let installed = Service::installed()
+        .filter(|_| choices.data_dir.is_none())
+        .and_then(|service| service.arguments().ok());
+    let Some(arguments) = installed else { return Ok(Located { paths: given, running: None, hidden }) };
+    let directory = |flag| service::value(&arguments, flag).map(PathBuf::from);
+    let choices = PathChoices {
+        data_dir: directory("data-dir"),
+        run_dir: choices.run_dir.or_else(|| directory("run-dir")),
+        ..choices
+    };
+    Ok(Located { paths: Paths::resolve(choices, super::is_root())?, running: None, hidden })
 }
 
 /// The run directory of an ordinary user's controller is below its data directory, also when root asks.
@@ -69,6 +80,13 @@ impl Located {
                 "{error}, but {} belongs to another user: run this command as the user who runs k0s",
                 lock.display()
             ),
+            (None, AskError::NotRunning { .. })
+                if Service::installed().is_some_and(|service| service.is_active().unwrap_or(false)) =>
+            {
+                anyhow::anyhow!(
+                    "{error}, although its service is started: `k0s logs k0s -n 20` or the service manager shows why"
+                )
+            }
             _ => error.into(),
         }
     }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Args;
 use worker::host::logs::reader::{self, Reader};
-use worker::host::paths::Paths;
 
 use super::{LogFlags, PathFlags};
 
@@ -34,7 +33,7 @@ pub struct Logs {
 impl Logs {
     pub fn run(self) -> anyhow::Result<()> {
         self.logs.install();
-        let directory = Paths::resolve(self.paths.clone().choices(), super::is_root())?.logs_dir();
+        let directory = super::instance::locate(self.paths.clone().choices())?.paths.logs_dir();
         let shown = directory.display();
         let known = match reader::components(&directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -49,7 +48,7 @@ impl Logs {
         };
         if let Some(component) = self.component.as_ref().filter(|&name| !known.contains(name)) {
             bail!(
-                "{component:?} has no log in {shown}; these have one: {}",
+                "{component:?} has no log in {shown}; these have one: {}; for pods, use `k0s kubectl logs`",
                 Vec::from_iter(known).join(", ")
             );
         }

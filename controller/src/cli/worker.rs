@@ -160,13 +160,22 @@ impl NodeFlags {
             Some(dir) => std::path::absolute(dir).context("--kubelet-root-dir")?,
             None => paths.kubelet_dir(),
         };
+        let extra_args = parse_extra(&self.kubelet_extra_args).context("--kubelet-extra-args")?;
+        if let Some(given) = extra_args.get("node-ip") {
+            let is_address =
+                |text: &str| text.trim().is_empty() || text.trim().parse::<std::net::IpAddr>().is_ok();
+            ensure!(
+                given.split(',').all(is_address),
+                "--kubelet-extra-args: --node-ip={given} must be one IP address, or one of each family"
+            );
+        }
         Ok(role::Options {
             join,
             kubelet: KubeletOptions {
                 root_dir,
                 labels: self.labels,
                 taints: self.taints,
-                extra_args: parse_extra(&self.kubelet_extra_args).context("--kubelet-extra-args")?,
+                extra_args,
                 has_cloud_provider: self.enable_cloud_provider,
                 log_level: levels.of("kubelet").to_owned(),
             },

@@ -153,7 +153,7 @@ impl AuthorityFile {
             read(&files.key)?.ok_or_else(|| PkiError::AuthorityNotImported { path: files.key.clone() })?;
         let authority = match read(&files.certificate)? {
             Some(certificate) => Authority::load(CertifiedKey { certificate, key }, now)
-                .map_err(unusable(&files.certificate))?,
+                .map_err(|error| files.unusable(error))?,
             None if dir.join(IMPORTED).exists() => {
                 return Err(PkiError::AuthorityNotImported { path: files.certificate });
             }
@@ -246,7 +246,7 @@ pub fn check_existing(dir: &Path) -> Result<(), PkiError> {
         (Some(certificate), Some(key)) => {
             Authority::load(CertifiedKey { certificate, key }, OffsetDateTime::now_utc())
                 .map(drop)
-                .map_err(|source| PkiError::Unusable { path: files.certificate, source })
+                .map_err(|error| files.unusable(error))
         }
         (Some(_), None) if !are_imported(dir) => {
             Err(PkiError::AuthorityWithoutKey { certificate: files.certificate, key: files.key })

@@ -12,7 +12,7 @@ use worker::host::ports::PortClaim;
 
 use super::{Options, facts};
 use crate::accounts::Accounts;
-use crate::config::{Datastore, PEER_PORT, Provider};
+use crate::config::{Cidr, Datastore, PEER_PORT, Provider};
 use crate::plan::check::{self, Findings};
 use crate::plan::{self, Facts, Konnectivity, Plan};
 
@@ -20,6 +20,8 @@ use crate::plan::{self, Facts, Konnectivity, Plan};
 pub fn settings(options: &Options) -> Findings {
     let plan = plan_of(options);
     let mut findings = check::arguments(&options.config, &plan);
+    findings.warnings.extend(ranges_with_own_address(options));
+    findings.errors.extend(unknown_profile(options));
     let (own, of_node) = (listeners(options, &plan), node_listeners(options));
     for (n, claim) in own.iter().enumerate() {
         findings.errors.extend(own[..n].iter().filter_map(|earlier| check::conflict(earlier, claim)));
@@ -32,6 +34,34 @@ pub fn settings(options: &Options) -> Findings {
         }
     }
     findings
+}
+
+/// Pods cannot reach machines whose addresses are in a range of the cluster.
+fn ranges_with_own_address(options: &Options) -> Vec<String> {
+    let (spec, address) = (&options.config.spec, options.config.spec.api.address);
+    let Ok(own) = format!("{address}/{}", if address.is_ipv6() { 128 } else { 32 }).parse::<Cidr>() else {
+        return Vec::new();
+    };
+    let ranges = [("pods", spec.pod_cidrs()), ("services", spec.service_cidrs())];
+    let overlapping = ranges
+        .into_iter()
+        .filter_map(|(of, ranges)| Some((of, ranges.into_iter().find(|range| range.overlaps(&own))?)));
+    let warning = |(of, range)| {
+        format!(
+            "spec.network: the range of {of}, {range}, contains this machine's address {address}: in a new cluster, choose one that no network of yours uses"
+        )
+    };
+    overlapping.map(warning).collect()
+}
+
+/// With dynamic configuration or other controllers, the profile may be defined elsewhere.
+fn unknown_profile(options: &Options) -> Option<String> {
+    let name = &options.worker.as_ref().filter(|_| options.single && !options.has_dynamic_config)?.profile;
+    let is_known =
+        name == "default" || options.config.spec.worker_profiles.iter().any(|profile| profile.name == *name);
+    (!is_known).then(|| {
+        format!("--profile: spec.workerProfiles has no profile {name:?}: add it, or leave out the flag")
+    })
 }
 
 /// The plan without system users, and with konnectivity unless it is turned off.

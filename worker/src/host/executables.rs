@@ -77,6 +77,11 @@ pub fn installed_file() -> io::Result<PathBuf> {
     env::var_os(LAUNCHED_FROM).map_or_else(env::current_exe, |file| Ok(file.into()))
 }
 
+/// True for k0s as one file.
+pub fn has_programs_inside() -> bool {
+    Payload::open(&bundle()).is_ok_and(|payload| payload.is_some())
+}
+
 fn bundle() -> PathBuf {
     env::var_os(LAUNCHED_FROM).map_or_else(|| OWN_EXECUTABLE.into(), PathBuf::from)
 }

@@ -126,11 +126,15 @@ impl Directory<'_> {
         // A restore marks the directory when its own `restoring` exists already.
         let is_taken =
             |name: &&&str| **name != "restoring" && self.path.join(name).symlink_metadata().is_ok();
-        self.mark(&match self.unmarked_share() {
-            Share::Names { .. } if !self.was_used() => Share::Names {
-                except: self.purpose.names().iter().filter(is_taken).map(ToString::to_string).collect(),
-            },
-            share => share,
+        // Operators prepare `images`, `manifests` or `pki` for k0s, but put no programs here.
+        let has_programs =
+            fs::read_dir(self.path.join("bin")).is_ok_and(|mut entries| entries.next().is_some());
+        let share = self.unmarked_share();
+        if self.was_used() || share == Share::Whole && !has_programs {
+            return self.mark(&share);
+        }
+        self.mark(&Share::Names {
+            except: self.purpose.names().iter().filter(is_taken).map(ToString::to_string).collect(),
         })
     }
 
@@ -228,6 +232,7 @@ mod tests {
         let except =
             |names: &[&str]| Share::Names { except: names.iter().map(ToString::to_string).collect() };
         assert_eq!(claimed(Purpose::Data, 0o755, &[]), Share::Whole);
+        assert_eq!(claimed(Purpose::Data, 0o755, &["bin/tool", "images"]), except(&["bin", "images"]));
         assert_eq!(claimed(Purpose::Data, 0o755, &["images", "lost+found"]), Share::Whole);
         assert_eq!(claimed(Purpose::Data, 0o755, &["bin", "pki", "share"]), except(&["bin", "pki"]));
         assert_eq!(claimed(Purpose::Data, 0o755, &["bin", "pki/ccm.conf", "notes"]), except(&[]));

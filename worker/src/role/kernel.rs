@@ -51,6 +51,18 @@ pub fn prepare() {
     }
 }
 
+/// Turns on again what another program has turned off, as `sysctl --system` does on a hardened machine. [`prepare`] has logged errors.
+pub fn restore_settings() {
+    for file in ENABLED.map(|setting| Path::new("/proc/sys").join(setting)) {
+        if fs::read_to_string(&file).is_ok_and(|value| value.trim() == "0") && enable(&file).is_ok() {
+            tracing::warn!(
+                "{} was turned off, and pods need it: turned it on again; check /etc/sysctl.d",
+                file.display()
+            );
+        }
+    }
+}
+
 /// Turns on forwarding of IPv6 packets, for a cluster whose pods have such addresses.
 pub fn forward_ipv6() {
     if let Err(error) = forward_ipv6_in(Path::new(IPV6_SETTINGS)) {

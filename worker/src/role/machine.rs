@@ -13,7 +13,7 @@ use super::certificates::{self, Certificate};
 use super::network::{self, MissingFamily};
 use super::profile::Profile;
 use super::readiness::START_USUALLY_WITHIN;
-use super::{Options, WorkerError, resolv_conf};
+use super::{Options, WorkerError, kernel, resolv_conf};
 use crate::host::addresses::HostAddresses;
 use crate::host::causes::with_causes;
 use crate::host::files::FileError;
@@ -72,6 +72,7 @@ impl<'a> Machine<'a> {
 
     /// Compares the facts with the last ones, and mends or reports what has changed. Returns the reason if the kubelet must restart.
     pub fn look(&mut self) -> Option<&'static str> {
+        kernel::restore_settings();
         self.route_services();
         self.compare_name();
         let changes = [

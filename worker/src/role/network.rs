@@ -56,17 +56,25 @@ pub(super) fn families(profile: &Profile) -> Vec<Family> {
     }
 }
 
-/// The addresses that the kubelet must be given. Empty if it finds the right one by itself, or if there is none yet.
+/// The addresses that the kubelet must be given. Empty if it is to choose one by itself, or if there is none yet.
 pub(super) fn node_addresses(profile: &Profile) -> Result<Vec<IpAddr>, MissingFamily> {
     let address = |family: Family| family.default_source().or_else(|| without_default_route(family, profile));
     let required = |family| {
         address(family).ok_or(MissingFamily { family: if family == Family::Ipv6 { "IPv6" } else { "IPv4" } })
     };
     match families(profile).as_slice() {
-        [Family::Ipv4] if Family::Ipv4.default_source().is_some() => Ok(Vec::new()),
+        // The kubelet would first look up the host name, which takes minutes where no name server answers. That is of use only for a choice.
+        [Family::Ipv4] if Family::Ipv4.default_source().is_some() && has_several_ipv4_addresses() => {
+            Ok(Vec::new())
+        }
         [Family::Ipv4] => Ok(Vec::from_iter(address(Family::Ipv4))),
         families => families.iter().copied().map(required).collect(),
     }
+}
+
+fn has_several_ipv4_addresses() -> bool {
+    HostAddresses::detect()
+        .is_ok_and(|host| host.addresses.iter().filter(|address| address.is_ipv4()).count() > 1)
 }
 
 /// The address that `/etc/hosts` gives this machine, else the one that leads to a controller, else its first one.
@@ -202,6 +210,8 @@ mod tests {
         }
         ip("route add default via 172.16.0.1");
         assert_eq!(addresses(&profile).unwrap(), "[]");
+        ip("address flush dev plant");
+        assert_eq!(addresses(&profile).unwrap(), "[172.16.0.2]");
         profile.dual_stack_enabled = true;
         assert!(
             addresses(&profile)

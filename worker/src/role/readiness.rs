@@ -96,6 +96,10 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
                 LOOK_AT_START_EVERY
             }
             Err(reason) => {
+                if !reason.is_usual_at_start {
+                    // Once its cause is gone, the node goes through the usual states.
+                    start_ends = Instant::now() + START_USUALLY_WITHIN;
+                }
                 reporter.report(Severity::NotReady, format!("not ready: {}", reason.message), reason.remedy);
                 LOOK_NOT_READY_EVERY
             }

@@ -51,7 +51,12 @@ impl Kinds {
                 return Ok(kind.clone());
             }
             if Instant::now() >= self.patient_until {
-                return Err(format!("the API server does not know this kind ({version})"));
+                let hint = if version.starts_with("helm.k0sproject.io/") {
+                    ": Helm charts are not supported yet"
+                } else {
+                    ""
+                };
+                return Err(format!("the API server does not know this kind ({version}){hint}"));
             }
             self.versions.remove(version);
             sleep(ASK_AGAIN_AFTER).await;

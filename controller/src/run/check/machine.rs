@@ -5,9 +5,12 @@
 use std::error::Error;
 use std::io::ErrorKind;
 use std::net::{IpAddr, TcpListener};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::Duration;
 
 use worker::host::causes::with_causes;
+use worker::host::executables::{self, SearchPath};
 use worker::host::instance::{self, Instance};
 use worker::host::join_token::Role;
 use worker::host::paths::Paths;
@@ -49,6 +52,24 @@ pub fn worker(paths: &Paths, token: Option<&TokenSource>) -> Vec<String> {
     problems
 }
 
+/// Reasons why a service may not find its programs or may not run them. They may be installed, or the directories opened, before it starts.
+pub fn doubts(paths: &Paths, is_controller: bool) -> Option<String> {
+    let name = if is_controller { plan::KUBE_APISERVER } else { "kubelet" };
+    if paths.bin_dir.is_none() && executables::has_programs_inside() {
+        return None;
+    }
+    let program = match SearchPath::of(paths).find(name) {
+        Ok(program) => std::fs::canonicalize(&program).unwrap_or(program),
+        Err(missing) => return Some(text(missing)),
+    };
+    let is_closed =
+        |dir: &&Path| is_controller && dir.metadata().is_ok_and(|found| found.mode() & 0o001 == 0);
+    let closed = program.ancestors().skip(1).find(is_closed)?.display();
+    Some(format!(
+        "the system user of {name} may not enter {closed}, so it cannot run its program: move the programs, or open the directory"
+    ))
+}
+
 /// The addresses that the configuration makes k0s listen on, and that this machine does not have.
 pub fn addresses(options: &Options) -> Vec<String> {
     let is_missing = |address: &IpAddr| {
@@ -75,6 +96,9 @@ pub fn addresses(options: &Options) -> Vec<String> {
 fn directories(paths: &Paths) -> Vec<String> {
     let mut problems: Vec<String> = paths.check().err().map(text).into_iter().collect();
     problems.extend(backup::check_complete(paths).err().map(text));
+    if let Some(bin_dir) = paths.bin_dir.as_ref().filter(|bin_dir| !bin_dir.is_dir()) {
+        problems.push(format!("--bin-dir: {} is not a directory", bin_dir.display()));
+    }
     for (path, flag) in [(&paths.data_dir, "--data-dir"), (&paths.run_dir, "--run-dir")] {
         if let Some(file) = path.ancestors().find(|part| part.exists() && !part.is_dir()) {
             problems.push(format!("{} is not a directory: choose another {flag}", file.display()));

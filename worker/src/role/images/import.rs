@@ -73,7 +73,8 @@ impl Import<'_> {
         }
         if images > 0 {
             tracing::info!(
-                "imported {images} images from {source} in {:.1} s",
+                "imported {images} image{} from {source} in {:.1} s",
+                if images == 1 { "" } else { "s" },
                 started.elapsed().as_secs_f64()
             );
         }

@@ -10,8 +10,7 @@ use crate::role::api_client::Failure;
 const NETWORK_PODS: [&str; 3] = ["kube-proxy", "kube-router", "calico-node"];
 const ID_DIGITS: usize = 64;
 const DNS_POD: &str = "kube-dns";
-const IMAGES: &str =
-    "let this machine reach the registry (HTTPS_PROXY), or put an image bundle into <data-dir>/images";
+const IMAGES: &str = "let this machine reach the registry (HTTPS_PROXY), or put an image bundle into `images` in the data directory";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Reason {
@@ -187,7 +186,8 @@ fn not_ready(ready: &Value) -> Option<Reason> {
         _ if ready["status"] == "True" => None,
         message if message.contains("NetworkPluginNotReady") => Some(waiting(
             "the node has no pod network",
-            "with spec.network.provider: custom, install one; otherwise see `k0s status` on the controllers",
+            "if a pod kube-router runs on this node, delete it, so that its file in /etc/cni/net.d is written again; with \
+             spec.network.provider: custom, install a pod network",
         )),
         message => Some(waiting(format!("the kubelet is not ready: {message}"), "see `k0s logs kubelet`")),
     }
