@@ -1,5 +1,7 @@
 //! Says when this machine is ready: in the log, to the service manager, and on a terminal with the commands to try next.
 
+use std::future::pending;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
@@ -32,17 +34,23 @@ pub(super) struct Announcement {
 
 impl Announcement {
     /// `components` is sent when all processes run. Never completes.
-    pub async fn run(self, mut components: oneshot::Receiver<()>) {
+    pub async fn run(self, components: oneshot::Receiver<()>) {
+        let mut components = pin!(async {
+            // The start has failed.
+            if components.await.is_err() {
+                pending().await
+            }
+        });
         let is_late = tokio::time::timeout(NOTIFIED_AFTER_MAX, &mut components).await.is_err();
         notify(NotifyState::Ready).await;
         if is_late {
             notify(NotifyState::Status("see `k0s status`")).await;
-            components.await.ok();
+            components.await;
         }
         problems::until_ready().await;
         tracing::info!("this {} is ready after {:.1} s", self.subject, self.started.elapsed().as_secs_f64());
         logs::show(&self.summary());
-        std::future::pending().await
+        pending().await
     }
 
     fn summary(&self) -> String {

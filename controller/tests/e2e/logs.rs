@@ -31,6 +31,7 @@ fn terminal_shows_each_step_once_and_the_files_keep_the_log() {
         screen.contains(" unpacking [") && screen.contains("\r\x1b[K") && !screen.contains("INFO"),
         "{screen}"
     );
+    assert!(!screen.contains("is ready"), "{screen}");
     let warnings: Vec<&str> =
         screen.lines().filter_map(|line| Some(line.split_once(" warning: ")?.1)).collect();
     assert_eq!(BTreeSet::from_iter(&warnings).len(), warnings.len(), "{screen}");

@@ -149,10 +149,12 @@ pub(super) fn can_draw() -> bool {
 
 /// Keeps `text` below the log, in place of the text before. An empty one removes it.
 pub(super) fn draw(text: &str) {
+    static HAS_BAR: AtomicBool = AtomicBool::new(false);
     let Some(output) = OUTPUT.get() else { return };
     let queue = output.queue();
+    let appears_or_ends = HAS_BAR.swap(!text.is_empty(), Ordering::Relaxed) == text.is_empty();
     // A stopped terminal must not fill the queue with pictures of a bar.
-    if text.is_empty() || queue.is_idle() {
+    if appears_or_ends || queue.is_idle() {
         queue.push(terminal::last_line(text));
     }
     if text.is_empty() && output.console == Console::Short {

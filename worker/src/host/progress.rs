@@ -37,6 +37,7 @@ fn bar(step: String, total: Option<u64>, template: &str) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(total, target)
         .with_style(style.progress_chars("=> ").tick_chars("-\\|/ "))
         .with_message(step);
+    bar.force_draw();
     bar.enable_steady_tick(TICK);
     bar
 }
