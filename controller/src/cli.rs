@@ -8,6 +8,7 @@ mod config;
 mod controller;
 mod ctr;
 mod etcd;
+mod feature_gates;
 mod install;
 mod instance;
 mod kubeconfig;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! every controller           controllers, configuration ──► Desired ──► ranges; run: arguments of components
-//! the leader                 stacks (addons, manifests of the user), approvals, nodes, endpoints
+//! the leader                 stacks (addons, manifests of the user), approvals, nodes, endpoints, cloud_provider
 //! one controller a release   worker_config
 //! ```
 //! Invariant: every part can be interrupted at any point and started again, on this controller or another one; what it finds in the
@@ -14,6 +14,7 @@ mod api;
 mod applier;
 mod approvals;
 mod bootstrap_rbac;
+mod cloud_provider;
 mod configuration;
 mod controllers;
 mod endpoints;
@@ -62,6 +63,8 @@ pub struct Settings {
     pub has_konnectivity: bool,
     /// `--enable-dynamic-config`.
     pub has_dynamic_config: bool,
+    /// Time after which the cloud provider checks all nodes again; `None` runs no cloud provider.
+    pub cloud_provider_period: Option<Duration>,
     /// Names this controller among the others.
     pub host_name: String,
     /// Name of this machine as a node, whether it runs pods or not.
@@ -305,7 +308,13 @@ impl Reconciler {
                 false => pending().await,
             }
         };
-        join(join(stacks, nodes), join3(configuration, approvals, endpoints)).await.0.0
+        let cloud_provider = async {
+            match settings.cloud_provider_period {
+                Some(period) => cloud_provider::run(client, period).await,
+                None => pending().await,
+            }
+        };
+        join(join3(stacks, nodes, cloud_provider), join3(configuration, approvals, endpoints)).await.0.0
     }
 }
 

@@ -12,6 +12,7 @@ use worker::host::paths::{self, DEFAULT_DATA_DIR};
 use worker::preflight::{self, Roles, Scope};
 
 use super::controller::{Controller, refuse};
+use super::feature_gates::FeatureGates;
 use super::{LogFlags, PathFlags, kubectl, usage};
 use crate::config::{self, HostAddresses, ShowImages};
 use crate::datastore::existing;
@@ -26,6 +27,8 @@ pub struct Flags {
     paths: PathFlags,
     #[command(flatten)]
     logs: LogFlags,
+    #[command(flatten)]
+    _gates: FeatureGates,
 }
 
 #[derive(Debug, Subcommand)]
@@ -62,7 +65,7 @@ pub enum Validate {
 }
 
 impl Config {
-    pub fn run(self, Flags { paths, logs }: Flags) -> anyhow::Result<()> {
+    pub fn run(self, Flags { paths, logs, .. }: Flags) -> anyhow::Result<()> {
         logs.install();
         match self {
             Config::Create { include_images } => {

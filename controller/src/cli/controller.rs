@@ -11,6 +11,7 @@ use worker::host::paths::{PathChoices, Paths};
 use worker::preflight::{self, Roles};
 use worker::role::bootstrap::Join;
 
+use super::feature_gates::FeatureGates;
 use super::worker::{NodeFlags, STDIN, token_source};
 use super::{LongRunningLogFlags, PathFlags};
 use crate::config::{self, GoDuration, HostAddresses, Overrides, Source, StorageType};
@@ -70,6 +71,17 @@ pub struct Controller {
     /// Read the cluster-wide configuration from the ClusterConfig object in the API
     #[arg(long)]
     enable_dynamic_config: bool,
+    /// Give nodes the addresses in their annotation k0sproject.io/node-ip-external
+    #[arg(long)]
+    enable_k0s_cloud_provider: bool,
+    /// Time after which the cloud provider checks all nodes again; it follows their changes at once
+    #[arg(long, value_name = "DURATION", default_value = "2m")]
+    k0s_cloud_provider_update_frequency: GoDuration,
+    /// Accepted for scripts; the cloud provider listens on no port
+    #[arg(long, value_name = "PORT")]
+    k0s_cloud_provider_port: Option<u16>,
+    #[command(flatten)]
+    _gates: FeatureGates,
     /// Create directories, certificates and kubeconfigs, then exit
     #[arg(long)]
     init_only: bool,
@@ -148,6 +160,11 @@ impl Controller {
         for obsolete in self.disable_components.iter().filter(|component| component.is_obsolete()) {
             tracing::warn!("--disable-components={} has no effect any more: remove it", obsolete.name());
         }
+        if self.k0s_cloud_provider_port.is_some() {
+            warn("--k0s-cloud-provider-port has no effect: the cloud provider listens on no port");
+        }
+        let period =
+            positive("--k0s-cloud-provider-update-frequency", self.k0s_cloud_provider_update_frequency)?;
         let log_levels = LogLevels::with(self.logging);
         let worker = match self.single || self.enable_worker {
             true => {
@@ -174,7 +191,11 @@ impl Controller {
             controller_manager_extra_args: parse_extra(&self.kube_controller_manager_extra_args)
                 .context("--kube-controller-manager-extra-args")?,
             has_dynamic_config: self.enable_dynamic_config,
-            api_server_stop_timeout: self.api_server_stop_timeout.map(positive).transpose()?,
+            api_server_stop_timeout: self
+                .api_server_stop_timeout
+                .map(|timeout| positive("--api-server-stop-timeout", timeout))
+                .transpose()?,
+            cloud_provider_period: self.enable_k0s_cloud_provider.then_some(period),
             started,
             next_command,
             is_repeatable: !matches!(source, Source::Stdin) && !matches!(token, Some(TokenSource::Stdin)),
@@ -190,9 +211,9 @@ pub(super) fn refuse(problems: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn positive(timeout: GoDuration) -> anyhow::Result<Duration> {
-    let timeout = timeout.to_std().filter(|timeout| !timeout.is_zero());
-    timeout.context("--api-server-stop-timeout must be greater than 0")
+fn positive(flag: &str, duration: GoDuration) -> anyhow::Result<Duration> {
+    let duration = duration.to_std().filter(|duration| !duration.is_zero());
+    duration.with_context(|| format!("{flag} must be greater than 0"))
 }
 
 /// The command that lists the cluster's namespaces, with k0s called in the same way as now.

@@ -55,11 +55,6 @@ pub fn check(config: &ClusterConfig, default: &ClusterConfig, data_dir: &Path, r
         let detail = "calico; use kuberouter, or custom and install a network yourself";
         not_built(at.child("provider"), detail, report);
     }
-    for (name, cidr) in [("podCIDR", network.pod_cidr), ("serviceCIDR", network.service_cidr)] {
-        if cidr.is_ipv6() && !network.dual_stack.enabled {
-            not_built(at.child(name), "IPv6 without IPv4", report);
-        }
-    }
     if let Err(error) = config.spec.storage.datastore(data_dir) {
         report.add(error);
     }

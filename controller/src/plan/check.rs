@@ -96,20 +96,27 @@ fn pod_ranges(config: &ClusterConfig, args: &[String], findings: &mut Findings) 
     let (pods, services) = (ranges("cluster-cidr"), ranges("service-cluster-ip-range"));
     // As for kube-controller-manager, 0 is no value.
     let [single, ipv4, ipv6] = NODE_MASKS.map(|name| last_value(args, name).filter(|mask| *mask != "0"));
-    let is_mixed =
-        if pods.len() > 1 { single.is_some() } else { ipv6.is_some() || single.and(ipv4).is_some() };
+    let is_mixed = match pods.as_slice() {
+        [range] if range.is_ipv6() => ipv4.or(single.and(ipv6)).is_some(),
+        [] | [_] => ipv6.or(single.and(ipv4)).is_some(),
+        _ => single.is_some(),
+    };
     if is_mixed {
         return findings.errors.push(
-            "spec.controllerManager.extraArgs: give node-cidr-mask-size alone for IPv4, or node-cidr-mask-size-ipv4 and \
-             node-cidr-mask-size-ipv6 with dual stack"
+            "spec.controllerManager.extraArgs: give node-cidr-mask-size alone for one address family, or \
+             node-cidr-mask-size-ipv4 and node-cidr-mask-size-ipv6 with dual stack"
                 .to_owned(),
         );
     }
     for range in pods {
-        let (field, name, mask) = match range.is_ipv6() {
-            true => ("spec.network.dualStack.IPv6podCIDR", NODE_MASKS[2], ipv6.unwrap_or("64")),
-            false if single.is_some() => ("spec.network.podCIDR", NODE_MASKS[0], single.unwrap_or_default()),
-            false => ("spec.network.podCIDR", NODE_MASKS[1], ipv4.unwrap_or("24")),
+        let field = match range.is_ipv6() && config.spec.network.dual_stack.enabled {
+            true => "spec.network.dualStack.IPv6podCIDR",
+            false => "spec.network.podCIDR",
+        };
+        let (name, mask) = match single {
+            Some(mask) => (NODE_MASKS[0], mask),
+            None if range.is_ipv6() => (NODE_MASKS[2], ipv6.unwrap_or("64")),
+            None => (NODE_MASKS[1], ipv4.unwrap_or("24")),
         };
         let (first, bits) = (range.prefix(), range.prefix() + range.host_bits());
         let last = if range.is_ipv6() { bits.min(first + NODE_BITS_MAX) } else { bits };

@@ -8,7 +8,7 @@ use worker::host::paths::Paths;
 use super::check::{NODE_BITS_MAX, NODE_MASKS};
 use super::{Facts, Process};
 use crate::accounts::Account;
-use crate::config::{Cidr, ClusterConfig, Spec};
+use crate::config::{ClusterConfig, Spec};
 
 pub const NAME: &str = "kube-controller-manager";
 
@@ -79,14 +79,18 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
 fn set_node_masks(set: &mut Arguments, spec: &Spec) {
     let [single, ipv4, ipv6] = NODE_MASKS;
     let raw_args = &spec.controller_manager.raw_args;
-    match spec.pod_cidrs().into_iter().find(Cidr::is_ipv6) {
-        Some(range) => {
-            set.set_default(ipv4, NODE_MASK_IPV4);
-            set.set_default(ipv6, node_mask_ipv6(range.prefix()));
-        }
+    let ranges = spec.pod_cidrs();
+    for range in &ranges {
+        let (of_family, mask) = match range.is_ipv6() {
+            true => (ipv6, node_mask_ipv6(range.prefix())),
+            false => (ipv4, NODE_MASK_IPV4),
+        };
+        if ranges.len() > 1 {
+            set.set_default(of_family, mask);
         // kube-controller-manager refuses both together.
-        None if set.value(ipv4).or(super::last_value(raw_args, ipv4)).is_some() => {}
-        None => set.set_default(single, NODE_MASK_IPV4),
+        } else if set.value(of_family).or(super::last_value(raw_args, of_family)).is_none() {
+            set.set_default(single, mask);
+        }
     }
 }
 

@@ -34,6 +34,8 @@ pub struct Options {
     pub worker: Option<role::Options>,
     /// `--enable-dynamic-config`.
     pub has_dynamic_config: bool,
+    /// Time after which the cloud provider checks all nodes again; `None` runs no cloud provider.
+    pub cloud_provider_period: Option<Duration>,
     /// When the process began, to log how long the start took.
     pub started: Instant,
     /// The command that lists the new cluster's namespaces, for the log.

@@ -8,6 +8,7 @@ mod certificates;
 mod controllers;
 mod database;
 mod interrupted;
+mod ipv6;
 mod life;
 mod logs;
 mod one_file;

@@ -479,7 +479,7 @@ fn connect_to_no_other_host(controller: &Host) {
     ));
 }
 
-fn apply(cluster: &Cluster, objects: &str) {
+pub fn apply(cluster: &Cluster, objects: &str) {
     let file = cluster.dir().join("objects.yaml");
     fs::write(&file, objects).unwrap();
     // A new cluster refuses pods until it has made the account that they run with.

@@ -1,0 +1,38 @@
+//! `--feature-gates`: switches of k0s itself, not those of Kubernetes.
+
+use clap::Args;
+
+/// Upstream's only gate. What it guards is always on here.
+const KNOWN: &str = "IPv6SingleStack";
+
+#[derive(Debug, Args)]
+pub struct FeatureGates {
+    /// Accepted for scripts; the only gate, IPv6SingleStack, is not needed. Kubernetes' gates are in spec.featureGates
+    #[arg(long, global = true, value_name = "NAME=BOOL,…", value_delimiter = ',', value_parser = check)]
+    feature_gates: Vec<()>,
+}
+
+fn check(gate: &str) -> Result<(), String> {
+    const BOOLEANS: [&str; 6] = ["true", "false", "t", "f", "1", "0"];
+    let (name, value) = gate.split_once('=').unwrap_or((gate, ""));
+    match name.trim() {
+        "" if gate.trim().is_empty() => Ok(()),
+        KNOWN if BOOLEANS.contains(&value.trim().to_lowercase().as_str()) => Ok(()),
+        KNOWN => Err(format!("write {KNOWN}=true")),
+        _ => Err(format!("the only gate of k0s is {KNOWN}; put those of Kubernetes into spec.featureGates")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_known_gate_is_accepted() {
+        for gate in ["", "IPv6SingleStack=true", " IPv6SingleStack = False"] {
+            assert_eq!(check(gate), Ok(()), "{gate}");
+        }
+        assert!(check("IPv6SingleStack").unwrap_err().contains("=true"));
+        assert!(check("InPlacePodVerticalScaling=true").unwrap_err().contains("spec.featureGates"));
+    }
+}
