@@ -67,6 +67,7 @@ pub enum AirgapError {
 pub fn images(config: &ClusterConfig, all: bool) -> BTreeSet<String> {
     let (images, network) = (&config.spec.images, &config.spec.network);
     let has_kube_router = all || network.provider == Provider::KubeRouter;
+    let has_calico = all || network.provider == Provider::Calico;
     let used = [
         (true, &images.pause),
         (true, &images.coredns),
@@ -75,6 +76,9 @@ pub fn images(config: &ClusterConfig, all: bool) -> BTreeSet<String> {
         (all || !network.kube_proxy.disabled, &images.kube_proxy),
         (has_kube_router, &images.kube_router.cni),
         (has_kube_router, &images.kube_router.cni_installer),
+        (has_calico, &images.calico.cni),
+        (has_calico, &images.calico.node),
+        (has_calico, &images.calico.kube_controllers),
     ];
     used.into_iter().filter(|(is_used, _)| *is_used).map(|(_, image)| images.reference(image)).collect()
 }
@@ -283,6 +287,9 @@ mod tests {
         assert!(all.contains("quay.io/k0sproject/pause:3.10.2-0"), "{all:?}");
         config.spec.network.kube_proxy.disabled = true;
         assert_eq!(images(&config, false).len(), 6);
-        assert_eq!(images(&config, true), all);
+        config.spec.network.provider = Provider::Calico;
+        let with_calico = images(&config, false);
+        assert_eq!(with_calico.iter().filter(|image| image.contains("/calico-")).count(), 3);
+        assert_eq!((with_calico.len(), images(&config, true)), (7, &all | &with_calico));
     }
 }

@@ -3,6 +3,7 @@
 //! Pure: the same inputs give the same objects. `stacks` writes them to `<data>/manifests`, where upstream k0s has them, and applies
 //! them like those of the user. One file per stack below `addons/`.
 
+pub mod calico;
 mod coredns;
 mod konnectivity_agent;
 mod kube_proxy;
@@ -21,7 +22,10 @@ use crate::plan::Disableable;
 /// Name of the stack of the default network provider.
 pub const KUBE_ROUTER: &str = "kuberouter";
 pub const METRICS_SERVER: &str = "metricserver";
-/// Names of all stacks that [`all`] may return objects for.
+/// Stacks of Calico and of its definitions. With another provider they are the user's, who may install Calico under these names.
+pub const CALICO: &str = "calico";
+pub const CALICO_DEFINITIONS: &str = "calico_init";
+/// Names of the stacks that [`all`] returns with every provider.
 pub const STACKS: [&str; 5] = ["coredns", "konnectivity", "kubeproxy", KUBE_ROUTER, METRICS_SERVER];
 
 /// Everything that the addons depend on.
@@ -43,9 +47,22 @@ pub struct Inputs<'a> {
 pub struct Addon {
     /// Of the stack and of its directory.
     pub stack: &'static str,
-    pub file: &'static str,
+    /// One for all objects, or one for each.
+    pub files: Vec<String>,
     /// `None`: the stack must not exist.
     pub objects: Result<Option<Vec<Value>>, PatchError>,
+}
+
+impl Addon {
+    /// The objects of each file; `None` for a file that must not exist.
+    pub fn into_files(self) -> Result<Vec<(String, Option<Vec<Value>>)>, PatchError> {
+        let objects = self.objects?;
+        if let [file] = &self.files[..] {
+            return Ok(vec![(file.clone(), objects)]);
+        }
+        let mut objects = objects.into_iter().flatten();
+        Ok(self.files.into_iter().map(|file| (file, objects.next().map(|object| vec![object]))).collect())
+    }
 }
 
 pub fn all(inputs: &Inputs<'_>) -> Vec<Addon> {
@@ -65,12 +82,12 @@ pub fn all(inputs: &Inputs<'_>) -> Vec<Addon> {
         metrics_patches.as_ref().map(|server| server.patches.as_slice()).unwrap_or_default();
     let has_kube_proxy = is_enabled("kube-proxy") && !network.kube_proxy.disabled;
     let has_kube_router = is_enabled("network-provider") && network.provider == Provider::KubeRouter;
-    let addon = |stack, file, is_wanted: bool, objects, patches| Addon {
+    let addon = |stack, file: &str, is_wanted: bool, objects, patches| Addon {
         stack,
-        file,
+        files: vec![file.to_owned()],
         objects: if is_wanted { patched(objects, patches) } else { Ok(None) },
     };
-    vec![
+    let mut all = vec![
         addon("coredns", "coredns.yaml", is_enabled("coredns"), coredns::objects, dns_patches),
         addon(
             "konnectivity",
@@ -100,7 +117,18 @@ pub fn all(inputs: &Inputs<'_>) -> Vec<Addon> {
             metrics_server::objects,
             metrics_patches,
         ),
-    ]
+    ];
+    if network.provider == Provider::Calico {
+        // Without the shared shim: its pods stay as near to upstream's as they can.
+        let mut objects = calico::objects(inputs);
+        let patches = network.calico.as_ref().map(|calico| calico.patches.as_slice()).unwrap_or_default();
+        let objects = match is_enabled("network-provider") {
+            true => patches::apply(patches, &mut objects).map(|()| Some(objects)),
+            false => Ok(None),
+        };
+        all.push(Addon { stack: CALICO, files: calico::files(inputs), objects });
+    }
+    all
 }
 
 /// Has one process hold the containers of all system pods on a node, instead of one for each pod.

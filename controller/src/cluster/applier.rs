@@ -26,6 +26,7 @@ use kube::{Api, Client, ResourceExt};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use super::addons::CALICO_DEFINITIONS;
 use super::api;
 use super::objects::{Manifest, STACK};
 use kinds::{Kind, Kinds};
@@ -58,6 +59,11 @@ pub struct Pruned {
     pub heirs: BTreeSet<String>,
     /// Version of the ledger when the pruning began.
     pub version: Option<u64>,
+}
+
+/// Calico's definitions are never changed or deleted: existing ones may check fields, and the addresses of all pods are stored under them.
+fn is_only_created(stack: &str, id: &Id) -> bool {
+    stack == CALICO_DEFINITIONS && id.is_definition()
 }
 
 impl Applier {
@@ -116,7 +122,11 @@ impl Applier {
         id.namespace = id.namespace.filter(|_| kind.is_namespaced);
         // A request that fails may have created the object all the same.
         self.ledger().suspect(&id, stack, &kind.resource);
-        let written = write::object(&self.api(&kind.resource, &id), manifest).await?;
+        let api = self.api(&kind.resource, &id);
+        let written = match is_only_created(stack, &id) {
+            true => write::if_missing(&api, manifest).await?,
+            false => write::object(&api, manifest).await?,
+        };
         self.ledger().record(&id, stack, &kind.resource);
         if written == Written::Unchanged {
             return Ok(written);
@@ -151,7 +161,8 @@ impl Applier {
     /// Deletes an object, unless it now belongs to something else. One that a stack has or needs remains a leftover.
     async fn delete(&self, stack: &str, id: &Id, resource: &ApiResource) -> kube::Result<()> {
         let (api, name) = (self.api(resource, id), api::path_segment(&id.name));
-        let is_permanent = id.is_namespace() && PERMANENT.contains(&id.name.as_str());
+        let is_permanent =
+            id.is_namespace() && PERMANENT.contains(&id.name.as_str()) || is_only_created(stack, id);
         let live = api::optional(api.get(&name).await)?.filter(|live| {
             let is_labelled = live.labels().get(STACK).is_some_and(|label| label == stack);
             is_labelled && live.owner_references().is_empty() && !is_permanent

@@ -25,6 +25,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 use worker::status::problems::{Reporter, Severity};
 
+use super::addons::calico;
 use super::objects::STACK;
 use super::{ObjectState, Reconciler, addons, api};
 use crate::config::{ClusterConfig, FieldError, Loaded, Problems, Provider};
@@ -67,9 +68,12 @@ pub async fn create(client: &Client, own: &ClusterConfig) -> Infallible {
 /// Publishes the configuration that the object and this controller's own make together.
 pub(super) async fn run(client: &Client, reconciler: &Reconciler) -> Infallible {
     if !reconciler.settings.has_dynamic_config {
+        let provider = reconciler.own.spec.network.provider.as_str();
         let outcome = match reconciler.settings.disables("network-provider") {
             true => Ok(()),
-            false => check_provider(client, reconciler.own.spec.network.provider.as_str()).await,
+            false => replaced_provider(client, provider)
+                .await
+                .map_or(Ok(()), |installed| Err(refusal(installed, provider))),
         };
         report(client, None, outcome).await;
         return pending().await;
@@ -154,12 +158,15 @@ async fn accept(
     object: &DynamicObject,
 ) -> Result<Vec<String>, String> {
     let (mut data, mut left_out) = (object.data.clone(), Vec::new());
-    if let Some(provider) = data.pointer_mut(PROVIDER)
-        && let Some(name) = provider.as_str().filter(|name| !name.is_empty())
-        && let Err(refusal) = check_provider(client, name).await
-    {
-        left_out.push(refusal);
-        *provider = Provider::KubeRouter.as_str().into();
+    let provider = object.data.pointer(PROVIDER).and_then(Value::as_str).filter(|name| !name.is_empty());
+    let provider = provider.unwrap_or(Provider::KubeRouter.as_str());
+    if let Some(installed) = replaced_provider(client, provider).await {
+        match data.pointer_mut(PROVIDER) {
+            Some(field) if installed == Provider::KubeRouter => *field = installed.as_str().into(),
+            // Calico's settings may have left the object with it, and their defaults may be another kind of network.
+            _ => return Err(refusal(installed, provider)),
+        }
+        left_out.push(refusal(installed, provider));
     }
     let data_dir = &reconciler.settings.paths.data_dir;
     let loaded = supported_part(&reconciler.own, data, data_dir, &mut left_out)
@@ -204,35 +211,35 @@ fn supported_part(
 /// Removes the setting that an error is about. `None` if the others cannot do without it.
 fn leave_out(object: &mut Value, error: &FieldError) -> Option<()> {
     let pointer = format!("/{}", error.path().as_str().replace(']', "").replace(['.', '['], "/"));
-    match error {
-        // The default would install a second pod network.
-        FieldError::NotBuilt { .. } if pointer == PROVIDER => {
-            *object.pointer_mut(PROVIDER)? = Provider::Custom.as_str().into();
-            return Some(());
-        }
-        // The default would give pods other addresses.
-        FieldError::NotBuilt { .. } if pointer.ends_with("CIDR") => return None,
-        FieldError::NotBuilt { .. } | FieldError::Unknown { .. } => {}
-        _ => return None,
+    if !matches!(error, FieldError::NotBuilt { .. } | FieldError::Unknown { .. }) {
+        return None;
     }
     let (section, field) = pointer.rsplit_once('/')?;
     object.pointer_mut(section)?.as_object_mut()?.remove(field).map(drop)
 }
 
-/// Refuses to replace the default pod network while pods use it.
-async fn check_provider(client: &Client, provider: &str) -> Result<(), String> {
-    let usual = Provider::KubeRouter.as_str();
-    match provider != usual && has_kube_router(client).await {
-        true => Err(format!("cannot change CNI provider from {usual} to {provider}")),
-        false => Ok(()),
+/// The pod network that is installed and that `provider` would replace.
+pub(super) async fn replaced_provider(client: &Client, provider: &str) -> Option<Provider> {
+    let daemon_sets: Api<DaemonSet> = Api::namespaced(client.clone(), NAMESPACE);
+    let networks = [
+        (Provider::KubeRouter, addons::KUBE_ROUTER, "kube-router"),
+        (Provider::Calico, addons::CALICO, calico::NODE),
+    ];
+    for (installed, stack, name) in networks {
+        let Ok(Some(found)) = daemon_sets.get_metadata_opt(name).await else { continue };
+        let has = |label: &str, value: &str| found.labels().get(label).is_some_and(|found| found == value);
+        let is_users = installed == Provider::Calico
+            && provider == Provider::Custom.as_str()
+            && !has(calico::MANAGED_BY, "k0s");
+        if has(STACK, stack) && !is_users {
+            return (installed.as_str() != provider).then_some(installed);
+        }
     }
+    None
 }
 
-/// Returns true if k0s has installed the default pod network.
-async fn has_kube_router(client: &Client) -> bool {
-    let daemon_sets: Api<DaemonSet> = Api::namespaced(client.clone(), NAMESPACE);
-    let found = daemon_sets.get_metadata_opt("kube-router").await.ok().flatten();
-    found.is_some_and(|found| found.labels().get(STACK).is_some_and(|stack| stack == addons::KUBE_ROUTER))
+pub(super) fn refusal(installed: Provider, provider: &str) -> String {
+    format!("cannot change CNI provider from {installed} to {provider}")
 }
 
 /// Puts problems into one line, because `kubectl get events` shows no further ones. The middle of a message that is too long for an event
@@ -302,10 +309,10 @@ mod tests {
             "scheduler": {"extraArgs": {"v": "2"}, "ofTheFuture": 1},
         });
         let spec = load(spec).unwrap().config.spec;
-        assert_eq!((spec.network.provider, spec.scheduler.extra_args["v"].as_str()), (Provider::Custom, "2"));
+        assert_eq!((spec.network.provider, spec.scheduler.extra_args["v"].as_str()), (Provider::Calico, "2"));
         for range in ["nonsense", "fd00::/108"] {
             assert!(load(json!({"network": {"podCIDR": range}})).is_err());
         }
-        assert_eq!(left_out.len(), 3, "{left_out:?}");
+        assert_eq!(left_out.len(), 2, "{left_out:?}");
     }
 }

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use worker::status::problems::{Reporter, Severity};
 
-use super::addons::{self, Addon, Inputs};
+use super::addons::{self, Inputs, calico};
 use super::applier::Applier;
 use super::manifests::{self, Changes, Files};
 use super::{Desired, Settings, bootstrap_rbac, configuration};
@@ -31,11 +31,14 @@ use schedule::{Schedule, Source};
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 struct Stacks<'a> {
+    client: &'a Client,
     settings: &'a Settings,
     applier: &'a Applier,
     schedule: Schedule<'a>,
     /// Stacks of k0s that are turned off. `None` until their configuration is known.
     turned_off: Option<BTreeSet<&'static str>>,
+    /// False once it is known that the stacks with Calico's names are the user's.
+    owns_calico: bool,
     /// Files that were logged as ignored.
     ignored: BTreeSet<PathBuf>,
     own_problem: Reporter,
@@ -53,10 +56,12 @@ pub async fn run(
     // Workloads show which of k0s' own stacks are installed. Other kinds may take long, or never answer.
     applier.take_inventory(|kind| kind.group == "apps" && kind.kind != "ControllerRevision").await;
     let stacks = Stacks {
+        client,
         settings,
         applier: &applier,
         schedule: Schedule::new(&applier),
         turned_off: None,
+        owns_calico: true,
         ignored: BTreeSet::new(),
         own_problem: Reporter::new("manifests of k0s"),
         directory_problem: Reporter::new("manifests"),
@@ -105,20 +110,28 @@ impl Stacks<'_> {
     async fn write_addons(&mut self, inputs: &Inputs<'_>) -> bool {
         let mut addons = addons::all(inputs);
         let mut problems = Vec::new();
-        if let Some(problem) = self.changed_provider(inputs.config) {
+        self.owns_calico = inputs.config.spec.network.provider == Provider::Calico;
+        if let Some(problem) = self.changed_provider(inputs.config).await {
             problems.push(problem);
-            addons.retain(|addon| addon.stack != addons::KUBE_ROUTER);
+            self.owns_calico = true;
+            addons.retain(|addon| ![addons::KUBE_ROUTER, addons::CALICO].contains(&addon.stack));
+        }
+        let has_calico =
+            addons.iter().any(|addon| addon.stack == addons::CALICO && matches!(addon.objects, Ok(Some(_))));
+        if has_calico && !self.settings.disables("applier-manager") {
+            self.schedule.set(addons::CALICO_DEFINITIONS, Source::BuiltIn(calico::definitions)).await;
         }
         if inputs.nodes == 0 && !self.applier.ledger().has(addons::METRICS_SERVER) {
             // Kubernetes deletes no namespace while an API has no server, and this one needs a node to run on.
             addons.retain(|addon| addon.stack != addons::METRICS_SERVER);
         }
         let (mut files, mut turned_off) = (Vec::new(), BTreeSet::new());
-        for Addon { stack, file, objects } in addons {
-            match objects {
-                Ok(objects) => {
-                    turned_off.extend(objects.is_none().then_some(stack));
-                    files.push((self.settings.paths.manifests_dir().join(stack).join(file), objects));
+        for addon in addons {
+            let (stack, directory) = (addon.stack, self.settings.paths.manifests_dir().join(addon.stack));
+            turned_off.extend(matches!(addon.objects, Ok(None)).then_some(stack));
+            match addon.into_files() {
+                Ok(own) => {
+                    files.extend(own.into_iter().map(|(file, objects)| (directory.join(file), objects)))
                 }
                 // The manifest stays as it was.
                 Err(error) => problems.push(format!("stack {stack}: {error}")),
@@ -140,13 +153,24 @@ impl Stacks<'_> {
         errors.is_empty()
     }
 
-    /// Removing the pod network of a running cluster would cut off every pod.
-    fn changed_provider(&self, config: &ClusterConfig) -> Option<String> {
+    /// Removing the pod network of a running cluster, or adding a second one, would cut off every pod.
+    async fn changed_provider(&mut self, config: &ClusterConfig) -> Option<String> {
+        if self.settings.disables("network-provider") {
+            return None;
+        }
         let provider = config.spec.network.provider;
-        let is_disabled = self.settings.disables("network-provider");
-        let has_kube_router = self.applier.ledger().has(addons::KUBE_ROUTER);
-        (provider != Provider::KubeRouter && has_kube_router && !is_disabled)
-            .then(|| format!("cannot change CNI provider from {} to {provider}", Provider::KubeRouter))
+        let installed = if self.applier.ledger().has(addons::KUBE_ROUTER) {
+            Provider::KubeRouter
+        } else if self.applier.ledger().has_object(addons::CALICO, "DaemonSet", calico::NODE) {
+            Provider::Calico
+        } else {
+            return None;
+        };
+        if (installed, provider) == (Provider::Calico, Provider::Custom) {
+            // It may be the user's own Calico. It stays in either case.
+            configuration::replaced_provider(self.client, provider.as_str()).await?;
+        }
+        (installed != provider).then(|| configuration::refusal(installed, provider.as_str()))
     }
 
     async fn add_built_in(&mut self) {
@@ -162,7 +186,7 @@ impl Stacks<'_> {
     /// Gives the schedule the stacks as they are on the disk. Returns false if the directory could not be read.
     async fn read(&mut self) -> bool {
         let directory = self.settings.paths.manifests_dir();
-        let found = match blocking(move || manifests::read(&directory)).await {
+        let mut found = match blocking(move || manifests::read(&directory)).await {
             Ok(found) => found,
             Err(error) => {
                 let message = format!("{error}: {}", error.source);
@@ -176,7 +200,13 @@ impl Stacks<'_> {
         }
         self.ignored = found.ignored.into_keys().collect();
 
-        let is_own = |stack: &str| addons::STACKS.contains(&stack);
+        if self.owns_calico {
+            // Files that upstream k0s has left. The definitions are applied from memory.
+            found.stacks.remove(addons::CALICO_DEFINITIONS);
+        }
+        let of_calico: &[&str] =
+            if self.owns_calico { &[addons::CALICO, addons::CALICO_DEFINITIONS] } else { &[] };
+        let is_own = |stack: &str| addons::STACKS.contains(&stack) || of_calico.contains(&stack);
         let mut gone = self.schedule.with_files();
         gone.retain(|stack| !is_own(stack));
         gone.extend(self.turned_off.iter().flatten().map(|stack| (*stack).to_owned()));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::field::{choice, section};
 use super::patches::Patch;
+use super::problem::{FieldPath, Report, quoted};
 
 choice! {
     /// Cannot be changed once the cluster has one.
@@ -54,19 +55,47 @@ choice! {
 
 section! {
     pub struct Calico {
+        /// `vxlan`, or `bird` for routes over BGP, which dual stack needs. `ipip` is an old name of `bird`.
         mode "mode" (zero_is_default): CalicoMode = CalicoMode::Vxlan,
+        /// When traffic between nodes goes through a tunnel. Counts when Calico creates its pools.
         overlay "overlay" (zero_is_default): Overlay = Overlay::Always,
+        /// UDP port of mode `vxlan`.
         vxlan_port "vxlanPort" (always): i32 = 4789,
+        /// Network identifier of mode `vxlan`.
         vxlan_vni "vxlanVNI" (always): i32 = 4096,
+        /// MTU of pods and tunnels; 0 lets Calico choose it.
         mtu "mtu" (always): i32 = 1450,
+        /// Encrypt IPv4 traffic between nodes.
         wireguard "wireguard" (always): bool = false,
+        /// Not used, as in upstream k0s.
         flex_volume_driver_path "flexVolumeDriverPath" (always): String =
             "/usr/libexec/k0s/kubelet-plugins/volume/exec/nodeagent~uds".to_owned(),
+        /// How Calico finds a node's address, such as `interface=eth.*`.
         ip_autodetection_method "ipAutodetectionMethod": String = String::new(),
         /// Falls back to the IPv4 one.
         ipv6_autodetection_method "ipV6AutodetectionMethod": String = String::new(),
+        /// Variables of calico-node; they replace those that k0s sets.
         env_vars "envVars": BTreeMap<String, String> = BTreeMap::new(),
+        /// Changes to the objects of its stack.
         patches "patches": Vec<Patch> = Vec::new(),
+    }
+}
+
+impl Calico {
+    pub(super) fn check(&self, at: &FieldPath, report: &mut Report) {
+        let numbers = [
+            ("vxlanPort", self.vxlan_port, 0xffff),
+            ("vxlanVNI", self.vxlan_vni, 0xff_ffff),
+            ("mtu", self.mtu, 0xffff),
+        ];
+        for (name, value, max) in numbers {
+            if !(0..=max).contains(&value) {
+                report.invalid(&at.child(name), value, format!("must be between 0 and {max}, inclusive"));
+            }
+        }
+        for name in self.env_vars.keys().filter(|name| name.is_empty() || name.contains('=')) {
+            report.invalid(&at.child("envVars"), quoted(name), "a name must not be empty or contain '='");
+        }
     }
 }
 

@@ -18,7 +18,7 @@ const SERVICE_HOST_BITS_MAX: u8 = 20;
 
 section! {
     pub struct Network: rules {
-        /// The pod network; it cannot be changed later. With `custom` you install one yourself. `calico` is not supported.
+        /// The pod network; it cannot be changed later. With `custom` you install one yourself.
         provider "provider" (zero_is_default): Provider = Provider::KubeRouter,
         /// Addresses of pods.
         pod_cidr "podCIDR" (zero_is_default): Cidr = Cidr::v4(Ipv4Addr::new(10, 244, 0, 0), 16),
@@ -33,7 +33,7 @@ section! {
         kube_proxy "kubeProxy": KubeProxy = KubeProxy::default(),
         /// Ignored with another provider.
         kube_router "kuberouter": KubeRouter = KubeRouter::default(),
-        /// There is one with that provider; means nothing with another.
+        /// Ignored with another provider.
         calico "calico": Option<Calico> = None,
         core_dns "coreDNS": Option<CoreDns> = None,
         node_local_load_balancing "nodeLocalLoadBalancing": NodeLocalLoadBalancing =
@@ -110,6 +110,9 @@ impl Network {
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         if self.calico.is_some() && self.provider != Provider::Calico {
             report.warn(format!("{} is not used with provider {}", at.child("calico"), self.provider));
+        }
+        if let Some(calico) = self.calico.as_ref().filter(|_| self.provider == Provider::Calico) {
+            calico.check(&at.child("calico"), report);
         }
         let metrics_port = self.kube_router.metrics_port;
         if self.provider == Provider::KubeRouter && u16::try_from(metrics_port).is_err() {

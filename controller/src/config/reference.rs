@@ -25,7 +25,7 @@ An *image* has the fields `image` and `version` (a tag, optionally followed by `
 ";
 
 /// Sections of missing features. They are checked, but their fields do nothing.
-const NOT_DETAILED: [&str; 2] = ["spec.network.calico", "spec.network.controlPlaneLoadBalancing.keepalived"];
+const NOT_DETAILED: [&str; 1] = ["spec.network.controlPlaneLoadBalancing.keepalived"];
 /// Fields whose default is an address of the machine.
 const OF_THE_HOST: [&str; 2] = ["spec.api.address", "spec.storage.etcd.peerAddress"];
 

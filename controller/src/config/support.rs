@@ -9,7 +9,6 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::ClusterConfig;
-use super::cni::Provider;
 use super::field::Field;
 use super::problem::{FieldError, FieldPath, Report};
 
@@ -27,7 +26,7 @@ pub(super) const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("spec.installConfig.users.kineUser", "the datastore is in the k0s process"),
     ("spec.extensions.storage", "as in upstream k0s since 1.31"),
     ("spec.extensions.helm.concurrencyLevel", "as in upstream k0s"),
-    ("spec.images.calico", "Calico is not part of this release"),
+    ("spec.images.calico.windows", "Calico for Windows is not part of this release"),
     ("spec.images.pushgateway", "the metrics scraper is not part of this release"),
     ("spec.images.windows.kubeproxy", "kube-proxy for Windows is not part of this release"),
 ];
@@ -42,18 +41,12 @@ pub fn check(config: &ClusterConfig, default: &ClusterConfig, data_dir: &Path, r
         changed
     };
     for path in NOT_BUILT.iter().flat_map(|path| changed(path)) {
-        not_built(path, "", report);
+        report.add(FieldError::NotBuilt { path, detail: String::new() });
     }
     for (path, why) in WITHOUT_EFFECT {
         if !changed(path).is_empty() {
             report.warn(format!("{path} has no effect: {why}"));
         }
-    }
-    let network = &config.spec.network;
-    let at = FieldPath::from("spec.network");
-    if network.provider == Provider::Calico {
-        let detail = "calico; use kuberouter, or custom and install a network yourself";
-        not_built(at.child("provider"), detail, report);
     }
     if let Err(error) = config.spec.storage.datastore(data_dir) {
         report.add(error);
@@ -74,10 +67,6 @@ fn differences(at: FieldPath, actual: Option<&Value>, default: Option<&Value>, f
         (actual, default) if actual == default => {}
         _ => found.push(at),
     }
-}
-
-fn not_built(path: FieldPath, detail: &str, report: &mut Report) {
-    report.add(FieldError::NotBuilt { path, detail: detail.to_owned() });
 }
 
 #[cfg(test)]

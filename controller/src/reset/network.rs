@@ -1,6 +1,6 @@
 //! Removes what network plugins have left: network namespaces of pods, interfaces, routes, routing rules and sets of addresses.
 //!
-//! The names and numbers are those of kube-router, k0s' default network provider, of kube-proxy, and of containerd.
+//! The names and numbers are those of kube-router, k0s' default network provider, of Calico, of kube-proxy, and of containerd.
 
 use std::fs;
 use std::io;
@@ -13,6 +13,7 @@ use worker::host::netlink::{NETFILTER, ROUTE, attribute, change, dump, find};
 
 /// The bridge of the pods, and interfaces that have the addresses of services.
 const INTERFACES: [&str; 3] = ["kube-bridge", "kube-dummy-if", kube_proxy::IPVS_INTERFACE];
+const CALICO_TUNNELS: [&str; 4] = ["vxlan.calico", "vxlan-v6.calico", "wireguard.cali", "wg-v6.cali"];
 /// kube-router's tunnels to other nodes: the first letters of their names, which end with a hexadecimal number, and their kinds.
 const TUNNEL: &str = "tun-";
 const TUNNEL_KINDS: [&str; 2] = ["ipip", "ip6tnl"];
@@ -114,6 +115,7 @@ fn name_and_kind(link: &[u8]) -> Option<(&str, &str)> {
 fn is_ours((name, kind): &(&str, &str)) -> bool {
     let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
     INTERFACES.contains(name)
+        || CALICO_TUNNELS.contains(name)
         || TUNNEL_KINDS.contains(kind) && name.strip_prefix(TUNNEL).is_some_and(is_number)
 }
 

@@ -4,6 +4,7 @@
 
 mod airgap;
 mod backup;
+mod calico;
 mod certificates;
 mod controllers;
 mod database;

@@ -194,17 +194,20 @@ fn a_reset_takes_the_directories_of_the_service_and_keeps_volumes(machine: &Mach
 
 fn a_start_is_refused_when_a_check_fails(machine: &Machine) {
     machine.k0s("sysinfo");
-    machine.run("mkdir -p /etc/k0s/containerd.d; echo 'version = 2' >/etc/k0s/containerd.d/old.toml");
+    machine.run("mkdir -p /etc/k0s; echo 'version = 99' >/etc/k0s/containerd.toml");
     let findings = machine.error_of("sysinfo");
-    assert!(findings.contains("old.toml (rejected: expected version = 3"), "{findings}");
+    assert!(
+        findings.contains("containerd.toml (rejected: version 99 is for a later containerd"),
+        "{findings}"
+    );
     let start =
         format!("controller --single --init-only --bin-dir={} {}", bin_dir().display(), directories(machine));
     let error = machine.error_of(&start);
-    assert!(error.contains("pre-flight checks failed") && error.contains("old.toml"), "{error}");
+    assert!(error.contains("pre-flight checks failed") && error.contains("containerd.toml"), "{error}");
     assert!(!machine.at("k0s/pki").exists());
     machine.k0s(&format!("{start} --ignore-pre-flight-checks"));
     assert!(machine.at("k0s/pki").exists());
-    machine.run("rm -r /etc/k0s/containerd.d");
+    machine.run("rm /etc/k0s/containerd.toml");
 }
 
 fn a_controller_has_system_users_until_the_reset(machine: &Machine) {

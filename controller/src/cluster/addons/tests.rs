@@ -118,6 +118,36 @@ spec:
 }
 
 #[test]
+fn calico_has_upstreams_files_and_works_without_ipv4() {
+    let text = "spec: {network: {provider: calico}}";
+    for (disabled, is_written) in [(&[][..], true), (&["network-provider"][..], false)] {
+        let files = addons(text, disabled, 0).pop().unwrap().into_files().unwrap();
+        let (_, objects) =
+            files.iter().find(|(file, _)| file == "calico-DaemonSet-calico-node.yaml").unwrap();
+        assert_eq!(
+            objects.as_ref().map(|objects| objects[0]["kind"] == "DaemonSet"),
+            is_written.then_some(true)
+        );
+    }
+    let mut config = ClusterConfig::default();
+    let network = &mut config.spec.network;
+    (network.provider, network.pod_cidr) = (Provider::Calico, "fd00::/108".parse().unwrap());
+    network.calico = Some(config::Calico { mode: config::CalicoMode::Bird, ..Default::default() });
+    let addons = all(&Inputs {
+        config: &config,
+        disabled: &BTreeSet::new(),
+        nodes: 0,
+        controllers: 1,
+        has_had_several_controllers: false,
+        has_konnectivity: false,
+    });
+    let variables = container(&addons, "DaemonSet", "calico-node")["env"].as_array().unwrap();
+    let value = |name: &str| variables.iter().find(|found| found["name"] == name)?["value"].as_str();
+    let values = ["IP", "CALICO_ROUTER_ID", "CALICO_IPV4POOL_CIDR", "CALICO_IPV6POOL_CIDR"].map(value);
+    assert_eq!(values, [Some("none"), Some("hash"), None, Some("fd00::/108")]);
+}
+
+#[test]
 fn the_number_of_controllers_changes_only_leases() {
     let objects = |controllers| -> (Vec<Value>, Vec<Value>) {
         let addons = with_controllers(controllers, "", &[], 1).into_iter();

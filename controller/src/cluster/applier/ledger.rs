@@ -109,6 +109,11 @@ impl Ledger {
         self.labelled.values().any(|(label, _)| label == stack)
     }
 
+    /// Returns true if an object of this kind and name is in the cluster as a part of the stack.
+    pub fn has_object(&self, stack: &str, kind: &str, name: &str) -> bool {
+        self.labelled.iter().any(|(id, (label, _))| label == stack && id.kind == kind && id.name == name)
+    }
+
     /// Objects with the stack's label that are not in its manifests, those in namespaces first.
     pub fn leftovers(&self, stack: &str) -> Vec<(Id, ApiResource)> {
         let is_declared = |id: &Id| self.declared.get(stack).is_some_and(|declared| id.is_in(declared));

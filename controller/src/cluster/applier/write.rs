@@ -66,6 +66,17 @@ pub async fn object(api: &Api<DynamicObject>, manifest: &Manifest) -> Result<Wri
     Ok(Written::Changed)
 }
 
+/// Creates the object, and leaves an existing one as it is.
+pub async fn if_missing(api: &Api<DynamicObject>, manifest: &Manifest) -> Result<Written, String> {
+    let object = serde_json::from_value(manifest.object.clone()).map_err(|error| error.to_string())?;
+    let parameters = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), dry_run: false };
+    match api.create(&parameters, &object).await {
+        Ok(_) => Ok(Written::Changed),
+        Err(error) if api::is_conflict(&error) => Ok(Written::Unchanged),
+        Err(error) => Err(api::reason(&error)),
+    }
+}
+
 fn annotation<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a String> {
     metadata.annotations.as_ref()?.get(name)
 }
