@@ -53,9 +53,11 @@ pub struct Addon {
     pub objects: Result<Option<Vec<Value>>, PatchError>,
 }
 
+/// Name and objects of a file; `None` if it must not exist.
+type File = (String, Option<Vec<Value>>);
+
 impl Addon {
-    /// The objects of each file; `None` for a file that must not exist.
-    pub fn into_files(self) -> Result<Vec<(String, Option<Vec<Value>>)>, PatchError> {
+    pub fn into_files(self) -> Result<Vec<File>, PatchError> {
         let objects = self.objects?;
         if let [file] = &self.files[..] {
             return Ok(vec![(file.clone(), objects)]);

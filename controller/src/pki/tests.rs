@@ -156,7 +156,7 @@ fn ca_without_its_key_or_with_another_one_is_refused_and_kept() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     fs::write(dir.path().join("ca.key"), KeyPair::generate().unwrap().serialize_pem()).unwrap();
     let error = start_at(dir.path(), now()).unwrap_err();
-    assert!(error.to_string().ends_with(&format!("{file} cannot be used")), "{error}");
+    assert!(error.to_string().ends_with("ca.crt cannot be used"), "{error}");
     assert_eq!(text(dir.path(), "ca.crt"), own.certificate);
 }
 
