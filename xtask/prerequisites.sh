@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks that the named tools are installed and new enough, and names the package to install for each that is not.
-# Usage: xtask/prerequisites.sh [--install] TOOL...   (rust, go, gcc, c++, curl, python, postgresql, mariadb, pgbouncer, shellcheck)
+# Usage: xtask/prerequisites.sh [--install] TOOL...   (rust, go, gcc, c++, curl, python, postgresql, mariadb, pgbouncer, prometheus, shellcheck)
 # With --install it first installs missing tools with apt-get, if it runs as root and Debian has a package.
 # The Makefile calls it before anything can be compiled, so it is not a part of xtask.
 set -uo pipefail
@@ -74,6 +74,11 @@ check_pgbouncer() {
     complain "pgbouncer; tests put it before PostgreSQL" "apt-get install pgbouncer"
 }
 
+check_prometheus() {
+    command -v prometheus >/dev/null && command -v promtool >/dev/null && return
+    complain "Prometheus with promtool; a test scrapes controllers with it" "apt-get install prometheus"
+}
+
 check_shellcheck() {
     command -v shellcheck >/dev/null && return
     complain "shellcheck; make lint checks shell scripts with it" "apt-get install shellcheck"
@@ -83,7 +88,7 @@ install_with_apt() {
     local tool packages=()
     for tool in "$@"; do
         case $tool in
-            gcc | curl | pgbouncer | shellcheck) command -v "$tool" >/dev/null || packages+=("$tool") ;;
+            gcc | curl | pgbouncer | prometheus | shellcheck) command -v "$tool" >/dev/null || packages+=("$tool") ;;
             python) has_python || packages+=(python3-venv) ;;
             c++) command -v c++ >/dev/null || packages+=(g++) ;;
             postgresql) has_postgresql || packages+=(postgresql) ;;

@@ -49,6 +49,15 @@ pub enum ClientError {
 
 /// Must be called inside of a runtime, which the client's connections need.
 pub fn admin(paths: &Paths, api: &Api) -> Result<Client, ClientError> {
+    client(paths, &api.local_url(), false)
+}
+
+/// Client of another component on this machine, which has signed its certificate itself.
+pub(crate) fn component(paths: &Paths, url: &str) -> Result<Client, ClientError> {
+    client(paths, url, true)
+}
+
+fn client(paths: &Paths, url: &str, trusts_anyone: bool) -> Result<Client, ClientError> {
     let read = |file: &str| {
         let path = paths.pki(file);
         fs::read(&path).map_err(|source| ClientError::Read { path, source })
@@ -56,8 +65,9 @@ pub fn admin(paths: &Paths, api: &Api) -> Result<Client, ClientError> {
     let ca: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read("ca.crt")?).collect();
     let ca = ca.map_err(|_| ClientError::Ca { path: paths.pki("ca.crt") })?;
 
-    let mut config = Config::new(api.local_url().parse().expect("the configuration's addresses are valid"));
+    let mut config = Config::new(url.parse().expect("the configuration's addresses are valid"));
     config.root_cert = Some(ca.into_iter().map(|certificate| certificate.to_vec()).collect());
+    config.accept_invalid_certs = trusts_anyone;
     config.connect_timeout = Some(CONNECT_WITHIN);
     config.auth_info = AuthInfo {
         client_certificate_data: Some(STANDARD.encode(read("admin.crt")?)),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! every controller           controllers, configuration ──► Desired ──► ranges; run: arguments of components
-//! the leader                 stacks (addons, manifests of the user), approvals, nodes, endpoints, cloud_provider
+//! the leader                 stacks (addons, manifests of the user), approvals, nodes, endpoints, cloud_provider, metrics_service
 //! one controller a release   worker_config
 //! ```
 //! Invariant: every part can be interrupted at any point and started again, on this controller or another one; what it finds in the
@@ -20,6 +20,7 @@ mod controllers;
 mod endpoints;
 mod leadership;
 mod manifests;
+mod metrics_service;
 mod nodes;
 mod objects;
 mod patches;
@@ -33,7 +34,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join3};
+use futures::future::{join, join3, join4};
 use kube::Client;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -65,6 +66,8 @@ pub struct Settings {
     pub has_dynamic_config: bool,
     /// Time after which the cloud provider checks all nodes again; `None` runs no cloud provider.
     pub cloud_provider_period: Option<Duration>,
+    /// `None` serves no metrics.
+    pub metrics_port: Option<u16>,
     /// Names this controller among the others.
     pub host_name: String,
     /// Name of this machine as a node, whether it runs pods or not.
@@ -314,7 +317,16 @@ impl Reconciler {
                 None => pending().await,
             }
         };
-        join(join3(stacks, nodes, cloud_provider), join3(configuration, approvals, endpoints)).await.0.0
+        let metrics = async {
+            match settings.metrics_port {
+                Some(port) => metrics_service::run(client, self.machine(), port).await,
+                None => pending().await,
+            }
+        };
+        join(join4(stacks, nodes, cloud_provider, metrics), join3(configuration, approvals, endpoints))
+            .await
+            .0
+            .0
     }
 }
 

@@ -14,7 +14,9 @@ pub mod config;
 pub mod datastore;
 #[cfg(test)]
 mod generated_page;
+mod https;
 pub mod join;
+pub mod monitoring;
 pub mod pki;
 pub mod plan;
 pub mod release;

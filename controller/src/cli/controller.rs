@@ -16,6 +16,7 @@ use super::worker::{NodeFlags, STDIN, token_source};
 use super::{LongRunningLogFlags, PathFlags};
 use crate::config::{self, GoDuration, HostAddresses, Overrides, Source, StorageType};
 use crate::join::entry::TokenSource;
+use crate::monitoring;
 use crate::plan::Disableable;
 use crate::plan::log_levels::{ComponentLevel, LogLevels};
 use crate::run::{self, Options};
@@ -71,6 +72,13 @@ pub struct Controller {
     /// Read the cluster-wide configuration from the ClusterConfig object in the API
     #[arg(long)]
     enable_dynamic_config: bool,
+    /// Serve the metrics of k0s, the datastore and the components on one HTTPS port, and keep the Service k0s-metrics for it
+    #[arg(long)]
+    enable_metrics_scraper: bool,
+    /// Port of --enable-metrics-scraper; the same on all controllers
+    #[arg(long, value_name = "PORT", default_value_t = monitoring::DEFAULT_PORT, requires = "enable_metrics_scraper",
+        value_parser = clap::value_parser!(u16).range(1..))]
+    metrics_port: u16,
     /// Give nodes the addresses in their annotation k0sproject.io/node-ip-external
     #[arg(long)]
     enable_k0s_cloud_provider: bool,
@@ -195,6 +203,7 @@ impl Controller {
                 .api_server_stop_timeout
                 .map(|timeout| positive("--api-server-stop-timeout", timeout))
                 .transpose()?,
+            metrics_port: self.enable_metrics_scraper.then_some(self.metrics_port),
             cloud_provider_period: self.enable_k0s_cloud_provider.then_some(period),
             started,
             next_command,

@@ -27,7 +27,7 @@ pub(super) const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("spec.extensions.storage", "as in upstream k0s since 1.31"),
     ("spec.extensions.helm.concurrencyLevel", "as in upstream k0s"),
     ("spec.images.calico.windows", "Calico for Windows is not part of this release"),
-    ("spec.images.pushgateway", "the metrics scraper is not part of this release"),
+    ("spec.images.pushgateway", "each controller serves its metrics itself"),
     ("spec.images.windows.kubeproxy", "kube-proxy for Windows is not part of this release"),
 ];
 

@@ -5,11 +5,10 @@
 //! Strangers cost little: connections are limited in number, for each address, in time and in size. `run` starts it where other
 //! controllers can join; kube-apiserver knows the tokens, so it answers 503 while that is down.
 
-use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -33,6 +32,7 @@ use super::token;
 use crate::api_client::ClientError;
 use crate::config::{self, DatastoreKind};
 use crate::datastore::members::{Members, MembersError, Place};
+use crate::https::{self, PerAddress};
 use crate::pki::{Bundle, leaves};
 
 /// Connections at a time; more wait in the kernel's queue.
@@ -85,7 +85,6 @@ pub struct JoinApi {
 
 struct Service {
     settings: Settings,
-    connections: Mutex<HashMap<IpAddr, usize>>,
     /// Held while a member is added. It remembers a member that has not started yet, and when it was first seen so.
     addition: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
@@ -99,28 +98,19 @@ struct Refusal {
 impl JoinApi {
     pub async fn bind(settings: Settings) -> Result<JoinApi, ListenError> {
         let port = settings.port;
-        let bound = match settings.address {
-            Some(address) => TcpListener::bind((address, port)).await,
-            None => match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
-                // This machine has no IPv6.
-                Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                    TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
-                }
-                bound => bound,
-            },
-        };
-        let listener = bound.map_err(|source| ListenError { port, source })?;
-        let service = Service { settings, connections: Mutex::default(), addition: Default::default() };
+        let listener =
+            https::listen(settings.address, port).await.map_err(|source| ListenError { port, source })?;
+        let service = Service { settings, addition: Default::default() };
         Ok(JoinApi { listener, service: Arc::new(service) })
     }
 
     /// Runs until it is dropped.
     pub async fn run(self) {
+        let connections = PerAddress::new(CONNECTIONS_OF_ADDRESS_MAX);
         let serve = |(stream, client): (TcpStream, SocketAddr)| {
-            let counted = Counted::new(&self.service, client.ip());
+            let (counted, service) = (connections.count(client.ip()), Arc::clone(&self.service));
             async move {
-                let Some(counted) = counted else { return };
-                let service = Arc::clone(&counted.service);
+                let Some(_counted) = counted else { return };
                 let served = tokio::time::timeout(SERVED_WITHIN, service.serve(stream, client)).await;
                 if let Err(reason) = served.unwrap_or_else(|_| Err("the request timed out".into())) {
                     tracing::debug!(%client, %reason, "a client of the join API disconnected");
@@ -128,37 +118,6 @@ impl JoinApi {
             }
         };
         accept::connections("join API", CONNECTIONS_MAX, || self.listener.accept(), serve).await;
-    }
-}
-
-/// A connection in the count of its address.
-struct Counted {
-    service: Arc<Service>,
-    address: IpAddr,
-}
-
-impl Counted {
-    /// `None` if the address has too many connections.
-    fn new(service: &Arc<Service>, address: IpAddr) -> Option<Counted> {
-        let mut connections = service.connections.lock().expect("no holder of the count panics");
-        let count = connections.entry(address).or_default();
-        if *count >= CONNECTIONS_OF_ADDRESS_MAX {
-            return None;
-        }
-        *count += 1;
-        Some(Counted { service: Arc::clone(service), address })
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        let mut connections = self.service.connections.lock().expect("no holder of the count panics");
-        if let Some(count) = connections.get_mut(&self.address) {
-            *count -= 1;
-            if *count == 0 {
-                connections.remove(&self.address);
-            }
-        }
     }
 }
 

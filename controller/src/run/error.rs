@@ -58,6 +58,8 @@ pub enum RunError {
     Entry(#[from] EntryError),
     #[error(transparent)]
     JoinApi(#[from] ListenError),
+    #[error(transparent)]
+    Metrics(#[from] crate::monitoring::ListenError),
     #[error(
         "this controller was removed from the datastore of its cluster, so everything was stopped; to use the machine again, empty {0}"
     )]

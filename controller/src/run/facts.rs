@@ -98,6 +98,7 @@ pub fn of_cluster(options: &Options, facts: &plan::Facts) -> cluster::Settings {
         has_peers: facts.has_peers,
         has_konnectivity: facts.konnectivity.is_some(),
         has_dynamic_config: options.has_dynamic_config,
+        metrics_port: options.metrics_port,
         cloud_provider_period: options.cloud_provider_period,
         node_name: options.worker.as_ref().map_or(host_name.clone(), |worker| worker.kubelet.node_name()),
         host_name,

@@ -29,6 +29,7 @@ use crate::datastore::members::Members;
 use crate::datastore::{self, Datastore, Standing, StartOptions};
 use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
+use crate::monitoring::{MetricsPort, Sources};
 use crate::plan::Plan;
 use crate::{api_client, cluster, join};
 
@@ -119,6 +120,16 @@ impl Node {
         let (stop, stopped) = oneshot::channel();
         self.stop_datastore = Some(stop);
         self.tasks.spawn(DATASTORE, datastore.run(stopped));
+        if let Some(port) = options.metrics_port {
+            let (board, workers) = (self.group.board(), self.worker.board());
+            let sources = Sources {
+                paths: options.paths.clone(),
+                api: options.config.spec.api.clone(),
+                ports: plan.ports.clone(),
+                components: Box::new(move || [board.snapshot(), workers.snapshot()].concat()),
+            };
+            self.tasks.spawn("metrics port", MetricsPort::bind(port, sources).await?.run());
+        }
         if options.serves_join_api() {
             self.tasks.spawn("join API", join_api(options).await?.run());
         }

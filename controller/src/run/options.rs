@@ -36,6 +36,8 @@ pub struct Options {
     pub has_dynamic_config: bool,
     /// Time after which the cloud provider checks all nodes again; `None` runs no cloud provider.
     pub cloud_provider_period: Option<Duration>,
+    /// `None` serves no metrics.
+    pub metrics_port: Option<u16>,
     /// When the process began, to log how long the start took.
     pub started: Instant,
     /// The command that lists the new cluster's namespaces, for the log.

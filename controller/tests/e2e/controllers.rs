@@ -158,7 +158,9 @@ pub fn join(machines: &mut BTreeMap<usize, Cluster>, machine: usize, token: &str
     let cluster = machines.get_mut(&machine).unwrap();
     let file = cluster.dir().join("token");
     fs::write(&file, token).unwrap();
-    cluster.arguments = vec!["--token-file".to_owned(), file.display().to_string()];
+    let argument = format!("--token-file={}", file.display());
+    cluster.arguments.retain(|other| *other != argument);
+    cluster.arguments.push(argument);
     cluster.start();
 }
 

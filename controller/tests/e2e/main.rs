@@ -12,6 +12,7 @@ mod interrupted;
 mod ipv6;
 mod life;
 mod logs;
+mod monitoring;
 mod one_file;
 mod ordinary_user;
 mod pods;

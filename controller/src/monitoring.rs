@@ -1,0 +1,167 @@
+//! The metrics port: one HTTPS port with the metrics of k0s, of its datastore and of each component.
+//!
+//! Invariant: nothing but `/metrics` of a source is ever asked for, and only for a caller that `access` allows. The port needs neither
+//! the API server nor a node, so it answers when they are down.
+
+mod access;
+mod own;
+mod sources;
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tower::BoxError;
+use worker::host::accept;
+use worker::host::causes::with_causes;
+
+use self::access::{Access, Caller, Verdict};
+pub use self::sources::Sources;
+use crate::https::{self, PerAddress};
+
+pub const DEFAULT_PORT: u16 = 9444;
+/// Connections at a time; more wait in the kernel's queue.
+const CONNECTIONS_MAX: usize = 64;
+/// Connections of one address at a time; more are closed.
+const CONNECTIONS_OF_ADDRESS_MAX: usize = 16;
+const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
+const HEADER_WITHIN: Duration = Duration::from_secs(5);
+/// For a connection, which has one request.
+const SERVED_WITHIN: Duration = Duration::from_secs(30);
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot serve metrics on port {port}: stop the process that uses it, or choose another port (--metrics-port)"
+)]
+pub struct ListenError {
+    port: u16,
+    source: io::Error,
+}
+
+/// Bound, and answering once it is run.
+pub struct MetricsPort {
+    listener: TcpListener,
+    service: Arc<Service>,
+}
+
+struct Service {
+    sources: Sources,
+    access: Access,
+}
+
+impl MetricsPort {
+    pub async fn bind(port: u16, sources: Sources) -> Result<MetricsPort, ListenError> {
+        let address = sources.api.only_bind_to_address.then_some(sources.api.address);
+        let listener = https::listen(address, port).await.map_err(|source| ListenError { port, source })?;
+        Ok(MetricsPort { listener, service: Arc::new(Service { sources, access: Access::default() }) })
+    }
+
+    /// Runs until it is dropped.
+    pub async fn run(self) {
+        let connections = PerAddress::new(CONNECTIONS_OF_ADDRESS_MAX);
+        let serve = |(stream, client): (TcpStream, SocketAddr)| {
+            let (counted, service) = (connections.count(client.ip()), Arc::clone(&self.service));
+            async move {
+                let Some(_counted) = counted else { return };
+                let served = timeout(SERVED_WITHIN, service.serve(stream)).await;
+                if let Err(reason) = served.unwrap_or_else(|late| Err(late.into())) {
+                    tracing::debug!(%client, %reason, "a client of the metrics port disconnected");
+                }
+            }
+        };
+        accept::connections("metrics port", CONNECTIONS_MAX, || self.listener.accept(), serve).await;
+    }
+}
+
+impl Service {
+    async fn serve(&self, stream: TcpStream) -> Result<(), BoxError> {
+        let stream =
+            timeout(HANDSHAKE_WITHIN, TlsAcceptor::from(Arc::new(self.tls()?)).accept(stream)).await??;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let caller = certificate.and_then(|certificate| Caller::of_certificate(certificate));
+        let service = service_fn(|request| {
+            let caller = caller.clone();
+            async move { Ok::<_, Infallible>(self.answer(request, caller).await) }
+        });
+        hyper::server::conn::http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_WITHIN)
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(stream), service)
+            .await?;
+        Ok(())
+    }
+
+    /// Has the API server's certificate, which is renewed while k0s runs. Clients are those of the cluster's own CA, not of its chain.
+    fn tls(&self) -> Result<ServerConfig, BoxError> {
+        let pki = |file| self.sources.paths.pki(file);
+        let certificates =
+            CertificateDer::pem_file_iter(pki("server.crt"))?.collect::<Result<Vec<_>, _>>()?;
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let mut ca = RootCertStore::empty();
+        ca.add(CertificateDer::from_pem_file(pki("ca.crt"))?)?;
+        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(ca), Arc::clone(&provider));
+        Ok(ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(clients.allow_unauthenticated().build()?)
+            .with_single_cert(certificates, PrivateKeyDer::from_pem_file(pki("server.key"))?)?)
+    }
+
+    async fn answer(&self, request: Request<Incoming>, caller: Option<Caller>) -> Response<Full<Bytes>> {
+        if request.method() != Method::GET {
+            return plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed\n");
+        }
+        let header = request.headers().get(AUTHORIZATION).and_then(|header| header.to_str().ok());
+        let verdict = match caller.or_else(|| Caller::of_header(header?)) {
+            Some(caller) => self.access.decide(&caller, access::ask(&self.sources, &caller)).await,
+            None => Verdict::Unknown,
+        };
+        match verdict {
+            Verdict::Allowed => {}
+            Verdict::Unknown => {
+                return plain(
+                    StatusCode::UNAUTHORIZED,
+                    "give a client certificate or a valid token of this cluster\n",
+                );
+            }
+            Verdict::Forbidden => {
+                return plain(StatusCode::FORBIDDEN, "bind this user to the ClusterRole system:monitoring\n");
+            }
+            Verdict::Undecided => {
+                let text = "the Kubernetes API does not answer; a client certificate of the group system:monitoring works without it\n";
+                return plain(StatusCode::SERVICE_UNAVAILABLE, text);
+            }
+        }
+        match self.sources.read(request.uri().path()).await {
+            Some(Ok(metrics)) => plain(StatusCode::OK, metrics),
+            Some(Err(error)) => plain(StatusCode::BAD_GATEWAY, format!("{}\n", with_causes(&*error))),
+            None => {
+                plain(StatusCode::NOT_FOUND, format!("the paths are {}\n", self.sources.paths().join(", ")))
+            }
+        }
+    }
+}
+
+fn plain(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(text.into()));
+    *response.status_mut() = status;
+    let format = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert(CONTENT_TYPE, format);
+    response
+}

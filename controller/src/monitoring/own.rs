@@ -1,0 +1,60 @@
+//! The metrics of k0s itself, made at each request from what `k0s status` shows and from the certificates' files.
+
+use std::fs;
+use std::path::Path;
+
+use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
+use time::OffsetDateTime;
+use tower::BoxError;
+use worker::host::paths::Paths;
+use worker::status::problems;
+use worker::supervise::{ComponentStatus, State};
+
+use crate::release;
+
+pub fn metrics(paths: &Paths, components: &[ComponentStatus]) -> Result<String, BoxError> {
+    let registry = Registry::new();
+    let gauge = |name: &str, help: &str, labels: &[&str]| {
+        let gauge = GaugeVec::new(Opts::new(name, help), labels)?;
+        registry.register(Box::new(gauge.clone())).map(|()| gauge)
+    };
+    gauge("k0s_build_info", "The release of k0s.", &["version"])?.with_label_values(&[release::K0S]).set(1.0);
+
+    let problems = problems::current();
+    let is_ready = !problems.iter().any(|problem| problem.severity.prevents_readiness());
+    gauge("k0s_ready", "1 if this machine is ready.", &[])?
+        .with_label_values::<&str>(&[])
+        .set(is_ready.into());
+    let count = gauge("k0s_problems", "Problems that k0s status shows.", &["subject", "severity"])?;
+    for problem in problems {
+        count.with_label_values(&[problem.subject, format!("{:?}", problem.severity)]).inc();
+    }
+
+    let ready = gauge("k0s_component_ready", "1 if the component's process is ready.", &["component"])?;
+    let restarts = Opts::new("k0s_component_restarts_total", "Restarts after the component has exited.");
+    let restarts = CounterVec::new(restarts, &["component"])?;
+    registry.register(Box::new(restarts.clone()))?;
+    for component in components {
+        ready.with_label_values(&[&component.name]).set((component.state == State::Ready).into());
+        restarts.with_label_values(&[&component.name]).inc_by(component.restarts.into());
+    }
+
+    let days = gauge("k0s_certificate_days_left", "Days until the certificate expires.", &["file"])?;
+    for directory in ["", "etcd"] {
+        for entry in fs::read_dir(paths.pki(directory)).into_iter().flatten().flatten() {
+            if let Some(left) = days_left(&entry.path()) {
+                days.with_label_values(&[Path::new(directory).join(entry.file_name()).to_string_lossy()])
+                    .set(left);
+            }
+        }
+    }
+    Ok(TextEncoder::new().encode_to_string(&registry.gather())?)
+}
+
+/// `None` if the file is no certificate.
+fn days_left(file: &Path) -> Option<f64> {
+    file.extension().filter(|extension| *extension == "crt")?;
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&fs::read(file).ok()?).ok()?;
+    let end = pem.parse_x509().ok()?.validity().not_after.to_datetime();
+    Some((end - OffsetDateTime::now_utc()) / time::Duration::DAY)
+}

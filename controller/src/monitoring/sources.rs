@@ -1,0 +1,86 @@
+//! The paths of the metrics port, and where each one reads its metrics.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Empty};
+use hyper::Request;
+use hyper::header::HOST;
+use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+use tower::BoxError;
+use worker::host::paths::Paths;
+use worker::host::ports::PortClaim;
+use worker::supervise::ComponentStatus;
+
+use super::own;
+use crate::api_client;
+use crate::config::Api;
+
+const PATH: &str = "/metrics";
+const DATASTORE: &str = "/metrics/etcd";
+const API_SERVER: &str = "/metrics/kube-apiserver";
+/// Below the 10 s after which Prometheus gives up, so that it gets the reason.
+const READ_WITHIN: Duration = Duration::from_secs(9);
+
+pub struct Sources {
+    pub paths: Paths,
+    pub api: Api,
+    /// Of the components that run.
+    pub ports: Vec<PortClaim>,
+    pub components: Box<dyn Fn() -> Vec<ComponentStatus> + Send + Sync>,
+}
+
+impl Sources {
+    pub(super) fn paths(&self) -> Vec<String> {
+        let always = [PATH, DATASTORE, API_SERVER].map(str::to_owned);
+        always.into_iter().chain(self.others().map(|(path, _)| path)).collect()
+    }
+
+    /// Path and URL of each component besides the API server.
+    fn others(&self) -> impl Iterator<Item = (String, String)> {
+        self.ports.iter().filter(|claim| claim.port != 0).filter_map(|claim| {
+            let scheme = match claim.configured_by {
+                "spec.konnectivity.adminPort" => "http",
+                setting if setting.ends_with("[secure-port]") => "https",
+                _ => return None,
+            };
+            let address = claim.address.filter(|address| !address.is_unspecified());
+            let address = SocketAddr::new(address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), claim.port);
+            Some((format!("{PATH}/{}", claim.component), format!("{scheme}://{address}")))
+        })
+    }
+
+    /// `None` if there is no such path.
+    pub(super) async fn read(&self, path: &str) -> Option<Result<Bytes, BoxError>> {
+        let url = self.others().find(|(other, _)| other == path).map(|(_, url)| url);
+        let read = async {
+            let client = match (path, url) {
+                (PATH, _) => return Some(own::metrics(&self.paths, &(self.components)()).map(Bytes::from)),
+                (DATASTORE, _) => return Some(self.of_datastore().await),
+                (API_SERVER, _) => api_client::admin(&self.paths, &self.api),
+                (_, url) => api_client::component(&self.paths, &url?),
+            };
+            Some(async { Ok(client?.request_text(Request::get(PATH).body(Vec::new())?).await?.into()) }.await)
+        };
+        let late = |_| Some(Err(format!("no answer within {READ_WITHIN:?}").into()));
+        timeout(READ_WITHIN, read).await.unwrap_or_else(late)
+    }
+
+    async fn of_datastore(&self) -> Result<Bytes, BoxError> {
+        let socket = UnixStream::connect(self.paths.datastore_socket()).await?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
+        let exchange = async move {
+            let request = Request::get(PATH).header(HOST, "localhost").body(Empty::<Bytes>::new())?;
+            let response = sender.send_request(request).await?;
+            if !response.status().is_success() {
+                return Err(format!("the datastore answers {}", response.status()).into());
+            }
+            Ok(response.into_body().collect().await?.to_bytes())
+        };
+        // The connection ends when the exchange drops its sender.
+        tokio::join!(exchange, connection).0
+    }
+}

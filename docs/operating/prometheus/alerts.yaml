@@ -1,0 +1,55 @@
+groups:
+  - name: k0s
+    rules:
+      - alert: K0sControllerDown
+        expr: up{job="k0s"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The controller {{ $labels.instance }} is unreachable."
+      - alert: K0sNotReady
+        expr: k0s_ready == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is not ready. `k0s status` there says why."
+      - alert: K0sProblem
+        expr: k0s_problems{severity="Error"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subject }} has an error on {{ $labels.instance }}. `k0s status` there shows it."
+      - alert: K0sComponentRestarts
+        expr: increase(k0s_component_restarts_total[30m]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.component }} on {{ $labels.instance }} exits again and again. See `k0s status components`."
+      - alert: K0sCertificateExpires
+        expr: k0s_certificate_days_left < 14
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.file }} on {{ $labels.instance }} expires within two weeks."
+      - alert: K0sDatastoreHasNoLeader
+        expr: etcd_server_has_leader{job="etcd"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The datastore on {{ $labels.instance }} has no leader, so it accepts no write."
+      - alert: K0sDatastoreLeaderChanges
+        expr: increase(etcd_server_leader_changes_seen_total{job="etcd"}[15m]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "The datastore changes its leader often. Check the disks and the network of the controllers."
+      - alert: K0sDatastoreDiskIsSlow
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd"}[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Syncs on {{ $labels.instance }} take more than half a second."
+      - alert: K0sDatastoreIsNearlyFull
+        expr: etcd_mvcc_db_total_size_in_bytes{job="etcd"} / (etcd_server_quota_backend_bytes > 0) > 0.9
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The datastore on {{ $labels.instance }} has used more than 90 % of its quota."
