@@ -4,7 +4,7 @@
 //! k0s_backup_<time>.tar.gz     upstream's names, so that its archives can be restored here
 //!   etcd-snapshot.db           the datastore, whatever its kind, in etcd's format with its digest
 //!   pki/                       the cluster's keys
-//!   manifests/ images/ helmhome/
+//!   manifests/ images/ helmhome/ charts/
 //!   k0s.yaml                   the configuration
 //! ```
 //! `take` writes an archive while the controller runs, `restore` puts one into a data directory, and `unpack` reads what may come from
@@ -28,4 +28,4 @@ const KINE_DATABASE: &str = "kine-state-backup.db";
 const CONFIGURATION: &str = "k0s.yaml";
 const KEYS: &str = "pki";
 /// Directories that may have files before a restore. They get those of the archive, too.
-const SHARED: [&str; 3] = ["manifests", "images", "helmhome"];
+const SHARED: [&str; 4] = ["manifests", "images", "helmhome", "charts"];

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! every controller           controllers, configuration ──► Desired ──► ranges; run: arguments of components
-//! the leader                 stacks (addons, manifests of the user), approvals, nodes, endpoints, cloud_provider, metrics_service
+//! the leader                 stacks (addons, manifests of the user), helm, approvals, nodes, endpoints, cloud_provider, metrics_service
 //! one controller a release   worker_config
 //! ```
 //! Invariant: every part can be interrupted at any point and started again, on this controller or another one; what it finds in the
@@ -18,6 +18,7 @@ mod cloud_provider;
 mod configuration;
 mod controllers;
 mod endpoints;
+mod helm;
 mod leadership;
 mod manifests;
 mod metrics_service;
@@ -34,7 +35,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join3, join4};
+use futures::future::{join, join4};
 use kube::Client;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -253,7 +254,8 @@ impl Reconciler {
         let lead = leader.work(|| self.lead(client));
         let configure_workers = worker_config.work(|| self.configure_workers(client));
         let (identity, machine) = (self.identity(), self.machine());
-        let count = controllers::run(client, &identity, &machine, &self.desired);
+        let charts = helm::summary(&self.own.spec.extensions.helm);
+        let count = controllers::run(client, &identity, (&machine, &charts), &self.desired);
         join(join(configuration, count), join(lead, configure_workers)).await.0.0
     }
 
@@ -290,6 +292,13 @@ impl Reconciler {
         let settings = &self.settings;
         let own = &self.own;
         let (node_count, nodes) = watch::channel(None);
+        let (lease, known_nodes) = (controllers::lease(&self.identity()), nodes.clone());
+        let charts = async {
+            match settings.disables("helm") {
+                true => pending().await,
+                false => helm::run(client, settings, &lease, self.desired.subscribe(), known_nodes).await,
+            }
+        };
         let stacks = stacks::run(client, settings, self.desired.subscribe(), nodes);
         let nodes = nodes::run(client, &node_count, !settings.disables("node-role"));
         let reserved = approvals::Reserved::new(&own.spec, self.machine());
@@ -323,10 +332,13 @@ impl Reconciler {
                 None => pending().await,
             }
         };
-        join(join4(stacks, nodes, cloud_provider, metrics), join3(configuration, approvals, endpoints))
-            .await
-            .0
-            .0
+        join(
+            join4(stacks, nodes, cloud_provider, metrics),
+            join4(configuration, approvals, endpoints, charts),
+        )
+        .await
+        .0
+        .0
     }
 }
 

@@ -304,7 +304,6 @@ mod tests {
         let mut left_out = Vec::new();
         let mut load = |spec| supported_part(&own, json!({"spec": spec}), Path::new("/data"), &mut left_out);
         let spec = json!({
-            "extensions": {"helm": {"charts": [{"name": "a", "chartname": "r/a", "namespace": "default"}]}},
             "network": {"provider": "calico"},
             "scheduler": {"extraArgs": {"v": "2"}, "ofTheFuture": 1},
         });
@@ -313,6 +312,6 @@ mod tests {
         for range in ["nonsense", "fd00::/108"] {
             assert!(load(json!({"network": {"podCIDR": range}})).is_err());
         }
-        assert_eq!(left_out.len(), 2, "{left_out:?}");
+        assert_eq!(left_out.len(), 1, "{left_out:?}");
     }
 }

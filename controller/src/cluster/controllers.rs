@@ -20,11 +20,11 @@ use worker::status::problems::{Reporter, Severity};
 
 use super::applier::FIELD_MANAGER;
 use super::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting, holder};
-use super::{Census, Desired, api, objects};
+use super::{Census, Desired, api, helm, objects};
 
 const COMPONENT: &str = "controller";
 /// Upstream's prefix of the leases' names.
-const PREFIX: &str = "k0s-ctrl-";
+pub const PREFIX: &str = "k0s-ctrl-";
 /// Annotation of a lease whose controller has seen another one run.
 const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
 /// Annotations with the name that the controller's machine has as a node, and with its `spec.api.address`.
@@ -41,7 +41,7 @@ pub struct Machine {
 }
 
 /// Name of a controller's lease. Host names may have characters that the names of objects may not.
-fn lease(identity: &str) -> String {
+pub fn lease(identity: &str) -> String {
     let name = format!("{PREFIX}{}", identity.trim_end_matches(':').replace(':', "-"));
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_label = |label: &str| {
@@ -55,10 +55,11 @@ fn lease(identity: &str) -> String {
     format!("{}-{}", name.replace(|c| !is_plain(c), "-"), objects::hex(&Sha256::digest(identity)[..4]))
 }
 
+/// `facts` are this controller's machine and the summary of its file's charts.
 pub async fn run(
     client: &Client,
     identity: &str,
-    machine: &Machine,
+    facts: (&Machine, &str),
     desired: &watch::Sender<Desired>,
 ) -> Infallible {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
@@ -72,7 +73,7 @@ pub async fn run(
             if desired.send_if_modified(|desired| desired.take(census)) {
                 tracing::info!("{} controllers are running", census.running);
             }
-            renew(&leases, identity, machine, census).await
+            renew(&leases, identity, facts, census).await
         };
         let outcome = match timeout(RENEW_EVERY, round).await {
             Ok(outcome) => outcome.map_err(|error| api::reason(&error)),
@@ -118,9 +119,15 @@ fn count(
     Census { running, has_had_several }
 }
 
-async fn renew(leases: &Api<Lease>, identity: &str, machine: &Machine, census: Census) -> kube::Result<()> {
+async fn renew(
+    leases: &Api<Lease>,
+    identity: &str,
+    (machine, charts): (&Machine, &str),
+    census: Census,
+) -> kube::Result<()> {
     let name = lease(identity);
-    let mut annotations = BTreeMap::from([(NODE, machine.node.clone())]);
+    let mut annotations =
+        BTreeMap::from([(NODE, machine.node.clone()), (helm::ANNOTATION, charts.to_owned())]);
     annotations.extend(machine.address.map(|address| (ADDRESS, address.to_string())));
     annotations.extend(census.has_had_several.then(|| (SEVERAL, "true".to_owned())));
     let lease = json!({

@@ -57,8 +57,9 @@ section! {
         values "values": String = String::new(),
         namespace "namespace": String = String::new(),
         timeout "timeout": DurationOrNanos = DurationOrNanos::default(),
-        /// `None` means yes.
+        /// `None` means no.
         force_upgrade "forceUpgrade": Option<bool> = None,
+        /// A chart is deployed after all with a lower order.
         order "order": i32 = 0,
     }
 }
@@ -90,7 +91,7 @@ impl Chart {
 }
 
 /// Helm's rule for the name of a release.
-fn is_release_name(name: &str) -> bool {
+pub fn is_release_name(name: &str) -> bool {
     const NAME_MAX: usize = 53;
     name.len() <= NAME_MAX && name.split('.').all(is_dns_label)
 }

@@ -1,7 +1,7 @@
 //! The list of settings that this release does not support yet.
 //!
 //! The configuration is parsed and checked in full. A setting whose feature is missing is then refused, never ignored:
-//! `not supported yet: spec.extensions.helm.charts`. Setting it to its default is fine. When a feature arrives, its line
+//! `not supported yet: spec.network.controlPlaneLoadBalancing.enabled`. Setting it to its default is fine. When a feature arrives, its line
 //! here is removed. A setting that has no effect upstream either, or will never have one here, is accepted with a warning.
 
 use std::path::Path;
@@ -13,11 +13,7 @@ use super::field::Field;
 use super::problem::{FieldError, FieldPath, Report};
 
 /// Fields, or whole sections, that may only have their default value.
-pub(super) const NOT_BUILT: &[&str] = &[
-    "spec.network.controlPlaneLoadBalancing.enabled",
-    "spec.extensions.helm.repositories",
-    "spec.extensions.helm.charts",
-];
+pub(super) const NOT_BUILT: &[&str] = &["spec.network.controlPlaneLoadBalancing.enabled"];
 
 /// Fields that are taken because existing files have them, and what is said when they ask for something.
 pub(super) const WITHOUT_EFFECT: &[(&str, &str)] = &[
@@ -25,7 +21,6 @@ pub(super) const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("spec.installConfig.users.etcdUser", "the datastore is in the k0s process"),
     ("spec.installConfig.users.kineUser", "the datastore is in the k0s process"),
     ("spec.extensions.storage", "as in upstream k0s since 1.31"),
-    ("spec.extensions.helm.concurrencyLevel", "as in upstream k0s"),
     ("spec.images.calico.windows", "Calico for Windows is not part of this release"),
     ("spec.images.pushgateway", "each controller serves its metrics itself"),
     ("spec.images.windows.kubeproxy", "kube-proxy for Windows is not part of this release"),

@@ -6,6 +6,7 @@ mod airgap;
 mod backup;
 mod calico;
 mod certificates;
+mod charts;
 mod controllers;
 mod database;
 mod interrupted;

@@ -357,10 +357,8 @@ fn changes_of_the_configuration_are_applied_and_mistakes_reported(cluster: &Clus
     change(r#"{"network":{"provider":"kuberouter","podCIDR":"invalid ip address"}}"#);
     reported("spec.network.podCIDR: Invalid value");
     change(
-        r#"{"network":{"podCIDR":null,"kuberouter":{"autoMTU":false,"mtu":1300}},"scheduler":{"extraArgs":{"v":"2"}},
-            "extensions":{"helm":{"charts":[{"name":"a","chartname":"r/a","namespace":"default"}]}}}"#,
+        r#"{"network":{"podCIDR":null,"kuberouter":{"autoMTU":false,"mtu":1300}},"scheduler":{"extraArgs":{"v":"2"}}}"#,
     );
-    reported("not supported yet: spec.extensions.helm.charts; all other settings apply");
     until("the new setting of the network", || (mtu(cluster) == "1300").then_some(()));
     until("the scheduler to be restarted", || {
         let (pid, _, state) = cluster.component("kube-scheduler")?;

@@ -198,12 +198,10 @@ fn validation_reports_what_a_start_would_refuse() {
         .unwrap();
     let output = validate().output().unwrap();
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
-    fs::write(
-        cluster.config(),
-        "spec: {extensions: {helm: {charts: [{name: a, chartname: b/c, namespace: d}]}}}",
-    )
-    .unwrap();
-    assert!(error_of(validate()).contains("not supported yet: spec.extensions.helm.charts"));
+    fs::write(cluster.config(), "spec: {network: {controlPlaneLoadBalancing: {enabled: true}}}").unwrap();
+    assert!(
+        error_of(validate()).contains("not supported yet: spec.network.controlPlaneLoadBalancing.enabled")
+    );
     fs::write(cluster.config(), "spec: {api: {extraArgs: {secure-port: '1'}}}").unwrap();
     assert!(error_of(validate()).contains("use spec.api.port"));
     fs::write(cluster.config(), "spec: {storage: {type: postgres}}").unwrap();

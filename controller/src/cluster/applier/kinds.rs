@@ -52,7 +52,7 @@ impl Kinds {
             }
             if Instant::now() >= self.patient_until {
                 let hint = if version.starts_with("helm.k0sproject.io/") {
-                    ": Helm charts are not supported yet"
+                    ": it is missing with --disable-components=helm"
                 } else {
                     ""
                 };

@@ -1,0 +1,182 @@
+//! The Chart object, with upstream's names.
+
+use std::time::Duration;
+
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::api::{DynamicObject, PostParams};
+use kube::core::GroupVersionKind;
+use kube::discovery::ApiResource;
+use kube::{Api, Client, ResourceExt};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::cluster::api;
+
+pub const NAMESPACE: &str = "kube-system";
+pub const FINALIZER: &str = "helm.k0sproject.io/uninstall-helm-release";
+/// Annotation with the [`Chart::digest`] that is deployed. It is empty from the start of an operation until one succeeds.
+pub const DEPLOYED: &str = "helm.k0sproject.io/deployed";
+const GROUP: &str = "helm.k0sproject.io";
+const VERSION: &str = "v1beta1";
+/// Wait for the API server to serve a new definition.
+const SERVED_ATTEMPTS: u32 = 40;
+const SERVED_PAUSE: Duration = Duration::from_millis(250);
+
+pub fn resource() -> ApiResource {
+    ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, VERSION, "Chart"))
+}
+
+pub fn objects(client: &Client) -> Api<DynamicObject> {
+    Api::namespaced_with(client.clone(), NAMESPACE, &resource())
+}
+
+/// Creates the definition unless it exists, and waits until it is served. It is in no stack, because pruning upstream's stack `helm` would
+/// delete the Chart objects.
+pub async fn define(client: &Client) -> kube::Result<()> {
+    let of = |kind: &str| json!({"type": kind});
+    let object = |texts: &[&str], mut others: Value| {
+        texts.iter().for_each(|name| others[name] = of("string"));
+        json!({"type": "object", "properties": others})
+    };
+    let secret = object(&[], json!({"secretRef": object(&["name", "namespace"], json!({}))}));
+    let repository = object(
+        &["url", "username", "password", "caFile", "certFile", "keyFile"],
+        json!({"insecure": of("boolean"), "configFrom": secret}),
+    );
+    let spec = object(
+        &["chartName", "releaseName", "values", "version", "namespace", "timeout"],
+        json!({"forceUpgrade": of("boolean"), "order": of("integer"), "repository": repository}),
+    );
+    let status = object(
+        &["releaseName", "version", "appVersion", "namespace", "updated", "valuesHash", "error"],
+        json!({"revision": of("integer")}),
+    );
+    let columns = [("Version", "version"), ("Namespace", "namespace"), ("Error", "error")]
+        .map(|(name, field)| json!({"name": name, "type": "string", "jsonPath": format!(".status.{field}")}));
+    let definition = json!({
+        "metadata": {"name": format!("charts.{GROUP}")},
+        "spec": {
+            "group": GROUP,
+            "names": {"kind": "Chart", "listKind": "ChartList", "plural": "charts", "singular": "chart"},
+            "scope": "Namespaced",
+            "versions": [{
+                "name": VERSION,
+                "served": true,
+                "storage": true,
+                "subresources": {"status": {}},
+                "additionalPrinterColumns": columns,
+                "schema": {"openAPIV3Schema": object(&[], json!({"spec": spec, "status": status}))},
+            }],
+        },
+    });
+    let definition: CustomResourceDefinition = serde_json::from_value(definition).expect("it has this form");
+    match Api::all(client.clone()).create(&PostParams::default(), &definition).await {
+        Err(error) if !api::is_conflict(&error) => return Err(error),
+        _ => {}
+    }
+    for _ in 0..SERVED_ATTEMPTS {
+        if api::optional(objects(client).list_metadata(&Default::default()).await)?.is_some() {
+            break;
+        }
+        tokio::time::sleep(SERVED_PAUSE).await;
+    }
+    Ok(())
+}
+
+pub struct Chart(pub DynamicObject);
+
+pub fn sha256(text: &str) -> String {
+    hex::encode(Sha256::digest(text))
+}
+
+impl Chart {
+    pub fn name(&self) -> String {
+        self.0.name_any()
+    }
+
+    /// Empty if the field is missing.
+    pub fn spec(&self, field: &str) -> &str {
+        self.0.data["spec"][field].as_str().unwrap_or_default()
+    }
+
+    pub fn status(&self, field: &str) -> &str {
+        self.0.data["status"][field].as_str().unwrap_or_default()
+    }
+
+    pub fn order(&self) -> i64 {
+        self.0.data["spec"]["order"].as_i64().unwrap_or_default()
+    }
+
+    pub fn is_deleted(&self) -> bool {
+        self.0.metadata.deletion_timestamp.is_some()
+    }
+
+    /// Name and namespace of the release: those that it has, else those that it shall get.
+    pub fn release(&self) -> (String, String) {
+        let first = |field, default: &str| {
+            let known = [self.status(field), self.spec(field)].into_iter().find(|text| !text.is_empty());
+            known.unwrap_or(default).to_owned()
+        };
+        (first("releaseName", &self.name()), first("namespace", "default"))
+    }
+
+    /// Of all that makes the release what it is.
+    pub fn digest(&self) -> String {
+        sha256(&format!(
+            "{:?}",
+            ["chartName", "version", "values", "releaseName", "namespace"].map(|field| self.spec(field))
+        ))
+    }
+
+    /// As upstream computes it.
+    pub fn values_hash(&self) -> String {
+        sha256(&[self.spec("releaseName"), self.spec("values")].concat())
+    }
+
+    pub fn needs_work(&self) -> bool {
+        if self.is_deleted() {
+            return self.0.finalizers().iter().any(|finalizer| finalizer == FINALIZER);
+        }
+        match self.0.annotations().get(DEPLOYED) {
+            Some(deployed) => *deployed != self.digest(),
+            None => true,
+        }
+    }
+
+    /// True if upstream k0s has deployed the release as it shall be. A range of versions is taken to be met.
+    pub fn is_as_upstream_left_it(&self) -> bool {
+        let version = self.spec("version").trim_start_matches('v');
+        let is_exact = version.starts_with(|c: char| c.is_ascii_digit())
+            && version.matches('.').count() >= 2
+            && !version.contains(['*', ' ', ','])
+            && !version.ends_with(".x");
+        !self.0.annotations().contains_key(DEPLOYED)
+            && !self.status("releaseName").is_empty()
+            && self.status("error").is_empty()
+            && self.status("valuesHash") == self.values_hash()
+            && (!is_exact || version == self.status("version").trim_start_matches('v'))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_of_upstream_is_kept_unless_its_chart_has_changed() {
+        let is_kept = |version: &str, values: &str, error: &str| {
+            let spec = json!({"releaseName": "a", "version": version, "values": values});
+            let status = json!({"releaseName": "a", "version": "1.2.3", "valuesHash": sha256("ab: 1"), "error": error});
+            Chart(DynamicObject::new("a", &resource()).data(json!({"spec": spec, "status": status})))
+                .is_as_upstream_left_it()
+        };
+        for version in ["", "1.2.3", "v1.2.3", "^1.0.0", "1.2", "1.2.x"] {
+            assert!(is_kept(version, "b: 1", ""), "{version}");
+        }
+        assert!(
+            !is_kept("1.2.4", "b: 1", "")
+                && !is_kept("1.2.3", "b: 2", "")
+                && !is_kept("1.2.3", "b: 1", "failed")
+        );
+    }
+}

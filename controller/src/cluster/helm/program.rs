@@ -1,0 +1,136 @@
+//! Runs Helm as a child, with a private and empty home for each operation.
+//!
+//! Invariant: the child ends with its caller and with k0s, so no two leaders work on a release at the same time.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::Write;
+use std::net::IpAddr;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::process::{Signal, set_parent_process_death_signal};
+use tempfile::TempDir;
+use tokio::process::Command;
+use tokio::time::timeout;
+use worker::host::executables::SearchPath;
+use worker::host::paths::Paths;
+use worker::supervise::component_environment;
+
+use crate::blocking::blocking;
+use crate::config::HIDDEN;
+
+/// Time for a command that waits for no pod.
+pub const COMMAND_WITHIN: Duration = Duration::from_secs(180);
+const ERROR_BYTES_MAX: usize = 1500;
+
+pub struct Program {
+    paths: Paths,
+    environment: Vec<(String, String)>,
+}
+
+/// The directory of one operation, which ends with it.
+pub struct Home {
+    directory: TempDir,
+    executable: PathBuf,
+    /// Relative paths of charts start here.
+    data_dir: PathBuf,
+    environment: Vec<(String, String)>,
+    secret: String,
+}
+
+impl Program {
+    /// Removes the homes that a killed k0s has left.
+    pub fn new(paths: &Paths, api_address: IpAddr) -> Program {
+        fs::remove_dir_all(homes(paths)).ok();
+        let inherited = std::env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        let mut environment = component_environment("helm", inherited, &paths.staged_bin_dir());
+        let direct = environment
+            .iter()
+            .filter(|(name, _)| name.eq_ignore_ascii_case("NO_PROXY"))
+            .map(|(_, hosts)| hosts.clone());
+        let direct = direct.chain([api_address.to_string()]).collect::<Vec<_>>().join(",");
+        environment.push(("NO_PROXY".to_owned(), direct));
+        environment.push(("KUBECONFIG".to_owned(), paths.admin_kubeconfig().display().to_string()));
+        Program { paths: paths.clone(), environment }
+    }
+
+    pub async fn home(&self) -> Result<Home, String> {
+        let (paths, environment) = (self.paths.clone(), self.environment.clone());
+        blocking(move || {
+            let executable = SearchPath::of(&paths).find("helm").map_err(|error| error.to_string())?;
+            let homes = homes(&paths);
+            let directory = DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&homes)
+                .and_then(|()| TempDir::new_in(&homes));
+            let directory = directory
+                .map_err(|error| format!("cannot create a directory in {}: {error}", homes.display()))?;
+            Ok(Home { directory, executable, data_dir: paths.data_dir, environment, secret: String::new() })
+        })
+        .await
+    }
+}
+
+/// Not in the run directory, which is in memory: the index of a repository can be large.
+fn homes(paths: &Paths) -> PathBuf {
+    paths.data_dir.join("helm-operations")
+}
+
+impl Home {
+    /// Returns the file's path.
+    pub fn write(&self, name: &str, content: &[u8]) -> Result<String, String> {
+        let path = self.directory.path().join(name);
+        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        file.and_then(|mut file| file.write_all(content))
+            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        Ok(path.display().to_string())
+    }
+
+    /// Keeps a password out of errors.
+    pub fn hide(&mut self, secret: &str) {
+        secret.clone_into(&mut self.secret);
+    }
+
+    pub async fn update_repository(&self) -> Result<(), String> {
+        self.run(&["repo", "update"], COMMAND_WITHIN).await.map(drop)
+    }
+
+    /// Returns the standard output, or Helm's error in one line.
+    pub async fn run(&self, arguments: &[impl AsRef<str>], within: Duration) -> Result<Vec<u8>, String> {
+        let home = self.directory.path();
+        let mut command = Command::new(&self.executable);
+        command.args(arguments.iter().map(AsRef::as_ref)).current_dir(&self.data_dir);
+        command.env_clear().envs(self.environment.iter().cloned());
+        command.envs(
+            ["HOME", "TMPDIR", "HELM_CONFIG_HOME", "HELM_CACHE_HOME", "HELM_DATA_HOME"]
+                .map(|name| (name, home)),
+        );
+        command
+            .env("HELM_REGISTRY_CONFIG", home.join("registry.json"))
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        // SAFETY: the closure makes one system call, and allocates nothing.
+        unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
+        let output = timeout(within, command.process_group(0).output()).await;
+        let output = output.map_err(|_| format!("Helm has not ended within {within:?}"))?;
+        let output = output.map_err(|error| format!("cannot run {}: {error}", self.executable.display()))?;
+        if output.status.success() {
+            return Ok(output.stdout);
+        }
+        // Only the standard output of `repo update` has the cause.
+        let causes = String::from_utf8_lossy(&output.stdout);
+        let causes = causes.lines().filter(|line| line.starts_with('\t'));
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let error = errors.find("Error: ").map_or(&*errors, |start| &errors[start + "Error: ".len()..]);
+        let mut reason = error.lines().chain(causes).map(str::trim).collect::<Vec<_>>().join(" ");
+        if !self.secret.is_empty() {
+            reason = reason.replace(&self.secret, HIDDEN);
+        }
+        reason.truncate(reason.floor_char_boundary(ERROR_BYTES_MAX));
+        Err(if reason.is_empty() { format!("Helm has failed: {}", output.status) } else { reason })
+    }
+}

@@ -1,0 +1,216 @@
+//! One operation on the release of a Chart object: installation, upgrade or removal, with the result in the object's status.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{Patch, PatchParams};
+use kube::{Client, ResourceExt};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::chart::{self, Chart, DEPLOYED, FINALIZER};
+use super::program::{COMMAND_WITHIN, Home, Program};
+use super::repository;
+use crate::cluster::api;
+use crate::config::{GoDuration, Repository};
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Helm applies its timeout to each of these steps: hooks before, resources, hooks after.
+const TIMED_STEPS: u32 = 3;
+
+/// A line of `helm history`.
+#[derive(Deserialize)]
+struct Revision {
+    revision: u64,
+    status: String,
+}
+
+struct Release {
+    home: Home,
+    name: String,
+    namespace: String,
+    timeout: Duration,
+}
+
+/// Without a node no pod can become ready, so Helm waits for pods only if `has_nodes`.
+pub async fn reconcile(
+    client: Client,
+    program: Arc<Program>,
+    chart: Chart,
+    repositories: Vec<Repository>,
+    has_nodes: bool,
+) -> Result<(), String> {
+    let outcome = match chart.is_deleted() {
+        true => remove(&client, &program, &chart).await,
+        false if chart.is_as_upstream_left_it() => mark(&client, &chart, &chart.digest()).await,
+        false => deploy(&client, &program, &chart, &repositories, has_nodes).await,
+    };
+    if let Err(error) = &outcome {
+        set_status(&client, &chart, json!({"error": error})).await.ok();
+    }
+    outcome
+}
+
+async fn deploy(
+    client: &Client,
+    program: &Program,
+    chart: &Chart,
+    repositories: &[Repository],
+    has_nodes: bool,
+) -> Result<(), String> {
+    mark(client, chart, "").await?;
+    for field in ["releaseName", "namespace"] {
+        let (wanted, has) = (chart.spec(field), chart.status(field));
+        if !wanted.is_empty() && !has.is_empty() && wanted != has {
+            return Err(format!(
+                "{field} is {wanted:?}, but a release cannot move: set it back to {has:?}, or remove the chart first"
+            ));
+        }
+    }
+    let mut release = Release::of(program, chart, timeout(chart)?).await?;
+    release.repair().await?;
+    let (source, mut flags) = repository::prepare(client, chart, repositories, &mut release.home).await?;
+    let is_forced = chart.0.data["spec"]["forceUpgrade"] == true;
+    flags.extend([
+        format!("--values={}", release.home.write("values.yaml", chart.spec("values").as_bytes())?),
+        format!("--version={}", chart.spec("version")),
+        format!("--force-replace={is_forced}"),
+        format!("--wait={}", if has_nodes { "legacy" } else { "hookOnly" }),
+        format!("--wait-for-jobs={has_nodes}"),
+    ]);
+    // Without server-side apply, as Helm 3 has made the releases of upstream k0s. Without values Helm would keep the last ones.
+    flags.extend(
+        ["--install", "--create-namespace", "--server-side=false", "--reset-values"].map(str::to_owned),
+    );
+    tracing::info!("deploying the release {} of the chart {}", release.name, chart.name());
+    if let Err(error) = release.change("upgrade", &flags, Some(&source)).await {
+        return Err(match release.roll_back(&release.history().await.unwrap_or_default()).await {
+            Ok(()) => error,
+            Err(second) => format!("{error}; the rollback has failed, too: {second}"),
+        });
+    }
+    let metadata = release.read(&["get", "metadata"]).await?;
+    let status = json!({
+        "releaseName": release.name,
+        "namespace": release.namespace,
+        "version": metadata["version"],
+        "appVersion": metadata["appVersion"],
+        "revision": metadata["revision"],
+        "updated": format!("{:.0}", Timestamp::now()),
+        "valuesHash": chart.values_hash(),
+        "error": null,
+    });
+    set_status(client, chart, status).await?;
+    tracing::info!("deployed revision {} of the release {}", metadata["revision"], release.name);
+    patch(client, chart, json!({"annotations": {DEPLOYED: chart.digest()}})).await
+}
+
+async fn remove(client: &Client, program: &Program, chart: &Chart) -> Result<(), String> {
+    if !chart.status("releaseName").is_empty() || chart.0.annotations().contains_key(DEPLOYED) {
+        let release = Release::of(program, chart, timeout(chart).unwrap_or(DEFAULT_TIMEOUT)).await?;
+        // Helm refuses a wrong name, and so has made no release with it.
+        if crate::config::is_release_name(&release.name) {
+            release.uninstall().await?;
+            tracing::info!("uninstalled the release {}", release.name);
+        }
+    }
+    let others: Vec<_> = chart.0.finalizers().iter().filter(|finalizer| *finalizer != FINALIZER).collect();
+    patch(client, chart, json!({"finalizers": others, "resourceVersion": chart.0.resource_version()})).await
+}
+
+fn timeout(chart: &Chart) -> Result<Duration, String> {
+    let text = chart.spec("timeout");
+    if text.is_empty() {
+        return Ok(DEFAULT_TIMEOUT);
+    }
+    let timeout = text.parse::<GoDuration>().ok().and_then(|timeout| timeout.to_std());
+    let timeout = timeout.ok_or_else(|| format!("timeout is {text:?}: give a duration such as 10m"))?;
+    Ok(if timeout.is_zero() { DEFAULT_TIMEOUT } else { timeout })
+}
+
+/// Records what is deployed, and that a deletion of the object must wait for the release's removal.
+async fn mark(client: &Client, chart: &Chart, deployed: &str) -> Result<(), String> {
+    let mut metadata = json!({"annotations": {DEPLOYED: deployed}});
+    if !chart.0.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
+        metadata["finalizers"] = [chart.0.finalizers(), &[FINALIZER.to_owned()]].concat().into();
+        metadata["resourceVersion"] = chart.0.resource_version().into();
+    }
+    patch(client, chart, metadata).await
+}
+
+async fn patch(client: &Client, chart: &Chart, metadata: Value) -> Result<(), String> {
+    let patch = Patch::Merge(json!({"metadata": metadata}));
+    let patched = chart::objects(client).patch(&chart.name(), &PatchParams::default(), &patch).await;
+    patched.map(drop).map_err(|error| format!("cannot update the object: {}", api::reason(&error)))
+}
+
+async fn set_status(client: &Client, chart: &Chart, status: Value) -> Result<(), String> {
+    let patch = Patch::Merge(json!({"status": status}));
+    let patched = chart::objects(client).patch_status(&chart.name(), &PatchParams::default(), &patch).await;
+    patched.map(drop).map_err(|error| format!("cannot update the status: {}", api::reason(&error)))
+}
+
+impl Release {
+    async fn of(program: &Program, chart: &Chart, timeout: Duration) -> Result<Release, String> {
+        let (name, namespace) = chart.release();
+        Ok(Release { home: program.home().await?, name, namespace, timeout })
+    }
+
+    /// Ends what an interrupted or failed operation has left. A release that was never deployed is installed anew, so that its hooks run.
+    async fn repair(&self) -> Result<(), String> {
+        let history = self.history().await?;
+        match history.last().map(|last| last.status.as_str()) {
+            None | Some("deployed" | "uninstalled") => Ok(()),
+            Some(last) if last == "uninstalling" || last_good(&history).is_none() => self.uninstall().await,
+            // An upgrade may follow a failure, and may be the only way to mend its cause.
+            Some("failed") => Ok(()),
+            Some(_) => self.roll_back(&history).await,
+        }
+    }
+
+    /// Goes back to the last revision that was deployed, unless there is none or it is the newest.
+    async fn roll_back(&self, history: &[Revision]) -> Result<(), String> {
+        let is_whole =
+            history.last().is_none_or(|last| ["deployed", "uninstalled"].contains(&last.status.as_str()));
+        let Some(good) = last_good(history).filter(|_| !is_whole) else { return Ok(()) };
+        tracing::warn!("rolling the release {} back to its revision {good}", self.name);
+        self.change("rollback", &["--server-side=false".to_owned()], Some(&good.to_string())).await
+    }
+
+    async fn uninstall(&self) -> Result<(), String> {
+        self.change("uninstall", &["--ignore-not-found".to_owned()], None).await
+    }
+
+    /// Oldest first; empty if the release does not exist.
+    async fn history(&self) -> Result<Vec<Revision>, String> {
+        match self.read(&["history"]).await {
+            Ok(history) => serde_json::from_value(history)
+                .map_err(|error| format!("cannot read Helm's history: {error}")),
+            Err(error) if error.ends_with("release: not found") => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn read(&self, command: &[&str]) -> Result<Value, String> {
+        let namespace = format!("--namespace={}", self.namespace);
+        let arguments = [command, &["--output=json", &namespace, "--", &self.name]].concat();
+        let output = self.home.run(&arguments, COMMAND_WITHIN).await?;
+        serde_json::from_slice(&output).map_err(|error| format!("cannot read Helm's output: {error}"))
+    }
+
+    async fn change(&self, command: &str, flags: &[String], operand: Option<&str>) -> Result<(), String> {
+        let common =
+            [format!("--namespace={}", self.namespace), format!("--timeout={}ms", self.timeout.as_millis())];
+        let mut arguments = vec![command];
+        arguments.extend(flags.iter().chain(&common).map(String::as_str));
+        arguments.extend(["--", &self.name].into_iter().chain(operand));
+        self.home.run(&arguments, self.timeout.saturating_mul(TIMED_STEPS) + COMMAND_WITHIN).await.map(drop)
+    }
+}
+
+/// A rollback that fails marks the revision before it as superseded, also one that was never deployed.
+fn last_good(history: &[Revision]) -> Option<u64> {
+    let last = |status| history.iter().rev().find(|revision| revision.status == status);
+    last("deployed").or_else(|| last("superseded")).map(|revision| revision.revision)
+}

@@ -1,0 +1,123 @@
+//! Where a chart comes from, and the files and arguments with which Helm gets it.
+//!
+//! Invariant: a password is in a file of the operation's private directory, and in no argument.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Api, Client};
+use serde_json::json;
+
+use super::chart::{Chart, NAMESPACE};
+use super::program::Home;
+use crate::cluster::api;
+use crate::config::Repository;
+
+/// Helm's name of the repository. The user's name of it could be that of a directory, too.
+const NAME: &str = "k0s-repository";
+
+fn host(url: &str) -> &str {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    rest.split('/').next().unwrap_or_default()
+}
+
+fn is_path(chart: &str) -> bool {
+    chart.starts_with(['/', '.'])
+}
+
+/// By its name for `NAME/CHART`, and by its host for a URL.
+pub fn of_chart<'a>(chart: &str, repositories: &'a [Repository]) -> Option<&'a Repository> {
+    repositories.iter().find(|repository| match chart.contains("://") {
+        true => host(&repository.url) == host(chart),
+        false => !is_path(chart) && repository.name == host(chart),
+    })
+}
+
+/// That of the object with its Secret, else that of the configuration.
+async fn resolve(
+    client: &Client,
+    chart: &Chart,
+    known: &[Repository],
+    home: &Home,
+) -> Result<Option<Repository>, String> {
+    let own = &chart.0.data["spec"]["repository"];
+    if !own.is_object() {
+        return Ok(of_chart(chart.spec("chartName"), known).cloned());
+    }
+    let text = |field: &str| own[field].as_str().unwrap_or_default().to_owned();
+    let mut repository = Repository {
+        name: NAME.to_owned(),
+        url: text("url"),
+        insecure: own["insecure"].as_bool(),
+        ca_file: text("caFile"),
+        cert_file: text("certFile"),
+        key_file: text("keyFile"),
+        username: text("username"),
+        password: text("password").into(),
+    };
+    let reference = &own["configFrom"]["secretRef"];
+    let Some(name) = reference["name"].as_str() else { return Ok(Some(repository)) };
+    let namespace =
+        reference["namespace"].as_str().filter(|namespace| !namespace.is_empty()).unwrap_or(NAMESPACE);
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), &api::path_segment(namespace));
+    let secret = secrets.get(&api::path_segment(name)).await;
+    let secret =
+        secret.map_err(|error| format!("repository.configFrom.secretRef: {}", api::reason(&error)))?;
+    for (key, value) in secret.data.unwrap_or_default() {
+        let text = String::from_utf8_lossy(&value.0).trim_end_matches(['\r', '\n']).to_owned();
+        match key.as_str() {
+            "url" => repository.url = text,
+            "username" => repository.username = text,
+            "password" => repository.password = text.into(),
+            "insecure" => repository.insecure = Some(text == "true"),
+            "ca.crt" => repository.ca_file = home.write(&key, &value.0)?,
+            "tls.crt" => repository.cert_file = home.write(&key, &value.0)?,
+            "tls.key" => repository.key_file = home.write(&key, &value.0)?,
+            _ => {}
+        }
+    }
+    Ok(Some(repository))
+}
+
+/// Returns Helm's name of the chart, and the arguments that it needs to get it.
+pub async fn prepare(
+    client: &Client,
+    chart: &Chart,
+    known: &[Repository],
+    home: &mut Home,
+) -> Result<(String, Vec<String>), String> {
+    let name = chart.spec("chartName");
+    if is_path(name) {
+        return Ok((name.to_owned(), Vec::new()));
+    }
+    let Some(repository) = resolve(client, chart, known, home).await? else {
+        return match name.contains("://") {
+            true => Ok((name.to_owned(), Vec::new())),
+            false => Err(format!(
+                "chartname {name:?} names no repository of spec.extensions.helm.repositories: write REPOSITORY/CHART, oci://HOST/CHART or an absolute path"
+            )),
+        };
+    };
+    let Repository { url, username, password, ca_file, cert_file, key_file, .. } = &repository;
+    let is_insecure = repository.insecure == Some(true);
+    home.hide(password.reveal());
+    if !name.contains("://") {
+        let entry = json!({
+            "name": NAME, "url": url, "username": username, "password": password.reveal(),
+            "caFile": ca_file, "certFile": cert_file, "keyFile": key_file, "insecure_skip_tls_verify": is_insecure,
+        });
+        home.write("repositories.yaml", json!({"repositories": [entry]}).to_string().as_bytes())?;
+        home.update_repository().await?;
+        return Ok((format!("{NAME}/{}", name.split_once('/').map_or(name, |(_, chart)| chart)), Vec::new()));
+    }
+    if !username.is_empty() {
+        let auth = STANDARD.encode(format!("{username}:{}", password.reveal()));
+        home.write("registry.json", json!({"auths": {host(name): {"auth": auth}}}).to_string().as_bytes())?;
+    }
+    let files = [("ca-file", ca_file), ("cert-file", cert_file), ("key-file", key_file)];
+    let files = files.into_iter().filter(|(_, file)| !file.is_empty());
+    let mut arguments: Vec<_> = files.map(|(flag, file)| format!("--{flag}={file}")).collect();
+    arguments.push(format!("--insecure-skip-tls-verify={is_insecure}"));
+    arguments.push(format!("--plain-http={}", url.starts_with("http://")));
+    Ok((name.to_owned(), arguments))
+}
