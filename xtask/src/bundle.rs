@@ -24,7 +24,7 @@ use crate::{files, images, sbom, upstream, xtables};
 const RELEASE_OF_K0S: &str = "+k0s.0";
 
 /// Limit for a bundle without images, for people who install it through slow connections.
-const BYTES_MAX: u64 = 75_000_000;
+const BYTES_MAX: u64 = 85_000_000;
 
 #[derive(Args)]
 pub struct Options {
