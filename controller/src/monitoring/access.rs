@@ -121,7 +121,7 @@ pub async fn ask(sources: &Sources, caller: &Caller) -> Result<Verdict, BoxError
             spec.groups = Some([groups.as_slice(), &["system:authenticated".to_owned()]].concat());
         }
         Caller::Token(token) => {
-            let asked = TokenReviewSpec { token: token.clone().into(), ..Default::default() };
+            let asked = TokenReviewSpec { token: token.clone(), ..Default::default() };
             let review = TokenReview { spec: asked, ..Default::default() };
             let status = Api::all(client.clone()).create(&params, &review).await?.status.unwrap_or_default();
             let Some(user) = status.user.filter(|_| status.authenticated == Some(true)) else {

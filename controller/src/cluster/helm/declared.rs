@@ -23,7 +23,8 @@ use crate::config::{self, Helm, Repository};
 pub const ANNOTATION: &str = "helm.k0sproject.io/charts";
 /// Of the names of the objects.
 const PREFIX: &str = "k0s-addon-chart-";
-/// Annotation of the objects that k0s has made. Those of upstream have the label of its stack.
+/// Annotation of the objects whose chart was in a configuration. One of upstream k0s lacks it until then, and so is never deleted by a
+/// file that was written without its chart.
 const DECLARED: &str = "helm.k0sproject.io/declared";
 /// A lease of upstream k0s says nothing about charts. Its controller counts for this time after a renewal.
 const UNKNOWN_FILE_COUNTS_FOR: Duration = Duration::from_secs(120);
@@ -139,9 +140,9 @@ pub async fn update(
         Some(peers) if !all.is_empty() => other_files(client, &summary(helm), peers).await?,
         _ => Vec::new(),
     };
-    for object in
-        all.iter().filter(|object| is_declared(object) && object.metadata.deletion_timestamp.is_none())
-    {
+    for object in all.iter().filter(|object| {
+        object.annotations().contains_key(DECLARED) && object.metadata.deletion_timestamp.is_none()
+    }) {
         let full_name = object.name_any();
         let Some(name) = full_name.strip_prefix(PREFIX) else { continue };
         let has_it = |file: &Option<String>| {
@@ -154,11 +155,6 @@ pub async fn update(
         }
     }
     Ok(has_changed)
-}
-
-fn is_declared(object: &DynamicObject) -> bool {
-    object.annotations().contains_key(DECLARED)
-        || object.labels().get(crate::cluster::objects::STACK).is_some_and(|stack| stack == "helm")
 }
 
 /// The Secret ends with the Chart object.
