@@ -48,7 +48,6 @@ pub use components::{
 };
 pub use document::DocumentError;
 pub use duration::{DurationOrNanos, GoDuration};
-pub(crate) use extensions::is_release_name;
 pub use extensions::{Chart, Extensions, Helm, Repository, StorageExtension, StorageExtensionType};
 pub use feature_gates::FeatureGate;
 pub use images::{Image, Images, PullPolicy};

@@ -23,7 +23,7 @@ use kube::Client;
 use kube::api::ListParams;
 use kube::runtime::{WatchStreamExt, watcher};
 use tokio::sync::watch;
-use tokio::task::{Id, JoinSet};
+use tokio::task::{AbortHandle, Id, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 use worker::status::problems::{Reporter, Severity};
 
@@ -31,6 +31,7 @@ use self::chart::Chart;
 use self::declared::Peers;
 pub use self::declared::{ANNOTATION, summary};
 use self::program::Program;
+use self::release::Surroundings;
 use super::{Desired, Settings, api};
 use crate::config;
 
@@ -47,7 +48,7 @@ struct Open {
     problem: Reporter,
     /// The object's generation at the last operation.
     generation: Option<i64>,
-    operation: Option<Id>,
+    operation: Option<AbortHandle>,
     failures: u32,
     retry_at: Option<Instant>,
 }
@@ -106,6 +107,7 @@ pub async fn run(
             Ok(()) = desired.changed() => {}
             Some(ended) = charts.operations.join_next_with_id() => match ended {
                 Ok((id, outcome)) => charts.ended(id, outcome),
+                Err(aborted) if aborted.is_cancelled() => charts.ended(aborted.id(), Ok(())),
                 Err(panicked) => charts.ended(panicked.id(), Err(panicked.to_string())),
             },
             () = async { match again_at { Some(at) => sleep_until(at).await, None => pending().await } } => {}
@@ -126,14 +128,16 @@ impl Charts {
         if declared::update(&self.client, helm, &all, peers).await? {
             all = objects.list(&ListParams::default()).await?.items;
         }
-        let has_charts = !all.is_empty();
-        let mut due: Vec<Chart> = all.into_iter().map(Chart).filter(Chart::needs_work).collect();
-        due.sort_by_key(Chart::order);
+        let all: Vec<Chart> = all.into_iter().map(Chart).collect();
+        let has_failed = |chart: &Chart| self.open.get(&chart.name()).is_some_and(|open| open.failures > 0);
+        let mut due: Vec<&Chart> = all.iter().filter(|chart| chart.needs_work()).collect();
+        due.sort_by_key(|chart| (chart.order(), has_failed(chart)));
+        let mut to_deploy = due.iter().filter(|chart| !chart.is_deleted()).peekable();
+        let lowest = to_deploy.peek().map_or(i64::MAX, |chart| chart.order());
+        let blocker =
+            to_deploy.find(|chart| chart.order() == lowest && has_failed(chart)).map(|chart| chart.name());
         self.open
             .retain(|name, open| open.operation.is_some() || due.iter().any(|chart| chart.name() == *name));
-        let first = due.iter().find(|chart| !chart.is_deleted()).map(|chart| (chart.order(), chart.name()));
-        let has_failed =
-            first.as_ref().and_then(|(_, name)| self.open.get(name)).is_some_and(|open| open.failures > 0);
         let limit = usize::try_from(helm.concurrency_level).unwrap_or(1).clamp(1, OPERATIONS_MAX);
         for chart in due {
             let open = self.open.entry(chart.name()).or_insert_with_key(|name| Open {
@@ -143,16 +147,18 @@ impl Charts {
                 failures: 0,
                 retry_at: None,
             });
-            if open.operation.is_some() {
+            if let Some(operation) = &open.operation {
+                // It may wait for what the new settings mend.
+                if open.generation != chart.0.metadata.generation {
+                    operation.abort();
+                }
                 continue;
             }
-            if let Some((_, before)) =
-                first.as_ref().filter(|(order, _)| !chart.is_deleted() && *order < chart.order())
-            {
-                if has_failed {
+            if !chart.is_deleted() && chart.order() > lowest {
+                if let Some(blocker) = &blocker {
                     open.problem.report(
                         Severity::Warning,
-                        format!("waits for {before}, which has a lower order"),
+                        format!("waits for {blocker}, which has a lower order"),
                         "",
                     );
                 }
@@ -162,17 +168,27 @@ impl Charts {
                 (open.generation, open.failures, open.retry_at) = (chart.0.metadata.generation, 0, None);
             }
             if self.operations.len() < limit && open.retry_at.is_none_or(|at| at <= Instant::now()) {
-                let (client, program) = (self.client.clone(), Arc::clone(&self.program));
-                let operation =
-                    release::reconcile(client, program, chart, helm.repositories.clone(), has_nodes);
-                open.operation = Some(self.operations.spawn(operation).id());
+                let around = Surroundings {
+                    client: self.client.clone(),
+                    program: Arc::clone(&self.program),
+                    repositories: helm.repositories.clone(),
+                    has_nodes,
+                    rival: chart.rival(&all),
+                };
+                open.operation = Some(self.operations.spawn(release::reconcile(chart.clone(), around)));
             }
         }
-        Ok(has_charts)
+        Ok(!all.is_empty())
     }
 
     fn ended(&mut self, id: Id, outcome: Result<(), String>) {
-        let Some(open) = self.open.values_mut().find(|open| open.operation == Some(id)) else { return };
+        let Some(open) = self
+            .open
+            .values_mut()
+            .find(|open| open.operation.as_ref().is_some_and(|operation| operation.id() == id))
+        else {
+            return;
+        };
         (open.operation, open.retry_at) = (None, None);
         match outcome {
             Ok(()) => open.problem.resolve(),

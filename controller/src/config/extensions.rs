@@ -28,7 +28,7 @@ choice! {
 }
 
 section! {
-    pub struct Helm {
+    pub struct Helm: rules {
         concurrency_level "concurrencyLevel": i32 = 5,
         repositories "repositories": Vec<Repository> = Vec::new(),
         charts "charts": Vec<Chart> = Vec::new(),
@@ -64,6 +64,34 @@ section! {
     }
 }
 
+impl Helm {
+    /// Warnings only: a wrong chart fails alone, and must not keep the API from starting.
+    fn rules(&self, at: &FieldPath, report: &mut Report) {
+        for (index, chart) in self.charts.iter().enumerate() {
+            let mut warn =
+                |field: &str, problem: &str| report.warn(format!("{at}.charts[{index}].{field}: {problem}"));
+            if self.charts[index + 1..].iter().any(|later| later.name == chart.name) {
+                warn("name", "a later chart has the same name, so this one is ignored");
+            }
+            if chart.timeout.0.to_std().is_none_or(|timeout| !timeout.is_zero() && timeout.as_secs() == 0) {
+                warn("timeout", &format!("{} is too short: give a duration such as 10m", chart.timeout.0));
+            }
+            if !chart.namespace.is_empty() && !is_dns_label(&chart.namespace) {
+                warn("namespace", "must be lower case letters, digits and '-'");
+            }
+            if super::document::parse_all(chart.values.as_bytes()).is_err() {
+                warn("values", "must be YAML");
+            }
+            let repository = chart.chart_name.split('/').next().unwrap_or_default();
+            let needs_one =
+                !repository.is_empty() && !repository.starts_with('.') && !repository.ends_with(':');
+            if needs_one && self.repositories.iter().all(|known| known.name != repository) {
+                warn("chartname", &format!("{repository:?} is not among the repositories"));
+            }
+        }
+    }
+}
+
 impl Repository {
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         for (name, value) in [("name", &self.name), ("url", &self.url)] {
@@ -91,7 +119,7 @@ impl Chart {
 }
 
 /// Helm's rule for the name of a release.
-pub fn is_release_name(name: &str) -> bool {
+fn is_release_name(name: &str) -> bool {
     const NAME_MAX: usize = 53;
     name.len() <= NAME_MAX && name.split('.').all(is_dns_label)
 }

@@ -145,6 +145,18 @@ fn change(cluster: &Cluster, object: &str, spec: Value) {
     cluster.kubectl(&["-n", "kube-system", "patch", "chart", object, "--type=merge", "-p", &patch]);
 }
 
+fn a_wrong_object_takes_no_release_with_it(cluster: &Cluster, release: &str) {
+    let spec = json!({"chartName": "typo/app", "releaseName": release, "namespace": "shop"});
+    let metadata = json!({"name": "a-typo", "namespace": "kube-system"});
+    apply(
+        cluster,
+        &json!({"apiVersion": "helm.k0sproject.io/v1beta1", "kind": "Chart", "metadata": metadata, "spec": spec}),
+    );
+    until("an error", || chart(cluster, "a-typo")["status"]["error"].is_string().then_some(()));
+    cluster.kubectl(&["-n", "kube-system", "delete", "chart", "a-typo", "--timeout=90s"]);
+    assert_ne!(text_of(cluster, release), "");
+}
+
 fn restart(cluster: &mut Cluster) {
     cluster.kill();
     cluster.start();
@@ -181,7 +193,9 @@ fn charts_are_installed_in_order_upgraded_repaired_and_removed() {
     // There is no node yet. Without the order, `app` would fail once for want of the definition.
     let status = deployed(&cluster, "k0s-addon-chart-app", "app", "1.0.0 $(one)");
     assert_eq!((&status["revision"], &status["version"]), (&json!(1), &json!("1.0.0")), "{status}");
-    assert!(!cluster.log().contains("chart k0s-addon-chart-app:"), "{}", cluster.log());
+    for problem in ["chart k0s-addon-chart-app:", "Helm charts:"] {
+        assert!(!cluster.log().contains(problem), "{}", cluster.log());
+    }
     assert!(!cluster.kubectl(&["get", "charts", "-A", "-o", "yaml"]).contains(PASSWORD));
     apply(&cluster, &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "one"}}));
 
@@ -204,10 +218,17 @@ fn charts_are_installed_in_order_upgraded_repaired_and_removed() {
         cluster.k0s(&["status"]).contains("Problem: chart own: ").then_some(())
     });
 
-    // k0s is killed during an upgrade, which is then taken back. Another controller has the chart that this one's file loses.
+    a_wrong_object_takes_no_release_with_it(&cluster, "own");
+    let install = ["install", "manual", "charts/app-1.0.0.tgz", "-n", "shop", "--kubeconfig=pki/admin.conf"];
+    helm(cluster.data_dir(), &install);
+    a_wrong_object_takes_no_release_with_it(&cluster, "manual");
+
+    // k0s is killed during an upgrade. Another controller has the chart that this one's file loses.
     change(&cluster, "own", json!({"values": "{text: four, hangs: true}"}));
-    until("the upgrade to be in flight", || (text_of(&cluster, "own") == "2.0.0 four").then_some(()));
-    change(&cluster, "own", json!({"values": "text: two"}));
+    let hangs = |cluster: &Cluster| {
+        until("the upgrade to be in flight", || (text_of(cluster, "own") == "2.0.0 four").then_some(()))
+    };
+    hangs(&cluster);
     let metadata = json!({
         "name": "k0s-ctrl-other",
         "namespace": "kube-node-lease",
@@ -217,6 +238,9 @@ fn charts_are_installed_in_order_upgraded_repaired_and_removed() {
     apply(&cluster, &json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata}));
     configure(&[&things]);
     restart(&mut cluster);
+    until("the upgrade to start again", || cluster.log().contains("deploying the release own").then_some(()));
+    hangs(&cluster);
+    change(&cluster, "own", json!({"values": "text: two"}));
     deployed(&cluster, "own", "own", "2.0.0 two");
     assert!(
         cluster.log().contains("rolling the release own back")

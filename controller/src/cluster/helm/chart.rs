@@ -16,6 +16,8 @@ pub const NAMESPACE: &str = "kube-system";
 pub const FINALIZER: &str = "helm.k0sproject.io/uninstall-helm-release";
 /// Annotation with the [`Chart::digest`] that is deployed. It is empty from the start of an operation until one succeeds.
 pub const DEPLOYED: &str = "helm.k0sproject.io/deployed";
+/// Annotation with `NAMESPACE/NAME` of a release that this object has begun to install, and so may uninstall.
+pub const CREATED: &str = "helm.k0sproject.io/created";
 const GROUP: &str = "helm.k0sproject.io";
 const VERSION: &str = "v1beta1";
 /// Wait for the API server to serve a new definition.
@@ -74,15 +76,17 @@ pub async fn define(client: &Client) -> kube::Result<()> {
         Err(error) if !api::is_conflict(&error) => return Err(error),
         _ => {}
     }
-    for _ in 0..SERVED_ATTEMPTS {
-        if api::optional(objects(client).list_metadata(&Default::default()).await)?.is_some() {
-            break;
+    let list = || async { objects(client).list_metadata(&Default::default()).await.map(drop) };
+    for _ in 1..SERVED_ATTEMPTS {
+        if list().await.is_ok() {
+            return Ok(());
         }
         tokio::time::sleep(SERVED_PAUSE).await;
     }
-    Ok(())
+    list().await
 }
 
+#[derive(Clone)]
 pub struct Chart(pub DynamicObject);
 
 pub fn sha256(text: &str) -> String {
@@ -118,6 +122,22 @@ impl Chart {
             known.unwrap_or(default).to_owned()
         };
         (first("releaseName", &self.name()), first("namespace", "default"))
+    }
+
+    /// Name and namespace of the release that this object has deployed or begun to install.
+    pub fn own_release(&self) -> Option<(String, String)> {
+        if !self.status("releaseName").is_empty() {
+            return Some(self.release());
+        }
+        let (namespace, name) = self.0.annotations().get(CREATED)?.split_once('/')?;
+        Some((name.to_owned(), namespace.to_owned()))
+    }
+
+    /// The name of another object to which this one must leave its release.
+    pub fn rival(&self, all: &[Chart]) -> Option<String> {
+        let rank = |chart: &Chart| (chart.is_deleted(), chart.own_release().is_none(), chart.name());
+        let is_rival = |other: &&Chart| other.release() == self.release() && rank(other) < rank(self);
+        all.iter().filter(|other| !other.is_deleted()).find(is_rival).map(Chart::name)
     }
 
     /// Of all that makes the release what it is.

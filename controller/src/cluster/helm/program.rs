@@ -23,6 +23,8 @@ use crate::config::HIDDEN;
 
 /// Time for a command that waits for no pod.
 pub const COMMAND_WITHIN: Duration = Duration::from_secs(180);
+/// Hiding a shorter password would garble other words, and so show what it is.
+const HIDDEN_BYTES_MIN: usize = 6;
 const ERROR_BYTES_MAX: usize = 1500;
 
 pub struct Program {
@@ -127,9 +129,10 @@ impl Home {
         let errors = String::from_utf8_lossy(&output.stderr);
         let error = errors.find("Error: ").map_or(&*errors, |start| &errors[start + "Error: ".len()..]);
         let mut reason = error.lines().chain(causes).map(str::trim).collect::<Vec<_>>().join(" ");
-        if !self.secret.is_empty() {
+        if self.secret.len() >= HIDDEN_BYTES_MIN {
             reason = reason.replace(&self.secret, HIDDEN);
         }
+        reason = reason.replace(" (try 'helm repo update')", "");
         reason.truncate(reason.floor_char_boundary(ERROR_BYTES_MAX));
         Err(if reason.is_empty() { format!("Helm has failed: {}", output.status) } else { reason })
     }

@@ -9,7 +9,7 @@ use kube::{Client, ResourceExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::chart::{self, Chart, DEPLOYED, FINALIZER};
+use super::chart::{self, CREATED, Chart, DEPLOYED, FINALIZER};
 use super::program::{COMMAND_WITHIN, Home, Program};
 use super::repository;
 use crate::cluster::api;
@@ -33,32 +33,35 @@ struct Release {
     timeout: Duration,
 }
 
-/// Without a node no pod can become ready, so Helm waits for pods only if `has_nodes`.
-pub async fn reconcile(
-    client: Client,
-    program: Arc<Program>,
-    chart: Chart,
-    repositories: Vec<Repository>,
-    has_nodes: bool,
-) -> Result<(), String> {
-    let outcome = match chart.is_deleted() {
-        true => remove(&client, &program, &chart).await,
-        false if chart.is_as_upstream_left_it() => mark(&client, &chart, &chart.digest()).await,
-        false => deploy(&client, &program, &chart, &repositories, has_nodes).await,
+/// What an operation depends on besides its object.
+pub struct Surroundings {
+    pub client: Client,
+    pub program: Arc<Program>,
+    pub repositories: Vec<Repository>,
+    /// Without a node no pod can become ready, so Helm does not wait for pods.
+    pub has_nodes: bool,
+    /// See [`Chart::rival`].
+    pub rival: Option<String>,
+}
+
+pub async fn reconcile(chart: Chart, around: Surroundings) -> Result<(), String> {
+    let client = &around.client;
+    let outcome = match &around.rival {
+        _ if chart.is_deleted() => remove(&chart, &around).await,
+        Some(rival) => Err(format!(
+            "the chart {rival} has this release: remove one of the two, or choose another releaseName"
+        )),
+        None if chart.is_as_upstream_left_it() => mark(client, &chart, &chart.digest()).await,
+        None => deploy(&chart, &around).await,
     };
     if let Err(error) = &outcome {
-        set_status(&client, &chart, json!({"error": error})).await.ok();
+        set_status(client, &chart, json!({"error": error})).await.ok();
     }
     outcome
 }
 
-async fn deploy(
-    client: &Client,
-    program: &Program,
-    chart: &Chart,
-    repositories: &[Repository],
-    has_nodes: bool,
-) -> Result<(), String> {
+async fn deploy(chart: &Chart, around: &Surroundings) -> Result<(), String> {
+    let Surroundings { client, program, repositories, has_nodes, .. } = around;
     mark(client, chart, "").await?;
     for field in ["releaseName", "namespace"] {
         let (wanted, has) = (chart.spec(field), chart.status(field));
@@ -68,15 +71,24 @@ async fn deploy(
             ));
         }
     }
-    let mut release = Release::of(program, chart, timeout(chart)?).await?;
-    release.repair().await?;
+    let timeout = timeout(chart)?;
+    let mut release = Release::of(program, chart.release(), timeout).await?;
     let (source, mut flags) = repository::prepare(client, chart, repositories, &mut release.home).await?;
+    let own = chart.own_release();
+    if let Some(earlier) = own.clone().filter(|own| *own != chart.release()) {
+        Release::of(program, earlier, timeout).await?.repair(true).await?;
+    }
+    release.repair(own == Some(chart.release())).await?;
+    if release.history().await?.is_empty() {
+        let created = format!("{}/{}", release.namespace, release.name);
+        patch(client, chart, json!({"annotations": {CREATED: created}})).await?;
+    }
     let is_forced = chart.0.data["spec"]["forceUpgrade"] == true;
     flags.extend([
         format!("--values={}", release.home.write("values.yaml", chart.spec("values").as_bytes())?),
         format!("--version={}", chart.spec("version")),
         format!("--force-replace={is_forced}"),
-        format!("--wait={}", if has_nodes { "legacy" } else { "hookOnly" }),
+        format!("--wait={}", if *has_nodes { "legacy" } else { "hookOnly" }),
         format!("--wait-for-jobs={has_nodes}"),
     ]);
     // Without server-side apply, as Helm 3 has made the releases of upstream k0s. Without values Helm would keep the last ones.
@@ -106,14 +118,11 @@ async fn deploy(
     patch(client, chart, json!({"annotations": {DEPLOYED: chart.digest()}})).await
 }
 
-async fn remove(client: &Client, program: &Program, chart: &Chart) -> Result<(), String> {
-    if !chart.status("releaseName").is_empty() || chart.0.annotations().contains_key(DEPLOYED) {
-        let release = Release::of(program, chart, timeout(chart).unwrap_or(DEFAULT_TIMEOUT)).await?;
-        // Helm refuses a wrong name, and so has made no release with it.
-        if crate::config::is_release_name(&release.name) {
-            release.uninstall().await?;
-            tracing::info!("uninstalled the release {}", release.name);
-        }
+/// A release that another object names stays for that one.
+async fn remove(chart: &Chart, around: &Surroundings) -> Result<(), String> {
+    let Surroundings { client, program, rival, .. } = around;
+    if let Some(own) = chart.own_release().filter(|_| rival.is_none()) {
+        Release::of(program, own, timeout(chart).unwrap_or(DEFAULT_TIMEOUT)).await?.uninstall().await?;
     }
     let others: Vec<_> = chart.0.finalizers().iter().filter(|finalizer| *finalizer != FINALIZER).collect();
     patch(client, chart, json!({"finalizers": others, "resourceVersion": chart.0.resource_version()})).await
@@ -152,17 +161,22 @@ async fn set_status(client: &Client, chart: &Chart, status: Value) -> Result<(),
 }
 
 impl Release {
-    async fn of(program: &Program, chart: &Chart, timeout: Duration) -> Result<Release, String> {
-        let (name, namespace) = chart.release();
+    async fn of(
+        program: &Program,
+        (name, namespace): (String, String),
+        timeout: Duration,
+    ) -> Result<Release, String> {
         Ok(Release { home: program.home().await?, name, namespace, timeout })
     }
 
-    /// Ends what an interrupted or failed operation has left. A release that was never deployed is installed anew, so that its hooks run.
-    async fn repair(&self) -> Result<(), String> {
+    /// Ends what an interrupted or failed operation has left. An own release that was never deployed is installed anew, so that its hooks run.
+    async fn repair(&self, is_own: bool) -> Result<(), String> {
         let history = self.history().await?;
         match history.last().map(|last| last.status.as_str()) {
             None | Some("deployed" | "uninstalled") => Ok(()),
-            Some(last) if last == "uninstalling" || last_good(&history).is_none() => self.uninstall().await,
+            Some(last) if is_own && (last == "uninstalling" || last_good(&history).is_none()) => {
+                self.uninstall().await
+            }
             // An upgrade may follow a failure, and may be the only way to mend its cause.
             Some("failed") => Ok(()),
             Some(_) => self.roll_back(&history).await,
@@ -179,6 +193,7 @@ impl Release {
     }
 
     async fn uninstall(&self) -> Result<(), String> {
+        tracing::info!("uninstalling the release {}", self.name);
         self.change("uninstall", &["--ignore-not-found".to_owned()], None).await
     }
 

@@ -101,14 +101,20 @@ pub async fn prepare(
     let Repository { url, username, password, ca_file, cert_file, key_file, .. } = &repository;
     let is_insecure = repository.insecure == Some(true);
     home.hide(password.reveal());
-    if !name.contains("://") {
+    let mut arguments = vec![format!("--insecure-skip-tls-verify={is_insecure}")];
+    // Helm finds the login for a URL in the repository whose index has that URL.
+    if !name.contains("://") || !name.starts_with("oci://") && !username.is_empty() {
+        if url.is_empty() {
+            return Err("repository.url is missing".to_owned());
+        }
         let entry = json!({
             "name": NAME, "url": url, "username": username, "password": password.reveal(),
             "caFile": ca_file, "certFile": cert_file, "keyFile": key_file, "insecure_skip_tls_verify": is_insecure,
         });
         home.write("repositories.yaml", json!({"repositories": [entry]}).to_string().as_bytes())?;
         home.update_repository().await?;
-        return Ok((format!("{NAME}/{}", name.split_once('/').map_or(name, |(_, chart)| chart)), Vec::new()));
+        let in_repository = format!("{NAME}/{}", name.split_once('/').map_or(name, |(_, chart)| chart));
+        return Ok((if name.contains("://") { name.to_owned() } else { in_repository }, arguments));
     }
     if !username.is_empty() {
         let auth = STANDARD.encode(format!("{username}:{}", password.reveal()));
@@ -116,8 +122,7 @@ pub async fn prepare(
     }
     let files = [("ca-file", ca_file), ("cert-file", cert_file), ("key-file", key_file)];
     let files = files.into_iter().filter(|(_, file)| !file.is_empty());
-    let mut arguments: Vec<_> = files.map(|(flag, file)| format!("--{flag}={file}")).collect();
-    arguments.push(format!("--insecure-skip-tls-verify={is_insecure}"));
+    arguments.extend(files.map(|(flag, file)| format!("--{flag}={file}")));
     arguments.push(format!("--plain-http={}", url.starts_with("http://")));
     Ok((name.to_owned(), arguments))
 }
