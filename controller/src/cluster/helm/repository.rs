@@ -102,8 +102,7 @@ pub async fn prepare(
     let is_insecure = repository.insecure == Some(true);
     home.hide(password.reveal());
     let mut arguments = vec![format!("--insecure-skip-tls-verify={is_insecure}")];
-    // Helm finds the login for a URL in the repository whose index has that URL.
-    if !name.contains("://") || !name.starts_with("oci://") && !username.is_empty() {
+    if !name.contains("://") {
         if url.is_empty() {
             return Err("repository.url is missing".to_owned());
         }
@@ -113,8 +112,7 @@ pub async fn prepare(
         });
         home.write("repositories.yaml", json!({"repositories": [entry]}).to_string().as_bytes())?;
         home.update_repository().await?;
-        let in_repository = format!("{NAME}/{}", name.split_once('/').map_or(name, |(_, chart)| chart));
-        return Ok((if name.contains("://") { name.to_owned() } else { in_repository }, arguments));
+        return Ok((format!("{NAME}/{}", name.split_once('/').map_or(name, |(_, chart)| chart)), arguments));
     }
     if !username.is_empty() {
         let auth = STANDARD.encode(format!("{username}:{}", password.reveal()));
