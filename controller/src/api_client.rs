@@ -34,7 +34,7 @@ use crate::config::Api;
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Time for a request and its whole reply. The API server gives up on a write after 34 s, and its reason names the slow webhook.
 const REQUEST_WITHIN: Duration = Duration::from_secs(36);
-/// The same limit for a watch, which the API server is asked to end within five minutes.
+/// Time for a watch. The API server is asked to end it within five minutes.
 const WATCH_WITHIN: Duration = Duration::from_secs(330);
 
 #[derive(Debug, thiserror::Error)]

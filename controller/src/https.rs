@@ -1,11 +1,27 @@
-//! What the ports of a controller that strangers can reach have in common.
+//! Listening, limits and HTTP, shared by the join API and the metrics port.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use tokio::net::TcpListener;
+use bytes::Bytes;
+use futures::FutureExt;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::ServerConfig;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tower::BoxError;
+
+const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
+const HEADER_WITHIN: Duration = Duration::from_secs(5);
 
 /// `None`: all addresses of this machine.
 pub async fn listen(address: Option<IpAddr>, port: u16) -> io::Result<TcpListener> {
@@ -16,6 +32,25 @@ pub async fn listen(address: Option<IpAddr>, port: u16) -> io::Result<TcpListene
         }
         bound => bound,
     }
+}
+
+pub async fn handshake(stream: TcpStream, tls: ServerConfig) -> Result<TlsStream<TcpStream>, BoxError> {
+    Ok(tokio::time::timeout(HANDSHAKE_WITHIN, TlsAcceptor::from(Arc::new(tls)).accept(stream)).await??)
+}
+
+/// Answers one request, then closes the connection.
+pub async fn answer_once<Answer: Future<Output = Response<Full<Bytes>>>>(
+    stream: TlsStream<TcpStream>,
+    answer: impl Fn(Request<Incoming>) -> Answer,
+) -> Result<(), BoxError> {
+    let service = service_fn(|request| answer(request).map(Ok::<_, Infallible>));
+    hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_WITHIN)
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), service)
+        .await?;
+    Ok(())
 }
 
 /// Limits the connections of each address.

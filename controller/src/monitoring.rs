@@ -7,7 +7,6 @@ mod access;
 mod own;
 mod sources;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,16 +16,13 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
-use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
 use tower::BoxError;
 use worker::host::accept;
 use worker::host::causes::with_causes;
@@ -40,8 +36,6 @@ pub const DEFAULT_PORT: u16 = 9444;
 const CONNECTIONS_MAX: usize = 64;
 /// Connections of one address at a time; more are closed.
 const CONNECTIONS_OF_ADDRESS_MAX: usize = 16;
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
-const HEADER_WITHIN: Duration = Duration::from_secs(5);
 /// For a connection, which has one request.
 const SERVED_WITHIN: Duration = Duration::from_secs(30);
 
@@ -91,21 +85,10 @@ impl MetricsPort {
 
 impl Service {
     async fn serve(&self, stream: TcpStream) -> Result<(), BoxError> {
-        let stream =
-            timeout(HANDSHAKE_WITHIN, TlsAcceptor::from(Arc::new(self.tls()?)).accept(stream)).await??;
+        let stream = https::handshake(stream, self.tls()?).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let caller = certificate.and_then(|certificate| Caller::of_certificate(certificate));
-        let service = service_fn(|request| {
-            let caller = caller.clone();
-            async move { Ok::<_, Infallible>(self.answer(request, caller).await) }
-        });
-        hyper::server::conn::http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEADER_WITHIN)
-            .keep_alive(false)
-            .serve_connection(TokioIo::new(stream), service)
-            .await?;
-        Ok(())
+        https::answer_once(stream, |request| self.answer(request, caller.clone())).await
     }
 
     /// Has the API server's certificate, which is renewed while k0s runs. Clients are those of the cluster's own CA, not of its chain.

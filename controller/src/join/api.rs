@@ -15,15 +15,12 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
-use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use time::OffsetDateTime;
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
 use worker::host::accept;
 use worker::host::join_token::BootstrapToken;
 
@@ -39,10 +36,8 @@ use crate::pki::{Bundle, leaves};
 const CONNECTIONS_MAX: usize = 256;
 /// Connections of one address at a time; more are closed.
 const CONNECTIONS_OF_ADDRESS_MAX: usize = 16;
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 /// For the whole request and its answer. An addition waits for the datastore's leader, which may be elected meanwhile.
 const SERVED_WITHIN: Duration = Duration::from_secs(30);
-const HEADER_WITHIN: Duration = Duration::from_secs(5);
 /// The only body is a host name and an address.
 const BODY_BYTES_MAX: usize = 16 * 1024;
 /// For kube-apiserver to find a token's Secret.
@@ -126,18 +121,8 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 impl Service {
     async fn serve(&self, stream: TcpStream, client: SocketAddr) -> Result<(), Failure> {
         // Read for each connection: the certificate is renewed while k0s runs.
-        let acceptor = TlsAcceptor::from(Arc::new(self.tls()?));
-        let stream = tokio::time::timeout(HANDSHAKE_WITHIN, acceptor.accept(stream)).await??;
-        let service = service_fn(|request| async move {
-            Ok::<_, std::convert::Infallible>(self.answer(request, client).await)
-        });
-        hyper::server::conn::http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEADER_WITHIN)
-            .keep_alive(false)
-            .serve_connection(TokioIo::new(stream), service)
-            .await?;
-        Ok(())
+        let stream = https::handshake(stream, self.tls()?).await?;
+        https::answer_once(stream, |request| self.answer(request, client)).await
     }
 
     fn tls(&self) -> Result<ServerConfig, Failure> {

@@ -1,4 +1,4 @@
-//! Who may read metrics: those whom Kubernetes allows to get `/metrics`.
+//! Authorization of the metrics port: a caller needs Kubernetes' permission to get `/metrics`.
 //!
 //! Invariant: a caller is allowed by its certificate's group, or was allowed by the API server within [`WITHOUT_API_FOR`] and not refused
 //! since. Tokens are kept as digests only.

@@ -33,7 +33,7 @@ struct Release {
     timeout: Duration,
 }
 
-/// What an operation depends on besides its object.
+/// Inputs of an operation, besides its Chart object.
 pub struct Surroundings {
     pub client: Client,
     pub program: Arc<Program>,

@@ -1,4 +1,4 @@
-//! Where a chart comes from, and the files and arguments with which Helm gets it.
+//! The repository of a chart, and the files and arguments that Helm needs for it.
 //!
 //! Invariant: a password is in a file of the operation's private directory, and in no argument.
 
