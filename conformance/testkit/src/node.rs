@@ -24,6 +24,9 @@ use crate::process::run;
 use crate::programs::{bin_dir, k0s};
 use crate::wait::until;
 
+/// Lines of its log that each k0s of a failed test prints.
+const LOG_LINES_SHOWN: usize = 15;
+
 /// Sends the signal with this name, such as `TERM`.
 pub fn send(signal: &str, pid: u32) {
     let status = Command::new("kill").args(["-s", signal, &pid.to_string()]).status().unwrap();
@@ -80,7 +83,8 @@ impl Cluster {
             bin_dir: bin_dir(),
             storage: Some("--storage=sqlite"),
             prefix: Vec::new(),
-            environment: Vec::new(),
+            // Memory is plentiful here, and cores are not.
+            environment: vec![("GOGC".to_owned(), "400".to_owned())],
             has_konnectivity: false,
             role: "controller",
             arguments: Vec::new(),
@@ -368,6 +372,13 @@ impl Default for Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            // The directories of a run in CI are gone when somebody reads its output.
+            let log = self.log();
+            let lines: Vec<&str> = log.lines().filter(|line| line.contains(" k0s: ")).collect();
+            let last = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
+            eprintln!("the end of the log of k0s in {}:\n{last}", self.dir().display());
+        }
         if let Some(mut process) = self.process.take() {
             // The components die with k0s.
             process.kill().ok();

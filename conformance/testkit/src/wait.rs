@@ -2,11 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-/// Time limit for anything that should take a few seconds, on a machine that does ten other things.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+/// Time limit for anything that should take a few seconds. Five nodes that start on two busy cores need a minute and a half.
+pub const PATIENCE: Duration = Duration::from_secs(240);
 /// The pause between two questions doubles from the first to the longest: quick events are seen soon, and slow ones cost little.
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// After a costly question, such as a run of kubectl, the pause is twice as long as the question took, up to this. Otherwise
+/// the test would take a whole core from the programs that it waits for.
+const PAUSE_AFTER_COSTLY_MAX: Duration = Duration::from_secs(1);
 
 /// Repeats a question until it has an answer.
 ///
@@ -35,18 +38,22 @@ pub async fn until_async<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>)
 
 struct Pauses {
     started: Instant,
+    /// When the last pause ended.
+    asked: Instant,
     next: Duration,
 }
 
 impl Pauses {
     fn new() -> Pauses {
-        Pauses { started: Instant::now(), next: PAUSE_FIRST }
+        let now = Instant::now();
+        Pauses { started: now, asked: now, next: PAUSE_FIRST }
     }
 
     fn next(&mut self, what: &str) -> Duration {
         assert!(self.started.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
-        let pause = self.next;
-        self.next = PAUSE_MAX.min(2 * pause);
+        let pause = self.next.max(PAUSE_AFTER_COSTLY_MAX.min(2 * self.asked.elapsed()));
+        self.next = PAUSE_MAX.min(2 * self.next);
+        self.asked = Instant::now() + pause;
         pause
     }
 }

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use testkit::node::Cluster;
-use testkit::wait::{PATIENCE, until};
+use testkit::wait::until;
 
 /// Lifetime of the certificates, which are renewed when a third of it is left. As long as a start may take.
-const LIFETIME: Duration = PATIENCE;
+const LIFETIME: Duration = Duration::from_secs(90);
 
 /// The console is a full pipe that is never read. Everything works although no log line can be written.
 #[test]

@@ -153,7 +153,7 @@ fn a_wrong_object_takes_no_release_with_it(cluster: &Cluster, release: &str) {
         &json!({"apiVersion": "helm.k0sproject.io/v1beta1", "kind": "Chart", "metadata": metadata, "spec": spec}),
     );
     until("an error", || chart(cluster, "a-typo")["status"]["error"].is_string().then_some(()));
-    cluster.kubectl(&["-n", "kube-system", "delete", "chart", "a-typo", "--timeout=90s"]);
+    cluster.kubectl(&["-n", "kube-system", "delete", "chart", "a-typo", "--timeout=240s"]);
     assert_ne!(text_of(cluster, release), "");
 }
 
@@ -254,7 +254,7 @@ fn charts_are_installed_in_order_upgraded_repaired_and_removed() {
     cluster.kubectl(&["-n", "kube-system", "annotate", "chart", "own", "helm.k0sproject.io/deployed-"]);
     assert_eq!(deployed(&cluster, "own", "own", "2.0.0 two"), before);
 
-    cluster.kubectl(&["-n", "kube-system", "delete", "chart", "own", "--timeout=90s"]);
+    cluster.kubectl(&["-n", "kube-system", "delete", "chart", "own", "--timeout=240s"]);
     assert_eq!(text_of(&cluster, "own"), "");
     until("the chart that no file has to be removed", || text_of(&cluster, "app").is_empty().then_some(()));
     assert!(!cluster.log().contains(PASSWORD));

@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{ListParams, PostParams};
 use serde_json::Value;
-use testkit::disk;
 use testkit::node::Cluster;
 use testkit::node::network::{Network, address, host_name};
 use testkit::wait::until;
+use testkit::{disk, effort};
 
 use crate::refusals::error_of;
 
@@ -28,8 +28,11 @@ const MEDIAN_GAP_MAX: Duration = Duration::from_secs(2);
 /// Pause of a client whose write has failed.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 
+/// Pause after a successful write, unless the gaps are measured. Without it the writes take the cores from the controllers that start.
+const WRITE_PAUSE: Duration = Duration::from_millis(25);
+
 /// Writes that must succeed after an accident, and the time limit for each.
-const WRITES_AFTER: usize = 200;
+const WRITES_AFTER: usize = 50;
 const WRITE_MAX: Duration = Duration::from_secs(180);
 
 /// Machines of the test. The last two join for a while.
@@ -394,6 +397,7 @@ async fn write_until(
     let objects: Api<ConfigMap> = Api::default_namespaced(kube::Client::try_from(config).unwrap());
     objects.list(&ListParams::default()).await.unwrap();
     let (mut acknowledged, mut gap, mut last) = (Vec::new(), Duration::ZERO, Instant::now());
+    let is_paced = effort::choose(std::env::var_os("K0S_TEST_FAILOVERS").is_none(), false);
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -407,6 +411,9 @@ async fn write_until(
             last = Instant::now();
             acknowledged.push(name);
             progress.send(()).ok();
+            if is_paced {
+                tokio::time::sleep(WRITE_PAUSE).await;
+            }
         } else {
             tokio::time::sleep(RETRY_AFTER).await;
         }

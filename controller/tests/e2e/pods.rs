@@ -118,7 +118,7 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     assert!(status.contains(&format!("Problem: {DROP_IN}: containerd runs without this file")), "{status}");
     assert!(status.contains("nvidia") && status.contains("\nDatastore: SQLite\n"), "{status}");
     apply(&cluster, WEB);
-    cluster.kubectl(&["rollout", "status", "deployment/web", "--timeout=90s"]);
+    cluster.kubectl(&["rollout", "status", "deployment/web", "--timeout=240s"]);
     let exec = |command: &[&str]| cluster.try_kubectl(&[&["exec", "client", "--"], command].concat());
     until("a page of a service, by its name", || {
         let fetched =
@@ -142,7 +142,7 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     let containerd = cluster.component("containerd").unwrap().0;
     cluster.host().run(&format!("echo 'version = 3' >{DROP_IN}"));
     cluster.kubectl(&["set", "env", "deployment/web", "RELEASE=2"]);
-    cluster.kubectl(&["rollout", "status", "deployment/web", "--timeout=90s"]);
+    cluster.kubectl(&["rollout", "status", "deployment/web", "--timeout=240s"]);
     until("containerd to run with its new configuration", || {
         let (pid, _, state) = cluster.component("containerd")?;
         (pid != containerd && state == "ready").then_some(())
@@ -204,7 +204,7 @@ fn new_pod(name: &str) -> String {
 
 /// Waits for the pod, and prints the time since the start of k0s: docs/internals/testing.md has it.
 fn a_new_pod_runs(cluster: &Cluster, name: &str, started: Instant) {
-    cluster.kubectl(&["wait", "--for=condition=Ready", &format!("pod/{name}"), "--timeout=90s"]);
+    cluster.kubectl(&["wait", "--for=condition=Ready", &format!("pod/{name}"), "--timeout=240s"]);
     eprintln!("the {name} start of k0s runs a new pod after {:.1?}", started.elapsed());
 }
 
@@ -311,7 +311,7 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     workers.iter_mut().for_each(Cluster::start);
     workers.iter_mut().for_each(Cluster::wait_until_up);
     apply(&controller, ACROSS);
-    controller.kubectl(&["wait", "--for=condition=Ready", "pods", "--all", "--timeout=90s"]);
+    controller.kubectl(&["wait", "--for=condition=Ready", "pods", "--all", "--timeout=240s"]);
     workers[1].wait_until_ready();
     let node = controller.kubectl_json(&["get", "node", "worker-1"]);
     assert_eq!(node["metadata"]["labels"]["example.com/rack"], "7");
@@ -426,7 +426,7 @@ fn workers_survive_the_controller_that_they_joined_through(
             .eq(["Ready", "control-plane"])
             .then_some(())
     });
-    first.kubectl(&["rollout", "status", "-n", "kube-system", "daemonset/kube-proxy", "--timeout=90s"]);
+    first.kubectl(&["rollout", "status", "-n", "kube-system", "daemonset/kube-proxy", "--timeout=240s"]);
 
     // It still accepts connections.
     testkit::node::send(

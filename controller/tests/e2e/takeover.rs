@@ -168,7 +168,7 @@ fn kube_apiserver_goes_on_when_kine_is_replaced_by_ours() {
     });
 
     apply(&cluster, DEFINITION);
-    cluster.kubectl(&["wait", "--for=condition=Established", "crd/widgets.example.com", "--timeout=60s"]);
+    cluster.kubectl(&["wait", "--for=condition=Established", "crd/widgets.example.com", "--timeout=240s"]);
     until("widgets to be served", || cluster.try_kubectl(&["get", "widgets"]).status.success().then_some(()));
     apply(&cluster, &objects());
     cluster.kubectl(&["delete", "configmap", "c1", "c2"]);

@@ -113,7 +113,8 @@ fn deployment(inputs: &Inputs<'_>) -> Value {
                             "--metric-resolution=15s",
                         ],
                         "ports": [{"name": "https", "containerPort": 10250, "protocol": "TCP"}],
-                        "livenessProbe": {"httpGet": probe("/livez")},
+                        // On a busy node it answers late, and a restart would only add to the load.
+                        "livenessProbe": {"httpGet": probe("/livez"), "timeoutSeconds": 10, "failureThreshold": 6},
                         "readinessProbe": {"httpGet": probe("/readyz"), "initialDelaySeconds": 20},
                         "resources": {"requests": {
                             "cpu": format!("{}m", MILLICORES * scale),
