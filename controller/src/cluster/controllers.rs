@@ -52,7 +52,7 @@ pub fn lease(identity: &str) -> String {
     if name.split('.').all(is_label) {
         return name;
     }
-    format!("{}-{}", name.replace(|c| !is_plain(c), "-"), objects::hex(&Sha256::digest(identity)[..4]))
+    format!("{}-{}", name.replace(|c| !is_plain(c), "-"), hex::encode(&Sha256::digest(identity)[..4]))
 }
 
 /// `facts` are this controller's machine and the summary of its file's charts.

@@ -66,7 +66,7 @@ impl Manifest {
         }
 
         let text = object.to_string();
-        let checksum = hex(&Sha256::digest(&text));
+        let checksum = hex::encode(Sha256::digest(&text));
         let metadata = object["metadata"].as_object_mut().expect("it was one above");
         let annotations = strings(metadata, "annotations").ok_or_else(|| not_strings("annotations"))?;
         annotations.insert(CHECKSUM.to_owned(), checksum.as_str().into());
@@ -150,10 +150,6 @@ fn strings<'a>(metadata: &'a mut Map<String, Value>, field: &str) -> Option<&'a 
     map.values().all(Value::is_string).then_some(map)
 }
 
-pub fn hex(bytes: &[u8]) -> String {
-    hex::encode(bytes)
-}
-
 /// Upstream's labels of objects that are a part of k0s.
 pub fn common_labels(component: &str) -> BTreeMap<&'static str, String> {
     BTreeMap::from([
@@ -184,7 +180,7 @@ mod tests {
         assert_eq!(metadata["labels"], json!({"k0s.k0sproject.io/stack": "mine"}));
         assert!(metadata["uid"].is_null() && metadata["resourceVersion"].is_null(), "{metadata}");
         let last = metadata["annotations"][LAST_APPLIED].as_str().unwrap();
-        assert_eq!(hex(&Sha256::digest(last)), manifest.checksum);
+        assert_eq!(hex::encode(Sha256::digest(last)), manifest.checksum);
         assert_eq!(Manifest::of("mine", object("b")).unwrap(), manifest);
         assert_ne!(Manifest::of("mine", object("c")).unwrap().checksum, manifest.checksum);
 

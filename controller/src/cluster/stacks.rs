@@ -22,7 +22,7 @@ use worker::status::problems::{Reporter, Severity};
 use super::addons::{self, Inputs, calico};
 use super::applier::Applier;
 use super::manifests::{self, Changes, Files};
-use super::{Desired, Settings, bootstrap_rbac, configuration};
+use super::{Desired, Settings, api, bootstrap_rbac, configuration};
 use crate::blocking::blocking;
 use crate::config::{self, ClusterConfig, Provider};
 use schedule::{Schedule, Source};
@@ -116,10 +116,16 @@ impl Stacks<'_> {
             self.owns_calico = true;
             addons.retain(|addon| ![addons::KUBE_ROUTER, addons::CALICO].contains(&addon.stack));
         }
-        let has_calico =
-            addons.iter().any(|addon| addon.stack == addons::CALICO && matches!(addon.objects, Ok(Some(_))));
-        if has_calico && !self.settings.disables("applier-manager") {
-            self.schedule.set(addons::CALICO_DEFINITIONS, Source::BuiltIn(calico::definitions)).await;
+        let calico = addons.iter_mut().find(|addon| addon.stack == addons::CALICO);
+        if let Some(Ok(Some(objects))) = calico.map(|addon| &mut addon.objects) {
+            if let Err(error) = calico::keep_running_pods(self.client, objects).await {
+                let message = format!("cannot read Calico's workloads: {}", api::reason(&error));
+                self.own_problem.report(Severity::Warning, message, "");
+                return false;
+            }
+            if !self.settings.disables("applier-manager") {
+                self.schedule.set(addons::CALICO_DEFINITIONS, Source::BuiltIn(calico::definitions)).await;
+            }
         }
         if inputs.nodes == 0 && !self.applier.ledger().has(addons::METRICS_SERVER) {
             // Kubernetes deletes no namespace while an API has no server, and this one needs a node to run on.

@@ -34,6 +34,7 @@ fn calico_follows_its_settings_and_keeps_definitions_and_provider() {
         until(&refusal, || cluster.k0s(&["config", "status"]).contains(&refusal).then_some(()));
     }
     assert_eq!(workload(&cluster, "daemonset/calico-node")["metadata"]["generation"], 1);
+    pods_of_upstream_stay(&cluster);
     bird_gets_its_settings_with_dual_stack(&cluster);
     assert_eq!(cluster.kubectl_json(&["get", "crd", POOLS, OTHER]), existing);
 
@@ -79,6 +80,23 @@ fn install_definitions_as_upstream(cluster: &Cluster) -> Value {
     cluster.kubectl_json(&["get", "crd", POOLS, OTHER])
 }
 
+/// The DaemonSet becomes one of upstream, with the same settings in another template. Then k0s applies its stack again.
+fn pods_of_upstream_stay(cluster: &Cluster) {
+    const MANIFEST: &str = "k0s.k0sproject.io/last-applied-configuration";
+    let annotations = || workload(cluster, "daemonset/calico-node")["metadata"]["annotations"].take();
+    let mut manifest: Value = serde_json::from_str(annotations()[MANIFEST].as_str().unwrap()).unwrap();
+    manifest["metadata"]["annotations"].take();
+    manifest["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = 7.into();
+    let marks = json!({MANIFEST: manifest.to_string(), "k0s.k0sproject.io/stack-checksum": "of upstream"});
+    let patch = json!({"metadata": {"annotations": marks}, "spec": manifest["spec"]}).to_string();
+    cluster.kubectl(&["-n", "kube-system", "patch", "daemonset/calico-node", "--type=merge", "-p", &patch]);
+    change(cluster, json!({"network": {"provider": "calico", "calico": vxlan()}}));
+    until("the DaemonSet to be applied", || {
+        (annotations()["k0s.k0sproject.io/stack-checksum"] != "of upstream").then_some(())
+    });
+    assert_eq!(workload(cluster, "daemonset/calico-node")["metadata"]["generation"], 2);
+}
+
 fn change(cluster: &Cluster, spec: Value) {
     let patch = json!({"spec": spec}).to_string();
     let arguments = ["-n", "kube-system", "patch", "clusterconfig", "k0s", "--type=merge", "-p", &patch];
@@ -113,9 +131,9 @@ fn node_with(cluster: &Cluster, expected: &[&str]) -> (Value, Value) {
     (pod, serde_json::from_str::<Value>(cni).unwrap()["plugins"][0].take())
 }
 
-fn vxlan_gets_its_settings(cluster: &Cluster) {
+fn vxlan() -> Value {
     let target = json!({"kind": "Deployment", "name": "calico-kube-controllers"});
-    let calico = json!({
+    json!({
         "overlay": "CrossSubnet",
         "vxlanPort": 4790,
         "vxlanVNI": 5000,
@@ -124,10 +142,13 @@ fn vxlan_gets_its_settings(cluster: &Cluster) {
         "ipAutodetectionMethod": "interface=eth.*",
         "envVars": {"FELIX_LOGSEVERITYSCREEN": "debug", "MINE": "a: \"b\""},
         "patches": [{"target": target, "patch": {"type": "MergePatch", "content": "spec: {minReadySeconds: 7}"}}],
-    });
+    })
+}
+
+fn vxlan_gets_its_settings(cluster: &Cluster) {
     let image = |name: &str| json!({"image": format!("example.com/{name}"), "version": "v1"});
     let images = json!({"calico": {"cni": image("a"), "node": image("b"), "kubecontrollers": image("c")}});
-    change(cluster, json!({"network": {"provider": "calico", "calico": calico}, "images": images}));
+    change(cluster, json!({"network": {"provider": "calico", "calico": vxlan()}, "images": images}));
     let expected = [
         "CALICO_NETWORKING_BACKEND=vxlan",
         "CALICO_IPV4POOL_CIDR=10.244.0.0/16",
