@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Checks that the named tools are installed and new enough, and names the package to install for each that is not.
-# Usage: xtask/prerequisites.sh [--install] TOOL...   (rust, go, gcc, c++, curl, python, postgresql, mariadb, pgbouncer, prometheus, shellcheck)
+# Usage: xtask/prerequisites.sh [--install] TOOL...   (rust, go, gcc, c++, curl, python, postgresql, mariadb, pgbouncer, prometheus, shellcheck,
+#        docker-registry)
 # With --install it first installs missing tools with apt-get, if it runs as root and Debian has a package.
 # The Makefile calls it before anything can be compiled, so it is not a part of xtask.
 set -uo pipefail
@@ -84,11 +85,16 @@ check_shellcheck() {
     complain "shellcheck; make lint checks shell scripts with it" "apt-get install shellcheck"
 }
 
+check_docker_registry() {
+    command -v docker-registry >/dev/null && return
+    complain "docker-registry; a long test gets charts from it" "apt-get install docker-registry"
+}
+
 install_with_apt() {
     local tool packages=()
     for tool in "$@"; do
         case $tool in
-            gcc | curl | pgbouncer | prometheus | shellcheck) command -v "$tool" >/dev/null || packages+=("$tool") ;;
+            gcc | curl | pgbouncer | prometheus | shellcheck | docker-registry) command -v "$tool" >/dev/null || packages+=("$tool") ;;
             python) has_python || packages+=(python3-venv) ;;
             c++) command -v c++ >/dev/null || packages+=(g++) ;;
             postgresql) has_postgresql || packages+=(postgresql) ;;
@@ -106,6 +112,7 @@ if [ "${1:-}" = --install ]; then
     install_with_apt "$@" </dev/null
 fi
 for tool in "$@"; do
+    tool=${tool//-/_}
     "check_${tool//+/x}"
 done
 exit "$missing"

@@ -3,7 +3,7 @@
 #
 # Usage, as root: make test-long [PART='PART...']
 #
-#   full         all tests on the release programs, with the full numbers of kills and seeds
+#   full         all tests on the release programs, with the full numbers of kills and seeds, and the clusters of e2e/long
 #   fuzz         every fuzz target with coverage instrumentation, FUZZ_SECONDS each (600)
 #   soak         the soak test on every storage and on three members, SOAK_DURATION each (10m)
 #   upgrade      a group of three under load, from the last release to this one; K0S_TEST_OLD_KINE names its kine, or it is built
@@ -25,7 +25,8 @@ run_part() {
     local release=$CARGO_TARGET_DIR/release bundle old
     case $1 in
         full)
-            cargo build --locked --release --package controller --package kine-rs &&
+            xtask/prerequisites.sh --install docker-registry &&
+                cargo build --locked --release --package controller --package kine-rs &&
                 K0S_TEST_LONG=1 K0S_TEST_ALL=1 K0S_TEST_K0S=$release/k0s K0S_TEST_KINE=$release/kine \
                     xtask/test.sh build upstream tests -- --profile long
             ;;

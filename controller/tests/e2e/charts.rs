@@ -50,11 +50,11 @@ spec:
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
 ";
 
-fn helm(dir: &Path, arguments: &[&str]) {
+pub fn helm(dir: &Path, arguments: &[&str]) {
     run(Command::new(upstream("helm")).args(arguments).current_dir(dir).env("HOME", dir));
 }
 
-fn package(dir: &Path, name: &str, version: &str, (file, text): (&str, &str)) {
+pub fn package(dir: &Path, name: &str, version: &str, (file, text): (&str, &str)) {
     let file = dir.join(name).join(file);
     fs::create_dir_all(file.parent().unwrap()).unwrap();
     fs::write(file, text).unwrap();
@@ -113,19 +113,19 @@ fn serve(dir: PathBuf) -> SocketAddr {
     address
 }
 
-fn chart(cluster: &Cluster, name: &str) -> Value {
+pub fn chart(cluster: &Cluster, name: &str) -> Value {
     let found = cluster.try_kubectl(&["-n", "kube-system", "get", "chart", name, "-o", "json"]);
     serde_json::from_slice(&found.stdout).unwrap_or_default()
 }
 
-fn text_of(cluster: &Cluster, release: &str) -> String {
+pub fn text_of(cluster: &Cluster, release: &str) -> String {
     let found =
         cluster.try_kubectl(&["-n", "shop", "get", "configmap", release, "-o", "jsonpath={.data.text}"]);
     String::from_utf8(found.stdout).unwrap()
 }
 
 /// Waits until the object says that its release is deployed, with this text.
-fn deployed(cluster: &Cluster, object: &str, release: &str, text: &str) -> Value {
+pub fn deployed(cluster: &Cluster, object: &str, release: &str, text: &str) -> Value {
     until(&format!("the release {release} to have {text:?}"), || {
         let is_there = text_of(cluster, release) == text;
         let chart = chart(cluster, object);
@@ -134,13 +134,13 @@ fn deployed(cluster: &Cluster, object: &str, release: &str, text: &str) -> Value
     })
 }
 
-fn apply(cluster: &Cluster, object: &Value) {
+pub fn apply(cluster: &Cluster, object: &Value) {
     let file = cluster.dir().join("object.json");
     fs::write(&file, object.to_string()).unwrap();
     cluster.kubectl(&["apply", "-f", file.to_str().unwrap()]);
 }
 
-fn change(cluster: &Cluster, object: &str, spec: Value) {
+pub fn change(cluster: &Cluster, object: &str, spec: Value) {
     let patch = json!({"spec": spec}).to_string();
     cluster.kubectl(&["-n", "kube-system", "patch", "chart", object, "--type=merge", "-p", &patch]);
 }

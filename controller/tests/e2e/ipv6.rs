@@ -13,7 +13,7 @@ use crate::pods::apply;
 
 const NETWORK: &str =
     "  network: {podCIDR: 'fd00:50::/108', serviceCIDR: 'fd00:60::/108', kubeProxy: {mode: nftables}}\n";
-const OBJECTS: &str = "
+pub const OBJECTS: &str = "
 apiVersion: v1
 kind: Pod
 metadata: {name: server, labels: {app: server}}

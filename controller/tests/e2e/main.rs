@@ -13,6 +13,7 @@ mod interrupted;
 mod ipv6;
 mod life;
 mod logs;
+mod long;
 mod monitoring;
 mod one_file;
 mod ordinary_user;
