@@ -30,26 +30,38 @@ fn long_programs_on_sqlite_are_answered_as_by_etcd() {
 
 #[test]
 fn a_group_of_three_answers_as_etcd() {
-    check(Flavor::KineGroup, "group", 3000..3002, 2_000, &Weights { restart: 3, ..Weights::default() });
+    check(
+        Flavor::KineGroup,
+        "group",
+        effort::choose(3000..3001, 3000..3002),
+        2_000,
+        &Weights { restart: 3, ..Weights::default() },
+    );
 }
 
 #[test]
 fn a_database_answers_as_etcd() {
     let restarts = Weights { restart: 3, ..Weights::default() };
     for (seed, engine) in (4000..).zip(Engine::each()) {
-        check(engine.into(), &format!("{engine:?}").to_lowercase(), seed..seed + 1, 2_000, &restarts);
+        check(
+            engine.into(),
+            &format!("{engine:?}").to_lowercase(),
+            seed..seed + 1,
+            effort::choose(1_000, 2_000),
+            &restarts,
+        );
     }
 }
 
 #[test]
 fn alarms_auth_and_streams_are_answered_as_by_etcd() {
     let everything = Weights { range_stream: 50, alarm: 3, auth: 30, ..Weights::default() };
-    check(Flavor::KineMemory, "memory", 1000..1003, 2_000, &everything);
+    check(Flavor::KineMemory, "memory", effort::choose(1000..1002, 1000..1003), 2_000, &everything);
 }
 
 #[test]
 fn after_a_stop_or_a_kill_answers_are_those_of_etcd() {
     let restarts = Weights { restart: 6, ..Weights::default() };
-    check(Flavor::KineSqlite, "sqlite", 2000..2002, 1_000, &restarts);
-    check(Flavor::KineAsEtcd, "raft", 2002..2005, 1_000, &restarts);
+    check(Flavor::KineSqlite, "sqlite", effort::choose(2000..2001, 2000..2002), 1_000, &restarts);
+    check(Flavor::KineAsEtcd, "raft", effort::choose(2002..2004, 2002..2005), 1_000, &restarts);
 }

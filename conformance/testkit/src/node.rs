@@ -159,6 +159,19 @@ impl Cluster {
         (self.k0s, self.bin_dir) = (k0s, bin_dir);
     }
 
+    /// Leaves out kube-controller-manager and kube-scheduler, which take a third of the processor time of a start.
+    pub fn run_api_alone(&mut self) {
+        self.arguments.push("--disable-components=kube-controller-manager,kube-scheduler".to_owned());
+    }
+
+    /// Runs k0s from a copy in the test's directory, which an upgrade may replace. Returns its path.
+    pub fn install_copy(&mut self) -> PathBuf {
+        let installed = self.dir().join("k0s");
+        fs::copy(&self.k0s, &installed).unwrap();
+        self.k0s.clone_from(&installed);
+        installed
+    }
+
     pub fn set_variable(&mut self, name: &str, value: &str) {
         self.environment.push((name.to_owned(), value.to_owned()));
     }
@@ -277,7 +290,8 @@ impl Cluster {
     /// Waits until `k0s status` says that this machine is ready, and returns its output.
     pub fn wait_until_ready(&self) -> String {
         until("k0s to be ready", || {
-            Some(self.k0s(&["status"])).filter(|status| status.contains("\nReady: true\n"))
+            let status = self.command(&["status"]).output().unwrap().stdout;
+            String::from_utf8(status).ok().filter(|status| status.contains("\nReady: true\n"))
         })
     }
 

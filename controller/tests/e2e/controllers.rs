@@ -35,7 +35,7 @@ const WRITE_PAUSE: Duration = Duration::from_millis(25);
 const WRITES_AFTER: usize = 50;
 const WRITE_MAX: Duration = Duration::from_secs(180);
 
-/// Machines of the test. The last two join for a while.
+/// Machines of the test. The last two join for a while, in `make test-long`.
 const MACHINES: usize = 5;
 
 /// Numbers of the accidents that are no loss of a leader.
@@ -56,6 +56,9 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     let mut machines: BTreeMap<usize, Cluster> =
         (1..=MACHINES).map(|machine| (machine, on(&network, machine))).collect();
     machines.values_mut().for_each(Cluster::use_own_disk);
+    if effort::choose(true, false) {
+        machines.values_mut().for_each(Cluster::run_api_alone);
+    }
     start(&mut machines, 1);
     // Certificates and other files of the first start must be synced by the time the cluster is up.
     let first = machines.get_mut(&1).unwrap();
@@ -80,10 +83,12 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
 
     a_leader_without_the_others_acknowledges_nothing(&network, &mut machines);
     controllers_restart_one_after_the_other(&network, &mut machines);
-    they_join(&network, &mut machines, 4..=5);
-    assert_eq!(members(&machines[&1]).len(), 5);
-    they_leave(&network, &mut machines, 1, &[4, 5]);
-    assert_eq!(members(&machines[&1]).len(), 3);
+    if effort::choose(false, true) {
+        they_join(&network, &mut machines, 4..=5);
+        assert_eq!(members(&machines[&1]).len(), 5);
+        they_leave(&network, &mut machines, 1, &[4, 5]);
+        assert_eq!(members(&machines[&1]).len(), 3);
+    }
     the_power_fails_everywhere(&network, &mut machines);
     the_leader_loses_power(&network, &mut machines);
     let lost = leaders_are_killed(&network, &mut machines);

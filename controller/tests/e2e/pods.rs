@@ -590,7 +590,7 @@ fn traces(cluster: &Cluster) -> String {
         )
     });
     // The host has inherited the disks and networks of tests that ran at its start. They vanish when those tests end.
-    let mounts = "cut -d' ' -f5 /proc/self/mountinfo | grep -vE '^/run/netns/k0s[0-9]|/k0s-e2e-[^/]*/disk$'";
+    let mounts = "cut -d' ' -f5 /proc/self/mountinfo | grep -vE '^/run/netns/k0s[0-9]|/k0s-test-[^/]*/disk$'";
     let seen = cluster.host().run(&format!(
         "ls /sys/class/net; ip rule; ip route; {mounts} | sort; find /sys/fs/cgroup -type d | sort
          find /run ! -name xtables.lock | sort; ps -eo args= --sort=args\n{}",

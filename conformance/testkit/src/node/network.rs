@@ -53,6 +53,19 @@ impl Network {
         ["nsenter", &network, "unshare", "--uts", "sh", "-c", &script, "sh"].map(str::to_owned).into()
     }
 
+    /// Standard output of a shell script that must succeed on a machine.
+    pub fn run(&self, machine: usize, script: &str) -> String {
+        crate::process::run(self.command(machine).args(["sh", "-ec", script]))
+    }
+
+    /// Runs its arguments on a machine.
+    pub fn command(&self, machine: usize) -> Command {
+        let prefix = self.on(machine);
+        let mut command = Command::new(&prefix[0]);
+        command.args(&prefix[1..]);
+        command
+    }
+
     /// Runs a program where it can connect further machines with the bridge.
     pub fn on_switch(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
