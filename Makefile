@@ -22,10 +22,13 @@ ARGS ?=
 # Seconds that each fuzz target runs in make fuzz.
 FUZZ_SECONDS ?= 20
 
+# make install: the file goes to $(DESTDIR)$(PREFIX)/bin.
+PREFIX ?= /usr/local
+
 # make test-long: the parts to run, by default all. xtask/test-long.sh lists them.
 PART ?=
 
-.PHONY: help run build test test-long check mine lint deny unit fuzz upstream bench docs
+.PHONY: help run build install release test test-long check mine lint deny unit fuzz upstream bench docs
 
 help:
 	@echo "make run     build what is missing and run a cluster in the foreground; pods need root (DATA_DIR=, BIN_DIR=, ARGS=)"
@@ -33,6 +36,8 @@ help:
 	echo "make unit    the tests alone, or some of them (ARGS='--test crash')"
 	echo "make test-long  the check before a release; takes many hours (PART=)"
 	echo "make build   k0s and kine, release profile, into $(RELEASE)"
+	echo "make install k0s as one file, with its images, into $(PREFIX)/bin (PREFIX=, DESTDIR=)"
+	echo "make release the signed files for x86-64, arm64 and armv7 (ARGS='--arches=amd64 --key=FILE --output=DIR')"
 	echo "make bench   compare with real etcd and kine; takes an hour (a look: make bench ARGS=--quick)"
 	echo "make docs    the manual as a book, into $(K0S_CACHE_DIR)/book"
 
@@ -52,6 +57,18 @@ mine:
 build: mine
 	@xtask/prerequisites.sh rust gcc
 	cargo build --locked --release --package controller --package kine-rs
+
+install: mine
+	@xtask/prerequisites.sh rust gcc go
+	bundle=$$(cargo xtask bundle --with-images)
+	directory="$(DESTDIR)$(PREFIX)/bin"
+	sudo=; mkdir -p "$$directory" 2>/dev/null && [ -w "$$directory" ] || sudo=sudo
+	$$sudo install -D -m 755 "$$bundle" "$$directory/k0s"
+	echo "Installed $$directory/k0s. Start a cluster, as root: k0s install controller --single --start"
+
+release: mine
+	@xtask/prerequisites.sh rust gcc go
+	cargo xtask release $(ARGS)
 
 # xtask/test.sh has the steps, and prints the seconds of each.
 test: mine

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Checks that the named tools are installed and new enough, and names the package to install for each that is not.
 # Usage: xtask/prerequisites.sh [--install] TOOL...   (rust, go, gcc, c++, curl, python, postgresql, mariadb, pgbouncer, prometheus, shellcheck,
-#        docker-registry)
+#        docker-registry, keepalived)
 # With --install it first installs missing tools with apt-get, if it runs as root and Debian has a package.
 # The Makefile calls it before anything can be compiled, so it is not a part of xtask.
 set -uo pipefail
@@ -85,6 +85,11 @@ check_shellcheck() {
     complain "shellcheck; make lint checks shell scripts with it" "apt-get install shellcheck"
 }
 
+check_keepalived() {
+    command -v keepalived >/dev/null && return
+    complain "keepalived; a long test shares an address with it" "apt-get install keepalived"
+}
+
 check_docker_registry() {
     command -v docker-registry >/dev/null && return
     complain "docker-registry; a long test gets charts from it" "apt-get install docker-registry"
@@ -94,7 +99,7 @@ install_with_apt() {
     local tool packages=()
     for tool in "$@"; do
         case $tool in
-            gcc | curl | pgbouncer | prometheus | shellcheck | docker-registry) command -v "$tool" >/dev/null || packages+=("$tool") ;;
+            gcc | curl | pgbouncer | prometheus | shellcheck | docker-registry | keepalived) command -v "$tool" >/dev/null || packages+=("$tool") ;;
             python) has_python || packages+=(python3-venv) ;;
             c++) command -v c++ >/dev/null || packages+=(g++) ;;
             postgresql) has_postgresql || packages+=(postgresql) ;;

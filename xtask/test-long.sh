@@ -25,7 +25,7 @@ run_part() {
     local release=$CARGO_TARGET_DIR/release bundle old
     case $1 in
         full)
-            xtask/prerequisites.sh --install docker-registry &&
+            xtask/prerequisites.sh --install docker-registry keepalived &&
                 cargo build --locked --release --package controller --package kine-rs &&
                 K0S_TEST_LONG=1 K0S_TEST_ALL=1 K0S_TEST_K0S=$release/k0s K0S_TEST_KINE=$release/kine \
                     xtask/test.sh build upstream tests -- --profile long

@@ -27,6 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use tower::layer::layer_fn;
 use tower::{BoxError, Service};
 use worker::host::paths::Paths;
+use worker::role::controller_health::Readyz;
 
 use crate::config::Api;
 
@@ -50,6 +51,11 @@ pub enum ClientError {
 /// Must be called inside of a runtime, which the client's connections need.
 pub fn admin(paths: &Paths, api: &Api) -> Result<Client, ClientError> {
     client(paths, &api.local_url(), false)
+}
+
+/// Probe of the API server of any controller.
+pub(crate) fn readyz(paths: &Paths, url: String) -> Readyz<'_> {
+    Readyz::with(Box::new(move || Box::pin(std::future::ready(client(paths, &url, false).ok()))))
 }
 
 /// Client of another component on this machine, which has signed its certificate itself.

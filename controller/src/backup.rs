@@ -18,7 +18,7 @@ mod tests;
 mod unpack;
 
 pub use restore::{Interrupted, Restore, RestoreError, check_complete};
-pub use take::{BackupError, check_current, write};
+pub use take::{BackupError, check_current, configuration, write, write_without_images};
 pub use unpack::UnpackError;
 
 /// Snapshot of the datastore.

@@ -9,6 +9,7 @@ mod controller;
 mod ctr;
 mod etcd;
 mod feature_gates;
+mod fetch;
 mod install;
 mod instance;
 mod kubeconfig;
@@ -23,6 +24,7 @@ mod status;
 mod stop;
 mod sysinfo;
 mod token;
+mod upgrade;
 mod usage;
 mod version;
 mod worker;
@@ -128,6 +130,10 @@ enum Command {
     Backup(backup::Backup),
     /// Restore a backup into an empty data directory
     Restore(restore::Restore),
+    /// Replace k0s on this machine by another release, and go back if that is not healthy
+    Upgrade(upgrade::Upgrade),
+    /// Get Kubernetes and the system images for a k0s that has none inside
+    Fetch(fetch::Fetch),
     /// Remove k0s from this machine, with its cluster's data
     Reset(reset::Reset),
     /// Show whether this machine meets the requirements of k0s
@@ -267,6 +273,8 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
         Command::Stop(stop) => stop.run(),
         Command::Backup(backup) => backup.run(),
         Command::Restore(restore) => restore.run(),
+        Command::Upgrade(upgrade) => upgrade.run(),
+        Command::Fetch(fetch) => fetch.run(),
         Command::Reset(reset) => reset.run(),
         Command::Sysinfo(sysinfo) => sysinfo.run(),
         Command::Version(version) => version.run(),

@@ -2,7 +2,9 @@
 //!
 //! ```text
 //! every controller           controllers, configuration ──► Desired ──► ranges; run: arguments of components
-//! the leader                 stacks (addons, manifests of the user), helm, approvals, nodes, endpoints, cloud_provider, metrics_service
+//!                            control_node, members
+//! the leader                 stacks (addons, manifests of the user), helm, autopilot, approvals, nodes, endpoints, cloud_provider,
+//!                            metrics_service
 //! one controller a release   worker_config
 //! ```
 //! Invariant: every part can be interrupted at any point and started again, on this controller or another one; what it finds in the
@@ -13,14 +15,18 @@ mod addons;
 mod api;
 mod applier;
 mod approvals;
+mod autopilot;
 mod bootstrap_rbac;
 mod cloud_provider;
 mod configuration;
+mod control_node;
 mod controllers;
+mod definitions;
 mod endpoints;
 mod helm;
 mod leadership;
 mod manifests;
+mod members;
 mod metrics_service;
 mod nodes;
 mod objects;
@@ -35,7 +41,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join4};
+use futures::future::{Either, join, join4};
 use kube::Client;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -43,9 +49,11 @@ use worker::host::paths::Paths;
 
 use crate::api_client;
 use crate::config::ClusterConfig;
+use crate::datastore::members::Members;
 use crate::plan::{self, Disableable};
 use controllers::Machine;
 use leadership::Leadership;
+pub(crate) use worker_config::addresses as api_servers;
 
 /// Upstream's name of the lease whose holder leads; its first user was the endpoint reconciler.
 const LEADER_LEASE: &str = "k0s-endpoint-reconciler";
@@ -73,6 +81,9 @@ pub struct Settings {
     pub host_name: String,
     /// Name of this machine as a node, whether it runs pods or not.
     pub node_name: String,
+    pub runs_pods: bool,
+    /// `None` unless the datastore is a raft group.
+    pub members: Option<Members>,
     /// Names of the arguments in `--kube-controller-manager-extra-args`.
     pub controller_manager_arguments: Vec<String>,
 }
@@ -110,14 +121,15 @@ impl Desired {
     /// Configuration of the objects that k0s keeps in the API. `None` leaves them as they are: this controller's file may differ from the
     /// configuration that they were made with, and without the number of controllers every start would change them for a moment.
     ///
-    /// With several controllers and no external address, node-local load balancing is on: kube-proxy and konnectivity's agents take one
+    /// With several controllers and no external load balancer, node-local load balancing is on: kube-proxy and konnectivity's agents take one
     /// address only, and must reach every controller.
     fn of_objects(&self) -> Option<ClusterConfig> {
         let is_known = self.object == ObjectState::Used && self.census.is_some();
         let mut config = is_known.then(|| ClusterConfig::clone(&self.config))?;
         let spec = &mut config.spec;
+        let has_virtual_address = spec.network.keepalived().is_some();
         spec.network.node_local_load_balancing.enabled |=
-            self.has_had_several() && spec.api.external_address.is_none();
+            self.has_had_several() && (spec.api.external_address.is_none() || has_virtual_address);
         Some(config)
     }
 
@@ -215,8 +227,14 @@ struct Reconciler {
 }
 
 impl Settings {
-    fn disables(&self, component: &str) -> bool {
+    pub(crate) fn disables(&self, component: &str) -> bool {
         self.disabled.iter().any(|disabled| disabled.name() == component)
+    }
+
+    /// Name of this controller's ControlNode.
+    pub(crate) fn control_node(&self) -> String {
+        let given = std::env::var("AUTOPILOT_HOSTNAME").ok().filter(|name| !name.is_empty());
+        given.unwrap_or_else(|| self.node_name.clone())
     }
 }
 
@@ -246,7 +264,13 @@ impl Reconciler {
 
     async fn reconcile(&self, client: &Client) -> Infallible {
         let ranges = ranges::run(client, &self.settings, self.desired.subscribe());
-        let configuration = async { join(configuration::run(client, self), ranges).await.0 };
+        let settings = &self.settings;
+        let control_node = control_node::run(client, settings, self.own.spec.api.address);
+        let control_node = optional((!settings.disables("autopilot")).then_some(control_node));
+        let members = settings.members.as_ref().filter(|_| settings.has_peers);
+        let members = optional(members.map(|members| members::run(client, members)));
+        let configuration =
+            async { join4(configuration::run(client, self), ranges, control_node, members).await.0 };
         if !self.settings.has_peers {
             return join(configuration, join(self.lead(client), self.configure_workers(client))).await.0;
         }
@@ -284,7 +308,7 @@ impl Reconciler {
     }
 
     async fn configure_workers(&self, client: &Client) -> Infallible {
-        worker_config::run(client, self.desired.subscribe(), self.settings.has_konnectivity).await
+        worker_config::run(client, self.desired.subscribe(), &self.settings).await
     }
 
     /// The work of the leader.
@@ -293,53 +317,37 @@ impl Reconciler {
         let own = &self.own;
         let (node_count, nodes) = watch::channel(None);
         let (lease, known_nodes) = (controllers::lease(&self.identity()), nodes.clone());
-        let charts = async {
-            match settings.disables("helm") {
-                true => pending().await,
-                false => helm::run(client, settings, &lease, self.desired.subscribe(), known_nodes).await,
-            }
-        };
+        let unless_disabled = |component| !settings.disables(component);
+        let charts = unless_disabled("helm")
+            .then(|| helm::run(client, settings, &lease, self.desired.subscribe(), known_nodes));
+        let autopilot =
+            unless_disabled("autopilot").then(|| autopilot::run(client, settings, own.spec.api.port.get()));
         let stacks = stacks::run(client, settings, self.desired.subscribe(), nodes);
-        let nodes = nodes::run(client, &node_count, !settings.disables("node-role"));
+        let nodes = nodes::run(client, &node_count, unless_disabled("node-role"));
         let reserved = approvals::Reserved::new(&own.spec, self.machine());
-        let approvals = async {
-            match settings.disables("csr-approver") {
-                true => pending().await,
-                false => approvals::run(client, &reserved).await,
-            }
-        };
-        let endpoints = async {
-            match plan::external_endpoint(own, &settings.disabled) {
-                None => pending().await,
-                Some(external) => endpoints::run(client, external, &own.spec).await,
-            }
-        };
-        let configuration = async {
-            match settings.has_dynamic_config {
-                true => configuration::create(client, own).await,
-                false => pending().await,
-            }
-        };
-        let cloud_provider = async {
-            match settings.cloud_provider_period {
-                Some(period) => cloud_provider::run(client, period).await,
-                None => pending().await,
-            }
-        };
-        let metrics = async {
-            match settings.metrics_port {
-                Some(port) => metrics_service::run(client, self.machine(), port).await,
-                None => pending().await,
-            }
-        };
-        join(
-            join4(stacks, nodes, cloud_provider, metrics),
-            join4(configuration, approvals, endpoints, charts),
-        )
-        .await
-        .0
-        .0
+        let approvals = unless_disabled("csr-approver").then(|| approvals::run(client, &reserved));
+        let external = plan::external_endpoint(own, &settings.disabled);
+        let endpoints = external.map(|external| endpoints::run(client, external, &own.spec));
+        let configuration = settings.has_dynamic_config.then(|| configuration::create(client, own));
+        let cloud_provider = settings.cloud_provider_period.map(|period| cloud_provider::run(client, period));
+        let metrics = settings.metrics_port.map(|port| metrics_service::run(client, self.machine(), port));
+        tokio::select! {
+            never = stacks => never,
+            never = nodes => never,
+            never = optional(charts) => never,
+            never = optional(autopilot) => never,
+            never = optional(approvals) => never,
+            never = optional(endpoints) => never,
+            never = optional(configuration) => never,
+            never = optional(cloud_provider) => never,
+            never = optional(metrics) => never,
+        }
     }
+}
+
+/// Runs a part that this controller may not have. It is on the heap, because all parts together would be too large for a stack.
+fn optional(part: Option<impl Future<Output = Infallible>>) -> impl Future<Output = Infallible> {
+    part.map_or_else(|| Either::Left(pending()), |part| Either::Right(Box::pin(part)))
 }
 
 #[cfg(test)]

@@ -27,10 +27,12 @@ mod patches;
 mod problem;
 #[cfg(test)]
 mod reference;
+mod schedule;
 mod secret;
 mod source;
 mod storage;
 mod support;
+mod virtual_address;
 mod worker_profiles;
 
 use std::collections::BTreeMap;
@@ -52,17 +54,19 @@ pub use extensions::{Chart, Extensions, Helm, Repository, StorageExtension, Stor
 pub use feature_gates::FeatureGate;
 pub use images::{Image, Images, PullPolicy};
 pub use kube_proxy::KubeProxy;
-pub use load_balancing::{
-    BalancerPorts, ControlPlaneLoadBalancing, Keepalived, NodeLocalLoadBalancing, VirtualServer, VrrpInstance,
-};
+pub use load_balancing::{BalancerPorts, NodeLocalLoadBalancing};
 pub use network::{AddressFamily, CoreDns, DualStack, Network};
 pub use patches::{Patch, PatchContent, PatchSpec, PatchTarget, PatchType};
 pub use problem::{FieldError, FieldPath, Problems};
+pub use schedule::Schedule;
 pub use secret::{HIDDEN, Secret};
 pub use source::{DEFAULT_FILE, Source};
 pub use storage::{
     Datastore, DatastoreKind, Etcd, ExternalCluster, Kine, PEER_PORT, Storage, StorageType, UnknownStorage,
     peer_url,
+};
+pub use virtual_address::{
+    ControlPlaneLoadBalancing, Keepalived, VirtualRouter, VirtualServer, VrrpInstance,
 };
 pub use worker::host::addresses::{HostAddresses, HostError, Interface, InterfaceAddress};
 pub use worker_profiles::WorkerProfile;
@@ -323,6 +327,16 @@ impl Spec {
         self.network.primary_address_family.unwrap_or(detected)
     }
 
+    /// Every name that the user gave for the API, the virtual addresses among them.
+    pub fn api_names(&self) -> Vec<String> {
+        let mut names = self.api.names();
+        let shared = self.network.virtual_addresses();
+        let shared: Vec<_> =
+            shared.iter().map(ToString::to_string).filter(|name| !names.contains(name)).collect();
+        names.extend(shared);
+        names
+    }
+
     /// Service ranges, the primary family first.
     pub fn service_cidrs(&self) -> Vec<Cidr> {
         self.network.service_cidrs(self.primary_address_family())
@@ -339,6 +353,9 @@ impl Spec {
     }
 
     fn rules(&self, at: &FieldPath, report: &mut Report) {
+        if let Some(shared) = &self.network.control_plane_load_balancing {
+            shared.rules_in_use(self.api.address, report);
+        }
         let enabled = self.network.node_local_load_balancing.enabled;
         if enabled && self.api.external_address.is_some() {
             let path = at.child("network").child("nodeLocalLoadBalancing").child("enabled");

@@ -285,6 +285,7 @@ fn member(paths: &Paths, peer_address: &str, place: Option<Place>) -> Result<Raf
         listen: vec![peer_url.clone()],
         advertised: Some(peer_url),
         tls: Some(tls),
+        level: crate::upgrade::guard::datastore_level(),
         ..RaftOptions::new(&paths.database(), &log_dir(paths), start)
     })
 }

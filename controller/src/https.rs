@@ -1,4 +1,4 @@
-//! Listening, limits and HTTP, shared by the join API and the metrics port.
+//! Listening, limits and HTTP, shared by the join API and the metrics port; and the trust of clients that leave the cluster.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -90,4 +90,18 @@ impl Drop for Counted {
             }
         }
     }
+}
+
+/// Settings of a client that trusts the CAs of this machine, and further ones.
+pub fn client_config(further: Vec<rustls_pki_types::CertificateDer<'static>>) -> rustls::ClientConfig {
+    let mut roots = rustls::RootCertStore::empty();
+    roots
+        .add_parsable_certificates(rustls_native_certs::load_native_certs().certs.into_iter().chain(further));
+    rustls::ClientConfig::builder_with_provider(std::sync::Arc::new(
+        rustls::crypto::aws_lc_rs::default_provider(),
+    ))
+    .with_safe_default_protocol_versions()
+    .expect("the provider has these versions")
+    .with_root_certificates(roots)
+    .with_no_client_auth()
 }

@@ -23,3 +23,5 @@ pub mod release;
 pub mod reset;
 pub mod run;
 pub mod service;
+pub mod upgrade;
+pub mod virtual_address;

@@ -162,7 +162,9 @@ pub fn external_endpoint<'a>(
     config: &'a ClusterConfig,
     disabled: &BTreeSet<Disableable>,
 ) -> Option<&'a HostPort> {
-    let is_enabled = !disabled.contains(&Disableable("endpoint-reconciler"));
+    // The load balancer behind a virtual address finds the API servers in these endpoints.
+    let has_virtual_address = config.spec.network.keepalived().is_some();
+    let is_enabled = !disabled.contains(&Disableable("endpoint-reconciler")) && !has_virtual_address;
     config.spec.api.external_address.as_ref().filter(|_| is_enabled)
 }
 

@@ -8,11 +8,43 @@ use time::macros::datetime;
 pub const KUBERNETES: &str = env!("K0S_KUBERNETES_VERSION");
 
 /// `v<Kubernetes version>+k0s.<n>`.
-pub const K0S: &str = concat!("v", env!("K0S_KUBERNETES_VERSION"), "+k0s.0");
+pub const K0S: &str = concat!("v", env!("K0S_KUBERNETES_VERSION"), "+k0s.", env!("K0S_NUMBER"));
 
 /// `1.37` of `1.37.3`: names the objects that only nodes of this release use.
 pub fn kubernetes_minor() -> String {
     KUBERNETES.split('.').take(2).collect::<Vec<_>>().join(".")
+}
+
+/// The name of a release, ordered as k0sctl orders it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Release {
+    pub kubernetes: [u32; 3],
+    is_final: bool,
+    number: Option<u32>,
+}
+
+impl Release {
+    pub fn own() -> Release {
+        Release::parse(K0S).expect("it has this form")
+    }
+
+    pub fn parse(text: &str) -> Option<Release> {
+        let text = text.trim().trim_start_matches('v');
+        let (version, build) = text.split_once('+').unwrap_or((text, ""));
+        let numbers: Option<Vec<u32>> =
+            version.split('-').next()?.split('.').map(|part| part.parse().ok()).collect();
+        let number = build.strip_prefix("k0s.").and_then(|rest| rest.split('.').next()?.parse().ok());
+        Some(Release { kubernetes: numbers?.try_into().ok()?, is_final: !version.contains('-'), number })
+    }
+}
+
+/// Name of this machine's architecture in Kubernetes and in the files of a release.
+pub fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
 }
 
 /// The datastore is part of this program and has its version.
@@ -41,3 +73,23 @@ pub const VERSIONS: Versions = Versions {
     kine: KINE,
     konnectivity: env!("K0S_KONNECTIVITY_VERSION"),
 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_are_ordered_by_kubernetes_and_then_by_their_number() {
+        let names = [
+            "v1.9.9+k0s.500",
+            "v1.37.3-rc.1+k0s.7",
+            "1.37.3",
+            "v1.37.3+k0s.2",
+            "v1.37.3+k0s.100",
+            "v1.37.10+k0s.101",
+        ];
+        assert!(names.map(|name| Release::parse(name).unwrap()).is_sorted_by(|a, b| a < b));
+        assert!(Release::own() > Release::parse(&format!("{KUBERNETES}+k0s.99")).unwrap());
+        assert_eq!(["", "latest", "v1.37", "v1.2.3.4"].map(Release::parse), [None; 4]);
+    }
+}

@@ -20,9 +20,9 @@ mod facts;
 mod node;
 mod options;
 mod prepare;
-mod signals;
+pub(crate) mod signals;
 mod status;
-mod systemd;
+pub(crate) mod systemd;
 mod tasks;
 pub mod worker;
 
@@ -30,15 +30,17 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use ::worker::host::instance::RuntimeLock;
+use ::worker::host::paths::Paths;
 use ::worker::supervise::StopError;
 use sd_notify::NotifyState;
 
 use crate::join::entry::Wanted;
+use crate::upgrade::guard;
 pub use error::RunError;
 use node::Node;
 pub use options::Options;
 use prepare::{authorities, claim_directories, prepare};
-use signals::Signals;
+use signals::{Request, Signals};
 use systemd::notify;
 
 /// Time for everything to stop after a signal.
@@ -46,13 +48,24 @@ const STOP_WITHIN: Duration = Duration::from_secs(30);
 
 /// Runs a controller until a signal asks it to stop. That is the only way to return without an error.
 pub async fn until_signal(options: &Options) -> Result<(), RunError> {
+    guard::run(&options.paths).await.map_err(RunError::Upgrade)?;
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
     let lock = claim_directories(&options.paths, options.is_repeatable)?;
+    let _last_upgrade = guard::announce(&options.paths, options.is_repeatable);
     let ended = until_stopped(options, &lock, &mut signals).await;
+    finish(ended, lock, &options.paths)
+}
+
+/// Starts again if the run has ended for that.
+fn finish(ended: Result<(), RunError>, lock: RuntimeLock, paths: &Paths) -> Result<(), RunError> {
+    let installed = guard::announced(paths);
+    // An earlier release that runs next must not be taken for one that can restart.
+    std::fs::remove_file(paths.installed_as()).ok();
     lock.retire()?;
-    match ended {
-        Err(RunError::AddressChanged) => Err(RunError::StartAgain(address::start_again())),
-        ended => ended,
+    match (ended, installed) {
+        (Err(RunError::AddressChanged), _) => Err(RunError::StartAgain(address::start_again())),
+        (Err(RunError::Restart), Some(installed)) => Err(RunError::Upgrade(guard::start_again(&installed))),
+        (ended, _) => ended,
     }
 }
 
@@ -87,19 +100,25 @@ impl Serves for Controller<'_> {
 async fn serve(mut node: impl Serves, signals: &mut Signals) -> Result<(), RunError> {
     let ended = tokio::select! {
         biased;
-        signal = signals.next() => {
-            tracing::info!("received {signal}, stopping; send it again to kill what is left");
-            Ok(())
-        }
+        request = signals.next() => match request {
+            Request::Stop(signal) => {
+                tracing::info!("received {signal}, stopping; send it again to kill what is left");
+                Ok(())
+            }
+            Request::Restart => {
+                tracing::info!("stopping, to start again from the installed file; pods keep running");
+                Err(RunError::Restart)
+            }
+        },
         ended = node.run() => ended.map(|never| match never {}),
     };
-    if !matches!(ended, Err(RunError::AddressChanged)) {
+    if !matches!(ended, Err(RunError::AddressChanged | RunError::Restart)) {
         notify(NotifyState::Stopping).await;
     }
     let stopped = tokio::select! {
         biased;
         // Dropping the node kills every component.
-        _ = signals.next() => Err(RunError::Killed),
+        () = signals.stop() => return Err(RunError::Killed),
         stopped = node.stop() => stopped,
     };
     if let (Err(_), Err(stop)) = (&ended, &stopped) {

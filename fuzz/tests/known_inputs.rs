@@ -40,4 +40,4 @@ macro_rules! targets {
     };
 }
 
-targets! { requests database snapshot takeover gateway image message log rows batch endpoint archive }
+targets! { requests database snapshot takeover gateway image message log rows batch endpoint archive vrrp }

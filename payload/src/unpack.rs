@@ -117,6 +117,11 @@ impl Payload {
         if self.is_unpacked(dir) {
             return Ok(());
         }
+        let marker = dir.join(MARKER);
+        // Another release may come back after an interruption, and must not take a mixture for its own files.
+        if fs::remove_file(&marker).is_ok() {
+            lock.sync_all().map_err(|error| write(&marker, error))?;
+        }
         for file in &self.files {
             let path = dir.join(&file.name);
             self.check_name(&file.name)?;
@@ -132,7 +137,6 @@ impl Payload {
                 replace_link(target, &link).map_err(|error| write(&link, error))?;
             }
         }
-        let marker = dir.join(MARKER);
         lock.sync_all()
             .and_then(|()| fs::write(&marker, &self.identity))
             .map_err(|error| write(&marker, error))

@@ -7,12 +7,12 @@
 //! Invariant: pods outlive everything here. Stopping, killing or restarting k0s, containerd or the kubelet leaves them running, and
 //! the next start finds them again. `controller` runs this in the same process as a control plane, or alone.
 
-pub(crate) mod api_client;
+pub mod api_client;
 pub mod bootstrap;
 mod certificates;
 mod connection;
 pub mod containerd;
-mod controller_health;
+pub mod controller_health;
 mod controller_ports;
 mod deprecations;
 pub mod identity;
@@ -21,7 +21,7 @@ pub mod iptables;
 mod kernel;
 pub mod kubelet;
 pub mod labels;
-mod load_balancer;
+pub mod load_balancer;
 mod machine;
 pub mod network;
 mod pod_range;

@@ -1,6 +1,6 @@
 //! Architecture that programs, images and bundles are built for: this machine's, unless `--arch` names another.
 //!
-//! `main` sets it once, before anything is built. Whatever is built for another one is compiled here and never run.
+//! `main` sets it once, before anything is built.
 
 use std::env::{self, consts::ARCH};
 use std::ffi::OsString;
@@ -17,6 +17,9 @@ static TARGET: OnceLock<Arch> = OnceLock::new();
 pub enum Arch {
     Amd64,
     Arm64,
+    /// ARMv7 with hardware floating point
+    #[value(alias = "armv7")]
+    Arm,
 }
 
 impl Arch {
@@ -29,18 +32,37 @@ impl Arch {
     }
 
     fn host() -> Self {
-        if ARCH == "aarch64" { Self::Arm64 } else { Self::Amd64 }
+        match ARCH {
+            "aarch64" => Self::Arm64,
+            "arm" => Self::Arm,
+            _ => Self::Amd64,
+        }
     }
 
     pub fn is_host(self) -> bool {
         self == Self::host()
     }
 
-    /// Name that Go, Debian, image registries and download servers use.
+    /// Name that Go, image registries and download servers use.
     pub fn name(self) -> &'static str {
         match self {
             Self::Amd64 => "amd64",
             Self::Arm64 => "arm64",
+            Self::Arm => "arm",
+        }
+    }
+
+    pub fn in_debian(self) -> &'static str {
+        if self == Self::Arm { "armhf" } else { self.name() }
+    }
+
+    /// The emulator that runs its programs on this machine; `None` if they need none.
+    pub fn emulator(self) -> Option<&'static str> {
+        match self {
+            _ if self.is_host() => None,
+            Self::Amd64 => Some("qemu-x86_64-static"),
+            Self::Arm64 => Some("qemu-aarch64-static"),
+            Self::Arm => Some("qemu-arm-static"),
         }
     }
 
@@ -49,6 +71,7 @@ impl Arch {
         match self {
             Self::Amd64 => "x86_64-unknown-linux-gnu",
             Self::Arm64 => "aarch64-unknown-linux-gnu",
+            Self::Arm => "armv7-unknown-linux-gnueabihf",
         }
     }
 
@@ -58,6 +81,7 @@ impl Arch {
             _ if self.is_host() => "cc",
             Self::Amd64 => "x86_64-linux-gnu-gcc",
             Self::Arm64 => "aarch64-linux-gnu-gcc",
+            Self::Arm => "arm-linux-gnueabihf-gcc",
         }
     }
 
@@ -66,7 +90,7 @@ impl Arch {
         if self.is_host() {
             return Ok(());
         }
-        let (cc, triple, name) = (self.cc(), self.triple(), self.name());
+        let (cc, triple, name) = (self.cc(), self.triple(), self.in_debian());
         if Command::new(cc).arg("--version").output().is_err() {
             let package = cc.replace("x86_64", "x86-64");
             let package = package.trim_end_matches("-gcc");

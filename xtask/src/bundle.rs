@@ -20,23 +20,20 @@ use crate::sbom::Materials;
 use crate::versions::Versions;
 use crate::{files, images, sbom, upstream, xtables};
 
-/// Suffix that turns the Kubernetes release into the release of k0s.
-const RELEASE_OF_K0S: &str = "+k0s.0";
-
 /// Limit for a bundle without images, for people who install it through slow connections.
 const BYTES_MAX: u64 = 85_000_000;
 
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct Options {
     /// Append the system images too, for hosts without a registry
     #[arg(long)]
-    with_images: bool,
+    pub with_images: bool,
     /// Pack this k0s instead of building one
     #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
+    pub program: Option<PathBuf>,
     /// Directory to write to [default: bundle, in the cache directory]
     #[arg(long, value_name = "DIR")]
-    output: Option<PathBuf>,
+    pub output: Option<PathBuf>,
 }
 
 /// Writes the bundle and returns its path.
@@ -46,15 +43,7 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
         Arch::target().check_compilers()?;
     }
     let mut materials = Materials::default();
-    let mut contents = go_programs(cache, versions, &mut materials)?;
-    contents.extend(iptables(cache)?);
-    materials.packages.extend(xtables::packages(cache)?);
-    if options.with_images {
-        let sources = root.join("upstream");
-        let source = images::build(cache, versions, &sources)?.system;
-        contents.push(Content { name: "images/k0s-images.tar".to_owned(), source, links: Vec::new() });
-        materials.extend(images::materials(cache, versions, &sources)?);
-    }
+    let mut contents = contents(root, cache, versions, options.with_images, &mut materials)?;
     let places = Places::of_checkout(root)?;
     let k0s = match &options.program {
         Some(program) => program.clone(),
@@ -64,7 +53,7 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
     let launcher = places.build_static("payload", "k0s-launcher")?;
     let dir = options.output.clone().unwrap_or_else(|| cache.scratch("bundle"));
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let bundle = dir.join(format!("k0s-{}-{}", release(versions)?, Arch::target().name()));
+    let bundle = dir.join(format!("k0s-{}-{}", versions.release()?, Arch::target().name()));
     payload::append(&launcher, contents, &bundle)?;
     if !options.with_images {
         check_size(&bundle, BYTES_MAX)?;
@@ -72,6 +61,38 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
     describe(root, &bundle, &materials)?;
     eprintln!("{}: {} MB", bundle.display(), fs::metadata(&bundle)?.len() / 1_000_000);
     Ok(bundle)
+}
+
+/// Copies everything that a bundle has besides k0s to `dir`, for `k0s fetch`.
+pub fn copy_programs(root: &Path, cache: &Cache, versions: &Versions, dir: &Path) -> Result<()> {
+    for Content { name, source, links } in contents(root, cache, versions, true, &mut Materials::default())? {
+        let file = dir.join(&name);
+        let copied = fs::create_dir_all(file.parent().unwrap_or(dir)).and_then(|()| fs::copy(&source, &file));
+        let linked = copied.and_then(|_| {
+            links.iter().try_for_each(|link| payload::replace_link(name.as_ref(), &dir.join(link)))
+        });
+        linked.with_context(|| format!("cannot write {}", file.display()))?;
+    }
+    Ok(())
+}
+
+fn contents(
+    root: &Path,
+    cache: &Cache,
+    versions: &Versions,
+    with_images: bool,
+    materials: &mut Materials,
+) -> Result<Vec<Content>> {
+    let mut contents = go_programs(cache, versions, materials)?;
+    contents.extend(iptables(cache)?);
+    materials.packages.extend(xtables::packages(cache)?);
+    if with_images {
+        let sources = root.join("upstream");
+        let source = images::build(cache, versions, &sources)?.system;
+        contents.push(Content { name: "images/k0s-images.tar".to_owned(), source, links: Vec::new() });
+        materials.extend(images::materials(cache, versions, &sources)?);
+    }
+    Ok(contents)
 }
 
 fn check_size(bundle: &Path, bytes_max: u64) -> Result<()> {
@@ -124,11 +145,6 @@ fn iptables(cache: &Cache) -> Result<Vec<Content>> {
         contents.push(Content { name, source, links: Vec::new() });
     }
     Ok(contents)
-}
-
-/// The k0s release, for example `v1.37.3+k0s.0`. The program itself may be for another architecture, so it is not asked.
-fn release(versions: &Versions) -> Result<String> {
-    Ok(format!("v{}{RELEASE_OF_K0S}", versions.group("kubernetes")?.version))
 }
 
 #[cfg(test)]

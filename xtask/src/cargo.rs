@@ -47,6 +47,7 @@ impl Places {
         // With a target, even this machine's own, cargo keeps the output apart. So other release builds need not begin anew.
         build.args(["--target", arch.triple(), "--target-dir"]).arg(&self.target_dir);
         build.env("CARGO_HOME", &self.cargo_home).env("CARGO_ENCODED_RUSTFLAGS", self.flags());
+        build.env("K0S_IN_BUNDLE", "1");
         if !arch.is_host() {
             arch.check_compilers()?;
             build.env(format!("CC_{triple}"), arch.cc());

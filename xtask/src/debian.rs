@@ -41,7 +41,7 @@ pub struct Package {
 /// Unpacks `packages`, unless the cache has them.
 pub fn unpack(cache: &Cache, suite: &str, packages: &[String]) -> Result<Unpacked> {
     let list = packages.join(" ");
-    let parts = [ROOT, LIST, suite, Arch::target().name(), &list];
+    let parts = [ROOT, LIST, suite, Arch::target().in_debian(), &list];
     let entry = cache.entry(&format!("debian-{}", cache::key(&parts.map(str::as_bytes))), |dir| {
         eprintln!("downloading from Debian {suite}: {list}");
         let state = tempfile::tempdir().context("cannot create a temporary directory")?;
@@ -107,7 +107,7 @@ impl Apt {
              APT::Architecture \"{arch}\";\n\
              APT::Architectures {{ \"{arch}\"; }};\n\
              APT::Sandbox::User \"\";\n",
-            arch = Arch::target().name()
+            arch = Arch::target().in_debian()
         );
         write("apt.conf", configuration)?;
         Ok(Self { configuration: state.join("apt.conf"), downloads: state.join("downloads") })

@@ -6,7 +6,7 @@ use std::process::Command;
 pub fn go_command() -> Command {
     let mut go = Command::new("go");
     go.env("GOTOOLCHAIN", "local").env("GOWORK", "off").env("GOFLAGS", "");
-    for platform in ["GOOS", "GOARCH", "GOAMD64", "GOARM64", "GOEXPERIMENT"] {
+    for platform in ["GOOS", "GOARCH", "GOAMD64", "GOARM", "GOARM64", "GOEXPERIMENT"] {
         go.env_remove(platform);
     }
     go

@@ -42,6 +42,8 @@ enum Bundle {
     Tests,
     /// Images for the pods of Kubernetes' conformance tests.
     Conformance,
+    /// The image of k0s itself.
+    K0s,
 }
 
 #[derive(Debug, Deserialize)]
@@ -123,6 +125,22 @@ pub fn for_conformance(cache: &Cache, versions: &Versions, upstream: &Path) -> R
     Ok(Bundle::Conformance.in_directory(&pack(cache, versions, upstream, &[Bundle::Conformance])?))
 }
 
+/// Writes the image of k0s to `path`: its layers, then the one file. The release is its tag.
+pub fn of_k0s(cache: &Cache, versions: &Versions, upstream: &Path, bundle: &Path, path: &Path) -> Result<()> {
+    let mut definitions = Definitions::read(upstream)?.only(&[Bundle::K0s]);
+    let sources = Sources::fetch(cache, versions, &definitions)?;
+    let tag = versions.release()?.replace('+', "-");
+    for image in definitions.images.values_mut() {
+        image.tag.clone_from(&tag);
+        image.layers.push("k0s".to_owned());
+    }
+    let (mut layers, mut tree) = (definitions.pack_layers(&sources)?, Tree::default());
+    tree.add_file(Path::new("usr/local/bin/k0s"), bundle.to_owned())?;
+    layers.insert("k0s", PackedLayer::pack(&tree)?);
+    let file = fs::File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
+    layout(definitions.images.iter(), &layers, "").write(file).map(drop)
+}
+
 /// Programs and packages in the system images.
 pub fn materials(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<Materials> {
     let definitions = Definitions::read(upstream)?.only(&[Bundle::System]);
@@ -166,6 +184,7 @@ impl Bundle {
             Self::System => "k0s-images",
             Self::Tests => "test-images",
             Self::Conformance => "conformance-images",
+            Self::K0s => "k0s-image",
         };
         dir.join(format!("{name}-{}.tar", Arch::target().name()))
     }

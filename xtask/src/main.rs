@@ -20,6 +20,7 @@ mod go_command;
 mod images;
 mod patched;
 mod python;
+mod release;
 mod sbom;
 mod scale;
 mod simulate;
@@ -60,6 +61,10 @@ enum Task {
     Images,
     /// Build k0s as one file with all programs inside, and print its path
     Bundle(bundle::Options),
+    /// Build the signed files of a release for every architecture, and print their directory
+    Release(release::Options),
+    /// Copy the programs of a node and the system images to a directory, as `k0s fetch` needs them
+    Programs { dir: PathBuf },
     /// Build the programs that tests and benchmarks compare ours with (etcd, etcdctl, etcdutl, Go kine) and print the directory
     Peers,
     /// Build every program that tests run, with clients and test suites, and print the directory
@@ -114,6 +119,8 @@ fn main() -> Result<()> {
         Task::Node => print_path(upstream::for_node(&cache, &versions)?),
         Task::Images => print_path(images::build(&cache, &versions, &sources)?.system),
         Task::Bundle(options) => print_path(bundle::run(&root, &cache, &versions, &options)?),
+        Task::Release(options) => print_path(release::write(&root, &cache, &versions, &options)?),
+        Task::Programs { dir } => bundle::copy_programs(&root, &cache, &versions, &dir),
         Task::Peers => print_path(upstream::build(&cache, &versions, &["etcd", "kine"])?),
         Task::Upstream => print_path(upstream::for_tests(&cache, &versions, &root)?),
         Task::Upgrade(options) => upgrade::run(&root, &versions, &options),

@@ -13,6 +13,7 @@ use serde::Deserialize;
 #[derive(Debug)]
 pub struct Versions {
     pub go: GoToolchain,
+    k0s: Own,
     groups: BTreeMap<String, Group>,
 }
 
@@ -21,6 +22,12 @@ pub struct Versions {
 pub struct GoToolchain {
     /// Oldest Go release that compiles all groups, as `major.minor.patch`.
     pub minimum: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Own {
+    number: u32,
 }
 
 /// Binaries that one `go.mod` builds.
@@ -94,6 +101,8 @@ pub struct Download {
 #[serde(deny_unknown_fields)]
 struct File {
     go: GoToolchain,
+    #[serde(default)]
+    k0s: Own,
     groups: BTreeMap<String, Group>,
 }
 
@@ -102,14 +111,19 @@ impl Versions {
     pub fn read(dir: &Path) -> Result<Self> {
         let path = dir.join("versions.toml");
         let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let File { go, mut groups } =
+        let File { go, k0s, mut groups } =
             toml::from_str(&text).with_context(|| format!("in {}", path.display()))?;
         for (name, group) in &mut groups {
             group.name = name.clone();
             let own_dir = if group.dir.as_os_str().is_empty() { Path::new(name) } else { &group.dir };
             group.dir = dir.join(own_dir);
         }
-        Ok(Self { go, groups })
+        Ok(Self { go, k0s, groups })
+    }
+
+    /// The release of k0s, as `k0s version` prints it.
+    pub fn release(&self) -> Result<String> {
+        Ok(format!("v{}+k0s.{}", self.group("kubernetes")?.version, self.k0s.number))
     }
 
     pub fn groups(&self) -> impl Iterator<Item = &Group> {

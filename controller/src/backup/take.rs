@@ -20,6 +20,7 @@ use worker::host::paths::Paths;
 use worker::host::progress;
 
 use super::{CONFIGURATION, ETCD_SNAPSHOT, KEYS, SHARED};
+use crate::config::{ClusterConfig, Datastore, HostAddresses};
 use crate::datastore::gateway;
 use crate::datastore::members::MembersError;
 use crate::pki::authorities;
@@ -63,7 +64,34 @@ pub async fn check_current(paths: &Paths) -> Result<(), BackupError> {
 /// # Errors
 /// When reading or writing fails. The partial archive can't be restored.
 pub fn write(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
+    write_all_but(out, paths, configuration, None)
+}
+
+/// [`write`] for backups that k0s takes by itself. Image bundles are large, and can be had again.
+pub fn write_without_images(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
+    write_all_but(out, paths, configuration, Some("images"))
+}
+
+/// The configuration as a backup has it. `None` for an external etcd, which k0s can't save.
+pub fn configuration(config: &ClusterConfig, host: &HostAddresses, data_dir: &Path) -> Option<String> {
+    let mut config = config.clone();
+    match config.spec.datastore(data_dir).ok()? {
+        Datastore::ExternalEtcd(_) => return None,
+        // A restore puts the data into the default file.
+        Datastore::Sqlite { .. } => config.spec.storage.kine = None,
+        _ => {}
+    }
+    Some(config.to_portable_yaml(host))
+}
+
+fn write_all_but(
+    out: impl Write,
+    paths: &Paths,
+    configuration: &str,
+    left_out: Option<&'static str>,
+) -> Result<(), BackupError> {
     let mut archive = Archive {
+        left_out,
         builder: Builder::new(GzEncoder::new(out, Compression::fast())),
         time: OffsetDateTime::now_utc().unix_timestamp().unsigned_abs(),
     };
@@ -154,6 +182,8 @@ struct Archive<W: Write> {
     builder: Builder<GzEncoder<W>>,
     /// Of all files.
     time: u64,
+    /// A directory that is not saved.
+    left_out: Option<&'static str>,
 }
 
 impl<W: Write> Archive<W> {
@@ -175,7 +205,8 @@ impl<W: Write> Archive<W> {
         self.add(Path::new(ETCD_SNAPSHOT), SECRET_MODE, len, bar.wrap_read(&mut snapshot))?;
         drop(bar);
         snapshot.check().map_err(BackupError::Datastore)?;
-        for name in [KEYS].iter().chain(&SHARED) {
+        let left_out = self.left_out;
+        for name in [KEYS].iter().chain(&SHARED).filter(|name| Some(**name) != left_out) {
             let directory = paths.data_dir.join(name);
             tracing::info!("Backup step: filesystem path `{}`", directory.display());
             let _bar = progress::waiting(format!("saving {}", directory.display()));

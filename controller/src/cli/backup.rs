@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::Args;
 use time::OffsetDateTime;
 use time::macros::format_description;
@@ -15,7 +15,7 @@ use worker::host::files::{self, Access, Owner};
 use super::worker::STDIN;
 use super::{LogFlags, PathFlags, instance, status};
 use crate::backup::{self, BackupError};
-use crate::config::{Datastore, HostAddresses, Source};
+use crate::config::{HostAddresses, Source};
 
 const MODE: u32 = 0o600;
 
@@ -46,16 +46,11 @@ impl Backup {
         let located = instance::locate(self.paths.choices())?;
         let role = status::of(&located)?.role;
         ensure!(role == "controller", "backup command must be run on the controller node, have `{role}`");
-        let mut config = located.config(&Source::Default)?;
-        match config.spec.datastore(&located.paths.data_dir)? {
-            Datastore::ExternalEtcd(_) => {
-                bail!("this command does not support an external etcd cluster: back that up with etcdctl")
-            }
-            // A restore puts the data into the default file.
-            Datastore::Sqlite { .. } => config.spec.storage.kine = None,
-            _ => {}
-        }
-        let configuration = config.to_portable_yaml(&HostAddresses::detect()?);
+        let config = located.config(&Source::Default)?;
+        let configuration =
+            backup::configuration(&config, &HostAddresses::detect()?, &located.paths.data_dir).context(
+                "this command does not support an external etcd cluster: back that up with etcdctl",
+            )?;
         match super::runtime()?.block_on(backup::check_current(&located.paths)) {
             Err(error @ BackupError::NotCurrent(_)) if self.without_quorum => {
                 tracing::warn!("the backup may lack the newest writes: {error}");

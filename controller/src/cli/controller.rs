@@ -220,7 +220,7 @@ pub(super) fn refuse(problems: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn positive(flag: &str, duration: GoDuration) -> anyhow::Result<Duration> {
+pub(super) fn positive(flag: &str, duration: GoDuration) -> anyhow::Result<Duration> {
     let duration = duration.to_std().filter(|duration| !duration.is_zero());
     duration.with_context(|| format!("{flag} must be greater than 0"))
 }

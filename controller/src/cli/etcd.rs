@@ -18,8 +18,6 @@ use crate::config::{self, Datastore, Source};
 use crate::datastore::members::{Alarm, Group, Member, Members, MembersError, Progress};
 use crate::datastore::{self, Standing};
 
-/// Time for another member to take over the leadership.
-const HANDED_OVER_WITHIN: Duration = Duration::from_secs(5);
 /// Time for this controller to notice that it was removed.
 const LEFT_WITHIN: Duration = Duration::from_secs(5);
 /// Time for the controllers to find each other and elect a leader.
@@ -245,7 +243,7 @@ async fn leave(members: &Members, address: &str, datastore: &Datastore, paths: &
     }
     let own = members.status().await?.member_id();
     if member.id == own {
-        hand_over(members, &group, own).await?;
+        members.hand_over(&group).await?;
     }
     if let Err(error) = members.remove(member.id).await {
         if member.id != own || error.is_refusal() {
@@ -293,28 +291,6 @@ async fn reconnect(members: &Members, addresses: &[String], paths: &Paths) -> an
         "the datastore has a quorum; each controller now records its new address (`k0s etcd member-list`)"
     );
     Ok(())
-}
-
-/// Makes another member lead, so that the cluster does not have to wait for an election.
-async fn hand_over(members: &Members, group: &Group, own: u64) -> anyhow::Result<()> {
-    let progress = members.progress().await?;
-    if progress.leader != own {
-        return Ok(());
-    }
-    let votes = |id: u64| group.member(id).is_some_and(|member| !member.is_learner);
-    let others = progress.members.iter().filter(|other| other.id != own && other.active && votes(other.id));
-    let successor = others.max_by_key(|other| other.matched);
-    let successor =
-        successor.context("no other controller is healthy, so the cluster would stop: repair one first")?;
-    members.move_leader(successor.id).await?;
-    let moved = async {
-        while members.status().await.is_ok_and(|status| status.leader == own || status.leader == 0) {
-            tokio::time::sleep(ASK_AGAIN).await;
-        }
-    };
-    tokio::time::timeout(HANDED_OVER_WITHIN, moved)
-        .await
-        .context("no other controller took over the leadership")
 }
 
 async fn status(members: &Members, output: Document) -> anyhow::Result<()> {

@@ -55,7 +55,7 @@ impl Reserved {
         let names = [service.to_owned(), format!("{service}.svc"), format!("{service}.svc.{domain}")];
         let addresses = spec.network.api_service_addresses(spec.primary_address_family());
         let of_service = names.into_iter().map(Name::Dns).chain(addresses.into_iter().map(Name::Ip));
-        let of_controllers = spec.api.names().into_iter().map(|name| Name::parse(&name));
+        let of_controllers = spec.api_names().into_iter().map(|name| Name::parse(&name));
         Reserved {
             of_service: of_service.map(canonical).collect(),
             of_controllers: of_controllers.map(canonical).collect(),

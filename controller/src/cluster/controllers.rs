@@ -28,7 +28,7 @@ pub const PREFIX: &str = "k0s-ctrl-";
 /// Annotation of a lease whose controller has seen another one run.
 const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
 /// Annotations with the name that the controller's machine has as a node, and with its `spec.api.address`.
-const NODE: &str = "k0s.k0sproject.io/node";
+pub const NODE: &str = "k0s.k0sproject.io/node";
 const ADDRESS: &str = "k0s.k0sproject.io/address";
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 

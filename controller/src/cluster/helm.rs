@@ -24,7 +24,7 @@ use kube::api::ListParams;
 use kube::runtime::{WatchStreamExt, watcher};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, Id, JoinSet};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use worker::status::problems::{Reporter, Severity};
 
 use self::chart::Chart;
@@ -69,14 +69,7 @@ pub async fn run(
     mut nodes: watch::Receiver<Option<u32>>,
 ) -> Infallible {
     let (problem, files) = (Reporter::new("Helm charts"), Reporter::new("spec.extensions.helm"));
-    while let Err(error) = chart::define(client).await {
-        problem.report(
-            Severity::Warning,
-            format!("cannot create their definition: {}", api::reason(&error)),
-            "",
-        );
-        sleep(RETRY_AFTER).await;
-    }
+    chart::DEFINITION.establish(client).await;
     nodes.wait_for(Option::is_some).await.map(drop).ok();
     let program = Arc::new(Program::new(&settings.paths, desired.borrow().config.spec.api.address));
     let mut charts =

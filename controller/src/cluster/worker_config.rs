@@ -19,7 +19,7 @@ use worker::status::problems::{Reporter, Severity};
 
 use super::applier::Applier;
 use super::manifests::Content;
-use super::{Desired, objects};
+use super::{Desired, Settings, objects};
 use crate::config::{ClusterConfig, join_host_port};
 use crate::plan::CIPHER_SUITES;
 use crate::release;
@@ -39,11 +39,7 @@ pub fn lease() -> String {
 }
 
 /// Keeps the ConfigMaps as the configuration and the API servers of the cluster are.
-pub async fn run(
-    client: &Client,
-    mut desired: watch::Receiver<Desired>,
-    has_konnectivity: bool,
-) -> Infallible {
+pub async fn run(client: &Client, mut desired: watch::Receiver<Desired>, settings: &Settings) -> Infallible {
     let applier = Applier::new(client.clone());
     applier
         .take_inventory(|kind| {
@@ -70,7 +66,15 @@ pub async fn run(
         }
         let current = desired.borrow_and_update().clone();
         let Some(config) = current.of_objects().filter(|_| !api_servers.is_empty()) else { continue };
-        let manifests = Content::built_in(&stack, objects(&config, &api_servers, has_konnectivity)).manifests;
+        let mut objects = objects(&config, &api_servers, settings.has_konnectivity);
+        for data in objects
+            .iter_mut()
+            .filter_map(|object| object.get_mut("data"))
+            .filter(|_| !settings.disables("autopilot"))
+        {
+            data["acceptsUpgrades"] = "true".into();
+        }
+        let manifests = Content::built_in(&stack, objects).manifests;
         applier.ledger().declare(&stack, &manifests);
         let mut errors = applier.apply(&stack, &manifests).await;
         if errors.is_empty() {
@@ -85,7 +89,7 @@ pub async fn run(
 }
 
 /// `host:port` of every API server.
-fn addresses(endpoints: &Endpoints) -> Vec<String> {
+pub fn addresses(endpoints: &Endpoints) -> Vec<String> {
     let mut addresses = Vec::new();
     for subset in endpoints.subsets.iter().flatten() {
         let ports = subset.ports.iter().flatten().filter(|port| port.name.as_deref() == Some("https"));
@@ -212,7 +216,7 @@ fn data(
     let service_cidrs: Vec<String> = spec.service_cidrs().iter().map(ToString::to_string).collect();
     let mut data = BTreeMap::from([
         ("apiServerAddresses", json!(api_servers).to_string()),
-        // This release has no Autopilot, and a worker of upstream k0s would wait for its objects.
+        // For workers of upstream k0s, whose Autopilot needs rights over all nodes. Ours read `acceptsUpgrades`.
         ("autopilotDisabled", "true".to_owned()),
         ("konnectivity", konnectivity.to_string()),
         ("kubeletConfiguration", profile.kubelet.to_string()),

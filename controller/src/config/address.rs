@@ -64,6 +64,10 @@ impl Cidr {
         Self { address: IpAddr::V4(address), prefix }
     }
 
+    pub fn address(&self) -> IpAddr {
+        self.address
+    }
+
     pub fn is_ipv6(&self) -> bool {
         self.address.is_ipv6()
     }

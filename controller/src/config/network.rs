@@ -9,9 +9,10 @@ use super::address::{Cidr, is_dns_name};
 use super::cni::{Calico, CalicoMode, KubeRouter, Provider};
 use super::field::{choice, section};
 use super::kube_proxy::KubeProxy;
-use super::load_balancing::{ControlPlaneLoadBalancing, NodeLocalLoadBalancing, NodeLocalType, Traefik};
+use super::load_balancing::{NodeLocalLoadBalancing, NodeLocalType, Traefik};
 use super::patches::Patch;
 use super::problem::{FieldPath, Report, quoted};
+use super::virtual_address::{ControlPlaneLoadBalancing, Keepalived};
 
 /// kube-apiserver refuses service ranges with more host bits.
 const SERVICE_HOST_BITS_MAX: u8 = 20;
@@ -65,6 +66,16 @@ section! {
 }
 
 impl Network {
+    /// Settings of the virtual addresses, if there are any.
+    pub fn keepalived(&self) -> Option<&Keepalived> {
+        self.control_plane_load_balancing.as_ref()?.in_use()
+    }
+
+    pub fn virtual_addresses(&self) -> Vec<IpAddr> {
+        let instances = self.keepalived().into_iter().flat_map(|settings| &settings.vrrp_instances);
+        instances.flat_map(|instance| &instance.virtual_ips).map(Cidr::address).collect()
+    }
+
     /// Pod ranges, the primary family first.
     pub fn pod_cidrs(&self, primary: AddressFamily) -> Vec<Cidr> {
         self.ordered(primary, self.pod_cidr, self.dual_stack.ipv6_pod_cidr)

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::Spec;
 use super::field::{Described, Field};
-use super::support::{NOT_BUILT, WITHOUT_EFFECT};
+use super::support::{NEED_KEEPALIVED, WITHOUT_EFFECT};
 use crate::generated_page::{self, inline};
 
 const INTRODUCTION: &str = "# k0s.yaml
@@ -24,8 +24,6 @@ An *image* has the fields `image` and `version` (a tag, optionally followed by `
 `k0s config create --include-images` prints their defaults.
 ";
 
-/// Sections of missing features. They are checked, but their fields do nothing.
-const NOT_DETAILED: [&str; 1] = ["spec.network.controlPlaneLoadBalancing.keepalived"];
 /// Fields whose default is an address of the machine.
 const OF_THE_HOST: [&str; 2] = ["spec.api.address", "spec.storage.etcd.peerAddress"];
 
@@ -35,8 +33,8 @@ fn the_reference_of_the_configuration_is_up_to_date() {
     Spec::default().describe("spec", &mut fields);
     let images =
         fields.iter().filter(|field| kind(&field.schema) == "image").map(|field| field.path.as_str());
-    let unused = NOT_BUILT.iter().copied().chain(WITHOUT_EFFECT.iter().map(|(path, _)| *path));
-    let closed: Vec<&str> = images.chain(unused).chain(NOT_DETAILED).collect();
+    let unused = NEED_KEEPALIVED.iter().chain(WITHOUT_EFFECT).map(|(path, _)| *path);
+    let closed: Vec<&str> = images.chain(unused).collect();
     let is_below =
         |path: &str, parent: &str| path.strip_prefix(parent).is_some_and(|rest| rest.starts_with(['.', '[']));
 
@@ -63,7 +61,7 @@ fn the_reference_of_the_configuration_is_up_to_date() {
 /// Empty for a section about which there is nothing to say: its fields have rows.
 fn row(field: &Described, name: &str) -> String {
     let path = field.path.as_str();
-    let meaning = if NOT_BUILT.contains(&path) || NOT_DETAILED.contains(&path) {
+    let meaning = if NEED_KEEPALIVED.iter().any(|(refused, _)| *refused == path) {
         "[Not supported](differences.md#missing-features).".to_owned()
     } else if WITHOUT_EFFECT.iter().any(|(unused, _)| *unused == path) {
         "[No effect](#settings-without-effect).".to_owned()

@@ -1,8 +1,7 @@
-//! The list of settings that this release does not support yet.
+//! The list of settings that this release does not support.
 //!
-//! The configuration is parsed and checked in full. A setting whose feature is missing is then refused, never ignored:
-//! `not supported yet: spec.network.controlPlaneLoadBalancing.enabled`. Setting it to its default is fine. When a feature arrives, its line
-//! here is removed. A setting that has no effect upstream either, or will never have one here, is accepted with a warning.
+//! The configuration is parsed and checked in full. A setting whose feature is missing is then refused, never ignored. Setting it to
+//! its default is fine. A setting that has no effect upstream either, or will never have one here, is accepted with a warning.
 
 use std::path::Path;
 
@@ -12,8 +11,21 @@ use super::ClusterConfig;
 use super::field::Field;
 use super::problem::{FieldError, FieldPath, Report};
 
-/// Fields, or whole sections, that may only have their default value.
-pub(super) const NOT_BUILT: &[&str] = &["spec.network.controlPlaneLoadBalancing.enabled"];
+/// Fields that must be empty while there is control plane load balancing, and the way out.
+pub(super) const NEED_KEEPALIVED: &[(&str, &str)] = &[
+    (
+        "spec.network.controlPlaneLoadBalancing.keepalived.virtualServers",
+        "IPVS; without it, k0s spreads the connections itself",
+    ),
+    (
+        "spec.network.controlPlaneLoadBalancing.keepalived.configTemplateVRRP",
+        "a template for keepalived; use vrrpInstances alone",
+    ),
+    (
+        "spec.network.controlPlaneLoadBalancing.keepalived.configTemplateVS",
+        "a template for keepalived; use vrrpInstances alone",
+    ),
+];
 
 /// Fields that are taken because existing files have them, and what is said when they ask for something.
 pub(super) const WITHOUT_EFFECT: &[(&str, &str)] = &[
@@ -35,8 +47,12 @@ pub fn check(config: &ClusterConfig, default: &ClusterConfig, data_dir: &Path, r
         differences(FieldPath::from(path), actual.pointer(&pointer), usual.pointer(&pointer), &mut changed);
         changed
     };
-    for path in NOT_BUILT.iter().flat_map(|path| changed(path)) {
-        report.add(FieldError::NotBuilt { path, detail: String::new() });
+    let is_enabled =
+        config.spec.network.control_plane_load_balancing.as_ref().is_some_and(|shared| shared.enabled);
+    for (path, detail) in NEED_KEEPALIVED.iter().filter(|_| is_enabled) {
+        if !changed(path).is_empty() {
+            report.add(FieldError::NotBuilt { path: FieldPath::from(*path), detail: (*detail).to_owned() });
+        }
     }
     for (path, why) in WITHOUT_EFFECT {
         if !changed(path).is_empty() {
@@ -71,7 +87,7 @@ mod tests {
     /// Guards against a line that outlives a renaming, and so refuses nothing.
     #[test]
     fn every_line_names_a_field_that_exists() {
-        for path in NOT_BUILT.iter().chain(WITHOUT_EFFECT.iter().map(|(path, _)| path)) {
+        for path in NEED_KEEPALIVED.iter().chain(WITHOUT_EFFECT).map(|(path, _)| path) {
             let (mut config, mut report) = (ClusterConfig::default(), Report::default());
             // A list is a wrong value for a section and a string; for a list, its item is wrong.
             let node =

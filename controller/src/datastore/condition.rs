@@ -18,7 +18,7 @@ use crate::config::DatastoreKind;
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(4);
 /// Entries by which a member may be behind the leader. A busy cluster writes this many in a few seconds.
-const LAG_ENTRIES_MAX: u64 = 5_000;
+pub const LAG_ENTRIES_MAX: u64 = 5_000;
 
 pub struct Condition {
     kind: DatastoreKind,
@@ -111,7 +111,8 @@ impl Condition {
     }
 }
 
-fn laggards(progress: &Progress, group: &Group) -> Vec<String> {
+/// The voters that take no part in writes or lag, each with the reason.
+pub fn laggards(progress: &Progress, group: &Group) -> Vec<String> {
     let mut laggards = Vec::new();
     for member in &progress.members {
         // A learner is behind until it has joined.

@@ -16,6 +16,8 @@ use worker::status::client::{self, AskError};
 
 /// Pause before a member that has just joined asks again whether it may vote.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
+/// Time for another member to take over the leadership.
+const HANDED_OVER_WITHIN: Duration = Duration::from_secs(5);
 /// Time without a leader after which waiting is logged.
 const LOGGED_AFTER: Duration = Duration::from_secs(5);
 /// Time for another member to give up the address that this one has now.
@@ -219,6 +221,32 @@ impl Members {
     /// Hands the leadership to another member. Only the leader can.
     pub async fn move_leader(&self, to: u64) -> Result<(), MembersError> {
         self.change("maintenance/transfer-leadership", json!({"targetID": to.to_string()})).await
+    }
+
+    /// Makes another member lead if this one does, so that the cluster need not wait for an election when it leaves.
+    pub async fn hand_over(&self, group: &Group) -> Result<(), MembersError> {
+        let (own, progress) = (self.status().await?.member_id(), self.progress().await?);
+        if progress.leader != own {
+            return Ok(());
+        }
+        let votes = |id: u64| group.member(id).is_some_and(|member| !member.is_learner);
+        let others =
+            progress.members.iter().filter(|other| other.id != own && other.active && votes(other.id));
+        let none = "no other controller is healthy, so the cluster would stop: repair one first";
+        let successor =
+            others.max_by_key(|other| other.matched).ok_or(MembersError::Refused(none.to_owned()))?;
+        self.move_leader(successor.id).await?;
+        self.wait_for_other_leader(own).await
+    }
+
+    pub async fn wait_for_other_leader(&self, earlier: u64) -> Result<(), MembersError> {
+        let moved = async {
+            while self.status().await.is_ok_and(|status| [earlier, 0].contains(&status.leader)) {
+                tokio::time::sleep(ASK_AGAIN).await;
+            }
+        };
+        let late = |_| MembersError::Refused("no other controller took over the leadership".to_owned());
+        tokio::time::timeout(HANDED_OVER_WITHIN, moved).await.map_err(late)
     }
 
     /// Waits until this member votes and the group has a leader. A member that has just joined is promoted when it has caught up.

@@ -108,6 +108,11 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
     if api.only_bind_to_address {
         set.set("bind-address", api.address);
     }
+    if config.spec.network.keepalived().is_some_and(|shared| !shared.disable_load_balancer) {
+        // With the load balancer on the virtual addresses.
+        set.set("permit-port-sharing", true);
+        set.set("permit-address-sharing", true);
+    }
     // kube-apiserver refuses a mode beside this file.
     let by_file = "authorization-config";
     if !api.extra_args.contains_key(by_file) && super::last_value(&api.raw_args, by_file).is_none() {

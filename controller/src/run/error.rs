@@ -79,6 +79,10 @@ pub enum RunError {
     AddressChanged,
     #[error("cannot start again with this machine's new address")]
     StartAgain(#[source] io::Error),
+    #[error("k0s was asked to restart, but it has read standard input, so everything was stopped")]
+    Restart,
+    #[error("cannot go on with the upgrade")]
+    Upgrade(#[source] io::Error),
     #[error("stopped by a second signal before everything had stopped")]
     Killed,
     #[error("not everything could be stopped: {0}")]

@@ -9,6 +9,7 @@ use worker::host::paths::Paths;
 use crate::accounts::Accounts;
 use crate::cluster;
 use crate::config::{Datastore, GoDuration};
+use crate::datastore::members::Members;
 use crate::pki::names::{ServerNameFacts, server_names};
 use crate::pki::{self, PeerRequest};
 use crate::plan;
@@ -43,7 +44,7 @@ pub fn of_pki(options: &Options, accounts: Accounts) -> pki::Request {
     let spec = &options.config.spec;
     let of_konnectivity =
         spec.konnectivity.external_address.as_ref().map(|external| external.host().to_owned());
-    let configured: Vec<String> = spec.api.names().into_iter().chain(of_konnectivity).collect();
+    let configured: Vec<String> = spec.api_names().into_iter().chain(of_konnectivity).collect();
     let names = ServerNameFacts {
         cluster_domain: &spec.network.cluster_domain,
         configured: &configured,
@@ -102,6 +103,9 @@ pub fn of_cluster(options: &Options, facts: &plan::Facts) -> cluster::Settings {
         cloud_provider_period: options.cloud_provider_period,
         node_name: options.worker.as_ref().map_or(host_name.clone(), |worker| worker.kubelet.node_name()),
         host_name,
+        runs_pods: options.worker.is_some(),
+        members: matches!(options.datastore, Datastore::Raft { .. })
+            .then(|| Members::of(&options.paths.datastore_socket())),
         controller_manager_arguments: options.controller_manager_extra_args.keys().cloned().collect(),
     }
 }

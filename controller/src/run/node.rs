@@ -31,7 +31,9 @@ use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
 use crate::monitoring::{MetricsPort, Sources};
 use crate::plan::Plan;
-use crate::{api_client, cluster, join};
+use crate::upgrade::agent::Agent;
+use crate::virtual_address::VirtualAddresses;
+use crate::{api_client, backup, cluster, join};
 
 /// The datastore's part of [`STOP_WITHIN`], to finish requests under way. Everything acknowledged is durable already.
 const DATASTORE_STOP_WITHIN: Duration = Duration::from_secs(4);
@@ -56,6 +58,7 @@ pub(super) struct Node {
     health: SqlHealth,
     stop_datastore: Option<oneshot::Sender<Duration>>,
     cluster: Option<cluster::Handle>,
+    virtual_addresses: VirtualAddresses,
     stop_within: Duration,
 }
 
@@ -84,8 +87,18 @@ impl Node {
             tasks.spawn("watchdog", feed_watchdog(timeout));
         }
         let (stop_datastore, cluster) = (None, None);
-        let stop_within = STOP_WITHIN;
-        Ok(Node { launcher, group, worker, tasks, health, stop_datastore, cluster, stop_within })
+        let (virtual_addresses, stop_within) = (VirtualAddresses::default(), STOP_WITHIN);
+        Ok(Node {
+            launcher,
+            group,
+            worker,
+            tasks,
+            health,
+            stop_datastore,
+            cluster,
+            virtual_addresses,
+            stop_within,
+        })
     }
 
     /// Starts everything and keeps it running. When this is dropped, the next start completes what it has left.
@@ -106,6 +119,7 @@ impl Node {
             self.launcher.reclaim(spec).await?;
         }
         ports::check(&plan.ports)?;
+        self.virtual_addresses = VirtualAddresses::start(&options.config.spec, &options.paths);
         let start_options = StartOptions {
             paths: &options.paths,
             accounts: &facts.accounts,
@@ -135,7 +149,20 @@ impl Node {
         }
 
         let config = Arc::new(options.config.clone());
-        let (handle, reconciler) = cluster::new(config, facts::of_cluster(options, facts));
+        let settings = facts::of_cluster(options, facts);
+        if !settings.disables("autopilot") {
+            let configuration = backup::configuration(&config, &options.host, &options.paths.data_dir);
+            let own = Agent::of_controller(
+                settings.control_node(),
+                &options.paths,
+                &config.spec.api,
+                configuration,
+            );
+            for agent in options.worker.iter().map(Agent::of_node).chain([own]) {
+                self.tasks.spawn("upgrade agent", async { match agent.run().await {} });
+            }
+        }
+        let (handle, reconciler) = cluster::new(config, settings);
         self.tasks.spawn(CLUSTER, reconciler);
 
         let Node { group, worker, tasks, cluster, .. } = self;
@@ -179,8 +206,9 @@ impl Node {
         }
     }
 
-    /// Stops the worker, the other clients of kube-apiserver, kube-apiserver, and the datastore, each when the one before has ended.
+    /// Stops the virtual addresses, the worker, the other clients of kube-apiserver, kube-apiserver, and the datastore, each when the one before has ended.
     pub(super) async fn stop(&mut self) -> Result<(), RunError> {
+        self.virtual_addresses.stop().await;
         let mut errors = self.worker.stop(WORKER_STOP_WITHIN).await;
         if let Some(cluster) = &mut self.cluster {
             cluster.stop();

@@ -1,4 +1,4 @@
-//! The signals that stop k0s.
+//! The signals that stop or restart k0s.
 //!
 //! Invariant: after `listen`, none of them ends the process by itself; `next` returns each once. A terminal that
 //! closes stops k0s, too, unless k0s was started with `nohup`, which ignores SIGHUP.
@@ -7,7 +7,16 @@ use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Request {
+    /// With the signal's name.
+    Stop(&'static str),
+    /// Stop, and start again from the installed file.
+    Restart,
+}
+
 pub struct Signals {
+    restart: Signal,
     terminate: Signal,
     interrupt: Signal,
     hangup: Option<Signal>,
@@ -17,14 +26,20 @@ impl Signals {
     pub fn listen() -> io::Result<Signals> {
         let outlives_terminal = is_ignored(libc::SIGHUP)?;
         Ok(Signals {
+            restart: signal(SignalKind::from_raw(crate::upgrade::RESTART.as_raw()))?,
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hangup: (!outlives_terminal).then(|| signal(SignalKind::hangup())).transpose()?,
         })
     }
 
-    /// Waits for the next signal and returns its name. Cancel safe.
-    pub async fn next(&mut self) -> &'static str {
+    /// Waits for the next signal that stops k0s. Cancel safe.
+    pub async fn stop(&mut self) {
+        while self.next().await == Request::Restart {}
+    }
+
+    /// Waits for the next signal. Cancel safe.
+    pub async fn next(&mut self) -> Request {
         let hangup = async {
             match &mut self.hangup {
                 Some(hangup) => hangup.recv().await,
@@ -32,9 +47,10 @@ impl Signals {
             }
         };
         tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-            _ = hangup => "SIGHUP",
+            _ = self.terminate.recv() => Request::Stop("SIGTERM"),
+            _ = self.interrupt.recv() => Request::Stop("SIGINT"),
+            _ = self.restart.recv() => Request::Restart,
+            _ = hangup => Request::Stop("SIGHUP"),
         }
     }
 }

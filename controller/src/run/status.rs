@@ -1,4 +1,4 @@
-//! What the status socket of a controller reports about this process.
+//! What the status socket reports about this process.
 //!
 //! Invariant: a join token among the arguments is hidden.
 
@@ -24,44 +24,62 @@ pub(super) fn status_source(
     worker: &Worker,
     condition: Arc<Condition>,
 ) -> StatusSource {
-    let (board, workers) = (group.board(), worker.board());
+    let source = of_process("controller", options.token.as_ref(), vars, worker);
     let status = Status {
-        version: release::K0S.to_owned(),
-        pid: std::process::id(),
-        parent_pid: std::os::unix::process::parent_id(),
-        role: "controller".to_owned(),
-        sys_init: String::new(),
-        stub_file: String::new(),
-        output: String::new(),
         workloads: options.worker.is_some(),
         single_node: options.single,
-        args: std::env::args_os().map(|arg| shown(options.token.as_ref(), arg)).collect(),
-        worker_to_api: ConnectionStatus::default(),
         cluster_config: options.config.to_shown_document(),
-        k0s_vars: vars,
-        database: None,
-        ready: None,
-        problems: Vec::new(),
-        datastore: None,
+        ..source.status
     };
+    let (board, workers) = (group.board(), worker.board());
     let components = Box::new(move || [board.snapshot(), workers.snapshot()].concat());
     let kubeconfig = options.worker.as_ref().map(|worker| worker.paths.kubelet_kubeconfig_in_use());
     let datastore = Box::new(move || {
         let condition = Arc::clone(&condition);
         async move { Some(condition.examine().await) }.boxed()
     });
+    StatusSource { status, kubeconfig, datastore, components, ..source }
+}
+
+/// The parts that both roles have.
+pub(super) fn of_process(
+    role: &str,
+    token: Option<&TokenSource>,
+    k0s_vars: K0sVars,
+    worker: &Worker,
+) -> StatusSource {
+    let status = Status {
+        version: release::K0S.to_owned(),
+        pid: std::process::id(),
+        parent_pid: std::os::unix::process::parent_id(),
+        role: role.to_owned(),
+        sys_init: String::new(),
+        stub_file: String::new(),
+        output: String::new(),
+        workloads: false,
+        single_node: false,
+        args: std::env::args_os().map(|arg| shown(token, arg)).collect(),
+        worker_to_api: ConnectionStatus::default(),
+        cluster_config: serde_json::Value::Null,
+        k0s_vars,
+        database: None,
+        ready: None,
+        problems: Vec::new(),
+        datastore: None,
+    };
+    let board = worker.board();
     StatusSource {
         status,
-        kubeconfig,
+        kubeconfig: None,
         database: Box::new(|| None),
-        datastore,
+        datastore: Box::new(|| async { None }.boxed()),
         node: worker.refresh(),
-        components,
+        components: Box::new(move || board.snapshot()),
     }
 }
 
 /// An argument for the status, which does not show a join token.
-pub(super) fn shown(token: Option<&TokenSource>, argument: OsString) -> String {
+fn shown(token: Option<&TokenSource>, argument: OsString) -> String {
     match token {
         Some(TokenSource::Text(token)) if token.reveal() == argument => config::HIDDEN.to_owned(),
         _ => argument.to_string_lossy().into_owned(),

@@ -10,7 +10,7 @@ use sd_notify::NotifyState;
 const NOTIFIED_WITHIN: Duration = Duration::from_secs(2);
 
 /// Tells systemd at half of its timeout that this process still works.
-pub(super) async fn feed_watchdog(timeout: Duration) {
+pub(crate) async fn feed_watchdog(timeout: Duration) {
     loop {
         notify(NotifyState::Watchdog).await;
         tokio::time::sleep(timeout / 2).await;
@@ -19,7 +19,7 @@ pub(super) async fn feed_watchdog(timeout: Duration) {
 
 /// Sends a notification to systemd, if it started this process and asked for notifications. Sending blocks while systemd reads
 /// none, so it has a thread of its own and a time limit.
-pub(super) async fn notify(state: NotifyState<'static>) {
+pub(crate) async fn notify(state: NotifyState<'static>) {
     let sending = tokio::task::spawn_blocking(move || sd_notify::notify(&[state]));
     match tokio::time::timeout(NOTIFIED_WITHIN, sending).await {
         Ok(Ok(Ok(()))) => {}

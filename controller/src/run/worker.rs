@@ -5,23 +5,23 @@
 use std::convert::Infallible;
 use std::time::Instant;
 
-use futures::FutureExt;
 use tokio::sync::oneshot;
 use worker::host::instance::{K0sVars, RuntimeConfigSpec};
 use worker::role::{self, Worker};
+use worker::status::Status;
 use worker::status::server::{StatusServer, StatusSource};
-use worker::status::{ConnectionStatus, Status};
 use worker::supervise::{CgroupUse, Launcher, LauncherConfig};
 
 use super::announce::Announcement;
 use super::prepare::claim_directories;
 use super::signals::Signals;
-use super::status::{invocation_id, shown};
+use super::status::{self, invocation_id};
 use super::systemd::feed_watchdog;
 use super::tasks::Tasks;
 use super::{RunError, STOP_WITHIN, Serves};
 use crate::join::entry::TokenSource;
-use crate::release;
+use crate::upgrade::agent::Agent;
+use crate::upgrade::guard;
 
 #[derive(Debug)]
 pub struct Options {
@@ -40,9 +40,11 @@ struct Alone<'a> {
 
 /// Runs a worker until a signal asks it to stop. That is the only way to return without an error.
 pub async fn run(options: &Options) -> Result<(), RunError> {
+    let (paths, is_repeatable) = (&options.role.paths, !matches!(options.token, Some(TokenSource::Stdin)));
+    guard::run(paths).await.map_err(RunError::Upgrade)?;
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
-    let paths = &options.role.paths;
-    let lock = claim_directories(paths, !matches!(options.token, Some(TokenSource::Stdin)))?;
+    let lock = claim_directories(paths, is_repeatable)?;
+    let _last_upgrade = guard::announce(paths, is_repeatable);
     super::prepare::claim_kubelet_directory(&options.role)?;
     let mut k0s_vars = K0sVars::new(paths, invocation_id(), None);
     k0s_vars.kubelet_root_dir = options.role.kubelet.root_dir.clone();
@@ -58,8 +60,7 @@ pub async fn run(options: &Options) -> Result<(), RunError> {
         tasks.spawn("watchdog", feed_watchdog(timeout));
     }
     let ended = super::serve(Alone { worker, tasks, options }, &mut signals).await;
-    lock.retire()?;
-    ended
+    super::finish(ended, lock, paths)
 }
 
 impl Serves for Alone<'_> {
@@ -73,6 +74,8 @@ impl Serves for Alone<'_> {
             next: Vec::new(),
         };
         tasks.spawn("announcement", announcement.run(components));
+        let agent = Agent::of_node(&options.role);
+        tasks.spawn("upgrade agent", async { match agent.run().await {} });
         let ready = async || {
             are_ready.send(()).ok();
             tracing::info!("all components are ready after {:.1} s", options.started.elapsed().as_secs_f64());
@@ -91,35 +94,7 @@ impl Serves for Alone<'_> {
 }
 
 fn status_source(options: &Options, k0s_vars: K0sVars, worker: &Worker) -> StatusSource {
-    let board = worker.board();
-    let status = Status {
-        version: release::K0S.to_owned(),
-        pid: std::process::id(),
-        parent_pid: std::os::unix::process::parent_id(),
-        role: "worker".to_owned(),
-        sys_init: String::new(),
-        stub_file: String::new(),
-        output: String::new(),
-        workloads: true,
-        single_node: false,
-        args: std::env::args_os().map(|arg| shown(options.token.as_ref(), arg)).collect(),
-        worker_to_api: ConnectionStatus::default(),
-        cluster_config: serde_json::Value::Null,
-        k0s_vars,
-        database: None,
-        ready: None,
-        problems: Vec::new(),
-        datastore: None,
-    };
+    let source = status::of_process("worker", options.token.as_ref(), k0s_vars, worker);
     let kubeconfig = Some(options.role.paths.kubelet_kubeconfig_in_use());
-    let components = Box::new(move || board.snapshot());
-    let datastore = Box::new(|| async { None }.boxed());
-    StatusSource {
-        status,
-        kubeconfig,
-        database: Box::new(|| None),
-        datastore,
-        node: worker.refresh(),
-        components,
-    }
+    StatusSource { status: Status { workloads: true, ..source.status }, kubeconfig, ..source }
 }

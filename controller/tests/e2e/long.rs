@@ -1,4 +1,6 @@
 //! Tests that only `make test-long` runs (`.config/nextest.toml`).
 
+mod autopilot;
 mod charts;
+mod keepalived;
 mod networks;

@@ -24,3 +24,5 @@ mod service;
 mod storage;
 mod system_users;
 mod takeover;
+mod upgrade;
+mod virtual_address;

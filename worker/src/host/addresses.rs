@@ -104,7 +104,11 @@ const IFLA_IFNAME: u16 = 3;
 const IFA_ADDRESS: u16 = 1;
 /// The local end of a point-to-point link; elsewhere the same as IFA_ADDRESS.
 const IFA_LOCAL: u16 = 2;
+const IFA_CACHEINFO: u16 = 6;
 const IFA_F_SECONDARY: u8 = 1;
+const IFA_F_DEPRECATED: u8 = 0x20;
+/// Longest lifetime of a virtual address of the controllers: three advertisements, 255 s apart.
+const VIRTUAL_SECONDS_MAX: u32 = 3 * 255;
 
 pub(crate) fn interfaces_by_index() -> io::Result<BTreeMap<u32, Interface>> {
     let links = dump(ROUTE, RTM_GETLINK, &[0; IFINFOMSG_LEN])?;
@@ -131,11 +135,17 @@ fn link(body: &[u8]) -> Option<(u32, String)> {
     Some((index, String::from_utf8_lossy(name).into_owned()))
 }
 
-/// Interface index and address: `struct ifaddrmsg`, then attributes.
+/// Interface index and address: `struct ifaddrmsg`, then attributes. A virtual address is left out: it is deprecated and expires soon.
 fn interface_address(body: &[u8]) -> Option<(u32, InterfaceAddress)> {
     let flags = *body.get(2)?;
     let index = u32::from_ne_bytes(body.get(4..8)?.try_into().ok()?);
     let attributes = body.get(IFADDRMSG_LEN..)?;
+    let valid = find(IFA_CACHEINFO, attributes).and_then(|times| times.get(4..)?.first_chunk().copied());
+    if flags & IFA_F_DEPRECATED != 0
+        && valid.is_some_and(|valid| u32::from_ne_bytes(valid) <= VIRTUAL_SECONDS_MAX)
+    {
+        return None;
+    }
     let of = |kind| ip_address(find(kind, attributes)?);
     let address = InterfaceAddress {
         address: of(IFA_LOCAL).or_else(|| of(IFA_ADDRESS))?,

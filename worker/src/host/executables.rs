@@ -1,4 +1,4 @@
-//! Finds executables by name: in `--bin-dir`, then among the programs inside k0s itself, then in PATH.
+//! Finds executables by name: in `--bin-dir` or the directory of `k0s fetch`, then among the programs inside k0s itself, then in PATH.
 //!
 //! k0s can be one file with all programs inside, itself too (`payload`). A node unpacks them to `<data>/bin` when it starts ([`stage`]), and
 //! is then the k0s that lies there. Other files in that directory are not used: upstream
@@ -23,14 +23,13 @@ use crate::host::{files, logs, progress};
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
 
 /// Name of the system images in a payload, which `cargo xtask bundle --with-images` gives them.
-const IMAGES: &str = "images/k0s-images.tar";
+pub const IMAGES: &str = "images/k0s-images.tar";
 const IMAGES_LINK: &str = "k0s-images.tar";
 
 #[derive(Debug, thiserror::Error)]
 pub enum MissingExecutable {
     #[error(
-        "{name} was not found in {searched}: start k0s with --bin-dir DIR, or put it into PATH \
-         (`cargo xtask node` in a checkout of k0s builds the executables and prints where they are)"
+        "{name} was not found in {searched}: get the programs and images with `k0s fetch`, or name their directory with --bin-dir DIR"
     )]
     NotFound { name: String, searched: String },
     #[error(transparent)]
@@ -97,10 +96,7 @@ pub fn stage(paths: &Paths, is_repeatable: bool) -> Result<(), StageError> {
     check_owners(&paths.data_dir, &staged)?;
     unpack(&payload, &staged)?;
     if payload.has(IMAGES) {
-        let (images, link) = (staged.join(IMAGES), paths.images_dir().join(IMAGES_LINK));
-        let linked =
-            fs::create_dir_all(paths.images_dir()).and_then(|()| payload::replace_link(&images, &link));
-        linked.map_err(|source| PayloadError::Link { path: link, source })?;
+        link_images(&staged, paths)?;
     }
     let program = staged.join(PROGRAM);
     // By the link's text: under qemu-user the link itself leads to the emulator, and k0s would start anew for ever.
@@ -111,6 +107,13 @@ pub fn stage(paths: &Paths, is_repeatable: bool) -> Result<(), StageError> {
     logs::flush();
     let source = payload::in_place_of_this(&program).env(logs::REPEATS_START, "1").exec();
     Err(StageError::Restart { program, source })
+}
+
+/// Gives the system images among the programs in `dir` a link where a worker finds them.
+pub fn link_images(dir: &Path, paths: &Paths) -> Result<(), PayloadError> {
+    let (images, link) = (dir.join(IMAGES), paths.images_dir().join(IMAGES_LINK));
+    let linked = fs::create_dir_all(paths.images_dir()).and_then(|()| payload::replace_link(&images, &link));
+    linked.map_err(|source| PayloadError::Link { path: link, source })
 }
 
 /// Refuses directories of another user, and links that another user has put in their place. Unpacked files are recognised by their
@@ -145,7 +148,7 @@ pub fn in_path(name: &str) -> Option<PathBuf> {
 impl SearchPath {
     pub fn of(paths: &Paths) -> SearchPath {
         SearchPath {
-            bin_dir: paths.bin_dir.clone(),
+            bin_dir: paths.bin_dir.clone().or_else(|| fetched(paths)),
             unpacked: directory_of_unpacked(),
             bundle: bundle(),
             data_dir: paths.data_dir.clone(),
@@ -198,6 +201,11 @@ impl SearchPath {
         unpack(payload, &directory)?;
         Ok(directory)
     }
+}
+
+fn fetched(paths: &Paths) -> Option<PathBuf> {
+    let dir = paths.fetched_dir();
+    (dir.is_dir() && check_owners(&paths.data_dir, &dir).is_ok() && !has_programs_inside()).then_some(dir)
 }
 
 /// An upgrade may have replaced the file that this process comes from: the programs of its own release are those beside it.

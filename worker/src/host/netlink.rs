@@ -25,6 +25,7 @@ const REPLY_BYTES_MAX: usize = 64 * 1024;
 const REQUEST: u16 = 1;
 const ACKNOWLEDGE: u16 = 4;
 const DUMP: u16 = 0x300;
+const REPLACE: u16 = 0x100;
 const CREATE: u16 = 0x400;
 
 const ERROR: u16 = 2;
@@ -49,6 +50,11 @@ pub fn change(protocol: Option<Protocol>, kind: u16, body: &[u8]) -> io::Result<
 /// Makes one object.
 pub fn create(protocol: Option<Protocol>, kind: u16, body: &[u8]) -> io::Result<()> {
     exchange(protocol, kind, REQUEST | ACKNOWLEDGE | CREATE, body).map(drop)
+}
+
+/// Makes one object, or changes it if it exists.
+pub fn replace(protocol: Option<Protocol>, kind: u16, body: &[u8]) -> io::Result<()> {
+    exchange(protocol, kind, REQUEST | ACKNOWLEDGE | CREATE | REPLACE, body).map(drop)
 }
 
 /// Makes one change of nftables, which takes changes only as a transaction.

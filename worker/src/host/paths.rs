@@ -114,6 +114,26 @@ impl Paths {
         self.data_dir.join("bin")
     }
 
+    /// Programs that `k0s fetch` has got for a k0s without any inside.
+    pub fn fetched_dir(&self) -> PathBuf {
+        self.data_dir.join("programs")
+    }
+
+    /// The record of the last upgrade, and the backup from before it.
+    pub fn upgrade_dir(&self) -> PathBuf {
+        self.data_dir.join("upgrade")
+    }
+
+    /// File with the path of the k0s that runs, which an upgrade replaces.
+    pub fn installed_as(&self) -> PathBuf {
+        self.run_dir.join("installed-as")
+    }
+
+    /// If this file exists, a new k0s must be signed with its key.
+    pub fn release_key(&self) -> PathBuf {
+        Path::new(CONFIG_DIR).join("release.pub")
+    }
+
     pub fn manifests_dir(&self) -> PathBuf {
         self.data_dir.join("manifests")
     }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: no proxy is used, because the server is always on this machine, and every request has a time limit and is sent once.
 
+use std::path::Path;
 use std::time::Duration;
 
 use kube::client::ClientBuilder;
@@ -18,6 +19,11 @@ const SILENT_MAX: Duration = Duration::from_secs(300);
 
 pub(super) const NEW_TOKEN: &str =
     "make a token with `k0s token create --role=worker` on a controller, and restart k0s with it";
+
+/// Client with the credentials of a kubeconfig file.
+pub async fn of_file(file: &Path) -> Result<Client, Box<dyn std::error::Error + Send + Sync>> {
+    Ok(client(config(Kubeconfig::read_from(file)?).await?)?)
+}
 
 pub(crate) async fn config(mut kubeconfig: Kubeconfig) -> Result<Config, KubeconfigError> {
     // Without a proxy in the kubeconfig, kube parses `HTTPS_PROXY`, and refuses values that Go's programs take.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use kube::Client;
 use kube::client::Body;
 use tokio::sync::watch;
@@ -17,26 +17,54 @@ use super::bootstrap::ApiAccess;
 use super::load_balancer::Servers;
 use crate::status::problems::{Reporter, Severity};
 
-/// Time without a good answer after which a controller is unhealthy.
-const HEALTHY_WITHIN: Duration = Duration::from_secs(5);
-const ASK_EVERY: Duration = Duration::from_secs(2);
+/// The pace of a node.
+pub(super) const OF_NODE: Pace =
+    Pace { ask_every: Duration::from_secs(2), healthy_within: Duration::from_secs(5) };
 /// Time after which a new connection is made, with the node's newest certificate. In between, a question costs no TLS handshake.
 const CONNECTION_KEPT: Duration = Duration::from_secs(60);
 
-/// Asks one API server.
-pub(super) trait Probe {
-    async fn is_ready(&mut self) -> bool;
+#[derive(Debug, Clone, Copy)]
+pub struct Pace {
+    pub ask_every: Duration,
+    /// Time without a good answer after which a controller is unhealthy.
+    pub healthy_within: Duration,
 }
 
-pub(super) struct Readyz<'a> {
-    access: &'a ApiAccess,
-    server: String,
+impl Pace {
+    pub async fn is_healthy(self, probe: &mut impl Probe) -> bool {
+        let ready = async {
+            while !probe.is_ready().await {
+                sleep(self.ask_every).await;
+            }
+        };
+        timeout(self.healthy_within, ready).await.is_ok()
+    }
+}
+
+/// Asks one API server.
+pub trait Probe {
+    fn is_ready(&mut self) -> impl Future<Output = bool> + Send;
+}
+
+/// Makes a client of one API server, or fails for want of credentials.
+pub type Connect<'a> = Box<dyn Fn() -> BoxFuture<'a, Option<Client>> + Send + Sync + 'a>;
+
+pub struct Readyz<'a> {
+    connect: Connect<'a>,
     client: Option<(Client, Instant)>,
 }
 
-impl Readyz<'_> {
-    pub fn new<'a>(access: &'a ApiAccess, server: &str) -> Readyz<'a> {
-        Readyz { access, server: server.to_owned(), client: None }
+impl<'a> Readyz<'a> {
+    pub fn with(connect: Connect<'a>) -> Readyz<'a> {
+        Readyz { connect, client: None }
+    }
+
+    pub(super) fn of_node(access: &'a ApiAccess, server: &str) -> Readyz<'a> {
+        let server = server.to_owned();
+        Readyz::with(Box::new(move || {
+            let server = server.clone();
+            Box::pin(async move { access.direct_client(&server).await.ok() })
+        }))
     }
 }
 
@@ -45,10 +73,10 @@ impl Probe for Readyz<'_> {
         // Taken, so that a connection that fails or hangs is not used again.
         let (client, made) = match self.client.take().filter(|(_, made)| made.elapsed() < CONNECTION_KEPT) {
             Some(kept) => kept,
-            None => match self.access.direct_client(&self.server).await {
-                Ok(client) => (client, Instant::now()),
+            None => match (self.connect)().await {
+                Some(client) => (client, Instant::now()),
                 // The mistake is this node's, and says nothing about the controller.
-                Err(_) => return true,
+                None => return true,
             },
         };
         let request = hyper::Request::get("/readyz").body(Body::empty()).expect("the request is constant");
@@ -63,17 +91,20 @@ impl Probe for Readyz<'_> {
 
 /// Keeps in `avoided` the `servers` that are unhealthy. Only those that the cluster has `listed` are reported: the controller that a node
 /// joined through may be gone for good.
-pub(super) async fn follow<P: Probe>(
+pub async fn follow<P: Probe>(
     mut servers: watch::Receiver<Servers>,
     listed: &watch::Sender<Servers>,
     avoided: &watch::Sender<BTreeSet<String>>,
+    pace: Pace,
     probe: impl Fn(&str) -> P,
 ) -> Infallible {
     loop {
         let current = servers.borrow_and_update().clone();
-        let (unhealthy, mut changes) = watch::channel(BTreeSet::new());
+        let still_avoided =
+            avoided.borrow().iter().filter(|server| current.contains(server)).cloned().collect();
+        let (unhealthy, mut changes) = watch::channel::<BTreeSet<String>>(still_avoided);
         let asked = current.iter().filter(|_| current.len() > 1);
-        let ask = join_all(asked.map(|server| ask_for_ever(server, probe(server), listed, &unhealthy)));
+        let ask = join_all(asked.map(|server| ask_for_ever(server, probe(server), pace, listed, &unhealthy)));
         let publish = async {
             loop {
                 let found =
@@ -92,20 +123,16 @@ pub(super) async fn follow<P: Probe>(
 async fn ask_for_ever(
     server: &String,
     mut probe: impl Probe,
+    pace: Pace,
     listed: &watch::Sender<Servers>,
     unhealthy: &watch::Sender<BTreeSet<String>>,
 ) {
     let reporter = Reporter::new(format!("controller {server}"));
     loop {
-        let ready = async {
-            while !probe.is_ready().await {
-                sleep(ASK_EVERY).await;
-            }
-        };
-        if timeout(HEALTHY_WITHIN, ready).await.is_ok() {
+        if pace.is_healthy(&mut probe).await {
             unhealthy.send_if_modified(|unhealthy| unhealthy.remove(server));
             reporter.resolve();
-            sleep(ASK_EVERY).await;
+            sleep(pace.ask_every).await;
         } else {
             unhealthy.send_if_modified(|unhealthy| unhealthy.insert(server.clone()));
             match listed.borrow().contains(server) {
@@ -148,6 +175,7 @@ mod tests {
         let avoided = watch::Sender::new(BTreeSet::new());
         let until =
             async |expected: &[&str]| drop(avoided.subscribe().wait_for(|now| now.iter().eq(expected)).await);
+        let pace = Pace { ask_every: Duration::from_millis(20), healthy_within: Duration::from_millis(200) };
         let story = async {
             a.send_replace(Answer::Never);
             until(&["a:1"]).await;
@@ -159,7 +187,7 @@ mod tests {
         };
         tokio::select! {
             () = story => {}
-            never = follow(servers, &list, &avoided, |server| if server == "a:1" { &a } else { &b }.subscribe()) => match never {},
+            never = follow(servers, &list, &avoided, pace, |server| if server == "a:1" { &a } else { &b }.subscribe()) => match never {},
         }
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::role::bootstrap::ApiAccess;
-use crate::role::controller_health::{self, Readyz};
+use crate::role::controller_health::{self, OF_NODE, Readyz};
 use crate::role::load_balancer::{First, LoadBalancer, Servers};
 use crate::role::profile::Profile;
 
@@ -78,7 +78,10 @@ impl ControllerPorts {
         let (servers, listed, avoided) =
             (self.api_servers.subscribe(), self.listed.clone(), self.avoided.clone());
         async move {
-            controller_health::follow(servers, &listed, &avoided, |server| Readyz::new(access, server)).await
+            controller_health::follow(servers, &listed, &avoided, OF_NODE, |server| {
+                Readyz::of_node(access, server)
+            })
+            .await
         }
     }
 

@@ -1,4 +1,4 @@
-//! Load balancer of a node: a port on loopback whose connections go to any controller that answers.
+//! Load balancer: a port whose connections go to any controller that answers. A node has it on loopback, a controller on its virtual address.
 //!
 //! Upstream runs Envoy in a pod for this; here it is a task of the k0s process. Invariant: a connection reaches a server that
 //! accepted it, or is closed; TLS passes through untouched, so the client still checks the server's certificate.
@@ -59,7 +59,16 @@ impl LoadBalancer {
         first: First,
     ) -> io::Result<LoadBalancer> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
-        Ok(LoadBalancer { listener, servers, avoided, first, next: Arc::default() })
+        Ok(LoadBalancer::on(listener, servers, avoided, first))
+    }
+
+    pub fn on(
+        listener: TcpListener,
+        servers: watch::Receiver<Servers>,
+        avoided: watch::Receiver<BTreeSet<String>>,
+        first: First,
+    ) -> LoadBalancer {
+        LoadBalancer { listener, servers, avoided, first, next: Arc::default() }
     }
 
     pub fn address(&self) -> io::Result<SocketAddr> {
@@ -84,6 +93,10 @@ async fn forward(
     first: First,
     next: &AtomicUsize,
 ) {
+    // A virtual address may move away with its clients.
+    if client.peer_addr().is_ok_and(|peer| !peer.ip().is_loopback()) {
+        tune(&client).ok();
+    }
     let begin = next.load(Ordering::Relaxed);
     let mut places: Vec<usize> = (0..servers.len()).map(|n| (begin + n) % servers.len()).collect();
     let at_first = avoided.borrow_and_update().clone();
@@ -111,12 +124,16 @@ async fn forward(
 
 async fn connect(server: &str) -> io::Result<TcpStream> {
     let stream = timeout(CONNECT_WITHIN, TcpStream::connect(server)).await??;
-    stream.set_nodelay(true)?;
-    set_socket_keepalive(&stream, true)?;
-    set_tcp_keepidle(&stream, KEEPALIVE_EVERY)?;
-    set_tcp_keepintvl(&stream, KEEPALIVE_EVERY)?;
-    set_tcp_user_timeout(&stream, SILENT_MAX.as_millis() as u32)?;
+    tune(&stream)?;
     Ok(stream)
+}
+
+fn tune(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    set_socket_keepalive(stream, true)?;
+    set_tcp_keepidle(stream, KEEPALIVE_EVERY)?;
+    set_tcp_keepintvl(stream, KEEPALIVE_EVERY)?;
+    Ok(set_tcp_user_timeout(stream, SILENT_MAX.as_millis() as u32)?)
 }
 
 #[cfg(test)]

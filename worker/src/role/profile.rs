@@ -46,6 +46,8 @@ pub struct Profile {
     pub primary_address_family: String,
     /// Not in upstream: the ranges of services.
     pub service_cidrs: Vec<String>,
+    /// Not in upstream: true if the node follows Plans.
+    pub accepts_upgrades: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,6 +234,7 @@ fn parse(name: &str, data: &BTreeMap<String, String>) -> Result<Profile, Profile
         dual_stack_enabled: field(name, data, "dualStackEnabled")?,
         primary_address_family: field(name, data, "primaryAddressFamily")?,
         service_cidrs: field(name, data, "serviceCIDRs")?,
+        accepts_upgrades: field(name, data, "acceptsUpgrades")?,
     })
 }
 

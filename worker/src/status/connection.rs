@@ -7,8 +7,6 @@ use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
-use kube::config::Kubeconfig;
-
 use super::ConnectionStatus;
 use crate::host::causes::with_causes;
 use crate::role::api_client;
@@ -29,8 +27,7 @@ async fn ask(kubeconfig: &Path) -> Result<(), Box<dyn Error + Send + Sync>> {
     if !kubeconfig.exists() {
         return Err("this node has not joined the cluster yet".into());
     }
-    let kubeconfig = Kubeconfig::read_from(kubeconfig)?;
-    api_client::client(api_client::config(kubeconfig).await?)?.apiserver_version().await?;
+    api_client::of_file(kubeconfig).await?.apiserver_version().await?;
     Ok(())
 }
 

@@ -1,16 +1,12 @@
 //! The Chart object, with upstream's names.
 
-use std::time::Duration;
-
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{DynamicObject, PostParams};
-use kube::core::GroupVersionKind;
+use kube::api::DynamicObject;
 use kube::discovery::ApiResource;
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::cluster::api;
+use crate::cluster::definitions::{Definition, object, of_type};
 
 pub const NAMESPACE: &str = "kube-system";
 pub const FINALIZER: &str = "helm.k0sproject.io/uninstall-helm-release";
@@ -18,72 +14,43 @@ pub const FINALIZER: &str = "helm.k0sproject.io/uninstall-helm-release";
 pub const DEPLOYED: &str = "helm.k0sproject.io/deployed";
 /// Annotation with `NAMESPACE/NAME` of a release that this object has begun to install, and so may uninstall.
 pub const CREATED: &str = "helm.k0sproject.io/created";
-const GROUP: &str = "helm.k0sproject.io";
-const VERSION: &str = "v1beta1";
-/// Wait for the API server to serve a new definition.
-const SERVED_ATTEMPTS: u32 = 40;
-const SERVED_PAUSE: Duration = Duration::from_millis(250);
+
+pub const DEFINITION: Definition = Definition {
+    group: "helm.k0sproject.io",
+    version: "v1beta1",
+    kind: "Chart",
+    is_namespaced: true,
+    columns: &[
+        ("Version", ".status.version"),
+        ("Namespace", ".status.namespace"),
+        ("Error", ".status.error"),
+    ],
+    schema,
+};
 
 pub fn resource() -> ApiResource {
-    ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, VERSION, "Chart"))
+    DEFINITION.resource()
 }
 
 pub fn objects(client: &Client) -> Api<DynamicObject> {
     Api::namespaced_with(client.clone(), NAMESPACE, &resource())
 }
 
-/// Creates the definition unless it exists, and waits until it is served. It is in no stack, because pruning upstream's stack `helm` would
-/// delete the Chart objects.
-pub async fn define(client: &Client) -> kube::Result<()> {
-    let of = |kind: &str| json!({"type": kind});
-    let object = |texts: &[&str], mut others: Value| {
-        texts.iter().for_each(|name| others[name] = of("string"));
-        json!({"type": "object", "properties": others})
-    };
+fn schema() -> Value {
     let secret = object(&[], json!({"secretRef": object(&["name", "namespace"], json!({}))}));
     let repository = object(
         &["url", "username", "password", "caFile", "certFile", "keyFile"],
-        json!({"insecure": of("boolean"), "configFrom": secret}),
+        json!({"insecure": of_type("boolean"), "configFrom": secret}),
     );
     let spec = object(
         &["chartName", "releaseName", "values", "version", "namespace", "timeout"],
-        json!({"forceUpgrade": of("boolean"), "order": of("integer"), "repository": repository}),
+        json!({"forceUpgrade": of_type("boolean"), "order": of_type("integer"), "repository": repository}),
     );
     let status = object(
         &["releaseName", "version", "appVersion", "namespace", "updated", "valuesHash", "error"],
-        json!({"revision": of("integer")}),
+        json!({"revision": of_type("integer")}),
     );
-    let columns = [("Version", "version"), ("Namespace", "namespace"), ("Error", "error")]
-        .map(|(name, field)| json!({"name": name, "type": "string", "jsonPath": format!(".status.{field}")}));
-    let definition = json!({
-        "metadata": {"name": format!("charts.{GROUP}")},
-        "spec": {
-            "group": GROUP,
-            "names": {"kind": "Chart", "listKind": "ChartList", "plural": "charts", "singular": "chart"},
-            "scope": "Namespaced",
-            "versions": [{
-                "name": VERSION,
-                "served": true,
-                "storage": true,
-                "subresources": {"status": {}},
-                "additionalPrinterColumns": columns,
-                "schema": {"openAPIV3Schema": object(&[], json!({"spec": spec, "status": status}))},
-            }],
-        },
-    });
-    let definition: CustomResourceDefinition = serde_json::from_value(definition).expect("it has this form");
-    match Api::all(client.clone()).create(&PostParams::default(), &definition).await {
-        Err(error) if !api::is_conflict(&error) => return Err(error),
-        _ => {}
-    }
-    let list = || async { objects(client).list_metadata(&Default::default()).await.map(drop) };
-    for _ in 1..SERVED_ATTEMPTS {
-        if list().await.is_ok() {
-            return Ok(());
-        }
-        tokio::time::sleep(SERVED_PAUSE).await;
-    }
-    list().await
+    object(&[], json!({"spec": spec, "status": status}))
 }
 
 #[derive(Clone)]

@@ -1,0 +1,92 @@
+//! `k0s fetch`: gets the programs and images for a k0s that was built alone, as by `cargo install`.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use payload::Payload;
+use worker::host::executables::{self, IMAGES};
+use worker::host::files::{self, Access};
+use worker::host::ownership::Purpose;
+use worker::host::paths::Paths;
+
+use super::{LogFlags, PathFlags};
+use crate::release;
+use crate::upgrade::download::{self, Source};
+
+/// The crate that this program was built from. `cargo install --git` keeps it among cargo's own files.
+const SOURCE_DIR: &str = env!("K0S_SOURCE_DIR");
+
+#[derive(Debug, Args)]
+pub struct Fetch {
+    #[command(flatten)]
+    paths: PathFlags,
+    #[command(flatten)]
+    logs: LogFlags,
+    /// URL or directory with the files of this release [default: build them from the pinned Go modules, which needs Go and cargo]
+    #[arg(value_name = "ADDRESS")]
+    address: Option<String>,
+}
+
+impl Fetch {
+    pub fn run(self) -> anyhow::Result<()> {
+        files::use_usual_umask();
+        self.logs.install();
+        ensure!(!executables::has_programs_inside(), "this k0s has its programs inside");
+        let paths = Paths::resolve(self.paths.choices(), super::is_root())?;
+        Purpose::Data.of(&paths.data_dir).claim(Access::new(0o755))?;
+        let fetched = paths.fetched_dir();
+        let scratch = tempfile::tempdir_in(&paths.data_dir)
+            .with_context(|| format!("cannot write to {}", paths.data_dir.display()))?;
+        let new = scratch.path().join("programs");
+        files::ensure_directory(&new.join("images"), Access::new(0o755))?;
+        match &self.address {
+            Some(address) => {
+                let address = Source::parse(address).map_err(anyhow::Error::msg)?;
+                super::runtime()?.block_on(from_release(&address, &paths, &new))?;
+            }
+            None => build(&new)?,
+        }
+        if fetched.exists() {
+            fs::rename(&fetched, scratch.path().join("old"))
+                .with_context(|| format!("cannot replace {}", fetched.display()))?;
+        }
+        fs::rename(&new, &fetched).with_context(|| format!("cannot create {}", fetched.display()))?;
+        executables::link_images(&fetched, &paths)?;
+        eprintln!(
+            "the programs and images are in {}; start a cluster with: k0s controller --single",
+            fetched.display()
+        );
+        Ok(())
+    }
+}
+
+async fn from_release(address: &Source, paths: &Paths, dir: &Path) -> anyhow::Result<()> {
+    let get = async |name: &str, to: &Path| {
+        let source = address.child(&format!("{name}-{}-{}", release::K0S, release::architecture()));
+        download::verified(&source, Some(&source.published_checksum().await?), &paths.release_key(), to).await
+    };
+    let bundle = dir.with_file_name("k0s");
+    get("k0s", &bundle).await?;
+    Payload::open(&bundle)?.context("the k0s of this release has no programs inside")?.unpack(dir)?;
+    Ok(get("k0s-airgap-bundle", &dir.join(IMAGES)).await?)
+}
+
+fn build(dir: &Path) -> anyhow::Result<()> {
+    const WAY_OUT: &str = "name the address of a release: `k0s fetch ADDRESS`";
+    let Some(checkout) = Path::new(SOURCE_DIR).parent().filter(|checkout| checkout.join("xtask").is_dir())
+    else {
+        bail!("the sources that this k0s was built from are gone: {WAY_OUT}");
+    };
+    eprintln!("building Kubernetes and the images; on two cores the first time takes a quarter of an hour");
+    let status = Command::new("cargo").args(["xtask", "programs"]).arg(dir).current_dir(checkout).status();
+    let status = status.with_context(|| {
+        format!(
+            "cannot run cargo: put cargo and go into PATH (sudo env \"PATH=$PATH\" k0s fetch), or {WAY_OUT}"
+        )
+    })?;
+    ensure!(status.success(), "the build has failed ({status}): see above, or {WAY_OUT}");
+    Ok(())
+}

@@ -1,0 +1,176 @@
+//! `k0s upgrade`.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use clap::Args;
+use tokio::time::{Instant, sleep};
+use worker::host::paths::Paths;
+use worker::host::progress;
+use worker::status::Status;
+
+use super::instance::{self, Located};
+use super::{LogFlags, PathFlags};
+use crate::config::{self, GoDuration, HostAddresses};
+use crate::upgrade::download::Source;
+use crate::upgrade::{self, Installed, Record, State, Wanted, guard};
+use crate::{backup, release};
+
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Time for k0s to stop and start, which it does twice in an upgrade that fails.
+const RESTART_WITHIN: Duration = Duration::from_secs(180);
+
+#[derive(Debug, Args)]
+pub struct Upgrade {
+    #[command(flatten)]
+    paths: PathFlags,
+    #[command(flatten)]
+    logs: LogFlags,
+    /// The new k0s
+    #[arg(value_name = "FILE|URL", required_unless_present = "rollback")]
+    source: Option<String>,
+    /// Checksum of the new k0s [default for a URL: the one in URL.sha256]
+    #[arg(long, value_name = "HEX")]
+    sha256: Option<String>,
+    /// Time in which the new k0s must become healthy; otherwise the old one runs again
+    #[arg(long, value_name = "DURATION", default_value = "10m")]
+    timeout: GoDuration,
+    /// Install the new k0s at once, without a backup and without going back; for a machine that is not healthy
+    #[arg(long)]
+    no_trial: bool,
+    /// Go back to the k0s from before the last upgrade
+    #[arg(long, conflicts_with_all = ["source", "sha256", "no_trial"])]
+    rollback: bool,
+}
+
+impl Upgrade {
+    pub fn run(self) -> anyhow::Result<()> {
+        worker::host::files::use_usual_umask();
+        self.logs.install();
+        let located = instance::locate(self.paths.clone().choices())?;
+        if let Some(lock) = &located.hidden {
+            bail!("{} belongs to another user: run this command as the user who runs k0s", lock.display());
+        }
+        super::runtime()?.block_on(async {
+            let running = upgrade::status(&located.paths).await;
+            let installed = match &running {
+                Some(status) => guard::announced(&located.paths).with_context(|| {
+                    format!(
+                        "the running k0s ({}) cannot restart by itself: stop it with `k0s stop`, replace its file, and start it again",
+                        status.version
+                    )
+                })?,
+                None => {
+                    let last = Record::read(&located.paths)?.filter(|_| self.rollback);
+                    last.map_or_else(guard::installed, |last| Ok(Installed(last.installed))).context("cannot find the path of this program")?
+                }
+            };
+            match &self.source {
+                Some(source) => self.upgrade(source, &located, installed, running).await,
+                None => {
+                    upgrade::roll_back(&located.paths, &installed)?;
+                    eprintln!("{} is the k0s from before the last upgrade again", installed.0.display());
+                    restart(&located.paths, running).await
+                }
+            }
+        })
+    }
+
+    async fn upgrade(
+        &self,
+        source: &str,
+        located: &Located,
+        installed: Installed,
+        running: Option<Status>,
+    ) -> anyhow::Result<()> {
+        let (paths, within) = (&located.paths, super::controller::positive("--timeout", self.timeout)?);
+        if let Some(reason) = running.as_ref().and_then(upgrade::illness).filter(|_| !self.no_trial) {
+            bail!(
+                "this machine is not healthy, so a new release could not be judged: {reason}. Mend that first, or use --no-trial"
+            );
+        }
+        let source = Source::parse(source).map_err(anyhow::Error::msg)?;
+        let sha256 = match (&self.sha256, &source) {
+            (None, Source::Url(_)) => Some(
+                source.published_checksum().await.context("a URL needs a checksum: give it with --sha256")?,
+            ),
+            (given, _) => given.clone(),
+        };
+        let upgrade =
+            upgrade::Upgrade::prepare(paths, installed.clone(), &Wanted { source, sha256, version: None })
+                .await?;
+        let version = upgrade.version.clone();
+        if self.no_trial || !paths.data_dir.exists() {
+            upgrade.install_without_trial()?;
+            eprintln!("installed {version} as {}", installed.0.display());
+            return restart(paths, running).await;
+        }
+        if running.as_ref().is_some_and(|status| status.role == "controller") {
+            let config = located.config(&config::Source::Default)?;
+            match backup::configuration(&config, &HostAddresses::detect()?, &paths.data_dir) {
+                Some(configuration) => upgrade.take_backup(configuration).await?,
+                None => tracing::warn!("no backup is taken of an external etcd"),
+            }
+        }
+        let id = format!("command {:016x}", rand::random::<u64>());
+        upgrade.begin_trial(&id, within)?;
+        let Some(running) = running else {
+            eprintln!(
+                "k0s is not running: its next start tries {version}, and installs it when it is healthy"
+            );
+            return Ok(());
+        };
+        upgrade::restart(running.pid).context("cannot restart k0s")?;
+        eprintln!(
+            "trying {version}; if it is not healthy within {}, {} runs again. Pods keep running",
+            self.timeout,
+            release::K0S
+        );
+        let _bar = progress::waiting("waiting for the end of the trial");
+        let deadline = Instant::now() + within + 2 * RESTART_WITHIN;
+        loop {
+            sleep(LOOK_EVERY).await;
+            match Record::read(paths)?
+                .filter(|record| record.id == id)
+                .context("another upgrade has replaced this one")?
+            {
+                Record { state: State::Trial, .. } if Instant::now() < deadline => {}
+                Record { state: State::Trial, .. } => {
+                    bail!("the trial has not ended: see `k0s status`; it goes on when k0s starts")
+                }
+                Record { state: State::RolledBack, from, reason, .. } => {
+                    wait_for_answer(paths, None).await?;
+                    bail!("{version} has failed its trial, and {from} runs again: {reason}");
+                }
+                Record { state: State::Installed, .. } => {
+                    eprintln!("upgraded to {version}; `k0s upgrade --rollback` goes back");
+                    return Ok(());
+                }
+            }
+        }
+    }
+}
+
+/// Restarts k0s if it runs, and waits until it answers again.
+async fn restart(paths: &Paths, running: Option<Status>) -> anyhow::Result<()> {
+    let Some(running) = running else { return Ok(()) };
+    upgrade::restart(running.pid).context("cannot restart k0s")?;
+    let _bar = progress::waiting("restarting k0s");
+    wait_for_answer(paths, Some(&running.k0s_vars.invocation_id)).await
+}
+
+/// Waits for a k0s other than the run with the id `earlier`.
+async fn wait_for_answer(paths: &Paths, earlier: Option<&str>) -> anyhow::Result<()> {
+    let answers = async {
+        while upgrade::status(paths)
+            .await
+            .is_none_or(|status| Some(status.k0s_vars.invocation_id.as_str()) == earlier)
+        {
+            sleep(LOOK_EVERY).await;
+        }
+    };
+    tokio::time::timeout(RESTART_WITHIN, answers)
+        .await
+        .ok()
+        .context("k0s has not started again: `k0s logs k0s` may say why")
+}

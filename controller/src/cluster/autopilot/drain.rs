@@ -1,0 +1,75 @@
+//! Moves the pods off a node before its upgrade, and lets them back afterwards.
+//!
+//! Invariant: a node is marked in the same write that cordons it, and only a marked node is uncordoned. One that an operator has
+//! cordoned stays so.
+
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::api::{EvictParams, ListParams, Patch, PatchParams};
+use kube::{Api, Client, ResourceExt};
+use serde_json::json;
+
+use crate::cluster::api;
+
+const CORDONED: &str = "autopilot.k0sproject.io/cordoned";
+/// Nodes among which one is sought that can take the pods.
+const OTHERS_MAX: u32 = 50;
+
+/// Cordons the node and evicts its pods. Returns what is still to be waited for.
+///
+/// A node whose pods have nowhere to go keeps them: they run on while k0s restarts.
+pub async fn step(client: &Client, name: &str) -> kube::Result<Option<String>> {
+    let nodes: Api<Node> = Api::all(client.clone());
+    let Some(node) = nodes.get_opt(name).await? else { return Ok(None) };
+    if !node.annotations().contains_key(CORDONED) {
+        let others = ListParams::default().fields("spec.unschedulable=false").limit(OTHERS_MAX);
+        if !nodes.list(&others).await?.iter().any(|other| other.name_any() != name && takes_pods(other)) {
+            return Ok(None);
+        }
+    }
+    if node.spec.as_ref().and_then(|spec| spec.unschedulable) != Some(true) {
+        let metadata = json!({"annotations": {CORDONED: "true"}, "resourceVersion": node.resource_version()});
+        let patch = json!({"metadata": metadata, "spec": {"unschedulable": true}});
+        nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+        tracing::info!("draining the node {name} for its upgrade");
+    }
+    let on_node = ListParams::default()
+        .fields(&format!("spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed"));
+    let (mut refused, mut stopping) = (None, None);
+    for pod in Api::<Pod>::all(client.clone()).list_metadata(&on_node).await? {
+        let is_bound_here =
+            pod.owner_references().iter().any(|owner| ["DaemonSet", "Node"].contains(&owner.kind.as_str()));
+        if is_bound_here {
+            continue;
+        }
+        let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
+        let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
+        let evicted = match pod.metadata.deletion_timestamp {
+            None => api::optional(pods.evict(&name, &EvictParams::default()).await).map(drop),
+            Some(_) => Ok(()),
+        };
+        match evicted {
+            Ok(()) => stopping = Some(format!("the pod {namespace}/{name} has not stopped")),
+            Err(error) => {
+                refused =
+                    Some(format!("the pod {namespace}/{name} cannot be evicted: {}", api::reason(&error)))
+            }
+        }
+    }
+    Ok(refused.or(stopping))
+}
+
+fn takes_pods(node: &Node) -> bool {
+    let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    taints.into_iter().all(|taint| taint.effect == "PreferNoSchedule")
+        && conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+pub async fn uncordon(client: &Client, name: &str) -> kube::Result<()> {
+    let nodes: Api<Node> = Api::all(client.clone());
+    if nodes.get_metadata_opt(name).await?.is_some_and(|node| node.annotations().contains_key(CORDONED)) {
+        let patch = json!({"metadata": {"annotations": {CORDONED: null}}, "spec": {"unschedulable": null}});
+        nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,430 @@
+//! A Plan and its status, in upstream's form, and the decisions about them.
+//!
+//! Pure. Controllers come before workers, and one at a time. After a failure no further machine begins, and the command fails when
+//! those in flight have ended.
+
+use std::time::Duration;
+
+use kube::ResourceExt;
+use kube::api::DynamicObject;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use crate::config::GoDuration;
+use crate::release::Release;
+use crate::upgrade::HEALTHY_WITHIN;
+use crate::upgrade::download::Source;
+use crate::upgrade::signal::{self, File, Phase, Role, Signal};
+
+/// Annotation of a Plan with the time for a drain, and for a new release to become healthy.
+pub const TIMEOUT: &str = "autopilot.k0sproject.io/timeout";
+/// Time for a machine to notice its signal.
+const ANSWER_WITHIN: Duration = Duration::from_secs(300);
+/// The machine itself gives up a download that stalls.
+const DOWNLOAD_WITHIN: Duration = Duration::from_secs(6 * 3600);
+/// Time for the backup, and for the stops and starts around a trial.
+const RESTART_WITHIN: Duration = Duration::from_secs(900);
+/// The status has the reasons of this many bytes.
+const DESCRIPTION_BYTES_MAX: usize = 4096;
+
+pub struct Plan {
+    pub id: String,
+    /// Differs for every change of the specification, and for every new object.
+    pub attempt: String,
+    pub commands: Vec<Command>,
+    timeout: Option<String>,
+}
+
+pub struct Command {
+    pub is_airgap: bool,
+    /// `k0supdate` or `airgapupdate` as the user wrote it.
+    pub spec: Value,
+    /// Workers at a time.
+    pub concurrent: usize,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    #[default]
+    #[serde(alias = "Schedulable", alias = "")]
+    SchedulableWait,
+    Completed,
+    IncompleteTargets,
+    #[serde(other)]
+    ApplyFailed,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::enum_variant_names, reason = "they are upstream's")]
+pub enum TargetState {
+    SignalPending,
+    SignalSent,
+    SignalCompleted,
+    SignalMissingNode,
+    SignalMissingPlatform,
+    #[serde(other)]
+    SignalApplyFailed,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    pub state: State,
+    #[serde(default)]
+    pub commands: Vec<Progress>,
+}
+
+/// Status of one command.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Progress {
+    pub id: usize,
+    pub state: State,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub k0supdate: Option<Targets>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub airgapupdate: Option<Targets>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Targets {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub controllers: Vec<Target>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub workers: Vec<Target>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Target {
+    pub name: String,
+    pub state: TargetState,
+    pub last_updated_timestamp: String,
+}
+
+/// The leader's next step for a machine that has its signal.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Action {
+    Wait,
+    /// Check the other controllers, drain the node, and let the machine restart.
+    Clear,
+    Complete,
+    Fail(String),
+}
+
+/// Time for which a machine may stay in the phase of this signal.
+pub fn limit(signal: &Signal) -> Duration {
+    match signal.phase() {
+        None => ANSWER_WITHIN,
+        Some(Phase::Downloading) => DOWNLOAD_WITHIN,
+        Some(Phase::Cordoning) => signal.healthy_within(),
+        Some(_) => signal.healthy_within().saturating_add(RESTART_WITHIN),
+    }
+}
+
+pub fn next(signal: &Signal, waited: Duration) -> Action {
+    let (limit, message) = (limit(signal), signal.status.as_ref().map_or("", |status| &status.message));
+    let late = |what: &str| Action::Fail(format!("{what} within {} s", limit.as_secs()));
+    match signal.phase() {
+        Some(Phase::Completed | Phase::UnCordoning) => Action::Complete,
+        Some(Phase::Failed | Phase::FailedDownload) => Action::Fail(message.to_owned()),
+        Some(Phase::Cordoning) if waited < limit => Action::Clear,
+        _ if waited < limit => Action::Wait,
+        None => late("it is down, or its k0s has no Autopilot: it has not answered"),
+        Some(Phase::Downloading) => late("it has not got the file"),
+        Some(Phase::Cordoning) => late("it could not be restarted"),
+        Some(Phase::ApplyingUpdate | Phase::Restart) => late("it has not come back"),
+    }
+}
+
+impl Plan {
+    pub fn of(object: &DynamicObject) -> Plan {
+        let spec = &object.data["spec"];
+        let mut commands = Vec::new();
+        for command in spec["commands"].as_array().into_iter().flatten() {
+            // A node that is upgraded needs its images first.
+            for (name, workers) in [("airgapupdate", "/workers"), ("k0supdate", "/targets/workers")] {
+                let Some(spec) = command.get(name).filter(|spec| spec.is_object()) else { continue };
+                let concurrent = spec
+                    .pointer(&format!("{workers}/limits/concurrent"))
+                    .and_then(Value::as_u64)
+                    .unwrap_or(1);
+                commands.push(Command {
+                    is_airgap: name == "airgapupdate",
+                    spec: spec.clone(),
+                    concurrent: concurrent.max(1) as usize,
+                });
+            }
+        }
+        let attempt = hex::encode(&Sha256::digest(format!("{:?} {spec}", object.uid()))[..8]);
+        let id = spec["id"].as_str().unwrap_or_default().to_owned();
+        Plan { id, attempt, commands, timeout: object.annotations().get(TIMEOUT).cloned() }
+    }
+
+    fn timeout(&self) -> Result<Duration, String> {
+        let Some(text) = &self.timeout else { return Ok(HEALTHY_WITHIN) };
+        let timeout = text
+            .parse::<GoDuration>()
+            .ok()
+            .and_then(|timeout| timeout.to_std())
+            .filter(|timeout| timeout.as_secs() > 0);
+        timeout.ok_or_else(|| format!("the annotation {TIMEOUT} is {text:?}: give a duration such as 10m"))
+    }
+
+    /// The first status. A mistake in any command fails the Plan before it has changed anything.
+    pub fn begin(&self) -> Status {
+        let progress = |(id, command): (usize, &Command)| match self.timeout().and_then(|_| command.check()) {
+            Ok(()) => Progress { id, ..Progress::default() },
+            Err(description) => {
+                Progress { id, state: State::ApplyFailed, description, ..Progress::default() }
+            }
+        };
+        let mut status = Status {
+            commands: self.commands.iter().enumerate().map(progress).collect(),
+            ..Status::default()
+        };
+        status.settle();
+        status
+    }
+
+    /// `None` if the command has no file for the platform.
+    pub fn signal(&self, id: usize, platform: &str) -> Option<Signal> {
+        let command = &self.commands[id];
+        let file = Some(command.file(platform)?);
+        let (k0supdate, airgapupdate) = if command.is_airgap { (None, file) } else { (file, None) };
+        Some(Signal {
+            plan_id: self.id.clone(),
+            command: signal::Command { id, k0supdate, airgapupdate },
+            attempt: self.attempt.clone(),
+            seconds: self.timeout().ok().map(|timeout| timeout.as_secs()),
+            ..Signal::default()
+        })
+    }
+}
+
+impl Command {
+    pub fn file(&self, platform: &str) -> Option<File> {
+        let (file, text) = (self.spec["platforms"].get(platform)?, |value: &Value| {
+            value.as_str().unwrap_or_default().trim().to_owned()
+        });
+        let forceupdate = self.spec["forceupdate"] == true;
+        Some(File {
+            url: text(&file["url"]),
+            sha256: text(&file["sha256"]),
+            version: text(&self.spec["version"]),
+            forceupdate,
+        })
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let name = if self.is_airgap { "airgapupdate" } else { "k0supdate" };
+        for platform in self.spec["platforms"].as_object().into_iter().flat_map(|platforms| platforms.keys())
+        {
+            let File { url, sha256, version, forceupdate } =
+                self.file(platform).expect("it is one of the keys");
+            if !self.is_airgap && !forceupdate && Release::parse(&version).is_none() {
+                return Err(format!(
+                    "{name}.version is {version:?}: write it as `k0s version` of the new file prints it"
+                ));
+            }
+            let field = format!("{name}.platforms.{platform}");
+            if !url.contains("://") {
+                return Err(format!("{field}.url must begin with https://, http:// or file://"));
+            }
+            Source::parse(&url).map_err(|reason| format!("{field}.url: {reason}"))?;
+            if !hex::decode(&sha256).is_ok_and(|bytes| bytes.len() == Sha256::output_size()) {
+                return Err(format!(
+                    "{field}.sha256 is {sha256:?}: give the 64 digits that `sha256sum` prints for the file"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl State {
+    pub fn is_final(self) -> bool {
+        self != State::SchedulableWait
+    }
+}
+
+impl Target {
+    pub fn new(name: String, state: TargetState) -> Target {
+        Target { name, state, last_updated_timestamp: signal::now() }
+    }
+
+    pub fn set(&mut self, state: TargetState) {
+        if self.state != state {
+            *self = Target::new(self.name.clone(), state);
+        }
+    }
+}
+
+impl Status {
+    pub fn settle(&mut self) {
+        let mut states =
+            self.commands.iter().map(|command| command.state).filter(|state| *state != State::Completed);
+        self.state =
+            states.clone().find(|state| state.is_final()).or(states.next()).unwrap_or(State::Completed);
+    }
+
+    pub fn failure(&self) -> Option<String> {
+        let failed = self
+            .commands
+            .iter()
+            .find(|command| command.state.is_final() && command.state != State::Completed)?;
+        Some(format!("has failed: {}", failed.description))
+    }
+}
+
+impl Progress {
+    pub fn has_targets(&self) -> bool {
+        self.k0supdate.is_some() || self.airgapupdate.is_some()
+    }
+
+    pub fn targets(&self, role: Role) -> &[Target] {
+        let Some(targets) = self.k0supdate.as_ref().or(self.airgapupdate.as_ref()) else { return &[] };
+        if role == Role::Controller { &targets.controllers } else { &targets.workers }
+    }
+
+    pub fn targets_mut(&mut self, role: Role) -> &mut [Target] {
+        let Some(targets) = self.k0supdate.as_mut().or(self.airgapupdate.as_mut()) else { return &mut [] };
+        if role == Role::Controller { &mut targets.controllers } else { &mut targets.workers }
+    }
+
+    fn has(&self, state: TargetState) -> bool {
+        self.targets(Role::Controller)
+            .iter()
+            .chain(self.targets(Role::Worker))
+            .any(|target| target.state == state)
+    }
+
+    /// The targets that are in flight or may begin, by their place.
+    pub fn due(&self, concurrent: usize) -> Vec<(Role, usize)> {
+        let is_open =
+            |target: &Target| matches!(target.state, TargetState::SignalPending | TargetState::SignalSent);
+        let (role, room) = match self.targets(Role::Controller).iter().any(is_open) {
+            _ if self.state.is_final() => return Vec::new(),
+            true => (Role::Controller, 1),
+            false => (Role::Worker, concurrent),
+        };
+        let places = |state| {
+            self.targets(role)
+                .iter()
+                .enumerate()
+                .filter(move |(_, target)| target.state == state)
+                .map(move |(n, _)| (role, n))
+        };
+        let mut due: Vec<_> = places(TargetState::SignalSent).collect();
+        if !self.has(TargetState::SignalApplyFailed) {
+            due.extend(places(TargetState::SignalPending).take(room.saturating_sub(due.len())));
+        }
+        due
+    }
+
+    /// Notes the reason of a target that has just failed.
+    pub fn fail(&mut self, name: &str, reason: &str) {
+        let all = self.targets(Role::Controller).iter().chain(self.targets(Role::Worker));
+        let is_first = all.filter(|target| target.state == TargetState::SignalApplyFailed).count() == 1;
+        let earlier = if is_first { String::new() } else { format!("{}; ", self.description) };
+        self.description = format!("{earlier}{name}: {reason}");
+    }
+
+    /// Derives the state from the targets. `notes` say what those in flight do.
+    pub fn settle(&mut self, notes: &[String]) {
+        let (has_failed, is_in_flight) =
+            (self.has(TargetState::SignalApplyFailed), self.has(TargetState::SignalSent));
+        if !has_failed && !self.state.is_final() {
+            self.description = notes.join("; ");
+        }
+        self.description.truncate(self.description.floor_char_boundary(DESCRIPTION_BYTES_MAX));
+        self.state = match self.state {
+            state if state.is_final() || is_in_flight => state,
+            _ if has_failed => State::ApplyFailed,
+            state if self.has(TargetState::SignalPending) => state,
+            _ => State::Completed,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::TargetState::{
+        SignalApplyFailed as Failed, SignalCompleted as Done, SignalPending as Pending, SignalSent as Sent,
+    };
+    use super::*;
+
+    fn progress(controllers: &[TargetState], workers: &[TargetState]) -> Progress {
+        let targets =
+            |states: &[TargetState]| states.iter().map(|state| Target::new(String::new(), *state)).collect();
+        let mut progress = Progress {
+            k0supdate: Some(Targets { controllers: targets(controllers), workers: targets(workers) }),
+            ..Progress::default()
+        };
+        progress.settle(&[]);
+        progress
+    }
+
+    #[test]
+    fn controllers_go_first_and_alone_and_nothing_begins_after_a_failure() {
+        let (controller, worker) = (|n| (Role::Controller, n), |n| (Role::Worker, n));
+        for (progress, due, state) in [
+            (progress(&[Done, Pending, Pending], &[Pending]), vec![controller(1)], State::SchedulableWait),
+            (progress(&[Pending, Sent], &[Pending]), vec![controller(1)], State::SchedulableWait),
+            (
+                progress(&[Done], &[Pending, Sent, Pending]),
+                vec![worker(1), worker(0)],
+                State::SchedulableWait,
+            ),
+            (progress(&[Done], &[Failed, Sent, Pending]), vec![worker(1)], State::SchedulableWait),
+            (progress(&[Failed, Pending], &[Pending]), vec![], State::ApplyFailed),
+            (progress(&[Done], &[Done]), vec![], State::Completed),
+        ] {
+            assert_eq!((progress.due(2), progress.state), (due, state), "{progress:?}");
+        }
+    }
+
+    #[test]
+    fn every_phase_of_a_machine_ends_in_time() {
+        let phases = [Phase::Downloading, Phase::Cordoning, Phase::ApplyingUpdate, Phase::Restart];
+        for signal in
+            phases.map(|phase| Signal::default().in_phase(phase, "")).into_iter().chain([Signal::default()])
+        {
+            assert!(matches!(next(&signal, Duration::ZERO), Action::Wait | Action::Clear));
+            assert!(matches!(next(&signal, limit(&signal)), Action::Fail(_)));
+        }
+    }
+
+    #[test]
+    fn a_mistake_in_a_later_command_fails_the_plan_at_once() {
+        let right = json!({"url": "https://example.com/k0s", "sha256": "0".repeat(64)});
+        for (version, file, expected) in [
+            (
+                "v1.37.4+k0s.101",
+                json!({"url": right["url"]}),
+                "k0supdate.platforms.linux-amd64.sha256 is \"\"",
+            ),
+            (
+                "v1.37.4+k0s.101",
+                json!({"url": "example.com/k0s", "sha256": right["sha256"]}),
+                "url must begin with",
+            ),
+            ("latest", right.clone(), "k0supdate.version is \"latest\""),
+        ] {
+            let commands = json!([
+                {"airgapupdate": {"platforms": {"linux-amd64": right}}},
+                {"k0supdate": {"version": version, "platforms": {"linux-amd64": file}}},
+            ]);
+            let object = DynamicObject::new("autopilot", &super::super::schema::PLAN.resource())
+                .data(json!({"spec": {"commands": commands}}));
+            let status = Plan::of(&object).begin();
+            assert_eq!(status.state, State::ApplyFailed);
+            assert!(status.failure().unwrap().contains(expected), "{status:?}");
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Replaces the file of k0s on this machine, with a way back.
+//!
+//! ```text
+//! download, verify, examine ─► backup ─► record: Trial ─► restart ─► guard runs the new file ─┬─ healthy ─► it replaces the old one
+//!                                                                                             └─ not ─► the old one goes on
+//! ```
+//! Invariant: the installed file is one that has worked. Until the trial has passed it is the old release, which decides, so a new file
+//! that does not even start strands nothing. Every step can be repeated after a power cut. `k0s upgrade` and `agent` call this.
+
+pub mod agent;
+pub mod download;
+mod examine;
+pub mod guard;
+mod record;
+pub mod signal;
+mod signature;
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal};
+use worker::host::causes::with_causes;
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
+use worker::status::{Status, client};
+
+use crate::blocking::blocking;
+use crate::{backup, release};
+use download::{DownloadError, Source};
+pub use record::{Record, State};
+
+/// Time in which a new release must become healthy, unless the user gives another.
+pub const HEALTHY_WITHIN: Duration = Duration::from_secs(600);
+/// Makes a running k0s stop and start again from its installed file.
+pub const RESTART: Signal = Signal::USR2;
+const BACKUP: &str = "backup.tar.gz";
+const SECRET: Access = Access::new(0o600);
+
+#[derive(Debug, thiserror::Error)]
+pub enum UpgradeError {
+    #[error(transparent)]
+    Download(#[from] DownloadError),
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("cannot take the backup")]
+    Backup(#[from] backup::BackupError),
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// The installed file of k0s, and those beside it. They are on one file system, so that one replaces another in a single step.
+#[derive(Debug, Clone)]
+pub struct Installed(pub PathBuf);
+
+impl Installed {
+    fn beside(&self, prefix: &str, suffix: &str) -> PathBuf {
+        let name = self.0.file_name().unwrap_or_default().to_string_lossy();
+        self.0.with_file_name(format!("{prefix}{name}.{suffix}"))
+    }
+
+    fn downloaded(&self) -> PathBuf {
+        self.beside(".", "download")
+    }
+
+    /// The file that is tried. It keeps this name, too, until the next start: the new k0s reads its programs from it.
+    fn on_trial(&self) -> PathBuf {
+        self.beside(".", "trial")
+    }
+
+    pub fn previous(&self) -> PathBuf {
+        self.beside("", "previous")
+    }
+
+    /// Makes `new` the installed file, and keeps the old one as the previous.
+    fn replace_by(&self, new: &Path) -> Result<(), FileError> {
+        if worker::host::paths::same_file(new, &self.0) {
+            return Ok(());
+        }
+        let [old_link, new_link] = ["old", "new"].map(|suffix| self.beside(".", suffix));
+        for (file, link) in [(self.0.as_path(), &old_link), (new, &new_link)] {
+            remove(link)?;
+            // Some file systems have no hard links.
+            let linked = fs::hard_link(file, link).or_else(|_| fs::copy(file, link).map(drop));
+            linked.map_err(FileError::on("write", link))?;
+            files::sync(link)?;
+        }
+        rename(&old_link, &self.previous())?;
+        rename(&new_link, &self.0)?;
+        // A rename between two links to one file leaves both.
+        remove(&old_link)
+    }
+}
+
+fn remove(file: &Path) -> Result<(), FileError> {
+    match fs::remove_file(file) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(FileError::on("remove", file)(error)),
+        _ => Ok(()),
+    }
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
+    fs::rename(from, to).map_err(FileError::on("write", to))?;
+    files::sync(to)
+}
+
+/// A new file, and what is expected of it.
+#[derive(Debug, Clone)]
+pub struct Wanted {
+    pub source: Source,
+    pub sha256: Option<String>,
+    /// `None` takes any release that may follow this one.
+    pub version: Option<String>,
+}
+
+/// One upgrade of this machine. Only one exists at a time. Dropping it removes a file that it has not put to use.
+pub struct Upgrade {
+    paths: Paths,
+    installed: Installed,
+    /// Release of the new file.
+    pub version: String,
+    _lock: File,
+}
+
+impl Upgrade {
+    /// Gets the new file and examines it. Nothing that runs is changed.
+    pub async fn prepare(
+        paths: &Paths,
+        installed: Installed,
+        wanted: &Wanted,
+    ) -> Result<Upgrade, UpgradeError> {
+        let lock = lock(&installed)?;
+        if Record::read(paths)?.is_some_and(|record| record.state == State::Trial) {
+            return Err(UpgradeError::Refused(
+                "another upgrade is on trial: wait for its end, or end it with `k0s upgrade --rollback`"
+                    .to_owned(),
+            ));
+        }
+        let mut upgrade = Upgrade { paths: paths.clone(), installed, version: String::new(), _lock: lock };
+        let (file, old) = (upgrade.installed.downloaded(), &upgrade.installed.0);
+        download::verified(&wanted.source, wanted.sha256.as_deref(), &paths.release_key(), &file).await?;
+        let mode = fs::metadata(old).map_err(FileError::on("read", old))?.permissions();
+        fs::set_permissions(&file, mode).map_err(FileError::on("write", &file))?;
+        let examined = examine::new_file(&file, wanted.version.as_deref(), paths).await;
+        upgrade.version =
+            examined.map_err(|reason| UpgradeError::Refused(format!("{} {reason}", wanted.source)))?;
+        Ok(upgrade)
+    }
+
+    /// Saves the cluster as it is before the new release has touched it. `configuration` is the running controller's.
+    pub async fn take_backup(&self, configuration: String) -> Result<(), UpgradeError> {
+        let paths = self.paths.clone();
+        record::make_directory(&paths)?;
+        let file = paths.upgrade_dir().join(BACKUP);
+        let write = move || {
+            files::replace_with(&file, SECRET, |out| {
+                backup::write_without_images(out, &paths, &configuration)
+            })
+        };
+        Ok(blocking(write).await?)
+    }
+
+    /// Has the next start try the new file. `id` names this upgrade in the [`Record`].
+    pub fn begin_trial(self, id: &str, within: Duration) -> Result<(), UpgradeError> {
+        rename(&self.installed.downloaded(), &self.installed.on_trial())?;
+        let record = Record {
+            id: id.to_owned(),
+            installed: self.installed.0.clone(),
+            from: release::K0S.to_owned(),
+            to: self.version.clone(),
+            seconds: within.as_secs(),
+            starts: 0,
+            state: State::Trial,
+            reason: String::new(),
+        };
+        Ok(record.write(&self.paths)?)
+    }
+
+    pub fn install_without_trial(self) -> Result<(), UpgradeError> {
+        Ok(self.installed.replace_by(&self.installed.downloaded())?)
+    }
+}
+
+impl Drop for Upgrade {
+    fn drop(&mut self) {
+        if let Err(error) = remove(&self.installed.downloaded()) {
+            tracing::warn!("{}", with_causes(&error));
+        }
+    }
+}
+
+fn lock(installed: &Installed) -> Result<File, UpgradeError> {
+    let file = File::open(&installed.0).map_err(FileError::on("open", &installed.0))?;
+    file.try_lock()
+        .map_err(|_| UpgradeError::Refused("another upgrade of this machine is in flight".to_owned()))?;
+    Ok(file)
+}
+
+/// Ends a trial, or else puts the previous file back. A running k0s must be restarted afterwards.
+pub fn roll_back(paths: &Paths, installed: &Installed) -> Result<(), UpgradeError> {
+    let _lock = lock(installed)?;
+    let record = Record::read(paths)?;
+    if record.as_ref().is_none_or(|record| record.state != State::Trial) {
+        let previous = installed.previous();
+        if !previous.is_file() {
+            return Err(UpgradeError::Refused(format!("there is no {} to go back to", previous.display())));
+        }
+        rename(&previous, &installed.0)?;
+    }
+    let undone = record.map(|record| Record {
+        state: State::RolledBack,
+        reason: record::BY_HAND.to_owned(),
+        ..record
+    });
+    Ok(undone.map_or(Ok(()), |record| record.write(paths))?)
+}
+
+/// `None` if no k0s answers.
+pub async fn status(paths: &Paths) -> Option<Status> {
+    serde_json::from_slice(&client::get(&paths.status_socket, "/status").await.ok()?).ok()
+}
+
+/// The reason why a machine with this status is not healthy.
+pub fn illness(status: &Status) -> Option<String> {
+    if status.ready != Some(true) {
+        return Some(status.problems.first().map_or("it is not ready".to_owned(), ToString::to_string));
+    }
+    let lag = status.datastore.as_ref().and_then(|datastore| datastore.lag_entries);
+    let is_behind = lag.is_some_and(|lag| lag > crate::datastore::condition::LAG_ENTRIES_MAX);
+    is_behind.then(|| "its member of the datastore has not caught up".to_owned())
+}
+
+pub fn restart(pid: u32) -> io::Result<()> {
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
+    Ok(rustix::process::kill_process(pid, RESTART)?)
+}

@@ -1,0 +1,289 @@
+//! Gets a file of a release from a URL or a path, and checks its checksum and its signature.
+//!
+//! Invariant: a file that fails a check is removed. No message has the password or the query of a URL.
+
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use reqwest::{Client, Url};
+use sha2::{Digest, Sha256};
+use tokio::fs::{self, File};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use worker::host::causes::with_causes;
+use worker::host::files::FileError;
+use worker::host::progress;
+
+use super::signature::Keys;
+use crate::https;
+
+/// Time without a byte after which an attempt fails.
+const SILENT_MAX: Duration = Duration::from_secs(60);
+const ATTEMPTS: u32 = 3;
+const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// Limit for checksums, signatures and channel files.
+const SMALL_BYTES_MAX: usize = 1 << 20;
+/// Room that a download leaves on its disk, which may be the datastore's.
+const SPARE_BYTES: u64 = 50_000_000;
+const PIECE_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Source {
+    Url(Url),
+    File(PathBuf),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum DownloadError {
+    #[error("cannot get {from}: {reason}")]
+    Get { from: String, reason: String, is_final: bool },
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("{from} has the SHA-256 {found}, not {expected}: correct the checksum, or get the file again")]
+    Checksum { from: String, found: String, expected: String },
+    #[error("{0} has no PEM public key: correct or remove it")]
+    Key(PathBuf),
+    #[error("{key} asks for a signature: {reason}")]
+    Signature { key: PathBuf, reason: String },
+}
+
+type Pieces = Pin<Box<dyn Stream<Item = Result<Bytes, DownloadError>> + Send>>;
+
+impl Source {
+    pub fn parse(text: &str) -> Result<Source, String> {
+        if !text.contains("://") {
+            return Ok(Source::File(text.into()));
+        }
+        let url = Url::parse(text.trim()).map_err(|error| format!("the URL is not valid: {error}"))?;
+        match url.scheme() {
+            "http" | "https" => Ok(Source::Url(url)),
+            "file" => url
+                .to_file_path()
+                .map(Source::File)
+                .map_err(|()| "a file URL must begin with file:///".to_owned()),
+            other => Err(format!("the URL begins with {other}: use https, http or file")),
+        }
+    }
+
+    /// The source whose path has this at its end.
+    pub fn with_suffix(&self, suffix: &str) -> Source {
+        match self {
+            Source::File(path) => Source::File(format!("{}{suffix}", path.display()).into()),
+            Source::Url(url) => {
+                let mut longer = url.clone();
+                longer.set_path(&format!("{}{suffix}", url.path()));
+                Source::Url(longer)
+            }
+        }
+    }
+
+    /// A file below this directory.
+    pub fn child(&self, name: &str) -> Source {
+        self.with_suffix(&format!("{}{name}", if self.to_string().ends_with('/') { "" } else { "/" }))
+    }
+
+    /// The URL of a file that this one names, which may be relative to it.
+    pub fn resolve(&self, reference: &str) -> String {
+        let own = match self {
+            Source::Url(url) => Some(url.clone()),
+            Source::File(path) => Url::from_file_path(path).ok(),
+        };
+        own.and_then(|own| own.join(reference).ok()).map_or_else(|| reference.to_owned(), String::from)
+    }
+
+    /// Content of a small file.
+    pub async fn read(&self, token: Option<&str>) -> Result<Vec<u8>, DownloadError> {
+        let (mut pieces, mut content) = (self.open(token).await?.0, Vec::new());
+        while let Some(piece) = pieces.try_next().await? {
+            content.extend_from_slice(&piece);
+            if content.len() > SMALL_BYTES_MAX {
+                return Err(self.failed(format!("it has more than {SMALL_BYTES_MAX} bytes"), true));
+            }
+        }
+        Ok(content)
+    }
+
+    /// The checksum in the file `<source>.sha256`, which begins with it.
+    pub async fn published_checksum(&self) -> Result<String, DownloadError> {
+        let text = self.with_suffix(".sha256").read(None).await?;
+        Ok(String::from_utf8_lossy(&text).split_whitespace().next().unwrap_or_default().to_owned())
+    }
+
+    fn failed(&self, reason: String, is_final: bool) -> DownloadError {
+        DownloadError::Get { from: self.to_string(), reason, is_final }
+    }
+
+    /// The content, and its size if that is known.
+    async fn open(&self, token: Option<&str>) -> Result<(Pieces, Option<u64>), DownloadError> {
+        let own = self.clone();
+        let url = match self {
+            Source::Url(url) => url,
+            Source::File(path) => {
+                let failed = move |error: io::Error| own.failed(error.to_string(), true);
+                let file = File::open(path).await.map_err(&failed)?;
+                let size = file.metadata().await.map_err(&failed)?.len();
+                let pieces = stream::try_unfold(file, |mut file| async move {
+                    let mut piece = Vec::with_capacity(PIECE_BYTES);
+                    Ok((file.read_buf(&mut piece).await? > 0).then(|| (Bytes::from(piece), file)))
+                });
+                return Ok((pieces.map_err(failed).boxed(), Some(size)));
+            }
+        };
+        let failed = move |error: reqwest::Error| {
+            let is_final = error.status().is_some_and(|status| status.is_client_error());
+            own.failed(with_causes(&error.without_url()), is_final)
+        };
+        let client = Client::builder().tls_backend_preconfigured(https::client_config(Vec::new()));
+        let client = client.connect_timeout(SILENT_MAX).read_timeout(SILENT_MAX).build().map_err(&failed)?;
+        let mut request = client.get(url.clone());
+        if let Some(token) = token {
+            request = request.bearer_auth(token);
+        }
+        let reply = request.send().await.and_then(reqwest::Response::error_for_status).map_err(&failed)?;
+        let size = reply.content_length();
+        Ok((reply.bytes_stream().map_err(failed).boxed(), size))
+    }
+
+    /// Returns the SHA-256 of what was written.
+    async fn copy_to(&self, path: &Path) -> Result<Vec<u8>, DownloadError> {
+        let (mut pieces, size) = self.open(None).await?;
+        let unwritable = |error| FileError::on("write", path)(error);
+        let mut file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(path)
+            .await
+            .map_err(unwritable)?;
+        let disk = rustix::fs::fstatvfs(&file).map_err(|error| unwritable(error.into()))?;
+        let room = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(SPARE_BYTES);
+        let (bar, mut hash, mut written) = (progress::bytes("downloading", size), Sha256::new(), 0);
+        while let Some(piece) = pieces.try_next().await? {
+            written += piece.len() as u64;
+            if written.max(size.unwrap_or(0)) > room {
+                return Err(unwritable(io::Error::new(
+                    io::ErrorKind::StorageFull,
+                    "no space left on the disk: make room",
+                ))
+                .into());
+            }
+            hash.update(&piece);
+            file.write_all(&piece).await.map_err(unwritable)?;
+            bar.inc(piece.len() as u64);
+        }
+        file.flush().await.map_err(unwritable)?;
+        file.sync_all().await.map_err(unwritable)?;
+        Ok(hash.finalize().to_vec())
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Source::File(path) => path.display().fmt(f),
+            Source::Url(url) => write!(f, "{}{}", url.origin().ascii_serialization(), url.path()),
+        }
+    }
+}
+
+/// Writes the file to `to`. If the file `key` exists, `<source>.sig` must be a signature by it.
+pub async fn verified(
+    source: &Source,
+    sha256: Option<&str>,
+    key: &Path,
+    to: &Path,
+) -> Result<(), DownloadError> {
+    let result = copy_and_check(source, sha256, key, to).await;
+    if result.is_err() {
+        fs::remove_file(to).await.ok();
+    }
+    result
+}
+
+async fn copy_and_check(
+    source: &Source,
+    sha256: Option<&str>,
+    key: &Path,
+    to: &Path,
+) -> Result<(), DownloadError> {
+    let unsigned = |reason| DownloadError::Signature { key: key.to_owned(), reason };
+    let signed = match fs::read(key).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !key.is_symlink() => None,
+        Err(error) => return Err(FileError::on("read", key)(error).into()),
+        Ok(text) => {
+            let keys = Keys::parse(&text).ok_or_else(|| DownloadError::Key(key.to_owned()))?;
+            Some((
+                keys,
+                source.with_suffix(".sig").read(None).await.map_err(|error| unsigned(error.to_string()))?,
+            ))
+        }
+    };
+    let mut attempts = 1;
+    let digest = loop {
+        match source.copy_to(to).await {
+            Err(DownloadError::Get { is_final: false, .. }) if attempts < ATTEMPTS => attempts += 1,
+            copied => break copied?,
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    };
+    let found = hex::encode(&digest);
+    if let Some(expected) = sha256.map(str::trim).filter(|expected| !expected.eq_ignore_ascii_case(&found)) {
+        return Err(DownloadError::Checksum {
+            from: source.to_string(),
+            found,
+            expected: expected.to_owned(),
+        });
+    }
+    match signed.is_none_or(|(keys, signature)| keys.have_signed(&digest, &signature)) {
+        true => Ok(()),
+        false => Err(unsigned(format!(
+            "{} is not a signature of that file by this key",
+            source.with_suffix(".sig")
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{KeyPair, SigningKey};
+
+    use super::*;
+
+    #[test]
+    fn a_url_is_shown_without_its_secrets() {
+        let source = Source::parse("https://me:hunter2@example.com:8443/v1/?token=hunter2").unwrap();
+        assert_eq!(
+            source.child("k0s").with_suffix(".sig").to_string(),
+            "https://example.com:8443/v1/k0s.sig"
+        );
+        assert_eq!(Source::parse("file:///a%20b"), Ok(Source::File("/a b".into())));
+        assert!(Source::parse("ftp://me:hunter2@example.com").is_err_and(|error| !error.contains("hunter2")));
+    }
+
+    #[tokio::test]
+    async fn a_file_stays_only_with_its_checksum_and_with_a_signature_if_there_is_a_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let [from, signature, key, to] = ["k0s", "k0s.sig", "key", "to"].map(|name| dir.path().join(name));
+        std::fs::write(&from, "new").unwrap();
+        let (source, right) = (Source::File(from), hex::encode_upper(Sha256::digest("new")));
+        let get = async |sha256: &str| {
+            let result = verified(&source, Some(sha256), &key, &to).await.map_err(|error| error.to_string());
+            assert_eq!(std::fs::read(&to).ok(), result.is_ok().then(|| b"new".to_vec()));
+            result
+        };
+        assert_eq!(get(&right).await, Ok(()));
+        assert!(get("00").await.unwrap_err().contains("not 00"));
+        let pair = KeyPair::generate().unwrap();
+        std::fs::write(&key, pair.public_key_pem()).unwrap();
+        assert!(get(&right).await.unwrap_err().contains("asks for a signature: cannot get"));
+        std::fs::write(&signature, pair.sign(b"old").unwrap()).unwrap();
+        assert!(get(&right).await.unwrap_err().contains("is not a signature of that file"));
+        std::fs::write(&signature, pair.sign(b"new").unwrap()).unwrap();
+        assert_eq!(get(&right).await, Ok(()));
+    }
+}

@@ -1,0 +1,123 @@
+//! Tries a new file before anything is stopped: it must run here, follow this release, accept the configuration, and have room.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use payload::{LAUNCHED_FROM, Payload};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use tokio::time::timeout;
+use worker::host::causes::with_causes;
+use worker::host::instance::{self, Instance};
+use worker::host::paths::Paths;
+
+use super::guard;
+use crate::release::{self, Release};
+
+const COMMAND_WITHIN: Duration = Duration::from_secs(300);
+/// Room that must be left for the datastore and the logs.
+const SPARE_BYTES: u64 = 100_000_000;
+const OUTPUT_BYTES_MAX: usize = 500;
+
+/// Returns the file's release, or the end of a sentence about the file.
+pub async fn new_file(file: &Path, expected: Option<&str>, paths: &Paths) -> Result<String, String> {
+    let unpacked_bytes =
+        Payload::open(file).map_err(|error| format!("is damaged: {}", with_causes(&error)))?;
+    let unpacked_bytes = unpacked_bytes.map(|payload| payload.unpacked_bytes());
+    if unpacked_bytes.is_none() && worker::host::executables::has_programs_inside() {
+        return Err("is not this k0s as one file: it has no programs inside, or is cut short".to_owned());
+    }
+    let version = run(Command::new(file).arg("version"), b"").await;
+    let version = version.map_err(|reason| format!("does not run on this machine: {reason}"))?;
+    check_release(&version, expected, Release::own())?;
+    check_room(paths, unpacked_bytes.unwrap_or(0) + SPARE_BYTES)?;
+    if let Ok(Instance::Running(running)) = instance::of_running_instance(paths)
+        && !running.node_config.is_null()
+    {
+        // The file as it is now, which the next start reads.
+        let configured = std::fs::read(&running.k0s_vars.startup_config_path);
+        let mut validate = Command::new(file);
+        validate.args(["config", "validate", "--config=-", "--data-dir"]).arg(&paths.data_dir);
+        // The programs of the new release would be unpacked there once more.
+        let cache =
+            tempfile::tempdir_in(&paths.data_dir).map_err(|error| format!("cannot be tried: {error}"))?;
+        validate.env("XDG_CACHE_HOME", cache.path());
+        let validated = run(&mut validate, &configured.unwrap_or_default()).await;
+        validated.map_err(|reason| format!("refuses this controller's configuration: {reason}"))?;
+    }
+    Ok(version)
+}
+
+fn check_release(version: &str, expected: Option<&str>, own: Release) -> Result<(), String> {
+    let new = Release::parse(version).ok_or_else(|| format!("is not k0s: its version is {version:?}"))?;
+    if let Some(expected) = expected.filter(|expected| Release::parse(expected) != Some(new)) {
+        return Err(format!("is {version}, not {expected}: correct the version or the URL"));
+    }
+    let ([major, minor, _], [own_major, own_minor, _]) = (new.kubernetes, own.kubernetes);
+    if major != own_major || minor.abs_diff(own_minor) > 1 {
+        return Err(format!(
+            "is {version}, and this is {}: Kubernetes allows one minor release at a time",
+            release::K0S
+        ));
+    }
+    Ok(())
+}
+
+fn check_room(paths: &Paths, needed: u64) -> Result<(), String> {
+    let Ok(disk) = rustix::fs::statvfs(&paths.data_dir) else { return Ok(()) };
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    match free < needed {
+        true => Err(format!(
+            "needs {} MB in {}, which has {} MB free: make room",
+            needed / 1_000_000,
+            paths.data_dir.display(),
+            free / 1_000_000
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Returns the command's output, or the reason why it has failed.
+async fn run(command: &mut Command, input: &[u8]) -> Result<String, String> {
+    command.env_remove(LAUNCHED_FROM).env_remove(guard::INSTALLED_AS).kill_on_drop(true);
+    let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut child = spawned.map_err(|error| error.to_string())?;
+    let mut stdin = child.stdin.take().expect("it is a pipe");
+    let ended = async {
+        // The command may exit without reading.
+        stdin.write_all(input).await.ok();
+        drop(stdin);
+        child.wait_with_output().await
+    };
+    let output = timeout(COMMAND_WITHIN, ended)
+        .await
+        .map_err(|_| format!("it has not exited within {COMMAND_WITHIN:?}"))?;
+    let output = output.map_err(|error| error.to_string())?;
+    let end_of = |bytes: &[u8]| {
+        String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(OUTPUT_BYTES_MAX)..]).trim().to_owned()
+    };
+    match output.status.success() {
+        true => Ok(end_of(&output.stdout)),
+        false => Err(format!("{} ({})", end_of(&output.stderr), output.status).trim().to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_must_be_the_expected_one_and_skip_no_minor_release() {
+        let check =
+            |version, expected| check_release(version, expected, Release::parse("v1.37.3+k0s.100").unwrap());
+        for version in ["v1.37.3+k0s.100", "v1.38.0+k0s.101", "v1.36.9+k0s.0"] {
+            assert_eq!(check(version, Some(&version[1..])), Ok(()));
+        }
+        assert!(check("v1.39.0+k0s.120", None).unwrap_err().contains("one minor release at a time"));
+        assert!(
+            check("v1.37.4+k0s.101", Some("v1.37.4+k0s.102")).unwrap_err().contains("not v1.37.4+k0s.102")
+        );
+        assert!(check("GNU bash", None).unwrap_err().contains("is not k0s"));
+    }
+}

@@ -1,0 +1,260 @@
+//! Runs a new release on trial, as a child of the old one, and decides between them.
+//!
+//! The service manager starts the installed file, which is the old release. If the record says so, that one runs the new file with its
+//! own arguments, and watches its status. After a failed trial it goes on as the node itself. After a good one it installs the new file,
+//! and stays as its parent until the next start, because the service manager watches this process.
+
+use std::env;
+use std::io;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use payload::{LAUNCHED_FROM, in_place_of_this};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal};
+use sd_notify::NotifyState;
+use tokio::process::{Child, Command};
+use tokio::time::{Instant, sleep, timeout};
+use worker::host::causes::with_causes;
+use worker::host::executables::installed_file;
+use worker::host::files::{self, Access};
+use worker::host::logs;
+use worker::host::paths::Paths;
+use worker::status::problems::{Reporter, Severity};
+
+use super::{Installed, Record, State, illness, record, remove};
+use crate::run::signals::{Request, Signals};
+use crate::run::systemd::{feed_watchdog, notify};
+
+/// Variable of a k0s under a guard, with the path of the installed file.
+pub const INSTALLED_AS: &str = "K0S_INSTALLED_AS";
+/// Variable of a k0s under a guard, with the highest level of the datastore's records that the old release reads.
+const LEVEL: &str = "K0S_TRIAL_LEVEL";
+/// Exit status with which a k0s asks its guard for a restart.
+const RESTART_STATUS: i32 = 75;
+
+/// Starts of one trial. More are the sign of a release that takes the machine down.
+const STARTS_MAX: u32 = 3;
+/// Time for which the new release must be healthy without a break.
+const HEALTHY_FOR: Duration = Duration::from_secs(20);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Time for a release that has failed its trial to stop.
+const STOP_WITHIN: Duration = Duration::from_secs(40);
+
+/// The file that the service manager runs.
+pub fn installed() -> io::Result<Installed> {
+    env::var_os(INSTALLED_AS).map_or_else(installed_file, |file| Ok(file.into())).map(Installed)
+}
+
+/// The level of records that a member of the datastore reports. On trial it is the old release's, so that the group stores nothing
+/// that this machine could not read after going back.
+pub fn datastore_level() -> u32 {
+    let of_old = env::var(LEVEL).ok().and_then(|level| level.parse().ok());
+    of_old.unwrap_or(u32::MAX).min(kine_rs::batch::LEVEL)
+}
+
+/// Lets `k0s upgrade` find this process's file, and reports an upgrade that was rolled back. The caller has locked the directories.
+pub fn announce(paths: &Paths, is_repeatable: bool) -> Reporter {
+    // A start that has read standard input cannot be repeated.
+    let announced = match installed() {
+        Ok(Installed(file)) if is_repeatable => {
+            files::replace(&paths.installed_as(), file.as_os_str().as_encoded_bytes(), Access::new(0o600))
+        }
+        _ => remove(&paths.installed_as()),
+    };
+    if let Err(error) = announced {
+        tracing::warn!("{}", with_causes(&error));
+    }
+    let problem = Reporter::new("upgrade");
+    if let Ok(Some(Record { state: State::RolledBack, from, to, reason, .. })) = Record::read(paths)
+        && from == crate::release::K0S
+        && reason != record::BY_HAND
+    {
+        problem.report(
+            Severity::Warning,
+            format!("{to} was rolled back: {reason}"),
+            "remove the cause, and upgrade again",
+        );
+    }
+    problem
+}
+
+/// The file of the k0s that runs. `None` if that one can't be upgraded while it runs.
+pub fn announced(paths: &Paths) -> Option<Installed> {
+    let file = paths.installed_as();
+    let is_trusted = std::fs::symlink_metadata(&file).is_ok_and(|found| files::is_trusted(&found));
+    std::fs::read_to_string(file).ok().filter(|_| is_trusted).map(|file| Installed(PathBuf::from(file)))
+}
+
+/// Replaces this process, which has stopped everything, by a new start of the installed file. Returns only if that fails.
+pub fn start_again(installed: &Installed) -> io::Error {
+    logs::flush();
+    if env::var_os(INSTALLED_AS).is_some() {
+        std::process::exit(RESTART_STATUS);
+    }
+    in_place_of_this(&installed.0).env_remove(LAUNCHED_FROM).env_remove(logs::REPEATS_START).exec()
+}
+
+/// Runs the trial that is due, if there is one. Returns when this process is to run the node itself.
+pub async fn run(paths: &Paths) -> io::Result<()> {
+    if env::var_os(INSTALLED_AS).is_some() {
+        return Ok(());
+    }
+    let (Ok(Some(mut record)), Ok(own)) = (Record::read(paths), installed()) else { return Ok(()) };
+    // A second k0s on these directories is refused later, and must not touch the trial of the first.
+    if own.0 != record.installed || super::status(paths).await.is_some() {
+        return Ok(());
+    }
+    if record.state == State::Trial && worker::host::paths::same_file(&own.on_trial(), &own.0) {
+        // The power has failed right after the trial.
+        record.state = State::Installed;
+        record.write(paths).map_err(io::Error::other)?;
+    }
+    if record.state == State::Trial {
+        let reason = try_new_file(paths, &own, &mut record).await;
+        tracing::error!(
+            "going back to {}, because {} has failed its trial: {reason}",
+            record.from,
+            record.to
+        );
+        // First, because it makes room.
+        remove(&own.on_trial()).map_err(io::Error::other)?;
+        if let Err(error) = (Record { state: State::RolledBack, reason, ..record }).write(paths) {
+            tracing::error!("{}", with_causes(&error));
+        }
+        // Signals were taken from their usual handling, and the new release has unpacked its programs.
+        return Err(start_again(&own));
+    }
+    remove(&own.on_trial()).ok();
+    Ok(())
+}
+
+/// Returns only if the trial fails, with the reason.
+async fn try_new_file(paths: &Paths, own: &Installed, record: &mut Record) -> String {
+    if record.starts >= STARTS_MAX {
+        return format!("it was started {STARTS_MAX} times without becoming healthy");
+    }
+    record.starts += 1;
+    if let Err(error) = record.write(paths) {
+        return with_causes(&error);
+    }
+    tracing::info!("trying {}; it has {} s to become healthy", record.to, record.seconds);
+    let mut guard = match Guard::start(&own.on_trial(), own) {
+        Ok(guard) => guard,
+        Err(error) => return format!("it cannot be run: {error}"),
+    };
+    notify(NotifyState::Ready).await;
+    if let Some(timeout) = sd_notify::watchdog_enabled() {
+        tokio::spawn(feed_watchdog(timeout));
+    }
+    let (pid, mut has_answered) = (guard.pid, false);
+    let verdict = tokio::select! {
+        verdict = watch_health(paths, Duration::from_secs(record.seconds), &mut has_answered) => verdict,
+        status = guard.wait() => {
+            // `k0s stop` signals the child itself.
+            let was_asked = has_answered && (status.success() || status.code() == Some(RESTART_STATUS));
+            if guard.is_stopping || was_asked {
+                end_like(status, own);
+            }
+            kill_process_group(pid, Signal::KILL).ok();
+            return format!("it has exited ({status}); `k0s logs k0s` may say why");
+        }
+    };
+    // `k0s upgrade --rollback` may have ended the trial a moment ago.
+    let is_wanted = Record::read(paths).is_ok_and(|now| now.as_ref() == Some(record));
+    if is_wanted {
+        let installed =
+            verdict.and_then(|()| own.replace_by(&own.on_trial()).map_err(|error| with_causes(&error)));
+        if let Err(reason) = installed {
+            guard.end().await;
+            return reason;
+        }
+        record.state = State::Installed;
+        match record.write(paths) {
+            Ok(()) => tracing::info!("{} is healthy, and is now installed as {}", record.to, own.0.display()),
+            Err(error) => tracing::error!("{}", with_causes(&error)),
+        }
+    } else {
+        guard.end().await;
+        end_like(ExitStatus::from_raw(RESTART_STATUS << 8), own);
+    }
+    end_like(guard.wait().await, own)
+}
+
+async fn watch_health(paths: &Paths, within: Duration, has_answered: &mut bool) -> Result<(), String> {
+    let started = Instant::now();
+    let mut healthy_since = None;
+    loop {
+        sleep(LOOK_EVERY).await;
+        let status = super::status(paths).await;
+        *has_answered |= status.is_some();
+        match status.as_ref().map_or(Some("it does not answer".to_owned()), illness) {
+            None if healthy_since.get_or_insert_with(Instant::now).elapsed() >= HEALTHY_FOR => return Ok(()),
+            None => {}
+            Some(reason) if started.elapsed() >= within => {
+                return Err(format!("it is not healthy after {} s: {reason}", within.as_secs()));
+            }
+            Some(_) => healthy_since = None,
+        }
+    }
+}
+
+/// Exits as the child has, or starts again if that has asked for it.
+fn end_like(status: ExitStatus, own: &Installed) -> ! {
+    if status.code() == Some(RESTART_STATUS) {
+        tracing::error!("cannot run {}: {}", own.0.display(), start_again(own));
+    }
+    logs::flush();
+    std::process::exit(status.code().unwrap_or(1))
+}
+
+struct Guard {
+    child: Child,
+    pid: Pid,
+    signals: Signals,
+    /// This process was asked to stop.
+    is_stopping: bool,
+}
+
+impl Guard {
+    fn start(new: &Path, own: &Installed) -> io::Result<Guard> {
+        let signals = Signals::listen()?;
+        let mut command = Command::from(in_place_of_this(new));
+        command.env(INSTALLED_AS, &own.0).env(LEVEL, kine_rs::batch::LEVEL.to_string());
+        command.env_remove(LAUNCHED_FROM).env_remove(logs::REPEATS_START).env_remove("NOTIFY_SOCKET");
+        // SAFETY: the closure makes one system call, and allocates nothing.
+        unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
+        // In a group of its own it gets Ctrl-C once, from here. A second signal would kill what it runs.
+        let child = command.process_group(0).spawn()?;
+        let pid = child.id().and_then(|pid| Pid::from_raw(pid as i32)).ok_or(io::ErrorKind::NotFound)?;
+        Ok(Guard { child, pid, signals, is_stopping: false })
+    }
+
+    /// Passes signals on until the child exits. Cancel safe.
+    async fn wait(&mut self) -> ExitStatus {
+        loop {
+            let signal = tokio::select! {
+                status = self.child.wait() => return status.expect("it is a child of this process"),
+                request = self.signals.next() => match request {
+                    Request::Restart => super::RESTART,
+                    Request::Stop(_) => Signal::TERM,
+                },
+            };
+            self.is_stopping |= signal == Signal::TERM;
+            kill_process(self.pid, signal).ok();
+        }
+    }
+
+    /// Ends the child. If this process is asked to stop meanwhile, it exits, too.
+    async fn end(&mut self) {
+        kill_process(self.pid, Signal::TERM).ok();
+        timeout(STOP_WITHIN, self.wait()).await.ok();
+        kill_process_group(self.pid, Signal::KILL).ok();
+        self.wait().await;
+        if self.is_stopping {
+            logs::flush();
+            std::process::exit(0);
+        }
+    }
+}

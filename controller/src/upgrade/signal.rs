@@ -1,0 +1,144 @@
+//! The message between the leader and one machine during a Plan: two annotations of its ControlNode or Node, in upstream's form.
+//!
+//! ```text
+//! leader:   (no phase)                     drains ─► ApplyingUpdate                            uncordons ─► Completed
+//! machine:       └─► Downloading ─► Cordoning ─┘            └─► Restart ─► (trial) ─► UnCordoning ─┘
+//! ```
+//! Each side writes only if the object is as it has read it.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use kube::api::{DynamicObject, GroupVersionKind, ObjectMeta, Patch, PatchParams};
+use kube::discovery::ApiResource;
+use kube::{Api, Client};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+pub const GROUP: &str = "autopilot.k0sproject.io";
+pub const VERSION: &str = "v1beta2";
+const FORM: &str = "k0sproject.io/autopilot-signal-version";
+const DATA: &str = "k0sproject.io/autopilot-signal-data";
+/// Label of a machine whose signal the leader has not closed, so that it need not list all nodes.
+pub const OPEN: &str = "autopilot.k0sproject.io/signalled";
+
+/// The kind of object that stands for a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    Controller,
+    Worker,
+}
+
+impl Role {
+    pub fn objects(self, client: &Client) -> Api<DynamicObject> {
+        let kind = match self {
+            Role::Controller => GroupVersionKind::gvk(GROUP, VERSION, "ControlNode"),
+            Role::Worker => GroupVersionKind::gvk("", "v1", "Node"),
+        };
+        Api::all_with(client.clone(), &ApiResource::from_gvk(&kind))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    Downloading,
+    Cordoning,
+    ApplyingUpdate,
+    Restart,
+    UnCordoning,
+    Completed,
+    FailedDownload,
+    Failed,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Signal {
+    pub plan_id: String,
+    pub created: String,
+    pub command: Command,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<Progress>,
+    /// Not in upstream: tells this run of a Plan from others with the same id.
+    pub attempt: String,
+    /// Not in upstream: the time of the trial.
+    pub seconds: Option<u64>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Command {
+    pub id: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub k0supdate: Option<File>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub airgapupdate: Option<File>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct File {
+    pub url: String,
+    pub version: String,
+    pub sha256: String,
+    pub forceupdate: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    pub status: Phase,
+    #[serde(default)]
+    pub timestamp: String,
+    /// Not in upstream: the reason of a failure.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub message: String,
+}
+
+pub fn now() -> String {
+    format!("{:.0}", Timestamp::now())
+}
+
+impl Signal {
+    pub fn of(machine: &ObjectMeta) -> Option<Signal> {
+        serde_json::from_str(machine.annotations.as_ref()?.get(DATA)?).ok()
+    }
+
+    pub fn phase(&self) -> Option<Phase> {
+        self.status.as_ref().map(|progress| progress.status)
+    }
+
+    pub fn in_phase(&self, status: Phase, message: &str) -> Signal {
+        Signal {
+            status: Some(Progress { status, timestamp: now(), message: message.to_owned() }),
+            ..self.clone()
+        }
+    }
+
+    /// Names this upgrade in the machine's record.
+    pub fn id(&self) -> String {
+        format!("plan {} {} {} {}", self.plan_id, self.attempt, self.command.id, self.created)
+    }
+
+    pub fn healthy_within(&self) -> Duration {
+        self.seconds.map_or(super::HEALTHY_WITHIN, Duration::from_secs)
+    }
+
+    /// Writes the signal to a machine's object, unless that has changed. `is_open` sets or removes the label [`OPEN`].
+    pub async fn write(
+        &self,
+        objects: &Api<DynamicObject>,
+        machine: &ObjectMeta,
+        is_open: Option<bool>,
+    ) -> kube::Result<()> {
+        let annotations = json!({FORM: "v2", DATA: json!(self).to_string()});
+        let mut metadata = json!({"annotations": annotations, "resourceVersion": machine.resource_version});
+        if let Some(is_open) = is_open {
+            metadata["labels"] = json!({OPEN: is_open.then_some("true")});
+        }
+        let patch = Patch::<Value>::Merge(json!({"metadata": metadata}));
+        objects
+            .patch_metadata(machine.name.as_deref().unwrap_or_default(), &PatchParams::default(), &patch)
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,61 @@
+//! Addresses that the controllers share: `spec.network.controlPlaneLoadBalancing`, by VRRP.
+//!
+//! ```text
+//! packet ◄─► link (sockets, addresses) ◄─► router ◄─► election (pure)        proxy: connections to the healthy API servers
+//! ```
+//! Invariant: an address has a lifetime of three advertisements, so the kernel removes it when this process dies or hangs. The packets are
+//! those of keepalived with upstream's settings, so both can share an address.
+
+mod election;
+mod interface;
+mod link;
+pub mod packet;
+mod proxy;
+mod router;
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use worker::host::paths::Paths;
+
+use crate::config::Spec;
+
+/// Time for the proxy's connections to close while their address still exists. Afterwards a client would wait for its own time limit.
+const CLOSED_WITHIN: Duration = Duration::from_millis(20);
+
+/// The tasks that keep the addresses. Dropping it gives them up.
+#[derive(Debug, Default)]
+pub struct VirtualAddresses {
+    routers: JoinSet<()>,
+    proxy: JoinSet<()>,
+}
+
+impl VirtualAddresses {
+    /// Starts nothing if the configuration has no such address. Errors are reported as problems, and tried again.
+    pub fn start(spec: &Spec, paths: &Paths) -> VirtualAddresses {
+        let mut started = VirtualAddresses::default();
+        let Some(settings) = spec.network.keepalived() else { return started };
+        let (readiness, is_ready) = watch::channel(false);
+        for router in settings.routers() {
+            let run = router::run(router, spec.api.address, is_ready.clone());
+            started.routers.spawn(async { match run.await {} });
+        }
+        let probe = proxy::follow_readiness(paths.clone(), spec.api.local_url(), readiness);
+        started.routers.spawn(async { match probe.await {} });
+        if !settings.disable_load_balancer {
+            let run = proxy::run(spec.clone(), paths.clone(), is_ready);
+            started.proxy.spawn(async { match run.await {} });
+        }
+        started
+    }
+
+    /// Hands the addresses to another controller.
+    pub async fn stop(&mut self) {
+        if !self.proxy.is_empty() {
+            self.proxy.shutdown().await;
+            tokio::time::sleep(CLOSED_WITHIN).await;
+        }
+        self.routers.shutdown().await;
+    }
+}

@@ -1,0 +1,157 @@
+//! Decides when this controller holds the addresses of one virtual router: the state machine of VRRP.
+//!
+//! Pure. A controller whose API is not ready has a lower priority and still takes part, so that one holds the addresses when all are
+//! unwell. Among equals the holder stays.
+
+use std::cmp::Ordering;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+/// Upstream's priority of every controller.
+pub const READY: u8 = 200;
+pub const NOT_READY: u8 = 100;
+/// Priority in the last advertisement of a holder that stops.
+pub const LEAVING: u8 = 0;
+/// Advertisements that may be missing before the holder counts as gone.
+pub const MISSED_MAX: u32 = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    Wait,
+    /// Add or renew the addresses, and advertise them.
+    Advertise,
+    /// The same, and tell the neighbours where the addresses are: another machine has had them.
+    Claim,
+    Release,
+}
+
+/// An advertisement of another member.
+#[derive(Debug, Clone, Copy)]
+pub struct Heard {
+    pub source: IpAddr,
+    pub priority: u8,
+    pub interval: Duration,
+}
+
+#[derive(Debug)]
+pub struct Election {
+    source: IpAddr,
+    interval: Duration,
+    pub priority: u8,
+    pub is_holder: bool,
+    /// When [`Election::on_time`] is to be called.
+    pub due: Instant,
+    /// The holder has left or has a lower priority, so its further advertisements do not put the takeover off.
+    is_taking_over: bool,
+}
+
+impl Election {
+    pub fn new(source: IpAddr, interval: Duration, priority: u8, now: Instant) -> Election {
+        let mut election =
+            Election { source, interval, priority, is_holder: false, due: now, is_taking_over: false };
+        election.follow(interval, now);
+        election
+    }
+
+    /// Makes the member with the highest priority act first.
+    fn skew(&self, interval: Duration) -> Duration {
+        interval.min(Duration::from_secs(1)) * (256 - u32::from(self.priority)) / 256
+    }
+
+    fn follow(&mut self, interval: Duration, now: Instant) {
+        (self.is_holder, self.is_taking_over) = (false, false);
+        self.due = now + MISSED_MAX * interval + self.skew(interval);
+    }
+
+    pub fn on_time(&mut self, now: Instant) -> Step {
+        // This process has hung, so the addresses have expired, and another member may have them.
+        if now.saturating_duration_since(self.due) > (MISSED_MAX - 1) * self.interval {
+            self.follow(self.interval, now);
+            return Step::Release;
+        }
+        self.due = now + self.interval;
+        if std::mem::replace(&mut self.is_holder, true) { Step::Advertise } else { Step::Claim }
+    }
+
+    pub fn on_advertisement(&mut self, heard: Heard, now: Instant) -> Step {
+        if !self.is_holder {
+            if heard.priority >= self.priority {
+                self.follow(heard.interval, now);
+            } else if !std::mem::replace(&mut self.is_taking_over, true) {
+                self.due = now + self.skew(heard.interval);
+            }
+            return Step::Wait;
+        }
+        match (heard.priority, heard.source).cmp(&(self.priority, self.source)) {
+            Ordering::Greater => {
+                self.follow(heard.interval, now);
+                Step::Release
+            }
+            Ordering::Equal => Step::Wait,
+            Ordering::Less => {
+                self.due = now + self.interval;
+                Step::Claim
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const SKEW: Duration = Duration::from_micros(218_750);
+
+    fn heard(host: u8, priority: u8) -> Heard {
+        Heard { source: [10, 0, 0, host].into(), priority, interval: SECOND }
+    }
+
+    fn backup(now: Instant) -> Election {
+        Election::new([10, 0, 0, 5].into(), SECOND, READY, now)
+    }
+
+    fn holder() -> (Election, Instant) {
+        let mut election = backup(Instant::now());
+        let now = election.due;
+        assert_eq!(election.on_time(now), Step::Claim);
+        (election, now)
+    }
+
+    #[test]
+    fn a_backup_waits_for_an_equal_and_replaces_one_that_leaves_or_is_not_ready() {
+        let now = Instant::now();
+        for (priority, wait) in [(READY, 3 * SECOND + SKEW), (LEAVING, SKEW), (NOT_READY, SKEW)] {
+            let mut election = backup(now - SECOND);
+            assert_eq!(election.on_advertisement(heard(1, priority), now), Step::Wait);
+            assert_eq!(election.due, now + wait, "{priority}");
+        }
+        let mut election = backup(now);
+        election.on_advertisement(heard(1, NOT_READY), now);
+        election.on_advertisement(heard(1, NOT_READY), now + SKEW / 2);
+        assert_eq!(election.due, now + SKEW);
+    }
+
+    #[test]
+    fn of_two_holders_the_higher_priority_and_then_the_higher_address_stays() {
+        for (other, step) in [
+            (heard(9, READY), Step::Release),
+            (heard(1, READY), Step::Claim),
+            (heard(9, NOT_READY), Step::Claim),
+        ] {
+            let (mut election, now) = holder();
+            assert_eq!(
+                (election.on_advertisement(other, now), election.is_holder),
+                (step, step == Step::Claim)
+            );
+        }
+    }
+
+    #[test]
+    fn a_holder_that_has_hung_listens_before_it_takes_the_addresses_again() {
+        let (mut election, now) = holder();
+        assert_eq!(election.on_time(now + SECOND), Step::Advertise);
+        assert_eq!(election.on_time(now + 5 * SECOND), Step::Release);
+        assert_eq!(election.on_time(election.due), Step::Claim);
+    }
+}

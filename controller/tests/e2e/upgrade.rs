@@ -1,0 +1,147 @@
+//! One controller replaces its file by `k0s upgrade` and by Plans, and goes back from files that do not work.
+
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use testkit::node::Cluster;
+use testkit::process::Process;
+use testkit::programs::k0s;
+use testkit::wait::until;
+
+use crate::charts::apply;
+use crate::refusals::error_of;
+
+pub fn sha256(file: &Path) -> String {
+    hex::encode(Sha256::digest(fs::read(file).unwrap()))
+}
+
+/// A file that passes every check before the switch, and then runs this command instead of a node.
+pub fn broken(dir: &Path, name: &str, command: &str) -> PathBuf {
+    let file = dir.join(name);
+    fs::write(
+        &file,
+        format!("#!/bin/sh\ncase $1 in version) echo v1.37.9+k0s.999 ;; config) ;; *) {command} ;; esac\n"),
+    )
+    .unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
+    file
+}
+
+/// This k0s with other bytes.
+pub fn sound(dir: &Path) -> PathBuf {
+    let file = dir.join("sound");
+    fs::copy(k0s(), &file).unwrap();
+    fs::File::options().append(true).open(&file).unwrap().write_all(b"new").unwrap();
+    file
+}
+
+pub fn size(file: &Path) -> u64 {
+    fs::metadata(file).unwrap().len()
+}
+
+pub fn platforms(url: &str, sha256: &str) -> Value {
+    json!({format!("linux-{}", controller::release::architecture()): {"url": url, "sha256": sha256}})
+}
+
+/// Applies a Plan, waits for its end, and returns its status.
+pub fn run_plan(cluster: &Cluster, id: &str, commands: Value) -> Value {
+    let read = || {
+        serde_json::from_slice::<Value>(
+            &cluster.try_kubectl(&["get", "plan", "autopilot", "-o", "json"]).stdout,
+        )
+        .ok()
+    };
+    let attempt = |plan: &Value| plan["metadata"]["annotations"]["autopilot.k0sproject.io/attempt"].clone();
+    until("the leader to serve Plans", || {
+        let listed = cluster.try_kubectl(&["get", "plans,controlnodes"]);
+        (listed.status.success() && !listed.stdout.is_empty()).then_some(())
+    });
+    let earlier = attempt(&read().unwrap_or_default());
+    let spec = json!({"id": id, "timestamp": "now", "commands": commands});
+    apply(
+        cluster,
+        &json!({"apiVersion": "autopilot.k0sproject.io/v1beta2", "kind": "Plan", "metadata": {"name": "autopilot"}, "spec": spec}),
+    );
+    let mut last = Value::Null;
+    while last.is_null() || last["state"] == "SchedulableWait" {
+        let has_moved = |plan: &Value| attempt(plan) != earlier && plan["status"] != last;
+        last = until("the Plan to make progress", || read().filter(has_moved))["status"].take();
+    }
+    last
+}
+
+fn outcome_of(cluster: &Cluster, id: &str, command: Value) -> (String, String) {
+    let status = run_plan(cluster, id, json!([{"k0supdate": command}]));
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    (text(&status["state"]), text(&status["commands"][0]["description"]))
+}
+
+#[test]
+fn a_new_file_is_installed_only_after_it_has_been_healthy() {
+    let mut cluster = Cluster::new();
+    cluster.run_api_alone();
+    let (installed, dir) = (cluster.install_copy(), cluster.dir().to_owned());
+    let (exits, hangs, sound) =
+        (broken(&dir, "exits", "exit 0"), broken(&dir, "hangs", "exec sleep 1000"), sound(&dir));
+    let (old, new) = (size(&installed), size(&sound));
+    let upgrade = |cluster: &Cluster, file: &Path, flags: &[&str]| {
+        cluster.command(&[&["upgrade", file.to_str().unwrap()], flags].concat())
+    };
+    cluster.start();
+    cluster.wait_until_up();
+    cluster.wait_until_ready();
+    cluster.kubectl(&["create", "configmap", "kept"]);
+
+    // Nothing is stopped for these.
+    let api_server = cluster.component("kube-apiserver").unwrap().0;
+    assert!(error_of(upgrade(&cluster, &exits, &["--sha256=00"])).contains("has the SHA-256"));
+    assert!(error_of(upgrade(&cluster, &cluster.config(), &[])).contains("does not run on this machine"));
+    assert!(error_of(cluster.command(&["upgrade", "--rollback"])).contains("to go back to"));
+    let all = json!({"controllers": {"discovery": {"selector": {}}}});
+    let plan = |file: &Path, sha256: &str| json!({"version": "v1.37.9+k0s.999", "platforms": platforms(&format!("file://{}", file.display()), sha256), "targets": all});
+    let (state, reason) = outcome_of(&cluster, "checksum", plan(&exits, &"0".repeat(64)));
+    assert!(state == "ApplyFailed" && reason.contains("has the SHA-256"), "{state}: {reason}");
+    let mut missing = plan(&exits, &sha256(&exits));
+    missing["targets"]["workers"] = json!({"discovery": {"static": {"nodes": ["typo"]}}});
+    assert_eq!(
+        outcome_of(&cluster, "missing", missing),
+        ("IncompleteTargets".into(), "there is no Node typo".into())
+    );
+    assert_eq!(cluster.component("kube-apiserver").unwrap().0, api_server);
+
+    let (state, reason) = outcome_of(&cluster, "exits", plan(&exits, &sha256(&exits)));
+    assert!(
+        state == "ApplyFailed" && reason.contains("went back to") && reason.contains("it has exited"),
+        "{state}: {reason}"
+    );
+    assert!(cluster.wait_until_ready().contains("was rolled back"));
+    assert!(cluster.data_dir().join("upgrade/backup.tar.gz").exists());
+
+    // The power fails during a trial.
+    let waits = Process::start(&mut upgrade(&cluster, &hangs, &["--timeout=5s"]), &dir.join("upgrade.log"));
+    until("the trial", || cluster.log().contains("it has 5 s to become healthy").then_some(()));
+    cluster.kill();
+    cluster.start();
+    cluster.wait_until_up();
+    assert!(cluster.wait_until_ready().contains("it is not healthy after 5 s: it does not answer"));
+    drop(waits);
+    assert_eq!(size(&installed), old);
+
+    let mut forced = plan(&sound, &sha256(&sound));
+    forced["forceupdate"] = true.into();
+    assert_eq!(outcome_of(&cluster, "sound", forced).0, "Completed");
+    assert_eq!((size(&installed), size(&dir.join("k0s.previous"))), (new, old));
+    assert!(!cluster.k0s(&["status"]).contains("Problem"));
+
+    cluster.k0s(&["upgrade", "--rollback"]);
+    assert_eq!(size(&installed), old);
+    cluster.wait_until_ready();
+    assert_eq!(size(Path::new(&format!("/proc/{}/exe", cluster.pid()))), old);
+    cluster.kubectl(&["get", "configmap", "kept"]);
+    cluster.signal("TERM");
+    assert!(cluster.wait_until_ended().0.success());
+}

@@ -1,0 +1,175 @@
+//! Controllers share an address through stops, kills, hangs and cut cables, and are replaced through their EtcdMember objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::time::Instant;
+
+use serde_json::{Value, json};
+use testkit::node::network::{Network, address, host_name};
+use testkit::node::{Cluster, send};
+use testkit::wait::until;
+use testkit::{disk, effort};
+
+use crate::controllers::{join, on, start};
+
+pub const IPV4: &str = "10.177.0.100";
+pub const IPV6: &str = "fd00:177::100";
+/// Three controllers, their three successors, and a client.
+pub const CLIENT: usize = 7;
+
+type Machines = BTreeMap<usize, Cluster>;
+
+pub fn network() -> Network {
+    let network = Network::new(CLIENT);
+    for machine in 1..=CLIENT {
+        network.run(machine, &format!("ip address add fd00:177::{machine}/64 dev eth0 nodad"));
+    }
+    network
+}
+
+/// A controller with these VRRP instances, and the ports of all others.
+pub fn controller(network: &Network, machine: usize, instances: Value) -> Cluster {
+    let mut cluster = on(network, machine);
+    cluster.run_api_alone();
+    let balancing =
+        json!({"enabled": true, "type": "Keepalived", "keepalived": {"vrrpInstances": instances}});
+    fs::write(
+        cluster.config(),
+        json!({"spec": {"network": {"controlPlaneLoadBalancing": balancing}}}).to_string(),
+    )
+    .unwrap();
+    cluster
+}
+
+/// IPv4 by multicast, and IPv6 by unicast.
+fn instances(machine: usize) -> Value {
+    let own = |machine| format!("fd00:177::{machine}");
+    let peers: Vec<_> = (1..CLIENT).filter(|peer| *peer != machine).map(own).collect();
+    json!([
+        {"virtualIPs": [format!("{IPV4}/24")], "authPass": "secret"},
+        {"virtualIPs": [format!("{IPV6}/64")], "authPass": "secret", "interface": "eth0", "unicastSourceIP": own(machine), "unicastPeers": peers},
+    ])
+}
+
+/// Waits until exactly one machine has the address, and is none of `not`.
+pub fn holder(network: &Network, shared: &str, not: &[usize]) -> usize {
+    until(&format!("one machine to hold {shared}, and none of {not:?}"), || {
+        let holds = |machine: &usize| network.run(*machine, "ip -o address").contains(&format!(" {shared}/"));
+        let holders: Vec<usize> = (1..=CLIENT).filter(holds).collect();
+        (holders.len() == 1 && !not.contains(&holders[0])).then(|| holders[0])
+    })
+}
+
+/// The address of the API server that answers the client at a virtual address, with a certificate for that one.
+pub fn answer(network: &Network, any: &Cluster, shared: &str) -> Option<String> {
+    let mut curl = network.command(CLIENT);
+    curl.args(["curl", "-sf", "--noproxy", "*", "--connect-timeout", "0.3", "--max-time", "2"]);
+    for (flag, file) in [("--cacert", "ca.crt"), ("--cert", "admin.crt"), ("--key", "admin.key")] {
+        curl.arg(flag).arg(any.data_dir().join("pki").join(file));
+    }
+    let host = if shared == IPV6 { format!("[{shared}]") } else { shared.to_owned() };
+    let reply: Value =
+        serde_json::from_slice(&curl.arg(format!("https://{host}:6443/api")).output().unwrap().stdout)
+            .ok()?;
+    Some(reply["serverAddressByClientCIDRs"][0]["serverAddress"].as_str()?.to_owned())
+}
+
+fn is_spread_over(network: &Network, any: &Cluster, shared: &str, servers: &[usize]) {
+    let expected: BTreeSet<_> =
+        servers.iter().map(|server| Some(format!("{}:6443", address(*server)))).collect();
+    until(&format!("{shared} to lead to {servers:?}"), || {
+        let found: BTreeSet<_> = (0..2 * servers.len()).map(|_| answer(network, any, shared)).collect();
+        (found == expected).then_some(())
+    });
+}
+
+/// Returns the machine that had the address.
+fn the_api_answers_after(
+    network: &Network,
+    machines: &mut Machines,
+    what: &str,
+    accident: impl FnOnce(usize, &mut Cluster),
+) -> usize {
+    is_spread_over(network, &machines[&1], IPV4, &[1, 2, 3]);
+    let (lost, begun) = (holder(network, IPV4, &[]), Instant::now());
+    accident(lost, machines.get_mut(&lost).unwrap());
+    let own = format!("{}:6443", address(lost));
+    until("another controller to answer", || {
+        answer(network, &machines[&1], IPV4).filter(|server| *server != own)
+    });
+    eprintln!("another controller answers {:.2?} after {what}", begun.elapsed());
+    for shared in [IPV4, IPV6] {
+        holder(network, shared, &[lost]);
+        is_spread_over(network, &machines[&1], shared, &[lost % 3 + 1, (lost + 1) % 3 + 1]);
+    }
+    lost
+}
+
+#[test]
+fn the_address_follows_healthy_controllers_and_members_leave_by_their_objects() {
+    if !disk::is_possible("the_address_follows_healthy_controllers_and_members_leave_by_their_objects") {
+        return;
+    }
+    let network = network();
+    let mut machines: Machines =
+        (1..CLIENT).map(|machine| (machine, controller(&network, machine, instances(machine)))).collect();
+    let up = |machines: &mut Machines, machine| machines.get_mut(&machine).unwrap().wait_until_up();
+    start(&mut machines, 1);
+    up(&mut machines, 1);
+    let token = machines[&1].k0s(&["token", "create", "--role=controller"]);
+    (2..=3).for_each(|machine| join(&mut machines, machine, &token));
+    (2..=3).for_each(|machine| up(&mut machines, machine));
+    assert_eq!(holder(&network, IPV4, &[]), 1);
+
+    let api_server = |cluster: &Cluster| cluster.component("kube-apiserver").unwrap().0;
+    let lost = the_api_answers_after(&network, &mut machines, "a hang of kube-apiserver", |_, lost| {
+        send("STOP", api_server(lost))
+    });
+    send("CONT", api_server(&machines[&lost]));
+    let lost =
+        the_api_answers_after(&network, &mut machines, "a cut cable", |lost, _| network.connect(lost, false));
+    network.connect(lost, true);
+    let lost = the_api_answers_after(&network, &mut machines, "a kill", |_, lost| lost.kill());
+    start(&mut machines, lost);
+    up(&mut machines, lost);
+    let lost = the_api_answers_after(&network, &mut machines, "a stop", |_, lost| lost.signal("TERM"));
+    machines.get_mut(&lost).unwrap().wait_until_ended();
+
+    // The first to be replaced is down.
+    let others = (1..=3).filter(|machine| *machine != lost);
+    for (old, new) in [lost].into_iter().chain(others).zip(4..).take(effort::choose(2, 3)) {
+        join_and_get_objects(&mut machines, new, if old == lost { lost % 3 + 1 } else { old });
+        leave(&machines[&new], old);
+        if old != lost {
+            machines.get_mut(&old).unwrap().wait_until_ended();
+        }
+        machines[&new].k0s(&["etcd", "health"]);
+        until("the API to answer", || answer(&network, &machines[&new], IPV4));
+    }
+}
+
+fn join_and_get_objects(machines: &mut Machines, new: usize, running: usize) {
+    let token = machines[&running].k0s(&["token", "create", "--role=controller"]);
+    join(machines, new, &token);
+    machines.get_mut(&new).unwrap().wait_until_up();
+    let (cluster, name) = (&machines[&new], host_name(new));
+    for (kind, path, expected) in [
+        ("etcdmember", ".status.peerAddress", address(new)),
+        ("controlnode", ".status.addresses[0].address", address(new)),
+    ] {
+        until(kind, || {
+            (cluster.try_kubectl(&["get", kind, &name, "-o", &format!("jsonpath={{{path}}}")]).stdout
+                == expected.as_bytes())
+            .then_some(())
+        });
+    }
+}
+
+fn leave(cluster: &Cluster, old: usize) {
+    let name = host_name(old);
+    cluster.kubectl(&["patch", "etcdmember", &name, "--type=merge", "-p", r#"{"spec": {"leave": true}}"#]);
+    cluster.kubectl(&["wait", "etcdmember", &name, "--for=condition=Joined=False", "--timeout=240s"]);
+    assert_eq!(cluster.kubectl_json(&["get", "etcdmember", &name])["status"]["reconcileStatus"], "Success");
+    assert!(!cluster.k0s(&["etcd", "member-list"]).contains(&name));
+    assert!(!cluster.kubectl(&["get", "controlnodes"]).contains(&name));
+}
