@@ -22,12 +22,13 @@ readonly RELEASED=df62ae4
 export K0S_TEST_SEED=${K0S_TEST_SEED:-$((RANDOM * 32768 + RANDOM))}
 
 run_part() {
-    local release=$CARGO_TARGET_DIR/release bundle old
+    local release=$CARGO_TARGET_DIR/release bundle old files
     case $1 in
         full)
             xtask/prerequisites.sh --install docker-registry keepalived &&
                 cargo build --locked --release --package controller --package kine-rs &&
-                K0S_TEST_LONG=1 K0S_TEST_ALL=1 K0S_TEST_K0S=$release/k0s K0S_TEST_KINE=$release/kine \
+                files=$(cargo xtask release --arches "$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')") &&
+                K0S_TEST_RELEASE=$files K0S_TEST_LONG=1 K0S_TEST_ALL=1 K0S_TEST_K0S=$release/k0s K0S_TEST_KINE=$release/kine \
                     xtask/test.sh build upstream tests -- --profile long
             ;;
         fuzz) fuzz/run.sh "${FUZZ_SECONDS:-600}" ;;

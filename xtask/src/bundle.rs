@@ -206,9 +206,4 @@ mod tests {
         check_size(&bundle, 5).unwrap();
         assert!(check_size(&bundle, 4).unwrap_err().to_string().contains("has 5 bytes, but 4 is the limit"));
     }
-
-    #[test]
-    fn the_name_has_the_release_that_k0s_reports() {
-        assert!(include_str!("../../controller/src/release.rs").contains(&format!("{RELEASE_OF_K0S:?}")));
-    }
 }

@@ -4,3 +4,4 @@ mod autopilot;
 mod charts;
 mod keepalived;
 mod networks;
+mod release;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use testkit::disk;
 use testkit::node::Cluster;
 use testkit::process::Process;
 use testkit::programs::k0s;
@@ -81,12 +82,41 @@ fn outcome_of(cluster: &Cluster, id: &str, command: Value) -> (String, String) {
 }
 
 #[test]
+fn a_full_disk_refuses_an_upgrade_and_a_power_cut_goes_back() {
+    if !disk::is_possible("a_full_disk_refuses_an_upgrade_and_a_power_cut_goes_back") {
+        return;
+    }
+    let mut cluster = Cluster::new();
+    cluster.use_own_disk();
+    cluster.run_api_alone();
+    let (installed, dir) = (cluster.install_copy(), cluster.dir().to_owned());
+    let (old, hangs) = (size(&installed), broken(&dir, "hangs", "exec sleep 1000"));
+    cluster.start();
+    cluster.wait_until_up();
+    cluster.kubectl(&["create", "configmap", "kept"]);
+    let upgrade = |cluster: &Cluster| cluster.command(&["upgrade", hangs.to_str().unwrap(), "--timeout=3s"]);
+
+    let ballast = disk::fill(cluster.data_dir(), 0);
+    let error = error_of(upgrade(&cluster));
+    assert!(error.contains("space"), "{error}");
+    fs::remove_file(ballast).unwrap();
+
+    let _waits = Process::start(&mut upgrade(&cluster), &dir.join("upgrade.log"));
+    until("the trial", || cluster.log().contains("to become healthy").then_some(()));
+    cluster.lose_power();
+    cluster.get_power();
+    cluster.wait_until_up();
+    assert!(cluster.wait_until_ready().contains("it is not healthy after 3 s: it does not answer"));
+    assert_eq!(size(&installed), old);
+    cluster.kubectl(&["get", "configmap", "kept"]);
+}
+
+#[test]
 fn a_new_file_is_installed_only_after_it_has_been_healthy() {
     let mut cluster = Cluster::new();
     cluster.run_api_alone();
     let (installed, dir) = (cluster.install_copy(), cluster.dir().to_owned());
-    let (exits, hangs, sound) =
-        (broken(&dir, "exits", "exit 0"), broken(&dir, "hangs", "exec sleep 1000"), sound(&dir));
+    let (exits, sound) = (broken(&dir, "exits", "exit 0"), sound(&dir));
     let (old, new) = (size(&installed), size(&sound));
     let upgrade = |cluster: &Cluster, file: &Path, flags: &[&str]| {
         cluster.command(&[&["upgrade", file.to_str().unwrap()], flags].concat())
@@ -121,14 +151,6 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
     assert!(cluster.wait_until_ready().contains("was rolled back"));
     assert!(cluster.data_dir().join("upgrade/backup.tar.gz").exists());
 
-    // The power fails during a trial.
-    let waits = Process::start(&mut upgrade(&cluster, &hangs, &["--timeout=5s"]), &dir.join("upgrade.log"));
-    until("the trial", || cluster.log().contains("it has 5 s to become healthy").then_some(()));
-    cluster.kill();
-    cluster.start();
-    cluster.wait_until_up();
-    assert!(cluster.wait_until_ready().contains("it is not healthy after 5 s: it does not answer"));
-    drop(waits);
     assert_eq!(size(&installed), old);
 
     let mut forced = plan(&sound, &sha256(&sound));
