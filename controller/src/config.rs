@@ -356,6 +356,12 @@ impl Spec {
         if let Some(shared) = &self.network.control_plane_load_balancing {
             shared.rules_in_use(self.api.address, report);
         }
+        if self.api.only_bind_to_address
+            && self.network.keepalived().is_some_and(|shared| shared.disable_load_balancer)
+        {
+            let detail = "with disableLoadBalancer, nothing would listen on the virtual address";
+            report.forbidden(&at.child("api").child("onlyBindToAddress"), detail);
+        }
         let enabled = self.network.node_local_load_balancing.enabled;
         if enabled && self.api.external_address.is_some() {
             let path = at.child("network").child("nodeLocalLoadBalancing").child("enabled");

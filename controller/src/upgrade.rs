@@ -178,7 +178,8 @@ impl Upgrade {
     }
 
     pub fn install_without_trial(self) -> Result<(), UpgradeError> {
-        Ok(self.installed.replace_by(&self.installed.downloaded())?)
+        self.installed.replace_by(&self.installed.downloaded())?;
+        Ok(remove(&record::file(&self.paths))?)
     }
 }
 
@@ -201,6 +202,9 @@ fn lock(installed: &Installed) -> Result<File, UpgradeError> {
 pub fn roll_back(paths: &Paths, installed: &Installed) -> Result<(), UpgradeError> {
     let _lock = lock(installed)?;
     let record = Record::read(paths)?;
+    if let Some(Record { state: State::RolledBack, from, to, .. }) = &record {
+        return Err(UpgradeError::Refused(format!("this machine has already gone back from {to} to {from}")));
+    }
     if record.as_ref().is_none_or(|record| record.state != State::Trial) {
         let previous = installed.previous();
         if !previous.is_file() {

@@ -214,7 +214,8 @@ impl Cluster {
     }
 
     pub fn run_dir(&self) -> PathBuf {
-        self.data_dir.join("run")
+        // Like /run, it is not on the disk that fails.
+        if self.disk.is_some() { self.dir() } else { &self.data_dir }.join("run")
     }
 
     pub fn config(&self) -> PathBuf {

@@ -29,7 +29,7 @@ pub struct Upgrade {
     /// The new k0s
     #[arg(value_name = "FILE|URL", required_unless_present = "rollback")]
     source: Option<String>,
-    /// Checksum of the new k0s [default for a URL: the one in URL.sha256]
+    /// Checksum of the new k0s [default: the one in FILE.sha256 or URL.sha256]
     #[arg(long, value_name = "HEX")]
     sha256: Option<String>,
     /// Time in which the new k0s must become healthy; otherwise the old one runs again
@@ -94,6 +94,9 @@ impl Upgrade {
             (None, Source::Url(_)) => Some(
                 source.published_checksum().await.context("a URL needs a checksum: give it with --sha256")?,
             ),
+            (None, Source::File(file)) if file.with_added_extension("sha256").exists() => {
+                Some(source.published_checksum().await?)
+            }
             (given, _) => given.clone(),
         };
         let upgrade =

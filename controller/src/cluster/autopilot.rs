@@ -116,7 +116,7 @@ impl Pilot<'_> {
             Some(reason) => self.problem.report(
                 Severity::Error,
                 reason,
-                "remove the cause, and apply the Plan again with another id",
+                "remove the cause, then change the Plan or its id; deleting it lets an UpdateConfig go on",
             ),
             None => self.problem.resolve(),
         }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::field::Field;
 use super::problem::{FieldPath, Report};
-use super::{ClusterConfig, Spec};
+use super::{ClusterConfig, DualStack, Spec};
 
 /// Sections and fields of `spec` that are read from each controller's file.
 const NODE_OWN: [&str; 7] = [
@@ -36,6 +36,13 @@ pub fn merged(own: &ClusterConfig, object: &Value, report: &mut Report) -> Clust
     merged.primary_address_family = network.primary_address_family;
     merged.service_cidr = network.service_cidr;
     merged.settle();
+    let service_range = |dual: &DualStack| dual.ipv6_service_cidr.filter(|_| dual.enabled);
+    if service_range(&merged.dual_stack) != service_range(&network.dual_stack) {
+        report.warn(
+            "spec.network.dualStack differs from this controller's file, from which kube-apiserver takes the ranges of services: \
+             change the file of every controller, too, and restart them",
+        );
+    }
     config
 }
 

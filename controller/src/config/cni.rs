@@ -93,6 +93,30 @@ impl Calico {
                 report.invalid(&at.child(name), value, format!("must be between 0 and {max}, inclusive"));
             }
         }
+        /// The least that IPv4 needs.
+        const MTU_MIN: i32 = 576;
+        if (1..MTU_MIN).contains(&self.mtu) {
+            report.warn(format!("{at}.mtu: {} is too small for IP; 0 lets Calico choose it", self.mtu));
+        }
+        if self.mode == CalicoMode::Vxlan && self.overlay == Overlay::Never {
+            report.warn(format!(
+                "{at}.overlay: with Never and mode vxlan, nothing routes between nodes; use mode bird"
+            ));
+        }
+        let methods = [
+            ("ipAutodetectionMethod", &self.ip_autodetection_method),
+            ("ipV6AutodetectionMethod", &self.ipv6_autodetection_method),
+        ];
+        for (name, method) in methods {
+            if !method.contains('=')
+                && !["", "first-found", "kubernetes-internal-ip"].contains(&method.as_str())
+            {
+                report.warn(format!(
+                    "{at}.{name}: {} is no method; write one such as interface=eth0",
+                    quoted(method)
+                ));
+            }
+        }
         for name in self.env_vars.keys().filter(|name| name.is_empty() || name.contains('=')) {
             report.invalid(&at.child("envVars"), quoted(name), "a name must not be empty or contain '='");
         }

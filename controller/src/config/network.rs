@@ -147,6 +147,11 @@ impl Network {
         }
         if self.dual_stack.enabled {
             self.dual_stack_rules(at, report);
+        } else if self
+            .primary_address_family
+            .is_some_and(|family| (family == AddressFamily::Ipv6) != self.pod_cidr.is_ipv6())
+        {
+            report.warn(format!("{at}.primaryAddressFamily: the cluster has no range of this family"));
         }
     }
 

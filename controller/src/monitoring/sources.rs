@@ -9,6 +9,7 @@ use hyper::Request;
 use hyper::header::HOST;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tower::BoxError;
 use worker::host::paths::Paths;
@@ -29,7 +30,7 @@ pub struct Sources {
     pub paths: Paths,
     pub api: Api,
     /// Of the components that run.
-    pub ports: Vec<PortClaim>,
+    pub ports: watch::Receiver<Vec<PortClaim>>,
     pub components: Box<dyn Fn() -> Vec<ComponentStatus> + Send + Sync>,
 }
 
@@ -41,7 +42,8 @@ impl Sources {
 
     /// Path and URL of each component besides the API server.
     fn others(&self) -> impl Iterator<Item = (String, String)> {
-        self.ports.iter().filter(|claim| claim.port != 0).filter_map(|claim| {
+        let ports = self.ports.borrow().clone();
+        ports.into_iter().filter(|claim| claim.port != 0).filter_map(|claim| {
             let scheme = match claim.configured_by {
                 "spec.konnectivity.adminPort" => "http",
                 setting if setting.ends_with("[secure-port]") => "https",

@@ -4,6 +4,7 @@
 //! private key, so replacing one file is enough and a component that reloads its files never sees a pair that does not match.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -17,6 +18,8 @@ use super::names::Name;
 use super::{CERTIFICATE_MODE, PairFiles, PairOwners, PkiError, Request, SECRET_MODE, read};
 use crate::accounts::Account;
 
+/// Lifetime that is assumed for certificates that could not be replaced.
+const KEPT_FOR: Duration = Duration::from_secs(6 * 3600);
 #[derive(Clone, Copy)]
 enum Signer {
     Cluster,
@@ -160,22 +163,40 @@ pub fn issue(
     now: OffsetDateTime,
 ) -> Result<Issued, PkiError> {
     complete_keys(dir, request)?;
-    for leaf in needed(request) {
-        let files = PairFiles::new(dir, leaf.name);
-        let key = read(&files.key)?.unwrap_or_default();
-        let pair = signers.of(leaf.signer).issue(&leaf.spec(request), key, now)?;
-        let owners = PairOwners { key: leaf.owner, certificate: leaf.owner };
-        files.write(&pair, &request.accounts, owners)?;
-        if let Some(kubeconfig) = leaf.kubeconfig {
-            let ca = &signers.cluster.pem.certificate;
-            let text =
-                Kubeconfig::local(&request.local_api_url, ca, &pair.certificate, &pair.key).to_string();
-            let access = Access::owned_by(SECRET_MODE, request.accounts.owner(leaf.owner));
-            files::ensure(&dir.join(kubeconfig), text.as_bytes(), access)?;
+    let lifetime =
+        needed(request).map(|leaf| leaf.lifetime(request)).min().expect("every node has certificates");
+    match needed(request).try_for_each(|leaf| write(leaf, dir, signers, request, now)) {
+        // The API must start on a full disk, so that objects can be deleted.
+        Err(PkiError::File(error))
+            if error.source.kind() == io::ErrorKind::StorageFull
+                && needed(request).all(|leaf| PairFiles::new(dir, leaf.name).certificate.exists()) =>
+        {
+            tracing::warn!("the certificates of the last start stay in use: {error}: {}", error.source);
+            Ok(Issued { at: now, lifetime: lifetime.min(KEPT_FOR) })
         }
+        written => written.map(|()| Issued { at: now, lifetime }),
     }
-    let lifetimes = needed(request).map(|leaf| leaf.lifetime(request));
-    Ok(Issued { at: now, lifetime: lifetimes.min().expect("every node has certificates") })
+}
+
+fn write(
+    leaf: &Leaf,
+    dir: &Path,
+    signers: &Signers,
+    request: &Request,
+    now: OffsetDateTime,
+) -> Result<(), PkiError> {
+    let files = PairFiles::new(dir, leaf.name);
+    let key = read(&files.key)?.unwrap_or_default();
+    let pair = signers.of(leaf.signer).issue(&leaf.spec(request), key, now)?;
+    let owners = PairOwners { key: leaf.owner, certificate: leaf.owner };
+    files.write(&pair, &request.accounts, owners)?;
+    if let Some(kubeconfig) = leaf.kubeconfig {
+        let ca = &signers.cluster.pem.certificate;
+        let text = Kubeconfig::local(&request.local_api_url, ca, &pair.certificate, &pair.key).to_string();
+        let access = Access::owned_by(SECRET_MODE, request.accounts.owner(leaf.owner));
+        files::ensure(&dir.join(kubeconfig), text.as_bytes(), access)?;
+    }
+    Ok(())
 }
 
 /// The certificates of this node.

@@ -6,14 +6,16 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use tokio::sync::watch;
 use worker::host::executables::MissingExecutable;
+use worker::host::ports::PortClaim;
 use worker::supervise::{ComponentSpec, Group, StartError};
 
 use super::prepare::{Prepared, planned};
 use super::{Options, RunError};
 use crate::cluster;
 use crate::config::ClusterConfig;
-use crate::plan::Facts;
+use crate::plan::{self, Facts};
 
 /// Starts kube-apiserver, then its clients with the cluster's configuration, calls `ready`, and applies every change from then on.
 pub(super) async fn run(
@@ -21,6 +23,7 @@ pub(super) async fn run(
     cluster: &mut cluster::Handle,
     options: &Options,
     prepared: Prepared,
+    ports: &watch::Sender<Vec<PortClaim>>,
     ready: impl FnOnce(),
 ) -> Result<Infallible, RunError> {
     let Prepared { mut certificates, plan, mut facts, search } = prepared;
@@ -48,6 +51,7 @@ pub(super) async fn run(
     tracing::info!("all components are ready");
     ready();
     loop {
+        ports.send_replace(plan::control_plane(&config, &facts).ports);
         let mut wanted = config.clone();
         tokio::select! {
             () = certificates.renewed() => {

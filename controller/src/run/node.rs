@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kine_rs::backend::SqlHealth;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use worker::host::causes::with_causes;
 use worker::host::instance::{K0sVars, RuntimeConfigSpec, RuntimeLock};
 use worker::host::ports;
@@ -134,12 +134,13 @@ impl Node {
         let (stop, stopped) = oneshot::channel();
         self.stop_datastore = Some(stop);
         self.tasks.spawn(DATASTORE, datastore.run(stopped));
+        let (ports, ports_in_use) = watch::channel(plan.ports.clone());
         if let Some(port) = options.metrics_port {
             let (board, workers) = (self.group.board(), self.worker.board());
             let sources = Sources {
                 paths: options.paths.clone(),
                 api: options.config.spec.api.clone(),
-                ports: plan.ports.clone(),
+                ports: ports_in_use,
                 components: Box::new(move || [board.snapshot(), workers.snapshot()].concat()),
             };
             self.tasks.spawn("metrics port", MetricsPort::bind(port, sources).await?.run());
@@ -187,7 +188,7 @@ impl Node {
                 starting.resolve();
                 are_ready.send(()).ok();
             };
-            components::run(group, cluster, options, prepared, ready).await
+            components::run(group, cluster, options, prepared, &ports, ready).await
         };
         tokio::select! {
             ended = components => ended,

@@ -53,6 +53,20 @@ fn failed(reason: impl ToString) -> (Phase, String) {
     (Phase::Failed, reason.to_string())
 }
 
+/// Waits until this machine's object has another signal, or none.
+async fn withdrawal(objects: &Api<DynamicObject>, name: &str, signal: &Signal) {
+    loop {
+        sleep(RETRY_AFTER).await;
+        if objects
+            .get_metadata(name)
+            .await
+            .is_ok_and(|now| Signal::of(&now.metadata).as_ref() != Some(signal))
+        {
+            return;
+        }
+    }
+}
+
 impl Agent {
     pub fn of_controller(
         name: String,
@@ -116,7 +130,13 @@ impl Agent {
         loop {
             let seen = Signal::of(&objects.get_metadata(&self.name).await?.metadata);
             if let Some(signal) = &seen {
-                let next = match self.step(signal).await {
+                let is_download = signal.phase() == Some(Phase::Downloading);
+                let name = self.name.clone();
+                let outcome = tokio::select! {
+                    outcome = self.step(signal) => outcome,
+                    () = withdrawal(objects, &name, signal), if is_download => continue,
+                };
+                let next = match outcome {
                     Ok(phase) => phase.map(|phase| signal.in_phase(phase, "")),
                     Err((phase, reason)) => {
                         tracing::error!("the Plan {} has failed on this machine: {reason}", signal.plan_id);

@@ -110,7 +110,13 @@ impl Source {
     /// The checksum in the file `<source>.sha256`, which begins with it.
     pub async fn published_checksum(&self) -> Result<String, DownloadError> {
         let text = self.with_suffix(".sha256").read(None).await?;
-        Ok(String::from_utf8_lossy(&text).split_whitespace().next().unwrap_or_default().to_owned())
+        let first = String::from_utf8_lossy(&text).split_whitespace().next().unwrap_or_default().to_owned();
+        match hex::decode(&first).is_ok_and(|digest| digest.len() == Sha256::output_size()) {
+            true => Ok(first),
+            false => {
+                Err(self.with_suffix(".sha256").failed("it does not begin with a SHA-256".to_owned(), true))
+            }
+        }
     }
 
     fn failed(&self, reason: String, is_final: bool) -> DownloadError {
@@ -242,7 +248,7 @@ async fn copy_and_check(
     match signed.is_none_or(|(keys, signature)| keys.have_signed(&digest, &signature)) {
         true => Ok(()),
         false => Err(unsigned(format!(
-            "{} is not a signature of that file by this key",
+            "{} is not a signature of that file by this key (P-256, P-384 or RSA)",
             source.with_suffix(".sig")
         ))),
     }

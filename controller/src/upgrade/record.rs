@@ -39,7 +39,7 @@ pub struct Record {
     pub reason: String,
 }
 
-fn file(paths: &Paths) -> PathBuf {
+pub(super) fn file(paths: &Paths) -> PathBuf {
     paths.upgrade_dir().join("record.json")
 }
 

@@ -34,7 +34,7 @@ fn calico_follows_its_settings_and_keeps_definitions_and_provider() {
         until(&refusal, || cluster.k0s(&["config", "status"]).contains(&refusal).then_some(()));
     }
     assert_eq!(workload(&cluster, "daemonset/calico-node")["metadata"]["generation"], 1);
-    pods_of_upstream_stay(&cluster);
+    pods_of_upstream_stay(&mut cluster);
     bird_gets_its_settings_with_dual_stack(&cluster);
     assert_eq!(cluster.kubectl_json(&["get", "crd", POOLS, OTHER]), existing);
 
@@ -80,21 +80,29 @@ fn install_definitions_as_upstream(cluster: &Cluster) -> Value {
     cluster.kubectl_json(&["get", "crd", POOLS, OTHER])
 }
 
-/// The DaemonSet becomes one of upstream, with the same settings in another template. Then k0s applies its stack again.
-fn pods_of_upstream_stay(cluster: &Cluster) {
+/// The DaemonSet becomes one of upstream, with the same settings in another template. Then k0s starts.
+fn pods_of_upstream_stay(cluster: &mut Cluster) {
     const MANIFEST: &str = "k0s.k0sproject.io/last-applied-configuration";
-    let annotations = || workload(cluster, "daemonset/calico-node")["metadata"]["annotations"].take();
-    let mut manifest: Value = serde_json::from_str(annotations()[MANIFEST].as_str().unwrap()).unwrap();
+    change(cluster, json!({"network": {"provider": "calico"}}));
+    let annotations =
+        |cluster: &Cluster| workload(cluster, "daemonset/calico-node")["metadata"]["annotations"].take();
+    let mut manifest: Value = serde_json::from_str(annotations(cluster)[MANIFEST].as_str().unwrap()).unwrap();
     manifest["metadata"]["annotations"].take();
     manifest["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = 7.into();
     let marks = json!({MANIFEST: manifest.to_string(), "k0s.k0sproject.io/stack-checksum": "of upstream"});
     let patch = json!({"metadata": {"annotations": marks}, "spec": manifest["spec"]}).to_string();
     cluster.kubectl(&["-n", "kube-system", "patch", "daemonset/calico-node", "--type=merge", "-p", &patch]);
-    change(cluster, json!({"network": {"provider": "calico", "calico": vxlan()}}));
+    let generation = workload(cluster, "daemonset/calico-node")["metadata"]["generation"].take();
+    cluster.kill();
+    cluster.start();
+    cluster.wait_until_up();
     until("the DaemonSet to be applied", || {
-        (annotations()["k0s.k0sproject.io/stack-checksum"] != "of upstream").then_some(())
+        annotations(cluster)["k0s.k0sproject.io/stack-checksum"]
+            .as_str()
+            .filter(|sum| *sum != "of upstream")
+            .map(drop)
     });
-    assert_eq!(workload(cluster, "daemonset/calico-node")["metadata"]["generation"], 2);
+    assert_eq!(workload(cluster, "daemonset/calico-node")["metadata"]["generation"], generation);
 }
 
 fn change(cluster: &Cluster, spec: Value) {

@@ -85,7 +85,7 @@ fn error_for_a_missing_executable_says_how_to_get_it() {
     command.arg("--config").arg(cluster.config()).arg("--bin-dir").arg(&empty).env("PATH", &empty);
     let error = error_of(command);
     assert!(error.starts_with("Error: kube-apiserver was not found in "), "{error}");
-    assert!(error.contains("--bin-dir DIR") && error.contains("cargo xtask node"), "{error}");
+    assert!(error.contains("--bin-dir DIR") && error.contains("k0s fetch"), "{error}");
 }
 
 #[test]
@@ -198,10 +198,8 @@ fn validation_reports_what_a_start_would_refuse() {
         .unwrap();
     let output = validate().output().unwrap();
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
-    fs::write(cluster.config(), "spec: {network: {controlPlaneLoadBalancing: {enabled: true}}}").unwrap();
-    assert!(
-        error_of(validate()).contains("not supported yet: spec.network.controlPlaneLoadBalancing.enabled")
-    );
+    fs::write(cluster.config(), "spec: {storage: {type: kine, kine: {dataSource: 'nats://'}}}").unwrap();
+    assert!(error_of(validate()).contains("spec.storage.kine.dataSource"));
     fs::write(cluster.config(), "spec: {api: {extraArgs: {secure-port: '1'}}}").unwrap();
     assert!(error_of(validate()).contains("use spec.api.port"));
     fs::write(cluster.config(), "spec: {storage: {type: postgres}}").unwrap();

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Write;
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -48,6 +49,14 @@ pub fn platforms(url: &str, sha256: &str) -> Value {
     json!({format!("linux-{}", controller::release::architecture()): {"url": url, "sha256": sha256}})
 }
 
+fn apply_plan(cluster: &Cluster, id: &str, commands: Value) {
+    let spec = json!({"id": id, "timestamp": "now", "commands": commands});
+    apply(
+        cluster,
+        &json!({"apiVersion": "autopilot.k0sproject.io/v1beta2", "kind": "Plan", "metadata": {"name": "autopilot"}, "spec": spec}),
+    );
+}
+
 /// Applies a Plan, waits for its end, and returns its status.
 pub fn run_plan(cluster: &Cluster, id: &str, commands: Value) -> Value {
     let read = || {
@@ -62,11 +71,7 @@ pub fn run_plan(cluster: &Cluster, id: &str, commands: Value) -> Value {
         (listed.status.success() && !listed.stdout.is_empty()).then_some(())
     });
     let earlier = attempt(&read().unwrap_or_default());
-    let spec = json!({"id": id, "timestamp": "now", "commands": commands});
-    apply(
-        cluster,
-        &json!({"apiVersion": "autopilot.k0sproject.io/v1beta2", "kind": "Plan", "metadata": {"name": "autopilot"}, "spec": spec}),
-    );
+    apply_plan(cluster, id, commands);
     let mut last = Value::Null;
     while last.is_null() || last["state"] == "SchedulableWait" {
         let has_moved = |plan: &Value| attempt(plan) != earlier && plan["status"] != last;
@@ -82,8 +87,8 @@ fn outcome_of(cluster: &Cluster, id: &str, command: Value) -> (String, String) {
 }
 
 #[test]
-fn a_full_disk_refuses_an_upgrade_and_a_power_cut_goes_back() {
-    if !disk::is_possible("a_full_disk_refuses_an_upgrade_and_a_power_cut_goes_back") {
+fn a_trial_goes_back_through_a_power_cut_and_on_a_full_disk() {
+    if !disk::is_possible("a_trial_goes_back_through_a_power_cut_and_on_a_full_disk") {
         return;
     }
     let mut cluster = Cluster::new();
@@ -96,19 +101,17 @@ fn a_full_disk_refuses_an_upgrade_and_a_power_cut_goes_back() {
     cluster.kubectl(&["create", "configmap", "kept"]);
     let upgrade = |cluster: &Cluster| cluster.command(&["upgrade", hangs.to_str().unwrap(), "--timeout=3s"]);
 
-    let ballast = disk::fill(cluster.data_dir(), 0);
-    let error = error_of(upgrade(&cluster));
-    assert!(error.contains("space"), "{error}");
-    fs::remove_file(ballast).unwrap();
-
     let _waits = Process::start(&mut upgrade(&cluster), &dir.join("upgrade.log"));
     until("the trial", || cluster.log().contains("to become healthy").then_some(()));
     cluster.lose_power();
     cluster.get_power();
+    until("the second trial", || cluster.log().contains("to become healthy").then_some(()));
+    disk::fill(cluster.data_dir(), 0);
     cluster.wait_until_up();
-    assert!(cluster.wait_until_ready().contains("it is not healthy after 3 s: it does not answer"));
-    assert_eq!(size(&installed), old);
     cluster.kubectl(&["get", "configmap", "kept"]);
+    assert!(cluster.k0s(&["status"]).contains("it is not healthy after 3 s: it does not answer"));
+    assert_eq!(size(&installed), old);
+    assert!(error_of(cluster.command(&["upgrade", "--rollback"])).contains("has already gone back"));
 }
 
 #[test]
@@ -141,7 +144,18 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
         outcome_of(&cluster, "missing", missing),
         ("IncompleteTargets".into(), "there is no Node typo".into())
     );
+    let mut nobody = plan(&exits, &sha256(&exits));
+    nobody["targets"]["controllers"]["discovery"]["selector"]["labels"] = "typo=1".into();
+    assert_eq!(outcome_of(&cluster, "nobody", nobody).0, "IncompleteTargets");
     assert_eq!(cluster.component("kube-apiserver").unwrap().0, api_server);
+
+    // The next Plan ends a download that hangs.
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut stalled = plan(&exits, "");
+    stalled["platforms"] =
+        platforms(&format!("http://{}/k0s", server.local_addr().unwrap()), &sha256(&exits));
+    apply_plan(&cluster, "stalled", json!([{"k0supdate": stalled}]));
+    let _connection = server.accept().unwrap();
 
     let (state, reason) = outcome_of(&cluster, "exits", plan(&exits, &sha256(&exits)));
     assert!(

@@ -50,6 +50,10 @@ pub async fn discover(client: &Client, command: &Command, progress: &mut Progres
     };
     let targets =
         Targets { controllers: targets(controllers, "ControlNode"), workers: targets(workers, "Node") };
+    // A channel's Plan has a command for images also where no node exists.
+    if !command.is_airgap && targets.controllers.is_empty() && targets.workers.is_empty() {
+        problems.push("targets matches no machine".to_owned());
+    }
     if !problems.is_empty() {
         (progress.state, progress.description) = (State::IncompleteTargets, problems.join("; "));
     }

@@ -44,9 +44,11 @@ impl LockFile {
         }
         let executable = std::env::current_exe().unwrap_or_default();
         let owner = format!("process {} ({})\n", std::process::id(), executable.display());
-        // Overwritten in place, because a store must start on a full disk, too.
-        file.write_all_at(owner.as_bytes(), 0).map_err(failed)?;
-        file.set_len(owner.len() as u64).map_err(failed)?;
+        match file.write_all_at(owner.as_bytes(), 0).and_then(|()| file.set_len(owner.len() as u64)) {
+            // A store must start on a full disk, too.
+            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {}
+            written => written.map_err(failed)?,
+        }
         Ok(LockFile { _file: file })
     }
 }
