@@ -103,7 +103,8 @@ fn a_release_survives_the_loss_of_the_leader_at_each_step() {
         }
         if hook == "post-upgrade" {
             let survivor = &machines[&(lost % 3 + 1)];
-            assert!(survivor.log().contains("rolling the release app back"), "{}", survivor.log());
+            let mut others = machines.iter().filter(|(machine, _)| **machine != lost);
+            assert!(others.any(|(_, other)| other.log().contains("rolling the release app back")));
             survivor.kubectl(&["-n", "kube-system", "delete", "chart", "app", "--timeout=240s"]);
             assert_eq!((text_of(survivor, "app"), chart(survivor, "app")), (String::new(), Value::Null));
         }

@@ -24,6 +24,12 @@ fn a_release_installs_upgrades_and_runs_in_a_pod() {
     let host = Host::start(dir.path(), "fresh", None);
     let architecture = controller::release::architecture();
 
+    // containerd cannot work on the host's overlay.
+    host.run(&format!(
+        "mkdir -p {0}/data /var/lib/k0s; mount --bind {0}/data /var/lib/k0s",
+        dir.path().display()
+    ));
+
     let refusal = host.run(&format!(
         "cp -r '{files}' /opt/changed; cd /opt/changed; file=$(ls k0s-v*-{architecture})
          echo >>$file; sha256sum $file >$file.sha256
