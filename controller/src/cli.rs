@@ -10,6 +10,7 @@ mod ctr;
 mod etcd;
 mod feature_gates;
 mod fetch;
+mod history;
 mod install;
 mod instance;
 mod kubeconfig;
@@ -19,10 +20,12 @@ mod logs;
 mod reference;
 mod reset;
 mod restore;
+mod secrets_encrypt;
 mod start;
 mod status;
 mod stop;
 mod sysinfo;
+mod target;
 mod token;
 mod upgrade;
 mod usage;
@@ -130,6 +133,12 @@ enum Command {
     Backup(backup::Backup),
     /// Restore a backup into an empty data directory
     Restore(restore::Restore),
+    /// Show objects as they were, from the scheduled backups
+    #[command(subcommand_required = true, arg_required_else_help = true)]
+    History(history::History),
+    /// Manage the encryption of Secrets in the datastore
+    #[command(subcommand_required = true, arg_required_else_help = true)]
+    SecretsEncrypt(secrets_encrypt::SecretsEncrypt),
     /// Replace k0s on this machine by another release, and go back if that is not healthy
     Upgrade(upgrade::Upgrade),
     /// Get Kubernetes and the system images for a k0s that has none inside
@@ -273,6 +282,8 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
         Command::Stop(stop) => stop.run(),
         Command::Backup(backup) => backup.run(),
         Command::Restore(restore) => restore.run(),
+        Command::History(history) => history.run(),
+        Command::SecretsEncrypt(secrets) => secrets.run(),
         Command::Upgrade(upgrade) => upgrade.run(),
         Command::Fetch(fetch) => fetch.run(),
         Command::Reset(reset) => reset.run(),

@@ -6,6 +6,7 @@
 //! the leader                 stacks (addons, manifests of the user), helm, autopilot, approvals, nodes, endpoints, cloud_provider,
 //!                            metrics_service
 //! one controller a release   worker_config
+//! one with `spec.backup`     `backup::Scheduled`
 //! ```
 //! Invariant: every part can be interrupted at any point and started again, on this controller or another one; what it finds in the
 //! API is all it needs. `run` starts this as one task and tells it when the API server is ready. Errors are logged and tried again:
@@ -41,7 +42,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{Either, join, join4};
+use futures::future::{Either, join, join4, join5};
 use kube::Client;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -52,11 +53,14 @@ use crate::config::ClusterConfig;
 use crate::datastore::members::Members;
 use crate::plan::{self, Disableable};
 use controllers::Machine;
+pub(crate) use controllers::Roster;
 use leadership::Leadership;
 pub(crate) use worker_config::addresses as api_servers;
 
 /// Upstream's name of the lease whose holder leads; its first user was the endpoint reconciler.
 const LEADER_LEASE: &str = "k0s-endpoint-reconciler";
+/// Only controllers whose file has `spec.backup` try to take it.
+const BACKUP_LEASE: &str = "k0s-backup";
 const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// Time that the start of the components waits for the number of controllers.
 const COUNT_WITHIN: Duration = Duration::from_secs(3);
@@ -82,6 +86,7 @@ pub struct Settings {
     /// Name of this machine as a node, whether it runs pods or not.
     pub node_name: String,
     pub runs_pods: bool,
+    pub backup: Option<crate::backup::Scheduled>,
     /// `None` unless the datastore is a raft group.
     pub members: Option<Members>,
     /// Names of the arguments in `--kube-controller-manager-extra-args`.
@@ -231,6 +236,11 @@ impl Settings {
         self.disabled.iter().any(|disabled| disabled.name() == component)
     }
 
+    /// Names this controller in leases. The address tells controllers apart that have the same host name.
+    fn identity(&self, address: std::net::IpAddr) -> String {
+        format!("{}-{address}", self.host_name)
+    }
+
     /// Name of this controller's ControlNode.
     pub(crate) fn control_node(&self) -> String {
         let given = std::env::var("AUTOPILOT_HOSTNAME").ok().filter(|name| !name.is_empty());
@@ -269,8 +279,14 @@ impl Reconciler {
         let control_node = optional((!settings.disables("autopilot")).then_some(control_node));
         let members = settings.members.as_ref().filter(|_| settings.has_peers);
         let members = optional(members.map(|members| members::run(client, members)));
+        let backup = optional(settings.backup.as_ref().map(|backup| async {
+            match settings.has_peers {
+                true => Leadership::new(client, BACKUP_LEASE, &self.identity()).work(|| backup.run()).await,
+                false => backup.run().await,
+            }
+        }));
         let configuration =
-            async { join4(configuration::run(client, self), ranges, control_node, members).await.0 };
+            async { join5(configuration::run(client, self), ranges, control_node, members, backup).await.0 };
         if !self.settings.has_peers {
             return join(configuration, join(self.lead(client), self.configure_workers(client))).await.0;
         }
@@ -283,9 +299,8 @@ impl Reconciler {
         join(join(configuration, count), join(lead, configure_workers)).await.0.0
     }
 
-    /// Names this controller in leases. The address tells controllers apart that have the same host name.
     fn identity(&self) -> String {
-        format!("{}-{}", self.settings.host_name, self.own.spec.api.address)
+        self.settings.identity(self.own.spec.api.address)
     }
 
     fn machine(&self) -> Machine {
@@ -303,7 +318,8 @@ impl Reconciler {
             let [leader, worker_config] = self.leases(client);
             let identity = self.identity();
             let controller = controllers::release(client, &identity);
-            join(controller, join(leader.release(), worker_config.release())).await;
+            let backup = Leadership::new(client, BACKUP_LEASE, &identity);
+            join4(controller, leader.release(), worker_config.release(), backup.release()).await;
         }
     }
 

@@ -10,6 +10,7 @@
 
 mod address;
 mod api;
+mod backup;
 mod cluster_wide;
 mod cni;
 mod components;
@@ -43,6 +44,7 @@ use serde_json::Value;
 
 pub use address::{Cidr, HostPort, Port, is_host, join_host_port};
 pub use api::{Api, CUSTOM_CERTIFICATE, CertificateAuthority};
+pub use backup::{Backup, Keep, Location, S3, age, endpoint as s3_endpoint};
 pub use cluster_wide::definition;
 pub use cni::{Calico, CalicoMode, Hairpin, KubeRouter, Overlay, Provider};
 pub use components::{
@@ -139,6 +141,8 @@ section! {
         /// Feature gates of Kubernetes.
         feature_gates "featureGates": Vec<FeatureGate> = Vec::new(),
         metrics_server "metricsServer": Option<MetricsServer> = None,
+        /// Backups that k0s takes by itself.
+        backup "backup": Option<Backup> = None,
     }
 }
 
@@ -361,6 +365,16 @@ impl Spec {
         {
             let detail = "with disableLoadBalancer, nothing would listen on the virtual address";
             report.forbidden(&at.child("api").child("onlyBindToAddress"), detail);
+        }
+        if self.storage.etcd.external_cluster.is_some() && self.storage.kind == StorageType::Etcd {
+            let paths = [
+                self.backup.is_some().then(|| at.child("backup")),
+                self.api.encrypt_secrets.then(|| at.child("api").child("encryptSecrets")),
+            ];
+            paths
+                .iter()
+                .flatten()
+                .for_each(|path| report.forbidden(path, "does not work with an external etcd"));
         }
         let enabled = self.network.node_local_load_balancing.enabled;
         if enabled && self.api.external_address.is_some() {

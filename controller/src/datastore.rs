@@ -5,6 +5,7 @@
 //! `run` starts it before every component and stops it after them; the configuration says which store it is. The data directory
 //! remembers how it stands to a cluster ([`Standing`]), which `join` asks before a start.
 
+pub(crate) mod client;
 pub(crate) mod condition;
 pub mod existing;
 pub mod gateway;

@@ -14,6 +14,7 @@ pub mod config;
 pub mod datastore;
 #[cfg(test)]
 mod generated_page;
+mod history;
 mod https;
 pub mod join;
 pub mod monitoring;
@@ -22,6 +23,7 @@ pub mod plan;
 pub mod release;
 pub mod reset;
 pub mod run;
+mod secrets;
 pub mod service;
 pub mod upgrade;
 pub mod virtual_address;

@@ -53,6 +53,8 @@ pub struct Facts {
     pub has_peers: bool,
     /// The file of kube-apiserver's `authentication-config` says who may be anonymous. The argument for this is refused then.
     pub anonymous_by_file: bool,
+    /// The cluster has keys for its Secrets.
+    pub has_keyring: bool,
     /// Number of times that the kubeconfigs were renewed since the start.
     pub renewals: u64,
     /// `None`: the API server connects to nodes directly.

@@ -12,7 +12,7 @@ mod save;
 
 pub use etcd_dir::{EtcdDir, EtcdDirError};
 pub(crate) use restore::raised;
-pub use restore::{Restore, RestoreError, Restored, RevisionTooHigh, restore};
+pub use restore::{Later, Restore, RestoreError, Restored, RevisionTooHigh, restore, restore_with};
 pub use save::Arriving;
 
 use crate::about::{About, minor_release};
@@ -34,6 +34,8 @@ use std::sync::Arc;
 
 /// Rows measured in a walk over the index: 16 MiB.
 const LENGTHS_MAX: Threshold = Threshold::new(1 << 20, 256);
+/// Header of the reply to the Snapshot RPC, with the revision of the snapshot. etcd has none.
+pub(crate) const REVISION_HEADER: &str = "k0s-revision";
 /// Bytes of values read at a time: a piece is about as long.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 

@@ -1,4 +1,5 @@
 // Command kubernetes is seven upstream programs in one executable: six of Kubernetes, and konnectivity-server.
+// k0s-decode is our own.
 //
 // The name it is started under selects the program: install it once and link to it as kube-apiserver, kubelet and so on.
 // Each entry below does what the main function of its upstream program does; the packages behind them are
@@ -36,6 +37,7 @@ import (
 )
 
 var programs = map[string]func(){
+	"k0s-decode":              runDecode,
 	"konnectivity-server":     runKonnectivityServer,
 	"kube-apiserver":          daemon(apiserver.NewAPIServerCommand),
 	"kube-controller-manager": daemon(controllermanager.NewControllerManagerCommand),

@@ -50,6 +50,20 @@ pub struct Status {
     /// Not in upstream: the datastore of a controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<Datastore>,
+    /// Not in upstream: present on the controller that takes the scheduled backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<Backup>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Backup {
+    /// RFC 3339: time of the newest archive in the target.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_archive: Option<String>,
+    /// Age of the oldest change that the target lacks. Absent unless the backup is continuous.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag_seconds: Option<u64>,
 }
 
 /// Fields that are absent are unknown at the moment, or do not apply to this kind.

@@ -48,6 +48,8 @@ const NEW_DIRECTORY: Access = Access::new(0o755);
 /// anew instead of taking other changes for those that they know. etcd's documentation has this number: a week of 1,500 writes a second.
 const BUMP_REVISION: u64 = 1_000_000_000;
 
+type Revisions<'a> = &'a mut dyn Iterator<Item = io::Result<snapshot::Later>>;
+
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error("{0}: k0s must be down during the restore operation, stop it with `k0s stop`")]
@@ -101,6 +103,15 @@ pub struct Restore<'a> {
 impl<'a> Restore<'a> {
     /// Unpacks and checks an archive. Blocks.
     pub fn prepare(archive: impl Read, paths: &'a Paths) -> Result<Restore<'a>, RestoreError> {
+        Restore::prepare_with(archive, &mut std::iter::empty(), paths)
+    }
+
+    /// [`Restore::prepare`] with the revisions after the archive.
+    pub fn prepare_with(
+        archive: impl Read,
+        later: Revisions<'_>,
+        paths: &'a Paths,
+    ) -> Result<Restore<'a>, RestoreError> {
         fs::create_dir_all(&paths.data_dir).map_err(FileError::on("create directory", &paths.data_dir))?;
         Purpose::Run.of(&paths.run_dir).claim(NEW_DIRECTORY)?;
         let lock = RuntimeLock::take(paths)?;
@@ -111,11 +122,11 @@ impl<'a> Restore<'a> {
         }
         let directory = paths.data_dir.join(RESTORING);
         let mut restore = Restore { paths, _lock: lock, directory, is_begun, configuration: None };
-        restore.fill(archive)?;
+        restore.fill(archive, later)?;
         Ok(restore)
     }
 
-    fn fill(&mut self, archive: impl Read) -> Result<(), RestoreError> {
+    fn fill(&mut self, archive: impl Read, later: Revisions<'_>) -> Result<(), RestoreError> {
         let at = |name: &str| self.directory.join(name);
         files::ensure_directory(&self.directory, Access::new(DIRECTORY_MODE))?;
         // The directory itself stays: it may mark an earlier restore that was interrupted.
@@ -132,7 +143,7 @@ impl<'a> Restore<'a> {
         let database = Endpoint::sqlite(at(DATABASE).join("state.db"));
         remove(&at(DATABASE))?;
         if at(ETCD_SNAPSHOT).is_file() {
-            restore_snapshot(&at(ETCD_SNAPSHOT), &database)?;
+            restore_snapshot(&at(ETCD_SNAPSHOT), later, &database)?;
             remove(&at(ETCD_SNAPSHOT))?;
         } else {
             restore_database(&at(KINE_DATABASE), &database)?;
@@ -267,11 +278,11 @@ fn restore_database(file: &Path, database: &Endpoint) -> Result<(), RestoreError
     }
 }
 
-fn restore_snapshot(file: &Path, database: &Endpoint) -> Result<(), RestoreError> {
+fn restore_snapshot(file: &Path, later: Revisions<'_>, database: &Endpoint) -> Result<(), RestoreError> {
     let source = File::open(file).map_err(FileError::on("read", file))?;
     let how = Options { trailer: TrailerPolicy::Required, bump_revision: BUMP_REVISION, keeps_alarms: false };
-    let restored =
-        snapshot::restore(source, database, how).map_err(|error| RestoreError::Snapshot(Box::new(error)))?;
+    let restored = snapshot::restore_with(source, database, how, later)
+        .map_err(|error| RestoreError::Snapshot(Box::new(error)))?;
     for name in &restored.unknown {
         tracing::warn!("{name} was not restored to the datastore, because this release does not support it");
     }

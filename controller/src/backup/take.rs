@@ -10,6 +10,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use flate2::{Compression, write::GzEncoder};
+use jiff::Timestamp;
 use kine_rs::snapshot::Arriving;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -64,11 +65,20 @@ pub async fn check_current(paths: &Paths) -> Result<(), BackupError> {
 /// # Errors
 /// When reading or writing fails. The partial archive can't be restored.
 pub fn write(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
-    write_all_but(out, paths, configuration, None)
+    write_all_but(out, paths, configuration, None).map(drop)
 }
 
 /// [`write`] for backups that k0s takes by itself. Image bundles are large, and can be had again.
 pub fn write_without_images(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
+    write_scheduled(out, paths, configuration).map(drop)
+}
+
+/// [`write_without_images`] that returns the time and the revision of the data.
+pub(super) fn write_scheduled(
+    out: impl Write,
+    paths: &Paths,
+    configuration: &str,
+) -> Result<(Timestamp, i64), BackupError> {
     write_all_but(out, paths, configuration, Some("images"))
 }
 
@@ -89,15 +99,18 @@ fn write_all_but(
     paths: &Paths,
     configuration: &str,
     left_out: Option<&'static str>,
-) -> Result<(), BackupError> {
+) -> Result<(Timestamp, i64), BackupError> {
+    tracing::info!("Backup step: datastore");
+    let snapshot = Arriving::from_socket(&paths.datastore_socket()).map_err(BackupError::Datastore)?;
+    let taken = (Timestamp::now(), snapshot.revision().unwrap_or_default());
     let mut archive = Archive {
         left_out,
-        builder: Builder::new(GzEncoder::new(out, Compression::fast())),
+        builder: Builder::new(GzEncoder::new(Closable(Some(out)), Compression::fast())),
         time: OffsetDateTime::now_utc().unix_timestamp().unsigned_abs(),
     };
-    if let Err(error) = archive.fill(paths, configuration) {
-        // A drop would write the end of the archive, and a pipe's reader would take it for a whole one.
-        std::mem::forget(archive);
+    if let Err(error) = archive.fill(snapshot, paths, configuration) {
+        // The drop writes the end of the archive, and a pipe's reader would take it for a whole one.
+        archive.builder.get_mut().get_mut().0 = None;
         return Err(error);
     }
     let finished = archive.builder.into_inner().and_then(GzEncoder::finish);
@@ -108,7 +121,7 @@ fn write_all_but(
             file.display()
         );
     }
-    Ok(())
+    Ok(taken)
 }
 
 /// Existing files that the components' extra arguments name and the archive does not have, each with its field.
@@ -178,8 +191,21 @@ impl Digested {
     }
 }
 
+/// Takes no more bytes once it is `None`.
+struct Closable<W>(Option<W>);
+
+impl<W: Write> Write for Closable<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.as_mut().map_or(Ok(()), Write::flush)
+    }
+}
+
 struct Archive<W: Write> {
-    builder: Builder<GzEncoder<W>>,
+    builder: Builder<GzEncoder<Closable<W>>>,
     /// Of all files.
     time: u64,
     /// A directory that is not saved.
@@ -187,9 +213,7 @@ struct Archive<W: Write> {
 }
 
 impl<W: Write> Archive<W> {
-    fn fill(&mut self, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
-        tracing::info!("Backup step: datastore");
-        let snapshot = Arriving::from_socket(&paths.datastore_socket()).map_err(BackupError::Datastore)?;
+    fn fill(&mut self, snapshot: Arriving, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
         let problems = authorities::problems(&paths.pki_dir());
         if !problems.is_empty() {
             return Err(BackupError::Keys(problems));

@@ -1,5 +1,7 @@
 //! `k0s backup`.
 
+mod inspect;
+
 use std::fs::{self, File};
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
@@ -21,6 +23,8 @@ const MODE: u32 = 0o600;
 
 #[derive(Debug, Args)]
 pub struct Backup {
+    #[command(subcommand)]
+    command: Option<inspect::Inspect>,
     #[command(flatten)]
     paths: PathFlags,
     #[command(flatten)]
@@ -36,6 +40,9 @@ pub struct Backup {
 impl Backup {
     pub fn run(self) -> anyhow::Result<()> {
         self.logs.install();
+        if let Some(command) = self.command {
+            return command.run(&instance::locate(self.paths.choices())?);
+        }
         let directory = self.save_path;
         let is_stdout = directory.as_os_str() == STDIN;
         ensure!(

@@ -93,16 +93,18 @@ impl Located {
 
     /// The configuration of the running instance; without one, that of the file or the defaults.
     pub fn config(&self, source: &Source) -> anyhow::Result<ClusterConfig> {
-        let host = HostAddresses::detect()?;
-        let overrides =
-            Overrides { storage: None, default_storage: StorageType::Etcd, data_dir: &self.paths.data_dir };
-        if let Some(running) = &self.running {
-            let document =
-                serde_json::to_vec(&running.node_config).context("cannot copy the configuration")?;
-            let loaded = config::parse(&document, &overrides, &host)
-                .context("cannot read the configuration of the running k0s")?;
-            return Ok(loaded.config);
-        }
-        Ok(config::load(source, &overrides, &host)?.config)
+        let Some(running) = &self.running else { return self.config_of(source) };
+        let document = serde_json::to_vec(&running.node_config).context("cannot copy the configuration")?;
+        let loaded = config::parse(&document, &self.overrides(), &HostAddresses::detect()?);
+        Ok(loaded.context("cannot read the configuration of the running k0s")?.config)
+    }
+
+    /// The configuration of a file, whatever runs.
+    pub fn config_of(&self, source: &Source) -> anyhow::Result<ClusterConfig> {
+        Ok(config::load(source, &self.overrides(), &HostAddresses::detect()?)?.config)
+    }
+
+    fn overrides(&self) -> Overrides<'_> {
+        Overrides { storage: None, default_storage: StorageType::Etcd, data_dir: &self.paths.data_dir }
     }
 }

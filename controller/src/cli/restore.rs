@@ -5,14 +5,19 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
+use kine_rs::snapshot::Later;
 use worker::host::files::{self, Access};
 use worker::host::paths::Paths;
+use worker::host::progress;
 
+use super::target::{PointFlags, TargetFlags};
 use super::worker::STDIN;
-use super::{LogFlags, PathFlags};
-use crate::backup;
+use super::{LogFlags, PathFlags, instance};
+use crate::backup::catalog::{Point, shown};
+use crate::backup::encryption::Identities;
+use crate::backup::{self, RestoreError, UnpackError};
 
 /// The configuration may have passwords.
 const MODE: u32 = 0o600;
@@ -23,9 +28,16 @@ pub struct Restore {
     paths: PathFlags,
     #[command(flatten)]
     logs: LogFlags,
-    /// Archive of `k0s backup`; - is standard input
-    #[arg(value_name = "FILE")]
-    archive: PathBuf,
+    /// An archive (- is standard input), or the directory or s3://bucket/prefix of scheduled backups [default: spec.backup.target]
+    #[arg(value_name = "FILE|TARGET", required_unless_present_any = ["config", "at", "at_revision", "from"])]
+    source: Option<PathBuf>,
+    #[command(flatten)]
+    point: PointFlags,
+    /// Archive of `k0s backup list` to begin with [default: the newest that fits]
+    #[arg(long = "archive", value_name = "NAME")]
+    from: Option<String>,
+    #[command(flatten)]
+    target: TargetFlags,
     /// New file for the configuration of the cluster; - is standard output [default: ./k0s_<time of the archive>.yaml, or standard output if
     /// the archive comes from standard input]
     #[arg(long, value_name = "FILE")]
@@ -36,21 +48,15 @@ impl Restore {
     pub fn run(self) -> anyhow::Result<()> {
         files::use_usual_umask();
         self.logs.install();
-        let paths = Paths::resolve(self.paths.choices(), super::is_root())?;
-        let archive: Box<dyn Read> = match self.archive.as_os_str() == STDIN {
-            true => Box::new(std::io::stdin().lock()),
-            false => Box::new(
-                File::open(&self.archive)
-                    .with_context(|| format!("cannot open {}", self.archive.display()))?,
-            ),
+        let paths = Paths::resolve(self.paths.clone().choices(), super::is_root())?;
+        let is_file = |source: &&PathBuf| !source.is_dir() && !source.to_string_lossy().contains("://");
+        let (restore, archive) = match self.source.as_ref().filter(is_file) {
+            Some(file) => (self.of_file(file, &paths)?, file.clone()),
+            None => self.of_target(&paths)?,
         };
-        let size = fs::metadata(&self.archive).ok().filter(|file| file.is_file()).map(|file| file.len());
-        let bar = worker::host::progress::bytes("restoring", size);
-        let restore = backup::Restore::prepare(bar.wrap_read(archive), &paths)?;
-        drop(bar);
         let mut next = "k0s controller".to_owned();
         if let Some(configuration) = &restore.configuration {
-            let file = self.config_out.unwrap_or_else(|| configuration_file(&self.archive));
+            let file = self.config_out.unwrap_or_else(|| configuration_file(&archive));
             if file.as_os_str() == STDIN {
                 super::print(
                     std::str::from_utf8(configuration).context("the configuration is not UTF-8 text")?,
@@ -66,6 +72,58 @@ impl Restore {
         restore.complete()?;
         eprintln!("restored the cluster to {}; start it with: {next}", paths.data_dir.display());
         Ok(())
+    }
+
+    fn of_file<'a>(&self, file: &Path, paths: &'a Paths) -> anyhow::Result<backup::Restore<'a>> {
+        ensure!(
+            self.point.at.is_none() && self.point.at_revision.is_none() && self.from.is_none(),
+            "--at, --at-revision and --archive need the directory or the bucket of scheduled backups, and {} is neither",
+            file.display()
+        );
+        let archive: Box<dyn Read> = match file.as_os_str() == STDIN {
+            true => Box::new(std::io::stdin().lock()),
+            false => Box::new(File::open(file).with_context(|| format!("cannot open {}", file.display()))?),
+        };
+        let size = fs::metadata(file).ok().filter(|file| file.is_file()).map(|file| file.len());
+        let bar = progress::bytes("restoring", size);
+        let archive = Identities::read(&self.target.identity)?.open(bar.wrap_read(archive));
+        Ok(backup::Restore::prepare(
+            archive.with_context(|| format!("cannot read {}", file.display()))?,
+            paths,
+        )?)
+    }
+
+    /// Also returns the name of the archive.
+    fn of_target<'a>(&self, paths: &'a Paths) -> anyhow::Result<(backup::Restore<'a>, PathBuf)> {
+        let (point, given) =
+            (self.point.point()?, self.source.as_ref().map(|source| source.to_string_lossy()));
+        let (reader, catalog) =
+            self.target.open(given.as_deref(), &instance::locate(self.paths.clone().choices())?)?;
+        let chain = catalog
+            .route(point, self.from.as_deref())
+            .map_err(anyhow::Error::msg)
+            .context("nothing was restored from the target")?;
+        let (file, mut reached) = (&chain.archive.file, Default::default());
+        let bar = progress::bytes("restoring", Some(file.size));
+        let archive = reader.archive(file).with_context(|| format!("cannot use {}", file.name))?;
+        let mut later = reader.replay(&chain, point, &mut reached).map(|revision| {
+            revision.map(|revision| Later { events: revision.events, leases: revision.leases })
+        });
+        let restore = match backup::Restore::prepare_with(bar.wrap_read(archive), &mut later, paths) {
+            Err(error @ RestoreError::Unpack(UnpackError::Damaged(_))) => Err(error).with_context(|| {
+                format!(
+                    "cannot use {}; begin with an older one of `k0s backup list`, in --archive",
+                    file.name
+                )
+            })?,
+            prepared => prepared?,
+        };
+        drop((later, bar));
+        if matches!(point, Point::Time(time) if time > chain.end().0 + backup::SEND_QUIET_AFTER) {
+            tracing::warn!("the target has no changes between {} and that time", shown(reached.0));
+        }
+        eprintln!("restoring the cluster as it was at {}, revision {}", shown(reached.0), reached.1);
+        Ok((restore, file.name.clone().into()))
     }
 }
 
@@ -104,7 +162,7 @@ fn configuration_file(archive: &Path) -> PathBuf {
     }
     let name = archive.file_name().unwrap_or_default().to_string_lossy();
     let stem = name.split('.').next().unwrap_or_default();
-    format!("k0s_{}.yaml", stem.trim_start_matches("k0s_backup_")).into()
+    format!("k0s_{}.yaml", stem.trim_start_matches("k0s_backup_").trim_start_matches("k0s_scheduled_")).into()
 }
 
 #[cfg(test)]

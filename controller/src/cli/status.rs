@@ -79,6 +79,7 @@ fn plain(status: &status::Status) -> String {
     }
     text += &status.database.as_ref().map(database).unwrap_or_default();
     text += &status.datastore.as_ref().map(datastore).unwrap_or_default();
+    text += &status.backup.as_ref().map(backup).unwrap_or_default();
     text += &status.ready.map(|ready| format!("Ready: {ready}\n")).unwrap_or_default();
     text + &status.problems.iter().map(problem).collect::<String>()
 }
@@ -94,6 +95,11 @@ fn datastore(datastore: &status::Datastore) -> String {
         ("Datastore alarms", datastore.size_bytes.map(|_| alarms)),
     ];
     lines.into_iter().filter_map(|(name, value)| Some(format!("{name}: {}\n", value?))).collect()
+}
+
+fn backup(backup: &status::Backup) -> String {
+    let lag = backup.lag_seconds.map(|seconds| format!("Backup lag: {seconds} s\n")).unwrap_or_default();
+    format!("Last backup: {}\n{lag}", backup.last_archive.as_deref().unwrap_or("none"))
 }
 
 fn problem(problem: &Problem) -> String {

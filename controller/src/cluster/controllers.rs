@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep, timeout};
 use worker::status::problems::{Reporter, Severity};
 
 use super::applier::FIELD_MANAGER;
-use super::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting, holder};
-use super::{Census, Desired, api, helm, objects};
+use super::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting, WATCH_FOR, holder};
+use super::{Census, Desired, Settings, api, helm, objects};
 
 const COMPONENT: &str = "controller";
 /// Upstream's prefix of the leases' names.
@@ -89,6 +89,42 @@ pub async fn run(
         }
         has_failed = outcome.is_err();
         sleep(if has_failed { RETRY_AFTER } else { RENEW_EVERY }).await;
+    }
+}
+
+/// The controllers that run, by the names of their leases.
+pub struct Roster {
+    own: String,
+    has_peers: bool,
+    others: BTreeMap<String, Sighting>,
+    first_look: Option<Instant>,
+}
+
+impl Roster {
+    pub fn new(settings: &Settings, address: IpAddr) -> Roster {
+        Roster {
+            own: lease(&settings.identity(address)),
+            has_peers: settings.has_peers,
+            others: BTreeMap::new(),
+            first_look: None,
+        }
+    }
+
+    pub fn own(&self) -> &str {
+        &self.own
+    }
+
+    /// `None` until every controller has had the time to renew its lease, which shows that it runs whatever its clock says.
+    pub async fn others(&mut self, client: &Client) -> kube::Result<Option<Vec<String>>> {
+        if !self.has_peers {
+            return Ok(Some(Vec::new()));
+        }
+        let (all, now) = (list(&Api::namespaced(client.clone(), NAMESPACE)).await?, Instant::now());
+        count(&all, &self.own, &mut self.others, (Timestamp::now(), now));
+        let running =
+            self.others.iter().filter(|(_, sighting)| sighting.is_held() && now < sighting.expires());
+        Ok((now > *self.first_look.get_or_insert(now) + WATCH_FOR)
+            .then(|| running.map(|(name, _)| name.clone()).collect()))
     }
 }
 

@@ -25,7 +25,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(40);
 const RETRY_EVERY: Duration = Duration::from_secs(5);
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 /// Time in which a running holder renews its lease. A controller watches a lease this long before it believes the times in it.
-const WATCH_FOR: Duration = Duration::from_secs(20);
+pub const WATCH_FOR: Duration = Duration::from_secs(20);
 
 /// A lease as this controller has seen it.
 #[derive(Debug, Clone)]

@@ -29,6 +29,8 @@ section! {
         /// Arguments of kube-apiserver, appended as they are.
         raw_args "rawArgs": Vec<String> = Vec::new(),
         ca "ca": CertificateAuthority = CertificateAuthority::default(),
+        /// Encrypt Secrets in the datastore. Only `k0s secrets-encrypt disable` turns it off again.
+        encrypt_secrets "encryptSecrets": bool = false,
     }
 }
 
@@ -111,6 +113,20 @@ impl Api {
                 quoted(&self.address.to_string()),
                 "must not be the any-address",
             );
+        }
+        for argument in
+            ["encryption-provider-config", "etcd-prefix", "etcd-servers", "etcd-servers-overrides"]
+        {
+            let is_raw = self
+                .raw_args
+                .iter()
+                .any(|raw| raw.trim_start_matches('-').split('=').next() == Some(argument));
+            if self.encrypt_secrets && (is_raw || self.extra_args.contains_key(argument)) {
+                report.forbidden(
+                    &at.child("encryptSecrets"),
+                    format!("cannot be used with the argument {argument}"),
+                );
+            }
         }
         for (n, name) in self.sans.iter().enumerate() {
             if !is_host(name) {

@@ -10,8 +10,9 @@ use super::problem::{FieldPath, Report};
 use super::{ClusterConfig, DualStack, Spec};
 
 /// Sections and fields of `spec` that are read from each controller's file.
-const NODE_OWN: [&str; 7] = [
+const NODE_OWN: [&str; 8] = [
     "/api",
+    "/backup",
     "/installConfig",
     "/storage",
     "/network/clusterDomain",
@@ -23,12 +24,16 @@ const NODE_OWN: [&str; 7] = [
 /// The cluster-wide part of the object in place of the configuration's own.
 pub fn merged(own: &ClusterConfig, object: &Value, report: &mut Report) -> ClusterConfig {
     let mut spec = object.get("spec").cloned().unwrap_or_default();
+    if spec["backup"].is_object() {
+        report.warn("spec.backup is read from the file of each controller, not from this object");
+    }
     for path in NODE_OWN {
         remove(&mut spec, path);
     }
     let mut config = ClusterConfig::default();
     config.spec.read(spec, &FieldPath::from("spec"), report);
-    let Spec { api, storage, install_config, network, .. } = own.spec.clone();
+    let Spec { api, storage, install_config, network, backup, .. } = own.spec.clone();
+    config.spec.backup = backup;
     (config.spec.api, config.spec.storage, config.spec.install_config) = (api, storage, install_config);
     let merged = &mut config.spec.network;
     merged.cluster_domain = network.cluster_domain;

@@ -39,6 +39,23 @@ pub fn metrics(paths: &Paths, components: &[ComponentStatus]) -> Result<String, 
         restarts.with_label_values(&[&component.name]).inc_by(component.restarts.into());
     }
 
+    if let Some(backup) = crate::backup::condition::current() {
+        let last =
+            backup.last_archive.and_then(|time| time.parse::<jiff::Timestamp>().ok()).unwrap_or_default();
+        gauge(
+            "k0s_backup_last_archive_timestamp_seconds",
+            "Time of the newest archive in the target; 0 without one.",
+            &[],
+        )?
+        .with_label_values::<&str>(&[])
+        .set(last.as_second() as f64);
+        if let Some(seconds) = backup.lag_seconds {
+            gauge("k0s_backup_lag_seconds", "Age of the oldest change that the target lacks.", &[])?
+                .with_label_values::<&str>(&[])
+                .set(seconds as f64);
+        }
+    }
+
     let days = gauge("k0s_certificate_days_left", "Days until the certificate expires.", &["file"])?;
     for directory in ["", "etcd"] {
         for entry in fs::read_dir(paths.pki(directory)).into_iter().flatten().flatten() {

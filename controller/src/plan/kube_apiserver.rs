@@ -126,6 +126,11 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
         set.set("anonymous-auth", false);
     }
 
+    if facts.has_keyring {
+        set.set("encryption-provider-config", crate::secrets::configuration_file(&facts.paths).display());
+        set.set("encryption-provider-config-automatic-reload", true);
+    }
+
     set.set("client-ca-file", pki("ca.crt"));
     set.set("tls-cert-file", pki("server.crt"));
     set.set("tls-private-key-file", pki("server.key"));

@@ -55,6 +55,7 @@ fn plan_with(config: &str, change: impl FnOnce(&mut Facts)) -> Plan {
         api_server_stop_timeout: None,
         has_peers: false,
         anonymous_by_file: false,
+        has_keyring: false,
         renewals: 0,
         konnectivity: Some(Konnectivity { server_id: "4ff352c10b9c6f1b7574ae4b51c75869".into(), servers: 1 }),
     };

@@ -26,9 +26,9 @@ pub(super) async fn run(
     ports: &watch::Sender<Vec<PortClaim>>,
     ready: impl FnOnce(),
 ) -> Result<Infallible, RunError> {
-    let Prepared { mut certificates, plan, mut facts, search } = prepared;
+    let Prepared { mut certificates, mut facts, search, .. } = prepared;
     let mut config = Arc::new(options.config.clone());
-    start_api_server(group, &plan.stages, options).await?;
+    start_api_server(group, &planned(&config, &facts, &search)?.stages, options).await?;
     cluster.use_new_credentials();
     let stages = |config: &ClusterConfig, facts: &Facts| {
         let mut stages = planned(config, facts, &search)?.stages;

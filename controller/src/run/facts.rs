@@ -7,12 +7,12 @@ use worker::host::memory;
 use worker::host::paths::Paths;
 
 use crate::accounts::Accounts;
-use crate::cluster;
 use crate::config::{Datastore, GoDuration};
 use crate::datastore::members::Members;
 use crate::pki::names::{ServerNameFacts, server_names};
 use crate::pki::{self, PeerRequest};
 use crate::plan;
+use crate::{backup, cluster};
 
 use super::Options;
 
@@ -27,6 +27,7 @@ pub fn of_plan(options: &Options, accounts: Accounts) -> plan::Facts {
         api_server_stop_timeout: options.api_server_stop_timeout,
         has_peers: options.datastore.kind().is_shared() && !options.single,
         anonymous_by_file: anonymous_by_file(options),
+        has_keyring: false,
         renewals: 0,
         konnectivity: None,
     }
@@ -103,6 +104,11 @@ pub fn of_cluster(options: &Options, facts: &plan::Facts) -> cluster::Settings {
         cloud_provider_period: options.cloud_provider_period,
         node_name: options.worker.as_ref().map_or(host_name.clone(), |worker| worker.kubelet.node_name()),
         host_name,
+        backup: options.config.spec.backup.clone().and_then(|settings| {
+            let configuration =
+                backup::configuration(&options.config, &options.host, &options.paths.data_dir)?;
+            Some(backup::Scheduled { paths: options.paths.clone(), settings, configuration })
+        }),
         runs_pods: options.worker.is_some(),
         members: matches!(options.datastore, Datastore::Raft { .. })
             .then(|| Members::of(&options.paths.datastore_socket())),

@@ -23,6 +23,8 @@ use super::status::{invocation_id, status_source};
 use super::systemd::feed_watchdog;
 use super::tasks::Tasks;
 use super::{Options, RunError, STOP_WITHIN, address, components, facts, stopped};
+use crate::accounts::Account;
+use crate::cluster::Roster;
 use crate::config::{self, DatastoreKind};
 use crate::datastore::condition::Condition;
 use crate::datastore::members::Members;
@@ -31,6 +33,7 @@ use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
 use crate::monitoring::{MetricsPort, Sources};
 use crate::plan::Plan;
+use crate::secrets::{self, Rotation};
 use crate::upgrade::agent::Agent;
 use crate::virtual_address::VirtualAddresses;
 use crate::{api_client, backup, cluster, join};
@@ -108,7 +111,7 @@ impl Node {
         let (are_ready, ready) = oneshot::channel();
         self.tasks.spawn("announcement", announcement(options).run(ready));
         let (authorities, place) = authorities(options, Wanted::Place).await?;
-        let prepared = prepare(options, authorities).await?;
+        let mut prepared = prepare(options, authorities).await?;
         let Prepared { plan, facts, .. } = &prepared;
         for overridden in &plan.overridden {
             tracing::warn!("{overridden}");
@@ -163,6 +166,9 @@ impl Node {
                 self.tasks.spawn("upgrade agent", async { match agent.run().await {} });
             }
         }
+        let (has_peers, owner) = (facts.has_peers, facts.accounts.owner(Account::KubeApiserver));
+        let roster = Roster::new(&settings, config.spec.api.address);
+        let rotation = Rotation { paths: options.paths.clone(), api: config.spec.api.clone(), owner, roster };
         let (handle, reconciler) = cluster::new(config, settings);
         self.tasks.spawn(CLUSTER, reconciler);
 
@@ -188,7 +194,13 @@ impl Node {
                 starting.resolve();
                 are_ready.send(()).ok();
             };
-            components::run(group, cluster, options, prepared, &ports, ready).await
+            let has_keyring = !matches!(options.datastore, config::Datastore::ExternalEtcd(_))
+                && secrets::prepare(&options.paths, rotation.api.encrypt_secrets, !has_peers, owner).await;
+            prepared.facts.has_keyring = has_keyring;
+            tokio::select! {
+                ended = components::run(group, cluster, options, prepared, &ports, ready) => ended,
+                never = Box::pin(rotation.run()), if has_keyring => match never {},
+            }
         };
         tokio::select! {
             ended = components => ended,

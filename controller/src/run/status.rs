@@ -66,6 +66,7 @@ pub(super) fn of_process(
         ready: None,
         problems: Vec::new(),
         datastore: None,
+        backup: None,
     };
     let board = worker.board();
     StatusSource {
@@ -73,6 +74,7 @@ pub(super) fn of_process(
         kubeconfig: None,
         database: Box::new(|| None),
         datastore: Box::new(|| async { None }.boxed()),
+        backup: crate::backup::condition::current,
         node: worker.refresh(),
         components: Box::new(move || board.snapshot()),
     }

@@ -1,6 +1,7 @@
 //! Tests that only `make test-long` runs (`.config/nextest.toml`).
 
 mod autopilot;
+mod bucket;
 mod charts;
 mod keepalived;
 mod networks;

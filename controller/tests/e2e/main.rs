@@ -20,6 +20,7 @@ mod ordinary_user;
 mod pods;
 mod reconciled;
 mod refusals;
+mod scheduled;
 mod service;
 mod storage;
 mod system_users;

@@ -171,11 +171,14 @@ impl Maintenance for Api {
         let taken = self.store.replies().take(SNAPSHOT_BYTES).await?;
         let (view, pin) = self.store.pin(None);
         let image = image(&view, self.store.identity(), &self.about, self.recorded_members(&view));
+        let revision = view.revision;
         let source = PinnedRows { view, pin, reader: self.store.reader().clone() };
         let snapshot = blocking(move || Ok(Snapshot::plan(source, &image)?)).await?;
         let sent = stream(snapshot, minor_release(&self.about.version), self.store.metrics().clone());
         let sent: Self::SnapshotStream = Box::pin(sent);
-        Ok(holding(sent, Some(taken)))
+        let mut response = holding(sent, Some(taken));
+        response.metadata_mut().insert(crate::snapshot::REVISION_HEADER, revision.into());
+        Ok(response)
     }
 
     async fn move_leader(

@@ -12,8 +12,12 @@ use crate::bbolt::etcd::{
 use crate::bbolt::{ReadAt, verify_trailer};
 use crate::mvcc::FOREIGN_REVISION_MAX;
 use crate::store::lease::TTL_MIN_SECONDS;
+use prost::Message;
 use proto::etcdserverpb::AlarmMember;
-use std::thread;
+use proto::mvccpb::Event;
+use proto::mvccpb::event::EventType;
+use std::collections::BTreeMap;
+use std::{io, thread};
 
 /// Options of a restore, as etcdutl has them.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +50,8 @@ pub enum RestoreError {
     Revisions { main: i64, sub: i64, found: i64, create: i64, version: i64 },
     #[error(transparent)]
     Revision(#[from] RevisionTooHigh),
+    #[error(transparent)]
+    Later(io::Error),
 }
 
 impl From<SqliteError> for RestoreError {
@@ -73,6 +79,23 @@ pub fn restore(
     endpoint: &Endpoint,
     how: Restore,
 ) -> Result<Restored, RestoreError> {
+    restore_with(source, endpoint, how, &mut std::iter::empty())
+}
+
+/// A revision after a snapshot, as a watch of all keys has seen it.
+pub struct Later {
+    pub events: Vec<Event>,
+    /// Granted seconds of the leases that the events name, by id.
+    pub leases: BTreeMap<i64, i64>,
+}
+
+/// [`restore`] that adds the revisions after the snapshot, which must come in their order.
+pub fn restore_with(
+    source: impl ReadAt + Sync,
+    endpoint: &Endpoint,
+    how: Restore,
+    later: &mut dyn Iterator<Item = io::Result<Later>>,
+) -> Result<Restored, RestoreError> {
     thread::scope(|scope| {
         // The digest takes as long as writing the database, which is dropped if the file turns out to be damaged.
         let checking = scope.spawn(|| match how.trailer {
@@ -82,7 +105,7 @@ pub fn restore(
         endpoint.create(|filler| {
             let filled = SnapshotReader::open(&source, TrailerPolicy::Skipped)
                 .map_err(RestoreError::from)
-                .and_then(|snapshot| fill(filler, &snapshot, how));
+                .and_then(|snapshot| fill(filler, &snapshot, how, later));
             let checked = checking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             checked.map_err(SnapshotReadError::from)?;
             filled
@@ -94,6 +117,7 @@ fn fill(
     filler: &mut Filler,
     snapshot: &SnapshotReader<impl ReadAt>,
     how: Restore,
+    later: &mut dyn Iterator<Item = io::Result<Later>>,
 ) -> Result<Restored, RestoreError> {
     let image = snapshot.image();
     let mut restored =
@@ -109,16 +133,36 @@ fn fill(
     }
     let mut compacted = image.meta.scheduled_compact.max(image.meta.finished_compact);
     restored.revision = restored.revision.max(compacted.unwrap_or(1));
+    let mut leases: BTreeMap<i64, i64> = image.leases.iter().map(|lease| (lease.id, lease.ttl)).collect();
+    for revision in later {
+        let revision = revision.map_err(RestoreError::Later)?;
+        leases.extend(revision.leases);
+        add(filler, &revision.events, &mut restored)?;
+    }
+    restored.leases = leases.len();
     restored.revision = raised(restored.revision, how.bump_revision)?;
     if how.bump_revision > 0 {
         compacted = Some(restored.revision);
     }
-    for record in records_of(image, compacted, restored.revision) {
+    for record in records_of(image, leases, compacted, restored.revision) {
         if how.keeps_alarms || !matches!(record, Record::AlarmRaised { .. }) {
             filler.record(record)?;
         }
     }
     Ok(restored)
+}
+
+/// Adds the events of one revision.
+fn add(filler: &mut Filler, events: &[Event], restored: &mut Restored) -> Result<(), RestoreError> {
+    let before = restored.revision;
+    for (sub, event) in (0..).zip(events) {
+        let pair = event.kv.as_ref().filter(|pair| pair.mod_revision > before);
+        let pair = pair.ok_or(RestoreError::Value { main: before + 1, sub })?;
+        let key = RecordKey { main: pair.mod_revision, sub, tombstone: event.r#type() == EventType::Delete };
+        filler.row(row(RevisionRecord { key, value: &pair.encode_to_vec() })?)?;
+        (restored.revision, restored.rows) = (pair.mod_revision, restored.rows + 1);
+    }
+    Ok(())
 }
 
 /// A revision raised by `by`, unless too few revisions would be left.
@@ -155,13 +199,18 @@ fn row(record: RevisionRecord<'_>) -> Result<RowRef<'_>, RestoreError> {
     }
 }
 
-fn records_of(image: &Image, compacted: Option<i64>, revision: i64) -> Vec<Record> {
+fn records_of(
+    image: &Image,
+    leases: BTreeMap<i64, i64>,
+    compacted: Option<i64>,
+    revision: i64,
+) -> Vec<Record> {
     let mut all = vec![Record::RevisionFloor(revision)];
     all.extend(compacted.map(Record::CompactRevision));
-    for lease in &image.leases {
+    for (id, ttl) in leases {
         // etcd bounds them like this when it starts.
-        let ttl_seconds = lease.ttl.clamp(TTL_MIN_SECONDS, TTL_MAX_SECONDS);
-        all.push(Record::LeaseGranted { id: lease.id, ttl_seconds });
+        let ttl_seconds = ttl.clamp(TTL_MIN_SECONDS, TTL_MAX_SECONDS);
+        all.push(Record::LeaseGranted { id, ttl_seconds });
     }
     let raised = |alarm: &AlarmMember| Record::AlarmRaised { member_id: alarm.member_id, alarm: alarm.alarm };
     all.extend(image.alarms.iter().map(raised));

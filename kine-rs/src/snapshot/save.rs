@@ -17,6 +17,7 @@ pub struct Arriving {
     /// Received and not read yet.
     blob: Bytes,
     len: u64,
+    revision: Option<i64>,
 }
 
 impl Arriving {
@@ -27,13 +28,20 @@ impl Arriving {
             let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
             let channel = endpoint.map_err(io::Error::other)?.connect().await.map_err(io::Error::other)?;
             let reply = MaintenanceClient::new(channel).snapshot(SnapshotRequest {}).await;
-            let mut messages = reply.map_err(io::Error::other)?.into_inner();
+            let (headers, mut messages, _) = reply.map_err(io::Error::other)?.into_parts();
+            let revision =
+                headers.get(super::REVISION_HEADER).and_then(|text| text.to_str().ok()?.parse().ok());
             let first = messages.message().await.map_err(io::Error::other)?;
-            Ok::<_, io::Error>((messages, first.unwrap_or_default()))
+            Ok::<_, io::Error>((messages, first.unwrap_or_default(), revision))
         };
-        let (messages, SnapshotResponse { remaining_bytes, blob, .. }) = runtime.block_on(begin)?;
+        let (messages, SnapshotResponse { remaining_bytes, blob, .. }, revision) = runtime.block_on(begin)?;
         let len = remaining_bytes + (blob.len() + size_of::<Digest>()) as u64;
-        Ok(Arriving { runtime, messages, blob, len })
+        Ok(Arriving { runtime, messages, blob, len, revision })
+    }
+
+    /// `None` from an earlier release.
+    pub fn revision(&self) -> Option<i64> {
+        self.revision
     }
 
     /// Length of the whole file in bytes.

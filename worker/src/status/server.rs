@@ -26,7 +26,7 @@ use time::OffsetDateTime;
 use tokio::net::UnixListener;
 
 use super::problems::{self, Problem, Severity};
-use super::{Components, ConnectionStatus, Database, Datastore, Status, connection};
+use super::{Backup, Components, ConnectionStatus, Database, Datastore, Status, connection};
 
 /// As upstream's socket; only the owner may write to it, which connecting needs.
 const MODE: u32 = 0o755;
@@ -46,6 +46,7 @@ pub struct StatusSource {
     pub database: Box<dyn Fn() -> Option<Database> + Send + Sync>,
     /// Examines the datastore, and reports its problems.
     pub datastore: Box<dyn Fn() -> BoxFuture<'static, Option<Datastore>> + Send + Sync>,
+    pub backup: fn() -> Option<Backup>,
     pub node: Refresh,
     pub components: Box<dyn Fn() -> Vec<ComponentStatus> + Send + Sync>,
 }
@@ -167,6 +168,7 @@ async fn status(source: &StatusSource) -> Status {
         worker_to_api,
         database: (source.database)(),
         datastore,
+        backup: (source.backup)(),
         ready,
         problems,
         ..source.status.clone()
@@ -235,6 +237,7 @@ mod tests {
             ready: None,
             problems: Vec::new(),
             datastore: None,
+            backup: None,
         };
         let kubeconfig = Some(paths.kubelet_kubeconfig_in_use());
         StatusSource {
@@ -242,6 +245,7 @@ mod tests {
             kubeconfig,
             database: Box::new(|| None),
             datastore: Box::new(|| Box::pin(async { None })),
+            backup: || None,
             node: Refresh::default(),
             components: Box::new(Vec::new),
         }

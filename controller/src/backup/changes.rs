@@ -1,0 +1,90 @@
+//! The content of a file of changes: one zstd frame with a [`Header`] and [`Revision`]s, each a protobuf message after its length.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use prost::Message;
+use proto::mvccpb::Event;
+use sha2::{Digest, Sha256};
+
+use super::catalog::Changes;
+
+const FORMAT: u32 = 1;
+const LEVEL: i32 = 1;
+/// A file has a few MB, unless one revision has more.
+const BYTES_MAX: u64 = 2 << 30;
+
+#[derive(Message)]
+struct Header {
+    #[prost(uint32, tag = "1")]
+    format: u32,
+    #[prost(string, tag = "2")]
+    series: String,
+    #[prost(int64, tag = "3")]
+    first: i64,
+}
+
+#[derive(Clone, Message)]
+pub struct Revision {
+    /// When the controller saw it, in milliseconds since 1970.
+    #[prost(int64, tag = "1")]
+    pub milliseconds: i64,
+    #[prost(message, repeated, tag = "2")]
+    pub events: Vec<Event>,
+    /// Granted seconds of the leases that the events name.
+    #[prost(btree_map = "int64, int64", tag = "3")]
+    pub leases: BTreeMap<i64, i64>,
+}
+
+pub fn revision_of(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |pair| pair.mod_revision)
+}
+
+/// See [`Changes::tail`].
+pub fn tail(events: &[Event]) -> String {
+    let mut hash = Sha256::new();
+    events.iter().for_each(|event| hash.update(event.encode_to_vec()));
+    hex::encode(&hash.finalize()[..4])
+}
+
+impl Revision {
+    pub fn number(&self) -> i64 {
+        self.events.first().map_or(0, revision_of)
+    }
+
+    pub fn time(&self) -> Timestamp {
+        Timestamp::from_millisecond(self.milliseconds).unwrap_or_default()
+    }
+}
+
+/// The beginning of a file's content.
+pub fn header(series: &str, first: i64) -> Vec<u8> {
+    Header { format: FORMAT, series: series.to_owned(), first }.encode_length_delimited_to_vec()
+}
+
+pub fn compress(content: &[u8]) -> io::Result<Vec<u8>> {
+    zstd::bulk::compress(content, LEVEL)
+}
+
+/// Checks that the content is what the name says.
+pub fn read(file: &Changes, compressed: impl Read) -> io::Result<Vec<Revision>> {
+    let mut content = Vec::new();
+    zstd::Decoder::new(compressed)?.take(BYTES_MAX).read_to_end(&mut content)?;
+    let mut content = Bytes::from(content);
+    let header = Header::decode_length_delimited(&mut content)?;
+    if header.format != FORMAT {
+        return Err(io::Error::other("it is of a later release of k0s"));
+    }
+    let mut revisions = Vec::new();
+    while !content.is_empty() {
+        revisions.push(Revision::decode_length_delimited(&mut content)?);
+    }
+    match (&header.series, header.first, revisions.last().map(Revision::number))
+        == (&file.series, file.first, Some(file.last))
+    {
+        true => Ok(revisions),
+        false => Err(io::Error::other("it has other changes than its name says")),
+    }
+}

@@ -1,0 +1,52 @@
+//! The state of the scheduled backups, for `k0s status` and the metrics. Like the list of problems, it is one for the whole process.
+
+use std::sync::{Mutex, MutexGuard};
+use std::time::Instant;
+
+use jiff::Timestamp;
+use worker::status;
+
+#[derive(Default)]
+pub(super) struct Condition {
+    pub last_archive: Option<Timestamp>,
+    pub is_continuous: bool,
+    /// Since when the oldest change waits that is in no file yet, and the oldest one of the file in flight.
+    pub collected: Option<Instant>,
+    pub in_flight: Option<Instant>,
+}
+
+static CURRENT: Mutex<Option<Condition>> = Mutex::new(None);
+
+fn lock() -> MutexGuard<'static, Option<Condition>> {
+    CURRENT.lock().expect("no holder panics")
+}
+
+/// While it exists, this controller takes the backups.
+pub(super) struct InCharge(());
+
+impl InCharge {
+    pub fn new(is_continuous: bool) -> InCharge {
+        *lock() = Some(Condition { is_continuous, collected: Some(Instant::now()), ..Condition::default() });
+        InCharge(())
+    }
+
+    pub fn note(&self, change: impl FnOnce(&mut Condition)) {
+        lock().as_mut().map(change);
+    }
+}
+
+impl Drop for InCharge {
+    fn drop(&mut self) {
+        *lock() = None;
+    }
+}
+
+pub fn current() -> Option<status::Backup> {
+    lock().as_ref().map(|condition| {
+        let lag = condition.in_flight.or(condition.collected).map_or(0, |since| since.elapsed().as_secs());
+        status::Backup {
+            last_archive: condition.last_archive.map(|time| format!("{time:.0}")),
+            lag_seconds: condition.is_continuous.then_some(lag),
+        }
+    })
+}

@@ -1,0 +1,93 @@
+//! Encrypts backups to public keys, in the format of `age`.
+
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+
+use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient};
+
+const MAGIC: &[u8] = b"age-encryption.org/";
+
+/// The error quotes no key, because it may be a private one.
+pub fn encryptor(keys: &[String]) -> Result<Encryptor, &'static str> {
+    #[expect(deprecated, reason = "age-keygen makes these keys unless it is given -pq")]
+    let parse = |key: &String| -> Option<Box<dyn Recipient>> {
+        match key.trim().parse::<age::x25519::Recipient>() {
+            Ok(classic) => Some(Box::new(classic)),
+            Err(_) => Some(Box::new(key.trim().parse::<age::pq::Recipient>().ok()?)),
+        }
+    };
+    let keys: Vec<_> = keys
+        .iter()
+        .map(parse)
+        .collect::<Option<_>>()
+        .ok_or("must be public keys as `age-keygen -y` prints them: age1...")?;
+    Encryptor::with_recipients(keys.iter().map(|key| &**key))
+        .map_err(|_| "must not mix post-quantum keys with others")
+}
+
+/// Lets `write` write to `out`, encrypted unless there is no key.
+pub fn write<T>(
+    out: &mut dyn Write,
+    keys: &[String],
+    write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
+) -> io::Result<T> {
+    if keys.is_empty() {
+        return write(out);
+    }
+    let encryptor = encryptor(keys).map_err(io::Error::other)?;
+    let mut encrypted = encryptor.wrap_output(out)?;
+    let written = write(&mut encrypted)?;
+    encrypted.finish().map(|_| written)
+}
+
+/// Private keys.
+#[derive(Default)]
+pub struct Identities(Vec<Box<dyn Identity + Send + Sync>>);
+
+impl Identities {
+    pub fn read(files: &[PathBuf]) -> io::Result<Identities> {
+        let mut all = Vec::new();
+        for file in files {
+            let failed = |reason: String| {
+                io::Error::other(format!("--identity: cannot use {}: {reason}", file.display()))
+            };
+            if file.to_string_lossy().starts_with("AGE-SECRET-KEY") {
+                return Err(io::Error::other("--identity takes the file with a key, not the key"));
+            }
+            let bytes = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
+            let text = worker::host::text::decode(&bytes).unwrap_or_default();
+            let keys =
+                IdentityFile::from_buffer(text.as_bytes()).ok().and_then(|keys| keys.into_identities().ok());
+            all.extend(
+                keys.filter(|keys| !keys.is_empty())
+                    .ok_or_else(|| failed("it is not a file of age-keygen".to_owned()))?,
+            );
+        }
+        Ok(Identities(all))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The content of a file, which may be encrypted.
+    pub fn open<'a>(&self, mut file: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+        let mut head = Vec::new();
+        file.by_ref().take(MAGIC.len() as u64).read_to_end(&mut head)?;
+        let is_encrypted = head == MAGIC;
+        let file = io::Cursor::new(head).chain(file);
+        if !is_encrypted {
+            return Ok(Box::new(file));
+        }
+        match Decryptor::new(file)
+            .and_then(|file| file.decrypt(self.0.iter().map(|key| &**key as &dyn Identity)))
+        {
+            Ok(content) => Ok(Box::new(content)),
+            Err(DecryptError::NoMatchingKeys) => {
+                Err(io::Error::other("it is encrypted: name the file with its private key in --identity"))
+            }
+            Err(DecryptError::Io(error)) => Err(error),
+            Err(_) => Err(io::Error::other("its encryption is damaged")),
+        }
+    }
+}

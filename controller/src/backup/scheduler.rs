@@ -1,0 +1,194 @@
+//! Takes the archives of `spec.backup`, and deletes old files.
+//!
+//! Invariant: the target alone says what is due, so any controller can go on after a kill. Nothing is deleted before a new archive was
+//! read back, and no file of another cluster or with another kind of name ever is.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fs::File;
+use std::io::{self, Seek};
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use sha2::{Digest, Sha256};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use worker::host::causes::with_causes;
+use worker::host::paths::Paths;
+use worker::status::problems::{Reporter, Severity};
+
+use super::catalog::{self, Archive, Catalog, Changes, Stored, cluster_of};
+use super::condition::InCharge;
+use super::target::Target;
+use super::{encryption, reader, recorder, take};
+use crate::blocking::blocking;
+use crate::config::{Backup, Location, Schedule};
+
+/// The pause after a failure doubles from the first to the second.
+const RETRY_AFTER: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(300)];
+/// The target is searched for missing files this often.
+const CHECK_EVERY: Duration = Duration::from_secs(3600);
+/// The clock may be set, so it is read this often.
+const CLOCK_EVERY: Duration = Duration::from_secs(30);
+/// Younger changes stay, because the next controller finds its series by them.
+const CHANGES_KEPT_MIN: SignedDuration = SignedDuration::from_mins(10);
+
+/// Everything that a controller needs to take backups.
+#[derive(Debug, Clone)]
+pub struct Scheduled {
+    pub paths: Paths,
+    pub settings: Backup,
+    /// The file `k0s.yaml` of each archive.
+    pub configuration: String,
+}
+
+impl Scheduled {
+    pub async fn run(&self) -> Infallible {
+        let in_charge = InCharge::new(self.settings.continuous);
+        let (announcer, series) = watch::channel(String::new());
+        tokio::select! {
+            never = self.take_archives(series, &in_charge) => never,
+            never = recorder::run(self, &announcer, &in_charge), if self.settings.continuous => never,
+        }
+    }
+
+    /// Reads the credentials anew.
+    pub(super) fn target(&self) -> io::Result<Target> {
+        Target::open(&self.settings.target.parse::<Location>().map_err(io::Error::other)?, &self.settings.s3)
+    }
+
+    /// Names the cluster by its CA's key, which stays through restores.
+    pub(super) fn cluster(&self) -> io::Result<String> {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(self.paths.pki("ca.crt"))?)
+            .map_err(io::Error::other)?;
+        Ok(hex::encode(&Sha256::digest(pem.parse_x509().map_err(io::Error::other)?.public_key().raw)[..4]))
+    }
+
+    pub(super) fn new_series(&self) -> io::Result<String> {
+        Ok(format!("{}-{:08x}", self.cluster()?, rand::random::<u32>()))
+    }
+
+    /// `series` is the one that the changes go to. It is empty while there is none.
+    async fn take_archives(&self, mut series: watch::Receiver<String>, in_charge: &InCharge) -> Infallible {
+        let problem = Reporter::new("backup");
+        let (mut pause, mut unverified) = (RETRY_AFTER[0], None);
+        if self.settings.continuous {
+            series.wait_for(|series| !series.is_empty()).await.ok();
+        }
+        loop {
+            let current = series.borrow_and_update().clone();
+            match self.round(&current, &mut unverified, in_charge).await {
+                Ok(due) => {
+                    problem.resolve();
+                    pause = RETRY_AFTER[0];
+                    tokio::select! {
+                        _ = timeout(CHECK_EVERY, until(due)) => {}
+                        Ok(()) = series.changed() => {}
+                    }
+                }
+                Err(error) => {
+                    let message = format!("cannot save an archive to {}: {error}", self.settings.target);
+                    problem.report(Severity::Error, message, "see spec.backup; k0s tries again");
+                    sleep(pause).await;
+                    pause = (2 * pause).min(RETRY_AFTER[1]);
+                }
+            }
+        }
+    }
+
+    /// Takes an archive if one is due, and returns the time of the next. `unverified` names one that could not be read back.
+    async fn round(
+        &self,
+        series: &str,
+        unverified: &mut Option<String>,
+        in_charge: &InCharge,
+    ) -> io::Result<Timestamp> {
+        let (target, cluster) = (self.target()?, self.cluster()?);
+        if let Some(name) = unverified {
+            target.delete(name).await?;
+            *unverified = None;
+        }
+        let schedule: Schedule = self.settings.schedule.parse().map_err(io::Error::other)?;
+        let next = |time: Timestamp| schedule.next_after(time).unwrap_or(Timestamp::MAX);
+        let mut catalog = Catalog::of_archives(&target).await?;
+        catalog.archives.retain(|archive| cluster_of(&archive.series) == cluster);
+        // One from the future was taken with another clock.
+        let newest = catalog.archives.iter().rfind(|archive| archive.time <= Timestamp::now()).cloned();
+        in_charge.note(|condition| condition.last_archive = newest.as_ref().map(|archive| archive.time));
+        if let Some(newest) = newest.filter(|newest| next(newest.time) > Timestamp::now()) {
+            if series.is_empty() {
+                return Ok(next(newest.time));
+            }
+            catalog.add_changes(&target, |file| file.series == series && file.last > newest.revision).await?;
+            if newest.series == series && catalog.chain(&newest).after_gap.is_none() {
+                return Ok(next(newest.time));
+            }
+        }
+
+        let series = if series.is_empty() { self.new_series()? } else { series.to_owned() };
+        take::check_current(&self.paths).await.map_err(|error| io::Error::other(with_causes(&error)))?;
+        let own = self.clone();
+        let (archive, content) = blocking(move || own.write(series)).await?;
+        *unverified = Some(archive.file.name.clone());
+        target.put(&archive.file.name, content).await?;
+        reader::check(&target, &archive.file).await?;
+        *unverified = None;
+        tracing::info!("saved the archive {} to {}", archive.file.name, self.settings.target);
+        in_charge.note(|condition| condition.last_archive = Some(archive.time));
+        catalog.archives.push(archive.clone());
+        self.prune(&target, catalog, &archive)
+            .await
+            .map_err(|error| io::Error::other(format!("it was saved, but old files stay: {error}")))?;
+        Ok(next(Timestamp::now()))
+    }
+
+    /// Writes to the data directory first, so that a slow target does not hold back the datastore's compaction.
+    fn write(&self, series: String) -> io::Result<(Archive, File)> {
+        let mut file = tempfile::tempfile_in(&self.paths.data_dir)?;
+        let keys = &self.settings.encrypt_to;
+        let (time, revision) = encryption::write(&mut file, keys, |out| {
+            take::write_scheduled(out, &self.paths, &self.configuration)
+                .map_err(|error| io::Error::other(with_causes(&error)))
+        })?;
+        let mut hash = Sha256::new();
+        file.rewind()?;
+        let size = io::copy(&mut file, &mut hash)?;
+        file.rewind()?;
+        let name = Archive::name(time, &series, revision, &hash.finalize(), !keys.is_empty());
+        Ok((Archive { time, series, revision, file: Stored { name, size } }, file))
+    }
+
+    async fn prune(&self, target: &Target, catalog: Catalog, new: &Archive) -> io::Result<()> {
+        let now = Timestamp::now();
+        let (kept, old) = catalog::retain(catalog.archives, self.settings.keep, &new.file.name, now);
+        let unfinished = catalog
+            .others
+            .iter()
+            .filter(|file| file.is_unfinished() && file.name.contains(cluster_of(&new.series)));
+        for file in old.iter().map(|archive| &archive.file).chain(unfinished) {
+            target.delete(&file.name).await?;
+        }
+        let mut needed_after = BTreeMap::new();
+        for archive in &kept {
+            let revision = needed_after.entry(&archive.series).or_insert(archive.revision);
+            *revision = archive.revision.min(*revision);
+        }
+        let is_old = |file: &Changes| {
+            cluster_of(&file.series) == cluster_of(&new.series)
+                && now.duration_since(file.time) > CHANGES_KEPT_MIN
+                && needed_after.get(&file.series).is_none_or(|revision| file.last <= *revision)
+        };
+        let mut old = Catalog::default();
+        old.add_changes(target, is_old).await?;
+        for changes in old.changes {
+            target.delete(&changes.file.name).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn until(due: Timestamp) {
+    while let Ok(left) = Duration::try_from(due.duration_since(Timestamp::now())) {
+        sleep(left.min(CLOCK_EVERY)).await;
+    }
+}

@@ -1,0 +1,151 @@
+//! Flags of the commands that read the target of scheduled backups, and the times that they take.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, anyhow, ensure};
+use clap::Args;
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, Zoned, civil};
+
+use super::instance::Located;
+use crate::backup::catalog::{self, Catalog, Point};
+use crate::backup::encryption::Identities;
+use crate::backup::reader::Reader;
+use crate::backup::target::Target;
+use crate::config::{self, Backup, Location, Source};
+
+#[derive(Debug, Clone, Args)]
+pub struct TargetFlags {
+    /// Configuration whose spec.backup names the target [default: that of the running k0s, else /etc/k0s/k0s.yaml]
+    #[arg(short, long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// File with the private key of encrypted backups, as age-keygen writes it
+    #[arg(short, long, value_name = "FILE")]
+    pub identity: Vec<PathBuf>,
+    /// URL of the S3 server
+    #[arg(long, value_name = "URL")]
+    s3_endpoint: Option<String>,
+    /// Region of the bucket
+    #[arg(long, value_name = "NAME")]
+    s3_region: Option<String>,
+    /// PEM file with the CA of the S3 server
+    #[arg(long, value_name = "FILE")]
+    s3_ca_file: Option<String>,
+    /// File with aws_access_key_id and aws_secret_access_key [default: the variables of these names]
+    #[arg(long, value_name = "FILE")]
+    s3_credentials_file: Option<String>,
+}
+
+/// A state of the cluster in the past.
+#[derive(Debug, Clone, Args)]
+pub struct PointFlags {
+    /// '2027-01-05 14:02' or 14:02 in this machine's time zone, RFC 3339, or an age such as 10m [default: the newest state]
+    #[arg(long, value_name = "TIME")]
+    pub at: Option<String>,
+    /// Revision of the datastore, which is an object's resourceVersion
+    #[arg(long, value_name = "NUMBER", conflicts_with = "at")]
+    pub at_revision: Option<i64>,
+}
+
+impl TargetFlags {
+    /// `given` replaces the configuration's target.
+    pub fn open(&self, given: Option<&str>, located: &Located) -> anyhow::Result<(Reader, Catalog)> {
+        let configured = match &self.config {
+            Some(file) => located.config_of(&Source::File(file.clone()))?.spec.backup,
+            None => match located.config(&Source::Default) {
+                Err(_) if given.is_some() => None,
+                config => config?.spec.backup,
+            },
+        };
+        let Backup { target, mut s3, .. } = configured.unwrap_or_default();
+        let target = given.unwrap_or(&target);
+        ensure!(
+            !target.is_empty(),
+            "the configuration has no spec.backup: name a directory or s3://bucket/prefix, or another file with --config"
+        );
+        let location: Location = target.parse().map_err(|detail| anyhow!("the target {detail}"))?;
+        if let Location::Directory(path) = &location {
+            ensure!(path.is_dir(), "the target {location} is not a directory");
+        }
+        let flags = [&self.s3_endpoint, &self.s3_region, &self.s3_ca_file, &self.s3_credentials_file];
+        for (field, flag) in [&mut s3.endpoint, &mut s3.region, &mut s3.ca_file, &mut s3.credentials_file]
+            .into_iter()
+            .zip(flags)
+        {
+            *field = flag.clone().unwrap_or_else(|| field.clone());
+        }
+        let failed = || format!("cannot read {location}");
+        let target = Target::open(&location, &s3).with_context(failed)?;
+        let reader =
+            Reader { runtime: super::runtime()?, target, identities: Identities::read(&self.identity)? };
+        let catalog = reader.catalog().with_context(failed)?;
+        Ok((reader, catalog))
+    }
+}
+
+impl PointFlags {
+    pub fn point(&self) -> anyhow::Result<Point> {
+        match (&self.at, self.at_revision) {
+            (Some(text), _) => past("--at", text).map(Point::Time),
+            (None, revision) => Ok(revision.map_or(Point::Newest, Point::Revision)),
+        }
+    }
+}
+
+/// Prints what it has understood.
+pub fn past(flag: &str, text: &str) -> anyhow::Result<Timestamp> {
+    let now = Timestamp::now().to_zoned(TimeZone::system());
+    let time = parse_time(text.trim(), &now).with_context(|| format!("{flag} {text:?}"))?;
+    ensure!(time <= now.timestamp(), "{flag} {text:?} is {}, which is in the future", catalog::shown(time));
+    eprintln!("{flag} is {} ({time})", catalog::shown(time));
+    Ok(time)
+}
+
+fn parse_time(text: &str, now: &Zoned) -> anyhow::Result<Timestamp> {
+    if text == "now" {
+        return Ok(now.timestamp());
+    }
+    if let Some(age) = config::age(text.trim_end_matches(" ago").trim_start_matches('-')) {
+        return Ok(now.timestamp().saturating_sub(age)?);
+    }
+    let with_offset = text
+        .strip_suffix(" UTC")
+        .map_or_else(|| text.replace(" +", "+").replace(" -", "-"), |text| format!("{text}Z"));
+    if let Ok(time) = with_offset.parse() {
+        return Ok(time);
+    }
+    let of_today =
+        || text.parse().ok().filter(|_| text.contains(':')).map(|time| now.date().to_datetime(time));
+    let local: civil::DateTime = text
+        .parse()
+        .ok()
+        .or_else(of_today)
+        .context("write '2027-01-05 14:02', 14:02, 2027-01-05T13:02:00Z or 10m")?;
+    let zoned = now.time_zone().to_ambiguous_timestamp(local).unambiguous();
+    zoned.ok().context("the clocks were changed at this time: add the offset, as in +01:00")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_without_a_zone_is_local_unless_it_is_ambiguous() {
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let now = "2027-01-05T15:02:00Z".parse::<Timestamp>().unwrap().to_zoned(zone);
+        for text in [
+            "2027-01-05 14:02",
+            "14:02",
+            "2h",
+            "2h ago",
+            "2027-01-05T13:02:00Z",
+            "2027-01-05 13:02 UTC",
+            "2027-01-05 08:02:00 -0500",
+        ] {
+            assert_eq!(parse_time(text, &now).unwrap().to_string(), "2027-01-05T13:02:00Z", "{text}");
+        }
+        for text in ["2026-10-25 02:30", "2026-03-29 02:30", "yesterday", "14", ""] {
+            assert!(parse_time(text, &now).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! A gRPC client of this controller's datastore, for keys that k0s reads and writes without the API server.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use proto::etcdserverpb::kv_client::KvClient;
+use proto::etcdserverpb::lease_client::LeaseClient;
+use proto::etcdserverpb::watch_client::WatchClient;
+use proto::etcdserverpb::{
+    Compare, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    WatchRequest, WatchResponse, request_op, watch_request,
+};
+use proto::mvccpb::KeyValue;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Status, Streaming};
+
+/// Longer than an election.
+const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// Keys in one reply; a value has 1.5 MB at most.
+const PAGE_KEYS: i64 = 16;
+
+#[derive(Debug, Clone)]
+pub struct Client(Channel);
+
+pub fn failed(status: Status) -> io::Error {
+    io::Error::other(format!("the datastore does not answer: {}", status.message()))
+}
+
+impl Client {
+    /// It connects at the first request, and again after a failure.
+    pub fn of(socket: &Path) -> io::Result<Client> {
+        let endpoint =
+            Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(io::Error::other)?;
+        Ok(Client(endpoint.timeout(ANSWER_WITHIN).connect_timeout(ANSWER_WITHIN).connect_lazy()))
+    }
+
+    fn keys(&self) -> KvClient<Channel> {
+        KvClient::new(self.0.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Includes every write that was acknowledged so far.
+    pub async fn revision(&self) -> io::Result<i64> {
+        let request = RangeRequest { key: Bytes::from_static(b"\0"), ..RangeRequest::default() };
+        Ok(self.keys().range(request).await.map_err(failed)?.into_inner().header.unwrap_or_default().revision)
+    }
+
+    pub async fn get(&self, key: &str) -> io::Result<Option<KeyValue>> {
+        let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
+        Ok(self.keys().range(request).await.map_err(failed)?.into_inner().kvs.pop())
+    }
+
+    /// The next keys below `directory`, which ends with a slash. Empty after the last.
+    pub async fn page(&self, directory: &str, after: Option<&KeyValue>) -> io::Result<Vec<KeyValue>> {
+        let key = after.map_or_else(|| directory.into(), |last| [&last.key[..], b"\0"].concat());
+        let range_end = format!("{}0", directory.trim_end_matches('/')).into();
+        let request =
+            RangeRequest { key: key.into(), range_end, limit: PAGE_KEYS, ..RangeRequest::default() };
+        Ok(self.keys().range(request).await.map_err(failed)?.into_inner().kvs)
+    }
+
+    /// Writes the key if it was last changed at `revision`, which is 0 for a new one. Returns true if it did.
+    pub async fn replace(&self, key: &str, revision: i64, value: Vec<u8>) -> io::Result<bool> {
+        let key = Bytes::from(key.to_owned());
+        let unchanged = Compare {
+            key: key.clone(),
+            result: CompareResult::Equal.into(),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(revision)),
+            ..Compare::default()
+        };
+        let put =
+            request_op::Request::RequestPut(PutRequest { key, value: value.into(), ..PutRequest::default() });
+        let request = TxnRequest {
+            compare: vec![unchanged],
+            success: vec![RequestOp { request: Some(put) }],
+            failure: Vec::new(),
+        };
+        Ok(self.keys().txn(request).await.map_err(failed)?.into_inner().succeeded)
+    }
+
+    /// Seconds for which a lease was granted; 0 if it is gone.
+    pub async fn granted_seconds(&self, id: i64) -> io::Result<i64> {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        Ok(LeaseClient::new(self.0.clone())
+            .lease_time_to_live(request)
+            .await
+            .map_err(failed)?
+            .into_inner()
+            .granted_ttl)
+    }
+
+    /// Watches all keys. No reply has a part of a revision.
+    pub async fn watch(&self, start_revision: i64) -> io::Result<Streaming<WatchResponse>> {
+        use futures::stream::{StreamExt, iter, pending};
+        let all = Bytes::from_static(b"\0");
+        let create = WatchCreateRequest {
+            key: all.clone(),
+            range_end: all,
+            start_revision,
+            ..WatchCreateRequest::default()
+        };
+        let request =
+            WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
+        let mut client = WatchClient::new(self.0.clone()).max_decoding_message_size(usize::MAX);
+        Ok(client.watch(iter([request]).chain(pending())).await.map_err(failed)?.into_inner())
+    }
+}

@@ -1,0 +1,80 @@
+//! Makes a stored object one that `kubectl apply` takes in a cluster that has lost it.
+
+use serde_json::{Map, Value};
+
+const OF_THE_SERVER: [&str; 9] = [
+    "creationTimestamp",
+    "deletionGracePeriodSeconds",
+    "deletionTimestamp",
+    "generation",
+    "managedFields",
+    "ownerReferences",
+    "resourceVersion",
+    "selfLink",
+    "uid",
+];
+/// The first is a copy of the object, with a Secret's values.
+const ANNOTATIONS: [&str; 5] = [
+    "kubectl.kubernetes.io/last-applied-configuration",
+    "k0s.k0sproject.io/last-applied-configuration",
+    "deployment.kubernetes.io/revision",
+    "kubernetes.io/service-account.uid",
+    "pv.kubernetes.io/bind-completed",
+];
+const JOB_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+
+fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
+    if let Some(map) = object.pointer_mut(pointer).and_then(Value::as_object_mut) {
+        map.retain(|field, _| !fields.contains(&field.as_str()));
+    }
+}
+
+/// True if Kubernetes makes the object again from others.
+pub fn is_derived(object: &Value) -> bool {
+    let metadata = &object["metadata"];
+    let is_owned = metadata["ownerReferences"]
+        .as_array()
+        .is_some_and(|owners| owners.iter().any(|owner| owner["controller"] == true));
+    is_owned
+        || match (object["kind"].as_str(), metadata["name"].as_str()) {
+            (Some("ConfigMap"), Some("kube-root-ca.crt")) | (Some("IPAddress"), _) => true,
+            (Some("ServiceAccount"), Some("default")) => [
+                &object["imagePullSecrets"],
+                &object["automountServiceAccountToken"],
+                &metadata["annotations"],
+            ]
+            .iter()
+            .all(|field| field.is_null()),
+            (Some("Endpoints"), _) => metadata["labels"]["endpoints.kubernetes.io/managed-by"].is_string(),
+            _ => false,
+        }
+}
+
+pub fn clean(object: &mut Value) {
+    remove(object, "", &["status"]);
+    remove(object, "/metadata", &OF_THE_SERVER);
+    remove(object, "/metadata/annotations", &ANNOTATIONS);
+    if object["metadata"]["annotations"].as_object().is_some_and(Map::is_empty) {
+        remove(object, "/metadata", &["annotations"]);
+    }
+    if object["apiVersion"] == "batch/v1"
+        && object["kind"] == "Job"
+        && object["spec"]["manualSelector"] != true
+    {
+        remove(object, "/spec", &["selector"]);
+        remove(object, "/metadata/labels", &JOB_LABELS);
+        remove(object, "/spec/template/metadata/labels", &JOB_LABELS);
+    }
+}
+
+/// Replaces the values of a Secret. Those that differ from the ones in `earlier` say so. Returns false for other objects.
+pub fn hide_values(object: &mut Value, earlier: &Value) -> bool {
+    if object["apiVersion"] != "v1" || object["kind"] != "Secret" {
+        return false;
+    }
+    for (key, value) in object.get_mut("data").and_then(Value::as_object_mut).into_iter().flatten() {
+        let is_changed = earlier["data"].get(key).is_some_and(|earlier| earlier != value);
+        *value = if is_changed { "<hidden, changed>" } else { "<hidden>" }.into();
+    }
+    true
+}

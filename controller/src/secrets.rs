@@ -1,0 +1,121 @@
+//! Encryption of Secrets in the datastore.
+//!
+//! The cluster's [`Keyring`] is in the datastore, sealed with `pki/sa.key`, which every controller and every backup has. So a controller
+//! that joins, comes back or is restored to any time finds the keys that fit its data. Each controller writes them to a file that its API
+//! server reloads, and notes in the datastore when that has happened.
+//!
+//! Invariant: no API server writes with a key before all that run can read with it, and no key is dropped while a Secret needs it. Every
+//! controller takes the next step that is due; each step replaces the keyring only if nobody else has changed it.
+
+mod keyring;
+mod rotation;
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use worker::host::files::{self, Access, Owner};
+use worker::host::paths::Paths;
+use worker::status::problems::{Reporter, Severity};
+
+use crate::datastore::client::Client;
+pub use keyring::{Keyring, Seal, key_name};
+pub use rotation::Rotation;
+
+/// Key of the keyring in the datastore.
+pub const KEYRING: &str = "/k0s/secrets-encryption";
+pub const SUBJECT: &str = "encryption of Secrets";
+const SECRETS: &str = "/registry/secrets/";
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The file of kube-apiserver's `encryption-provider-config`.
+pub fn configuration_file(paths: &Paths) -> PathBuf {
+    paths.pki("encryption.json")
+}
+
+/// The keyring in the datastore of the controller that runs here.
+pub struct Store {
+    datastore: Client,
+    paths: Paths,
+}
+
+impl Store {
+    pub fn of(paths: &Paths) -> io::Result<Store> {
+        Ok(Store { datastore: Client::of(&paths.datastore_socket())?, paths: paths.clone() })
+    }
+
+    /// With the revision of its last change.
+    pub async fn read(&self) -> io::Result<Option<(Keyring, i64)>> {
+        let Some(stored) = self.datastore.get(KEYRING).await? else { return Ok(None) };
+        Ok(Some((self.seal()?.open(&stored.value)?, stored.mod_revision)))
+    }
+
+    /// Returns false if the keyring was changed after `revision`.
+    pub async fn replace(&self, revision: i64, keyring: &Keyring) -> io::Result<bool> {
+        self.datastore.replace(KEYRING, revision, self.seal()?.close(keyring)?).await
+    }
+
+    /// Calls `visit` with `namespace/name` of each Secret, and the key that it is encrypted with.
+    pub async fn secrets(&self, mut visit: impl FnMut(&str, Option<&str>)) -> io::Result<()> {
+        let mut page = self.datastore.page(SECRETS, None).await?;
+        while let Some(last) = page.last() {
+            for secret in &page {
+                visit(&String::from_utf8_lossy(&secret.key[SECRETS.len()..]), key_name(&secret.value));
+            }
+            page = self.datastore.page(SECRETS, Some(last)).await?;
+        }
+        Ok(())
+    }
+
+    fn seal(&self) -> io::Result<Seal> {
+        Seal::of(&self.paths.pki("sa.key"))
+    }
+
+    fn write_file(&self, keyring: &Keyring, owner: Option<Owner>) -> io::Result<()> {
+        let written = files::ensure(
+            &configuration_file(&self.paths),
+            keyring.configuration().as_bytes(),
+            Access::owned_by(0o600, owner),
+        );
+        written.map_err(|error| io::Error::other(worker::host::causes::with_causes(&error)))
+    }
+
+    async fn try_prepare(&self, is_wanted: bool, is_alone: bool, owner: Option<Owner>) -> io::Result<bool> {
+        loop {
+            match self.read().await {
+                Ok(Some((keyring, _))) => return self.write_file(&keyring, owner).map(|()| true),
+                Ok(None) if !is_wanted => return Ok(false),
+                Ok(None) => {
+                    let mut keyring = Keyring::default();
+                    keyring.rotate();
+                    if is_alone || self.datastore.page("/registry/", None).await?.is_empty() {
+                        // No API server runs that would need the key first.
+                        keyring.switch();
+                    }
+                    self.replace(0, &keyring).await?;
+                }
+                // `Rotation` reports it.
+                Err(error)
+                    if error.kind() == io::ErrorKind::InvalidData
+                        && configuration_file(&self.paths).exists() =>
+                {
+                    return Ok(true);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// Writes the file for an API server that is about to start. Returns false if the cluster has no keyring, and `is_wanted` asks for none.
+/// `is_alone`: no other controller can share the datastore.
+pub async fn prepare(paths: &Paths, is_wanted: bool, is_alone: bool, owner: Option<Owner>) -> bool {
+    let problem = Reporter::new(crate::plan::KUBE_APISERVER);
+    loop {
+        match async { Store::of(paths)?.try_prepare(is_wanted, is_alone, owner).await }.await {
+            Ok(has_keyring) => return has_keyring,
+            Err(error) => problem.report(Severity::NotReady, format!("its start waits: {error}"), ""),
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    }
+}

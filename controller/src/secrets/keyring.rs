@@ -1,0 +1,156 @@
+//! The keys of a cluster's Secrets, the stage of their rotation, and their sealed form.
+
+use std::io;
+use std::path::Path;
+
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::hmac;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls_pki_types::PrivateKeyDer;
+use rustls_pki_types::pem::PemObject;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+/// An encrypted value begins with this, the name of its key, and a colon.
+const PREFIX: &[u8] = b"k8s:enc:secretbox:v1:";
+/// First bytes of a sealed keyring. The nonce and the JSON under AES-256-GCM follow.
+const FORMAT: &[u8] = b"k0s-keyring-1:";
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Key {
+    pub name: String,
+    /// Base64.
+    pub secret: String,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Keyring {
+    /// The oldest first.
+    pub keys: Vec<Key>,
+    /// The key that API servers are to write with now; `None` is clear text.
+    pub writer: Option<String>,
+    /// The one that they are to write with in the end.
+    pub wanted: Option<String>,
+    /// True if every Secret was written with `writer`.
+    pub is_rewritten: bool,
+}
+
+/// The key that a stored value is encrypted with, and `None` for clear text.
+pub fn key_name(value: &[u8]) -> Option<&str> {
+    std::str::from_utf8(value.strip_prefix(PREFIX)?.split(|byte| *byte == b':').next()?).ok()
+}
+
+impl Keyring {
+    pub fn is_settled(&self) -> bool {
+        self.writer == self.wanted && self.is_rewritten
+    }
+
+    /// Adds a key, for reading only.
+    pub fn rotate(&mut self) {
+        let name = format!("key-{}-{:04x}", jiff::Timestamp::now().strftime("%Y%m%d"), rand::random::<u16>());
+        if self.keys.iter().any(|key| key.name == name) {
+            return self.rotate();
+        }
+        self.wanted = Some(name.clone());
+        self.keys.push(Key { name, secret: STANDARD.encode(rand::random::<[u8; 32]>()) });
+    }
+
+    /// Begins to write with the wanted key.
+    pub fn switch(&mut self) {
+        (self.writer, self.is_rewritten) = (self.wanted.clone(), false);
+    }
+
+    /// The last key before stays until the next rotation, for a write that an API server had in flight.
+    pub fn settle(&mut self) {
+        let is_writer = |key: &Key| Some(&key.name) == self.writer.as_ref();
+        let previous = self.keys.iter().rfind(|key| !is_writer(key)).map(|key| key.name.clone());
+        self.keys.retain(|key| is_writer(key) || Some(&key.name) == previous.as_ref());
+        self.is_rewritten = true;
+    }
+
+    /// kube-apiserver's file. The first provider and its first key write; all read.
+    pub fn configuration(&self) -> String {
+        let mut keys = self.keys.clone();
+        keys.sort_by_key(|key| Some(&key.name) != self.writer.as_ref());
+        let mut providers = [json!({"secretbox": {"keys": keys}}), json!({"identity": {}})];
+        providers.rotate_left(self.writer.is_none().into());
+        let resources = json!([{"resources": ["secrets"], "providers": providers}]);
+        json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration", "resources": resources}).to_string()
+    }
+
+    /// The key of an encrypted value, and the value without its prefix.
+    pub fn key_of<'a>(&self, value: &'a [u8]) -> Option<(&str, &'a [u8])> {
+        let key = self.keys.iter().find(|key| Some(key.name.as_str()) == key_name(value))?;
+        Some((&key.secret, value.get(PREFIX.len() + key.name.len() + 1..)?))
+    }
+}
+
+pub struct Seal(LessSafeKey);
+
+impl Seal {
+    pub fn of(service_account_key: &Path) -> io::Result<Seal> {
+        let key = PrivateKeyDer::from_pem_file(service_account_key).map_err(|_| {
+            io::Error::other(format!("cannot read the key in {}", service_account_key.display()))
+        })?;
+        let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.secret_der()), FORMAT);
+        Ok(Seal(LessSafeKey::new(
+            UnboundKey::new(&AES_256_GCM, derived.as_ref()).expect("both have 32 bytes"),
+        )))
+    }
+
+    pub fn close(&self, keyring: &Keyring) -> io::Result<Vec<u8>> {
+        let (nonce, mut text) = (rand::random::<[u8; NONCE_LEN]>(), serde_json::to_vec(keyring)?);
+        self.0
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut text)
+            .map_err(io::Error::other)?;
+        Ok([FORMAT, &nonce, &text].concat())
+    }
+
+    pub fn open(&self, sealed: &[u8]) -> io::Result<Keyring> {
+        let opened =
+            sealed.strip_prefix(FORMAT).and_then(<[u8]>::split_first_chunk).and_then(|(nonce, text)| {
+                serde_json::from_slice(
+                    self.0
+                        .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), &mut text.to_vec())
+                        .ok()?,
+                )
+                .ok()
+            });
+        let message = "pki/sa.key does not open the keys of the Secrets: put back the file that the cluster had when they were made";
+        opened.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn providers(keyring: &Keyring) -> Vec<String> {
+        let file: serde_json::Value = serde_json::from_str(&keyring.configuration()).unwrap();
+        let names = |provider: &serde_json::Value| match provider["secretbox"]["keys"].as_array() {
+            Some(keys) => keys.iter().map(|key| key["name"].as_str().unwrap().to_owned()).collect(),
+            None => vec!["clear".to_owned()],
+        };
+        file["resources"][0]["providers"].as_array().unwrap().iter().flat_map(names).collect()
+    }
+
+    #[test]
+    fn a_key_reads_before_it_writes_and_stays_for_one_more_rotation() {
+        let (mut keyring, mut writer) = (Keyring::default(), "clear".to_owned());
+        for round in 1..=3 {
+            keyring.rotate();
+            let new = keyring.wanted.clone().unwrap();
+            assert!(providers(&keyring)[0] == writer && providers(&keyring).contains(&new));
+            keyring.switch();
+            assert!(providers(&keyring)[0] == new && !keyring.is_settled());
+            keyring.settle();
+            assert!(providers(&keyring).contains(&writer) && keyring.keys.len() == round.min(2));
+            writer = new;
+        }
+        keyring.wanted = None;
+        keyring.switch();
+        keyring.settle();
+        assert_eq!(providers(&keyring), ["clear", &writer]);
+    }
+}

@@ -1,0 +1,185 @@
+//! Scheduled and continuous backups to a directory: the history of objects, restores to a revision, and faults in the target.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use age::secrecy::ExposeSecret;
+use serde_json::{Value, json};
+use testkit::node::Cluster;
+use testkit::process::run;
+use testkit::wait::until;
+
+use crate::pods::apply;
+use crate::refusals::error_of;
+
+const SHOP: &str = "
+{apiVersion: v1, kind: Namespace, metadata: {name: shop}}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: login, namespace: shop}, stringData: {password: hunter2}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web, namespace: shop}, spec: {ports: [{port: 80}]}}
+---
+{apiVersion: v1, kind: ConfigMap, metadata: {name: prices, namespace: shop}, data: {tea: '010', sale: 'no'}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web, namespace: shop}
+spec:
+  selector: {matchLabels: {app: web}}
+  template: {metadata: {labels: {app: web}}, spec: {containers: [{name: web, image: web}]}}
+";
+/// `hunter2` in Base64.
+pub const PASSWORD: &str = "aHVudGVyMg==";
+
+pub fn configure(cluster: &Cluster, backup: &Value) {
+    let config =
+        fs::read_to_string(cluster.config()).unwrap().replace("api: {", "api: {encryptSecrets: true, ");
+    fs::write(cluster.config(), format!("{config}  backup: {backup}\n")).unwrap();
+}
+
+pub fn list(cluster: &Cluster) -> Vec<Value> {
+    serde_json::from_slice(&cluster.command(&["backup", "list", "-o", "json"]).output().unwrap().stdout)
+        .unwrap_or_default()
+}
+
+/// Writes a ConfigMap, and returns the revision.
+pub fn write(cluster: &Cluster, name: &str) -> i64 {
+    let created = cluster.kubectl_json(&["create", "configmap", name]);
+    created["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap()
+}
+
+/// Waits until the target has every write so far. Returns the last revision.
+pub fn saved(cluster: &Cluster, mark: &str) -> i64 {
+    let revision = write(cluster, mark);
+    until("the changes to be saved", || {
+        list(cluster).last().filter(|last| last["lastRevision"].as_i64() >= Some(revision)).map(|_| revision)
+    })
+}
+
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let mut files: Vec<_> = fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.is_file())
+        .collect();
+    files.sort();
+    files
+}
+
+/// Names and resource versions.
+pub fn config_maps(cluster: &Cluster) -> BTreeMap<String, String> {
+    let text = |item: &Value, field: &str| item["metadata"][field].as_str().unwrap().to_owned();
+    let all = cluster.kubectl_json(&["get", "configmaps"]);
+    all["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|item| (text(item, "name"), text(item, "resourceVersion")))
+        .collect()
+}
+
+#[test]
+fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
+    let mut cluster = Cluster::new();
+    cluster.run_api_alone();
+    let (target, key_file, key) =
+        (cluster.dir().join("my backups"), cluster.dir().join("key"), age::pq::Identity::generate());
+    fs::write(&key_file, key.to_string().expose_secret()).unwrap();
+    let identity = format!("--identity={}", key_file.display());
+    configure(
+        &cluster,
+        &json!({"target": target, "continuous": true, "schedule": "@yearly", "keep": 1, "encryptTo": [key.to_public().to_string()]}),
+    );
+    cluster.start();
+    cluster.wait_until_up();
+    saved(&cluster, "first");
+    let history = |cluster: &Cluster, arguments: &[&str]| {
+        cluster.k0s(&[&["history"], arguments, &["-n", "shop", &identity]].concat())
+    };
+
+    apply(&cluster, SHOP);
+    let (whole, time) = (saved(&cluster, "whole").to_string(), jiff::Timestamp::now().to_string());
+    let expected = config_maps(&cluster);
+    let status = cluster.k0s(&["secrets-encrypt", "status"]);
+    assert!(status.contains("Encryption: enabled") && status.contains("in clear text: 0"), "{status}");
+    assert!(cluster.k0s(&["status"]).contains("Backup lag: "));
+
+    // The series goes on after a kill, without a new archive.
+    let archives = files(&target);
+    cluster.kubectl(&[
+        "-n",
+        "shop",
+        "delete",
+        "deployment/web",
+        "service/web",
+        "configmap/prices",
+        "secret/login",
+    ]);
+    cluster.kill();
+    cluster.start();
+    cluster.wait_until_up();
+    saved(&cluster, "deleted");
+    assert_eq!(files(&target), archives);
+
+    let changes = history(&cluster, &["list", "deploy"]);
+    assert!(
+        changes.contains("created") && changes.contains("deleted") && !changes.contains("services"),
+        "{changes}"
+    );
+    let difference = history(&cluster, &["diff", "--from", &time]);
+    assert!(
+        difference.contains("\n-kind: Secret")
+            && !difference.contains(PASSWORD)
+            && !difference.contains("hunter2"),
+        "{difference}"
+    );
+    assert!(!history(&cluster, &["show", "--at-revision", &whole]).contains(PASSWORD));
+    apply(&cluster, &history(&cluster, &["show", "--at", &time, "--show-secrets"]));
+    assert_eq!(
+        cluster.kubectl_json(&["-n", "shop", "get", "configmap/prices"])["data"],
+        json!({"tea": "010", "sale": "no"})
+    );
+    cluster.kubectl(&["-n", "shop", "get", "deployment/web", "service/web", "secret/login"]);
+    saved(&cluster, "back");
+    cluster.k0s(&["backup", "verify", &identity]);
+    cluster.kill();
+
+    let mut restored = Cluster::new();
+    restored.run_api_alone();
+    let restore = |restored: &Cluster, arguments: &[&str]| {
+        restored
+            .command(&[&["restore", target.to_str().unwrap(), "--config-out=/dev/null"], arguments].concat())
+    };
+    assert!(error_of(restore(&restored, &[])).contains("--identity"));
+    let changes = files(&target.join("changes"));
+    let victim = &changes[changes.len() - 2];
+    fs::write(victim, [fs::read(victim).unwrap(), vec![0]].concat()).unwrap();
+    let verified = restored.command(&["backup", "verify", target.to_str().unwrap()]).output().unwrap();
+    assert!(
+        !verified.status.success() && String::from_utf8_lossy(&verified.stdout).contains("is damaged"),
+        "{verified:?}"
+    );
+    assert!(error_of(restore(&restored, &[&identity])).contains("can be restored up to"));
+    fs::remove_file(victim).unwrap();
+    assert!(error_of(restore(&restored, &[&identity])).contains("lacks the revisions"));
+    assert!(!restored.data_dir().join("pki").exists());
+
+    run(&mut restore(&restored, &[&identity, "--at-revision", &whole]));
+    let by_hand = target.join("k0s_backup_mine.tar.gz");
+    fs::write(&by_hand, "mine").unwrap();
+    // Without the setting: the cluster has its keys.
+    let config = fs::read_to_string(restored.config()).unwrap();
+    fs::write(
+        restored.config(),
+        format!("{config}  backup: {}\n", json!({"target": target, "continuous": true, "keep": 1})),
+    )
+    .unwrap();
+    restored.start();
+    restored.wait_until_up();
+    assert_eq!(config_maps(&restored), expected);
+    assert_eq!(restored.kubectl_json(&["-n", "shop", "get", "secret/login"])["data"]["password"], PASSWORD);
+    saved(&restored, "restored");
+    until("the old archive to be deleted", || (!archives[0].exists()).then_some(()));
+    assert!(by_hand.exists());
+}
