@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Checks that the named tools are installed and new enough, and names the package to install for each that is not.
 # Usage: xtask/prerequisites.sh [--install] TOOL...   (rust, go, gcc, c++, curl, python, postgresql, mariadb, pgbouncer, prometheus, shellcheck,
-#        docker-registry, keepalived)
+#        docker-registry, keepalived, minio)
 # With --install it first installs missing tools with apt-get, if it runs as root and Debian has a package.
 # The Makefile calls it before anything can be compiled, so it is not a part of xtask.
 set -uo pipefail
@@ -88,6 +88,11 @@ check_shellcheck() {
 check_keepalived() {
     command -v keepalived >/dev/null && return
     complain "keepalived; a long test shares an address with it" "apt-get install keepalived"
+}
+
+check_minio() {
+    command -v minio >/dev/null && return
+    complain "minio; a long test saves backups to it" "micromamba install --channel conda-forge minio-server"
 }
 
 check_docker_registry() {

@@ -25,7 +25,7 @@ run_part() {
     local release=$CARGO_TARGET_DIR/release bundle old files
     case $1 in
         full)
-            xtask/prerequisites.sh --install docker-registry keepalived &&
+            xtask/prerequisites.sh --install docker-registry keepalived minio &&
                 cargo build --locked --release --package controller --package kine-rs &&
                 files=$(cargo xtask release --arches "$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')") &&
                 K0S_TEST_RELEASE=$files K0S_TEST_LONG=1 K0S_TEST_ALL=1 K0S_TEST_K0S=$release/k0s K0S_TEST_KINE=$release/kine \

@@ -24,6 +24,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.component }} on {{ $labels.instance }} exits again and again. See `k0s status components`."
+      - alert: K0sBackupIsOld
+        # For a schedule of at least once a day.
+        expr: time() - k0s_backup_last_archive_timestamp_seconds > 25 * 3600
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest archive is more than a day old. `k0s status` on {{ $labels.instance }} says why."
+      - alert: K0sBackupLags
+        expr: k0s_backup_lag_seconds > 60
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Changes do not reach the backup's target. `k0s status` on {{ $labels.instance }} says why."
       - alert: K0sCertificateExpires
         expr: k0s_certificate_days_left < 14
         for: 10m
