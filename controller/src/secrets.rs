@@ -83,14 +83,23 @@ impl Store {
     async fn try_prepare(&self, is_wanted: bool, is_alone: bool, owner: Option<Owner>) -> io::Result<bool> {
         loop {
             match self.read().await {
-                Ok(Some((keyring, _))) => return self.write_file(&keyring, owner).map(|()| true),
+                Ok(Some((keyring, _))) => {
+                    if is_wanted && keyring.wanted.is_none() {
+                        tracing::warn!(
+                            "spec.api.encryptSecrets has no effect after a disable: run `k0s secrets-encrypt rotate`, or remove it"
+                        );
+                    }
+                    return self.write_file(&keyring, owner).map(|()| true);
+                }
                 Ok(None) if !is_wanted => return Ok(false),
                 Ok(None) => {
                     let mut keyring = Keyring::default();
                     keyring.rotate();
-                    if is_alone || self.datastore.page("/registry/", None).await?.is_empty() {
+                    let is_new = self.datastore.page("/registry/", None).await?.is_empty();
+                    if is_alone || is_new {
                         // No API server runs that would need the key first.
                         keyring.switch();
+                        keyring.is_rewritten = is_new;
                     }
                     self.replace(0, &keyring).await?;
                 }

@@ -17,6 +17,7 @@ import (
 	_ "time/tzdata" // time zones of CronJobs, on hosts without a zone database
 
 	"github.com/spf13/cobra"
+	"k0s.invalid/upstream/kubernetes/decode"
 	_ "k8s.io/client-go/plugin/pkg/client/auth" // kubectl: authentication plugins
 	"k8s.io/component-base/cli"
 	"k8s.io/component-base/logs"
@@ -37,7 +38,7 @@ import (
 )
 
 var programs = map[string]func(){
-	"k0s-decode":              runDecode,
+	"k0s-decode":              decode.Run,
 	"konnectivity-server":     runKonnectivityServer,
 	"kube-apiserver":          daemon(apiserver.NewAPIServerCommand),
 	"kube-controller-manager": daemon(controllermanager.NewControllerManagerCommand),

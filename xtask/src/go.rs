@@ -160,14 +160,18 @@ fn c_compiler(group: &Group, file: &str, output: &Path) -> Result<Command> {
     Ok(cc)
 }
 
-/// The Go files beside `go.mod`, by name. Only modules with a program of ours have any.
+/// The Go files of a module, by path. Only modules with a program of ours have any.
 fn sources(dir: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
     let unreadable = || format!("cannot read {}", dir.display());
     let mut sources = BTreeMap::new();
     for entry in fs::read_dir(dir).with_context(unreadable)? {
         let path = entry.with_context(unreadable)?.path();
-        if path.extension().is_some_and(|extension| extension == "go") {
-            sources.insert(path.file_name().expect("an entry has a name").to_owned(), read(&path)?);
+        let name = Path::new(path.file_name().expect("an entry has a name"));
+        if path.is_dir() {
+            sources
+                .extend(self::sources(&path)?.into_iter().map(|(file, text)| (name.join(file).into(), text)));
+        } else if path.extension().is_some_and(|extension| extension == "go") {
+            sources.insert(name.into(), read(&path)?);
         }
     }
     Ok(sources)
@@ -187,13 +191,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sources_are_the_go_files_beside_go_mod() {
+    fn sources_are_the_go_files_of_all_packages() {
         let dir = tempfile::tempdir().unwrap();
-        for name in ["go.mod", "main.go", "locks.go", "README.md"] {
+        fs::create_dir(dir.path().join("locks")).unwrap();
+        for name in ["go.mod", "main.go", "locks/locks.go", "README.md"] {
             fs::write(dir.path().join(name), name).unwrap();
         }
         let found = sources(dir.path()).unwrap();
-        assert_eq!(found.keys().collect::<Vec<_>>(), ["locks.go", "main.go"]);
+        assert_eq!(found.keys().collect::<Vec<_>>(), ["locks/locks.go", "main.go"]);
         assert_eq!(found[std::ffi::OsStr::new("main.go")], b"main.go");
     }
 

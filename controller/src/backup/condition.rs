@@ -1,7 +1,7 @@
 //! The state of the scheduled backups, for `k0s status` and the metrics. Like the list of problems, it is one for the whole process.
 
 use std::sync::{Mutex, MutexGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use worker::status;
@@ -49,4 +49,16 @@ pub fn current() -> Option<status::Backup> {
             lag_seconds: condition.is_continuous.then_some(lag),
         }
     })
+}
+
+/// Gives the last changes the time to reach the target before a stop.
+pub async fn until_sent() {
+    const WITHIN: Duration = Duration::from_secs(5);
+    const LOOK_EVERY: Duration = Duration::from_millis(50);
+    let is_waiting =
+        || lock().as_ref().is_some_and(|now| now.is_continuous && now.in_flight.or(now.collected).is_some());
+    let begun = Instant::now();
+    while is_waiting() && begun.elapsed() < WITHIN {
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
 }

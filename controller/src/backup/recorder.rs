@@ -31,7 +31,8 @@ use crate::datastore::client::{self, Client};
 const SEND_AFTER: Duration = Duration::from_secs(3);
 /// For changes of the keys below. The next controller must find the last revision that was sent, and the datastore keeps five minutes.
 pub const SEND_QUIET_AFTER: Duration = Duration::from_secs(180);
-const QUIET: [&[u8]; 3] = [b"/registry/leases/", b"/registry/masterleases/", b"compact_rev_key"];
+const QUIET: [&[u8]; 4] =
+    [b"/registry/leases/", b"/registry/masterleases/", b"/registry/peerserverleases/", b"compact_rev_key"];
 const BATCH_BYTES: usize = 2 << 20;
 const QUEUED_FILES_MAX: usize = 3;
 const KNOWN_LEASES_MAX: usize = 256;
@@ -288,6 +289,8 @@ impl<'a> Recorder<'a> {
             is_encrypted,
         );
         self.has_file = true;
+        self.in_charge
+            .note(|condition| condition.in_flight = condition.in_flight.or(since.map(Instant::into_std)));
         self.queue
             .send(File { name, content: stored.into(), since })
             .await

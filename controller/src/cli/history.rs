@@ -179,7 +179,7 @@ impl Printer {
     fn show(&mut self, state: &State) -> anyhow::Result<()> {
         ensure!(
             !state.values.is_empty(),
-            "no such object existed at that time: `k0s history list` shows when objects were created and deleted"
+            "no such object existed at that time: `k0s history list` shows the kinds, and when objects were created and deleted"
         );
         let mut names: Vec<&Name> = state.values.keys().collect();
         names.sort_by_key(|name| {

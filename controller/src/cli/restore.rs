@@ -28,8 +28,8 @@ pub struct Restore {
     paths: PathFlags,
     #[command(flatten)]
     logs: LogFlags,
-    /// An archive (- is standard input), or the directory or s3://bucket/prefix of scheduled backups [default: spec.backup.target]
-    #[arg(value_name = "FILE|TARGET", required_unless_present_any = ["config", "at", "at_revision", "from"])]
+    /// An archive (- is standard input), or the directory or s3://bucket/prefix of scheduled backups [default with --config or --at: spec.backup.target]
+    #[arg(value_name = "FILE|TARGET", required_unless_present_any = ["config", "identity", "at", "at_revision", "from"])]
     source: Option<PathBuf>,
     #[command(flatten)]
     point: PointFlags,

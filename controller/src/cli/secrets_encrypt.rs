@@ -57,7 +57,10 @@ async fn change(store: &Store, command: Command) -> anyhow::Result<()> {
         .await?
         .with_context(|| format!("Secrets are not encrypted; to encrypt them, {TURN_ON}"))?;
     match command {
-        Command::Rotate if keyring.wanted.is_some() && !keyring.is_settled() => return Ok(()),
+        Command::Rotate if keyring.wanted.is_some() && !keyring.is_settled() => {
+            eprintln!("a rotation is in flight, so no further key is made");
+            return Ok(());
+        }
         Command::Rotate => keyring.rotate(),
         _ => keyring.wanted = None,
     }

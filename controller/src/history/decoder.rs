@@ -1,4 +1,4 @@
-//! Turns stored values into objects with Kubernetes' own code, which runs as a child (`upstream/kubernetes/decode.go`).
+//! Turns stored values into objects with Kubernetes' own code, which runs as a child (`upstream/kubernetes/decode`).
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};

@@ -29,14 +29,24 @@ fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
     }
 }
 
-/// True if Kubernetes makes the object again from others.
+/// Such a Job would run again.
+fn is_finished_job(object: &Value) -> bool {
+    let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
+    object["kind"] == "Job"
+        && conditions.any(|is| is["status"] == "True" && (is["type"] == "Complete" || is["type"] == "Failed"))
+}
+
+/// True if the object is made again from others, or should not come back.
 pub fn is_derived(object: &Value) -> bool {
     let metadata = &object["metadata"];
     let is_owned = metadata["ownerReferences"]
         .as_array()
         .is_some_and(|owners| owners.iter().any(|owner| owner["controller"] == true));
-    is_owned
+    is_finished_job(object)
         || match (object["kind"].as_str(), metadata["name"].as_str()) {
+            // Their owner would make others: a new password, an empty volume.
+            (Some("Secret" | "PersistentVolumeClaim"), _) => false,
+            _ if is_owned => true,
             (Some("ConfigMap"), Some("kube-root-ca.crt")) | (Some("IPAddress"), _) => true,
             (Some("ServiceAccount"), Some("default")) => [
                 &object["imagePullSecrets"],
@@ -56,6 +66,10 @@ pub fn clean(object: &mut Value) {
     remove(object, "/metadata/annotations", &ANNOTATIONS);
     if object["metadata"]["annotations"].as_object().is_some_and(Map::is_empty) {
         remove(object, "/metadata", &["annotations"]);
+    }
+    if object["type"] == "kubernetes.io/service-account-token" {
+        // The token names the uid of the old account. Kubernetes fills in a new one.
+        remove(object, "", &["data"]);
     }
     if object["apiVersion"] == "batch/v1"
         && object["kind"] == "Job"
@@ -77,4 +91,25 @@ pub fn hide_values(object: &mut Value, earlier: &Value) -> bool {
         *value = if is_changed { "<hidden, changed>" } else { "<hidden>" }.into();
     }
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn passwords_and_claims_come_back_but_pods_and_finished_jobs_do_not() {
+        let owned = |kind: &str| {
+            is_derived(&json!({"kind": kind, "metadata": {"ownerReferences": [{"controller": true}]}}))
+        };
+        assert_eq!(["Pod", "Secret", "PersistentVolumeClaim"].map(owned), [true, false, false]);
+        let job = |condition: &str| {
+            is_derived(
+                &json!({"kind": "Job", "status": {"conditions": [{"type": condition, "status": "True"}]}}),
+            )
+        };
+        assert_eq!(["Complete", "Suspended"].map(job), [true, false]);
+    }
 }

@@ -69,6 +69,8 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
     set.set("controllers", "*,bootstrapsigner,tokencleaner");
     set.set("leader-elect", facts.has_peers);
     set.set("use-service-account-credentials", true);
+    // Before any controller runs, one client makes an account and a token for each. The default of 30 stretches that to seconds.
+    set.set("kube-api-burst", 200);
     set.set("terminated-pod-gc-threshold", 12500);
     set.set("profiling", false);
     set.set("v", facts.log_levels.of(NAME));

@@ -16,7 +16,8 @@ const LOOPBACK: &str = "a fixed address does not depend on /etc/hosts";
 const OWN_DATASTORE: &str = "the datastore is in this process, on a Unix socket";
 const ONE_CONTROLLER: &str =
     "SQLite cannot be shared, so there is no other controller (upstream does the same with kine)";
-const DIFFERENCES: [(&str, &str, Option<&str>, &str); 10] = [
+const DIFFERENCES: [(&str, &str, Option<&str>, &str); 11] = [
+    (KUBE_CONTROLLER_MANAGER, "kube-api-burst", Some("200"), "its controllers start sooner"),
     (
         KUBE_CONTROLLER_MANAGER,
         "cluster-signing-cert-file",

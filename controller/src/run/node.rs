@@ -223,6 +223,7 @@ impl Node {
     pub(super) async fn stop(&mut self) -> Result<(), RunError> {
         self.virtual_addresses.stop().await;
         let mut errors = self.worker.stop(WORKER_STOP_WITHIN).await;
+        backup::condition::until_sent().await;
         if let Some(cluster) = &mut self.cluster {
             cluster.stop();
             self.tasks.end_of(CLUSTER).await;

@@ -142,8 +142,12 @@ fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
     );
     cluster.kubectl(&["-n", "shop", "get", "deployment/web", "service/web", "secret/login"]);
     saved(&cluster, "back");
-    cluster.k0s(&["backup", "verify", &identity]);
-    cluster.kill();
+    let last = write(&cluster, "last");
+    cluster.signal("TERM");
+    cluster.wait_until_ended();
+    let verified = cluster.k0s(&["backup", "verify", target.to_str().unwrap(), &identity]);
+    let reached: i64 = verified.trim_end_matches([')', '\n']).rsplit(' ').next().unwrap().parse().unwrap();
+    assert!(reached >= last, "{verified}");
 
     let mut restored = Cluster::new();
     restored.run_api_alone();

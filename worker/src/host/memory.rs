@@ -28,7 +28,8 @@ fn with_gogc(mut environment: Vec<(String, String)>, bytes: u64) -> Vec<(String,
 /// Bytes that this process and its children can have.
 fn available() -> u64 {
     let system = rustix::system::sysinfo();
-    let machine = system.totalram * u64::from(system.mem_unit);
+    #[allow(clippy::useless_conversion, reason = "it has 32 bits on armv7")]
+    let machine = u64::from(system.totalram) * u64::from(system.mem_unit);
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     cgroup_files(&own)
         .iter()

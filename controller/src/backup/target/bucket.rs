@@ -198,6 +198,9 @@ fn explained(error: object_store::Error) -> io::Error {
         (None, Some((_, rest))) => {
             format!("the server answers {}", rest.split(':').next().unwrap_or_default())
         }
+        (None, None) if cause.contains("UnknownIssuer") => {
+            format!("{cause}: name the server's CA in s3.caFile")
+        }
         (None, None) => cause.clone(),
     };
     let is_absent = matches!(error, object_store::Error::NotFound { .. });

@@ -134,6 +134,6 @@ fn verify(reader: &Reader, mut catalog: Catalog) -> anyhow::Result<()> {
         }
     }
     crate::cli::print(&report)?;
-    ensure!(faults.is_empty(), "the target has {} faults", faults.len());
+    ensure!(faults.is_empty(), "the target has faults");
     Ok(())
 }

@@ -1,4 +1,5 @@
-package main
+// Package decode turns values of the datastore into objects. The programs beside it register the kinds.
+package decode
 
 import (
 	"bytes"
@@ -25,8 +26,8 @@ type decoded struct {
 	Error  string `json:"error,omitempty"`
 }
 
-// runDecode serves `k0s history`. It answers each stored on standard input with one decoded on a line of standard output.
-func runDecode() {
+// Run serves `k0s history`. It answers each stored on standard input with one decoded on a line of standard output.
+func Run() {
 	input, output := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
 	for {
 		var request stored
