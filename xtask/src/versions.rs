@@ -200,7 +200,7 @@ mod tests {
     fn a_binary_with_links_is_known_by_its_links() {
         let versions = checked_in();
         let kubernetes: Vec<_> = versions.group("kubernetes").unwrap().programs().collect();
-        assert_eq!(kubernetes.len(), 7);
+        assert_eq!(kubernetes.len(), 8);
         assert!(kubernetes.iter().any(|name| *name == "kubelet"));
         assert!(versions.group("etcd").unwrap().programs().eq(["etcd", "etcdctl", "etcdutl"]));
     }

@@ -124,6 +124,19 @@ async fn send(scheduled: &Scheduled, mut files: mpsc::Receiver<File>, in_charge:
     }
 }
 
+/// Keeps the last file of each series.
+fn note_end(ends: &mut BTreeMap<String, Changes>, file: &Changes) {
+    if ends.get(&file.series).is_none_or(|end| end.last < file.last) {
+        ends.insert(file.series.clone(), file.clone());
+    }
+}
+
+/// The end of the newest series. `None` if that is ahead of the datastore, as on a disk that was rolled back: the revisions in between
+/// will get other changes.
+fn continued(ends: BTreeMap<String, Changes>, current: i64) -> Option<Changes> {
+    ends.into_values().max_by_key(|end| end.time).filter(|end| end.last <= current)
+}
+
 impl<'a> Recorder<'a> {
     /// Goes on after the cluster's newest file.
     async fn resume(
@@ -131,19 +144,17 @@ impl<'a> Recorder<'a> {
         queue: mpsc::Sender<File>,
         in_charge: &'a InCharge,
     ) -> io::Result<Recorder<'a>> {
-        let (cluster, mut newest) = (scheduled.cluster()?, None::<Changes>);
-        let datastore = Client::of(&scheduled.paths.datastore_socket())?;
-        let current = datastore.revision().await?;
-        let find = |file: &Changes| {
-            let is_newer =
-                newest.as_ref().is_none_or(|newest| (file.last, file.time) > (newest.last, newest.time));
-            if cluster_of(&file.series) == cluster && file.last <= current && is_newer {
-                newest = Some(file.clone());
+        let (cluster, mut ends) = (scheduled.cluster()?, BTreeMap::new());
+        let note = |file: &Changes| {
+            if cluster_of(&file.series) == cluster {
+                note_end(&mut ends, file);
             }
             false
         };
-        Catalog::default().add_changes(&scheduled.target()?, find).await?;
-        let (series, revision, tail) = match newest {
+        Catalog::default().add_changes(&scheduled.target()?, note).await?;
+        let datastore = Client::of(&scheduled.paths.datastore_socket())?;
+        let current = datastore.revision().await?;
+        let (series, revision, tail) = match continued(ends, current) {
             Some(file) => (file.series, file.last, Some(file.tail)),
             None => (scheduled.new_series()?, current, None),
         };
@@ -295,5 +306,28 @@ impl<'a> Recorder<'a> {
             .send(File { name, content: stored.into(), since })
             .await
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::catalog::Stored;
+
+    #[test]
+    fn a_series_goes_on_only_from_its_end() {
+        let mut ends = BTreeMap::new();
+        for (series, last, second) in [("c-old", 90, 1), ("c-new", 20, 3), ("c-new", 10, 2)] {
+            let (time, file) =
+                (Timestamp::from_second(second).unwrap(), Stored { name: String::new(), size: 0 });
+            note_end(
+                &mut ends,
+                &Changes { series: series.to_owned(), first: last, last, time, tail: String::new(), file },
+            );
+        }
+        assert_eq!(
+            [15, 20, 100].map(|current| continued(ends.clone(), current).map(|end| end.last)),
+            [None, Some(20), Some(20)]
+        );
     }
 }

@@ -152,8 +152,9 @@ fn its_objects_are_those_of_upstream_but_for_the_documented_ones(cluster: &Clust
 }
 
 fn of_any_machine(object: String) -> String {
-    // Their names end with a hash of the machine's identity, of a certificate or of a template, or with a random part.
-    const HASHED: [&str; 7] = [
+    // Their names end with the machine's name, a hash of its identity, of a certificate or of a template, or with a random part.
+    const HASHED: [&str; 8] = [
+        "ControlNode <none> ",
         "Lease kube-system apiserver-",
         "ClusterTrustBundle <none> kubernetes.io:kube-apiserver-serving:",
         "ControllerRevision kube-system kube-proxy-",

@@ -106,8 +106,14 @@ fn a_trial_goes_back_through_a_power_cut_and_on_a_full_disk() {
     cluster.lose_power();
     cluster.get_power();
     until("the second trial", || cluster.log().contains("to become healthy").then_some(()));
-    disk::fill(cluster.data_dir(), 0);
+    let ballast = disk::fill(cluster.data_dir(), 0);
+    until("the old release to start", || cluster.log().contains("controller: starting").then_some(()));
+    // After a power cut, SQLite needs some space to recover.
+    cluster.kill();
+    fs::remove_file(ballast).unwrap();
+    cluster.start();
     cluster.wait_until_up();
+    assert!(!cluster.log().contains("to become healthy"));
     cluster.kubectl(&["get", "configmap", "kept"]);
     assert!(cluster.k0s(&["status"]).contains("it is not healthy after 3 s: it does not answer"));
     assert_eq!(size(&installed), old);
