@@ -155,7 +155,7 @@ impl Upgrade {
         let file = paths.upgrade_dir().join(BACKUP);
         let write = move || {
             files::replace_with(&file, SECRET, |out| {
-                backup::write_without_images(out, &paths, &configuration)
+                backup::write_without_images(out, &paths, &configuration).map(drop)
             })
         };
         Ok(blocking(write).await?)

@@ -147,7 +147,7 @@ impl Scheduled {
         let mut file = tempfile::tempfile_in(&self.paths.data_dir)?;
         let keys = &self.settings.encrypt_to;
         let (time, revision) = encryption::write(&mut file, keys, |out| {
-            take::write_scheduled(out, &self.paths, &self.configuration)
+            take::write_without_images(out, &self.paths, &self.configuration)
                 .map_err(|error| io::Error::other(with_causes(&error)))
         })?;
         let mut hash = Sha256::new();

@@ -69,12 +69,8 @@ pub fn write(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), 
 }
 
 /// [`write`] for backups that k0s takes by itself. Image bundles are large, and can be had again.
-pub fn write_without_images(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
-    write_scheduled(out, paths, configuration).map(drop)
-}
-
-/// [`write_without_images`] that returns the time and the revision of the data.
-pub(super) fn write_scheduled(
+/// Returns the time and the revision of the data.
+pub fn write_without_images(
     out: impl Write,
     paths: &Paths,
     configuration: &str,

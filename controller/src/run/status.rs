@@ -1,4 +1,4 @@
-//! What the status socket reports about this process.
+//! The status of this process, as the status socket reports it.
 //!
 //! Invariant: a join token among the arguments is hidden.
 

@@ -20,7 +20,7 @@ pub enum Step {
     Wait,
     /// Add or renew the addresses, and advertise them.
     Advertise,
-    /// The same, and tell the neighbours where the addresses are: another machine has had them.
+    /// Take the addresses over from another machine: add and advertise them, and announce the move to the neighbours.
     Claim,
     Release,
 }
