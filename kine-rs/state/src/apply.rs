@@ -460,7 +460,10 @@ impl Machine {
         let (rows, changeset) = transaction.finish();
         if !rows.is_empty() {
             self.row_bytes += rows.iter().map(Row::bytes).sum::<usize>();
-            self.batch.rows.extend(rows);
+            match self.batch.rows.is_empty() {
+                true => self.batch.rows = rows,
+                false => self.batch.rows.extend(rows),
+            }
             self.changesets.push(Arc::new(changeset));
         }
         Ok(response)

@@ -276,15 +276,24 @@ impl State {
         let end = (id as u64).checked_add(1).map(u64::to_be_bytes);
         let mut cursor =
             self.attached.iter(Span { start: &start, end: end.as_ref().map(<[u8; 8]>::as_slice) });
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let (mut keys, mut bytes) = (Keys::default(), 0);
         while cursor.next().is_some() {
             if bytes >= bytes_max {
-                return (keys, true);
+                return (keys.into_slices(), true);
             }
             bytes += size_of::<Row>() + cursor.key().len();
-            keys.push(Bytes::copy_from_slice(&cursor.key()[8..]));
+            keys.push(&cursor.key()[8..]);
         }
-        (keys, false)
+        (keys.into_slices(), false)
+    }
+
+    /// The keys of a range that exist now, in order.
+    pub fn live_keys(&self, span: Span) -> Vec<Bytes> {
+        let (mut keys, mut cursor) = (Keys::default(), self.live.iter(span));
+        while cursor.next().is_some() {
+            keys.push(cursor.key());
+        }
+        keys.into_slices()
     }
 
     /// Versions known, live and past.
@@ -356,32 +365,38 @@ pub enum Known {
 /// Versions found by a range, with their keys in one shared buffer.
 #[derive(Default)]
 pub struct Selection {
-    keys: BytesMut,
-    ends: Vec<usize>,
+    keys: Keys,
     pub versions: Vec<Version>,
 }
 
 impl Selection {
     fn push(&mut self, key: &[u8], version: Version) {
-        self.keys.extend_from_slice(key);
-        self.ends.push(self.keys.len());
+        self.keys.push(key);
         self.versions.push(version);
     }
 
     /// The keys, each a slice of one allocation.
     pub fn into_parts(self) -> (Vec<Bytes>, Vec<Version>) {
-        let all = self.keys.freeze();
-        let mut start = 0;
-        let keys = self
-            .ends
-            .into_iter()
-            .map(|end| {
-                let key = all.slice(start..end);
-                start = end;
-                key
-            })
-            .collect();
-        (keys, self.versions)
+        (self.keys.into_slices(), self.versions)
+    }
+}
+
+/// Keys in one buffer.
+#[derive(Default)]
+struct Keys {
+    bytes: BytesMut,
+    ends: Vec<usize>,
+}
+
+impl Keys {
+    fn push(&mut self, key: &[u8]) {
+        self.bytes.extend_from_slice(key);
+        self.ends.push(self.bytes.len());
+    }
+
+    fn into_slices(self) -> Vec<Bytes> {
+        let (all, mut start) = (self.bytes.freeze(), 0);
+        self.ends.into_iter().map(|end| all.slice(std::mem::replace(&mut start, end)..end)).collect()
     }
 }
 

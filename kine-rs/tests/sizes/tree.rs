@@ -66,6 +66,20 @@ impl Pair {
         }
     }
 
+    /// Inserts or removes every `step`th key of a run at once.
+    fn change_all(&mut self, run: Range<u64>, step: usize, inserts: bool, random: &mut StdRng) {
+        let record = |number, random: &mut StdRng| Number(random.random::<u64>() << 16 | number);
+        let entries: Vec<_> = run.step_by(step).map(|number| (key(number), record(number, random))).collect();
+        if inserts {
+            self.tree.insert_all(&entries);
+            self.model.extend(entries);
+        } else {
+            let keys: Vec<_> = entries.into_iter().map(|(key, _)| key).collect();
+            let expected: Vec<_> = keys.iter().map(|key| self.model.remove(key)).collect();
+            assert_eq!(self.tree.remove_all(&keys), expected);
+        }
+    }
+
     /// Extracts a run but for every `spared`th key, in steps of any size.
     fn extract(&mut self, run: Range<u64>, spared: u64, random: &mut StdRng) {
         let unwanted = |record: &Number| {
@@ -173,4 +187,20 @@ fn any_number_of_entries_can_be_left_at_either_end_of_a_tree_of_five_levels() {
             pair.compare(random);
         }
     }
+}
+
+#[test]
+fn runs_of_keys_are_inserted_and_removed_at_once() {
+    let random = &mut crate::random();
+    let mut pair = Pair::default();
+    pair.change_all(0..KEYS, 3, true, random);
+    let frozen = pair.clone();
+    for round in 0..40 {
+        let keys = if round % 7 == 6 { 0..KEYS } else { run(random) };
+        pair.change_all(keys, [1, 1, 2, 90][random.random_range(0..4)], random.random(), random);
+        pair.compare(random);
+    }
+    frozen.compare(random);
+    pair.change_all(0..KEYS, 1, false, random);
+    assert_eq!((pair.tree.len(), pair.tree.height()), (0, 1));
 }

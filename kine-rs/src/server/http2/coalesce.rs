@@ -4,9 +4,13 @@
 //! socket takes one large write much faster than many small ones, and its reader wakes up once. A turn is one poll of the
 //! connection's future (`Turns::give`). Outside of turns, as after an upgrade to another protocol, all writes go through.
 //!
+//! The runtime runs a connection right after each task that has given it a reply. So a connection with several requests in flight waits
+//! for one more turn, behind the tasks that are ready: the replies of one commit then leave together.
+//!
 //! Bytes that a client does not read stay in the buffer. The budget for replies does not count them, so `KEPT_BYTES_MAX` bounds them.
 
 use crate::api::reply::PIECE_BYTES;
+use crate::server::grpc::requests::Connection;
 use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
@@ -17,6 +21,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Bytes that wait for the end of a turn; with more they are written at once. A piece of a long reply fits, with the heads of its frames.
 const WAITING_BYTES_MAX: usize = PIECE_BYTES + PIECE_BYTES / 16;
+/// Requests in flight from which on a connection waits for more replies: kube-apiserver has a watch on each. Bytes up to which it does.
+const BUSY_REQUESTS_MIN: usize = 2;
+const BUSY_BYTES_MAX: usize = 16 << 10;
 /// Bytes that may wait in all connections whose clients do not read; beyond it nothing is gathered.
 const KEPT_BYTES_MAX: usize = 32 << 20;
 static KEPT_BYTES: AtomicUsize = AtomicUsize::new(0);
@@ -30,7 +37,7 @@ thread_local! {
 pub struct Gathering<S>(Arc<Mutex<Gathered<S>>>);
 
 /// Gives turns to the connection on a [`Gathering`] stream.
-pub struct Turns<S>(Arc<Mutex<Gathered<S>>>);
+pub struct Turns<S>(Arc<Mutex<Gathered<S>>>, Arc<Connection>);
 
 struct Gathered<S> {
     stream: S,
@@ -44,25 +51,32 @@ struct Gathered<S> {
     failed: Option<io::Error>,
 }
 
-pub fn gather<S>(stream: S) -> (Gathering<S>, Turns<S>) {
+pub fn gather<S>(stream: S, requests: Arc<Connection>) -> (Gathering<S>, Turns<S>) {
     let gathered =
         Gathered { stream, waiting: Vec::new(), written: 0, in_turn: false, kept: 0, failed: None };
     let gathered = Arc::new(Mutex::new(gathered));
-    (Gathering(gathered.clone()), Turns(gathered))
+    (Gathering(gathered.clone()), Turns(gathered, requests))
 }
 
 impl<S: AsyncWrite + Unpin> Turns<S> {
     /// Polls a connection to its end, and writes the gathered frames after each turn.
     pub async fn give<F: Future>(&self, mut connection: Pin<&mut F>) -> F::Output {
+        let mut has_waited = false;
         std::future::poll_fn(|context| {
             lock(&self.0).in_turn = true;
             let polled = connection.as_mut().poll(context);
             let mut gathered = lock(&self.0);
             gathered.in_turn = false;
-            // Once: a connection that is not done may do nothing with its stream for a while.
-            if gathered.failed.is_none()
+            has_waited = !has_waited
+                && polled.is_pending()
+                && (1..BUSY_BYTES_MAX).contains(&gathered.waiting.len())
+                && self.1.requests() >= BUSY_REQUESTS_MIN;
+            if has_waited {
+                context.waker().wake_by_ref();
+            } else if gathered.failed.is_none()
                 && let Poll::Ready(Err(error)) = gathered.poll_out(context)
             {
+                // Once: a connection that is not done may do nothing with its stream for a while.
                 gathered.failed = Some(error);
                 // These bytes can't be sent any more.
                 (gathered.waiting, gathered.written) = (Vec::new(), 0);
@@ -239,7 +253,7 @@ mod tests {
 
     #[test]
     fn all_writes_of_a_turn_are_one() {
-        let (mut stream, turns) = gather(Socket { room: usize::MAX, ..Socket::default() });
+        let (mut stream, turns) = gather(Socket { room: usize::MAX, ..Socket::default() }, Arc::default());
         let mut speak = pin!(async {
             for _ in 0..3 {
                 stream.write_all(&[0; 100]).await.unwrap();
@@ -256,8 +270,25 @@ mod tests {
     }
 
     #[test]
+    fn a_busy_connection_writes_after_every_second_turn() {
+        let requests = Arc::new(Connection::default());
+        let _in_flight = [requests.admit(), requests.admit()];
+        let (mut stream, turns) = gather(Socket { room: usize::MAX, ..Socket::default() }, requests);
+        let mut speak = pin!(async {
+            for _ in 0..4 {
+                stream.write_all(&[0; 100]).await.unwrap();
+                tokio::task::yield_now().await;
+            }
+            stream.write_all(&[0; 1]).await.unwrap();
+        });
+        let mut given = pin!(turns.give(speak.as_mut()));
+        while given.as_mut().now_or_never().is_none() {}
+        assert_eq!(lock(&turns.0).stream.writes, [200, 200, 1]);
+    }
+
+    #[test]
     fn writes_outside_of_turns_go_through() {
-        let (mut stream, turns) = gather(Socket { room: usize::MAX, ..Socket::default() });
+        let (mut stream, turns) = gather(Socket { room: usize::MAX, ..Socket::default() }, Arc::default());
         for _ in 0..2 {
             stream.write_all(b"x").now_or_never().unwrap().unwrap();
         }
@@ -266,7 +297,7 @@ mod tests {
 
     #[test]
     fn a_failed_write_after_a_turn_is_reported_to_the_connection() {
-        let (stream, turns) = gather(Socket::default());
+        let (stream, turns) = gather(Socket::default(), Arc::default());
         let (mut reads, mut writes) = tokio::io::split(stream);
         let mut speak = pin!(async {
             writes.write_all(b"x").await.unwrap();
@@ -280,7 +311,7 @@ mod tests {
 
     #[test]
     fn a_connection_that_does_not_read_is_woken_once_and_learns_it_from_a_flush() {
-        let (mut stream, turns) = gather(Socket::default());
+        let (mut stream, turns) = gather(Socket::default(), Arc::default());
         let mut idle_polls = 3;
         let mut speak = pin!(async {
             stream.write_all(b"x").await.unwrap();

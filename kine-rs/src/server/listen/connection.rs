@@ -149,7 +149,7 @@ impl ConnectionServer {
             .header_read_timeout(HANDSHAKE_TIMEOUT);
         let requests = client.connection.clone();
         let (router, taken_over) = self.router.of_client(client);
-        let (stream, turns) = coalesce::gather(stream);
+        let (stream, turns) = coalesce::gather(stream, requests.clone());
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), router);
         tokio::pin!(connection);
         let result = loop {

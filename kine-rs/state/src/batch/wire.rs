@@ -21,6 +21,11 @@ const SHORT_KEYS_LEVEL: u32 = 3;
 /// Name of a record that a batch with short keys ends with: releases that can't read them don't know it either, and refuse the batch.
 const SHORT_KEYS: &[u8] = b"short_keys";
 
+/// Bytes of the tags, lengths and numbers of a tombstone, at most.
+const ROW_BYTES: usize = 28;
+/// Of `WireBatch::rows`.
+const ROWS_TAG: u32 = 3;
+
 #[derive(Debug, thiserror::Error)]
 pub enum MalformedBatch {
     #[error("the batch is not valid protobuf: {0}")]
@@ -112,18 +117,7 @@ fn shared_bytes(before: &[u8], key: &[u8]) -> usize {
     before.iter().zip(key).take_while(|(one, other)| one == other).count()
 }
 
-/// Shortens the keys of rows.
-fn shorten(rows: &mut [WireRow]) {
-    // From the end, because the key before must still be whole.
-    for at in (1..rows.len()).rev() {
-        let (before, key) = (&rows[at - 1].key, &rows[at].key);
-        let shared = shared_bytes(before, key);
-        rows[at].key = key.slice(shared..);
-        rows[at].shared = shared as u32;
-    }
-}
-
-/// Undoes `shorten`.
+/// Gives short keys their beginnings back.
 fn lengthen(rows: &mut [WireRow]) -> Result<(), MalformedBatch> {
     let mut before = Bytes::new();
     for row in rows {
@@ -137,8 +131,6 @@ fn lengthen(rows: &mut [WireRow]) -> Result<(), MalformedBatch> {
 impl Batch {
     /// The most that the tombstones of these keys take in the encoding for `level`.
     pub fn tombstones_bytes(keys: &[Bytes], level: u32) -> usize {
-        /// Tags, lengths and numbers.
-        const ROW_BYTES: usize = 28;
         let are_short = level >= SHORT_KEYS_LEVEL && keys.len() >= SHORT_KEYS_ROWS.get();
         let pairs = keys.windows(2).filter(|_| are_short);
         let shared: usize = pairs.map(|pair| shared_bytes(&pair[0], &pair[1])).sum();
@@ -157,16 +149,6 @@ impl Batch {
 
     /// Like `encode_for`, with what the batch continues. Releases that don't check that skip it.
     pub fn encode_after(&self, level: u32, follows: Option<Link>) -> Bytes {
-        let row = |row: &Row| WireRow {
-            mod_revision: row.version.mod_revision,
-            create_revision: row.version.create_revision,
-            version: row.version.version,
-            lease: row.version.lease,
-            sub: row.sub,
-            key: row.key.clone(),
-            value: row.value.clone(),
-            shared: 0,
-        };
         let record = |record: &Record| {
             let StoredRecord { bucket, key, value } = record.to_stored();
             WireRecord { bucket, key, value }
@@ -181,20 +163,42 @@ impl Batch {
             number: request.number,
             reply: reply.clone(),
         };
-        let mut batch = WireBatch {
+        let head = WireBatch {
             term: self.term,
             first_location: self.rows.first().map_or(0, |row| row.version.location),
-            rows: self.rows.iter().map(row).collect(),
+            ..WireBatch::default()
+        };
+        let mut tail = WireBatch {
             records: self.records.iter().map(record).collect(),
             sessions: self.sessions.iter().map(session).collect(),
             answered: self.answered.iter().map(answered).collect(),
             follows,
+            ..WireBatch::default()
         };
-        if level >= SHORT_KEYS_LEVEL && SHORT_KEYS_ROWS.is_reached(self.rows.len()) {
-            shorten(&mut batch.rows);
-            batch.records.push(short_keys());
+        let are_short = level >= SHORT_KEYS_LEVEL && SHORT_KEYS_ROWS.is_reached(self.rows.len());
+        tail.records.extend(are_short.then(short_keys));
+        // Encodings of parts add up to that of the whole, so the rows need not be gathered in one message first.
+        let rows_bytes: usize = self.rows.iter().map(|row| ROW_BYTES + row.key.len() + row.value.len()).sum();
+        let mut out = Vec::with_capacity(head.encoded_len() + rows_bytes + tail.encoded_len());
+        head.encode_raw(&mut out);
+        let mut before = &[][..];
+        for Row { sub, key, version, value } in &self.rows {
+            let shared = if are_short { shared_bytes(std::mem::replace(&mut before, key), key) } else { 0 };
+            let row = WireRow {
+                mod_revision: version.mod_revision,
+                create_revision: version.create_revision,
+                version: version.version,
+                lease: version.lease,
+                sub: *sub,
+                key: key.slice(shared..),
+                value: value.clone(),
+                shared: shared as u32,
+            };
+            prost::encoding::message::encode(ROWS_TAG, &row, &mut out);
         }
-        batch.encode_to_vec().into()
+        tail.encode_raw(&mut out);
+        out.shrink_to_fit();
+        out.into()
     }
 
     /// Reads a batch with records up to `level`, which is `LEVEL`, or lower if this member stands for one of an older release. Keys and

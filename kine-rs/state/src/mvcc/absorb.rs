@@ -4,7 +4,7 @@
 //! `Garbage`). A put that is missing was followed by a row at or below the compact revision. So the version before it gets a
 //! later end than it had, but still one that no read can see beyond.
 
-use super::{State, Version};
+use super::State;
 use crate::batch::{Batch, Changeset, Changesets, Row};
 use std::sync::Arc;
 
@@ -14,29 +14,26 @@ impl State {
         self.term = batch.term;
         batch.records.iter().for_each(|record| self.assign(record));
         let mut changesets: Vec<Changeset> = Vec::new();
-        for row in &batch.rows {
-            let old = self.absorb_row(row);
+        let mut note = |row: &Row, old| {
             let revision = row.version.mod_revision;
             if changesets.last().is_none_or(|last| last.revision != revision) {
                 changesets.push(Changeset { revision, changes: Vec::new() });
             }
             changesets.last_mut().expect("one was added for the revision").push(row, old);
+        };
+        let go_together = |one: &Row, next: &Row| {
+            one.version.is_tombstone() && next.version.is_tombstone() && one.key < next.key
+        };
+        for rows in batch.rows.chunk_by(go_together) {
+            match rows {
+                [row] if !row.version.is_tombstone() => note(row, self.put(&row.key, &row.version)),
+                tombstones => self.delete_all(tombstones, &mut note),
+            }
+        }
+        if let Some(last) = batch.rows.last() {
+            self.revision = self.revision.max(last.version.mod_revision);
+            self.next_location = last.version.location + 1;
         }
         changesets.into_iter().map(Arc::new).collect()
-    }
-
-    fn absorb_row(&mut self, row: &Row) -> Option<Version> {
-        let Version { mod_revision, location, .. } = row.version;
-        self.revision = self.revision.max(mod_revision);
-        self.next_location = location + 1;
-        if !row.version.is_tombstone() {
-            return self.put(&row.key, &row.version);
-        }
-        let old = self.delete(&row.key, mod_revision, location);
-        if old.is_none() {
-            // Compaction has dropped the version that the tombstone ended.
-            self.add_tombstone(&row.key, mod_revision, mod_revision, location);
-        }
-        old
     }
 }

@@ -71,18 +71,27 @@ impl LeafValue for Past {
 
 /// A key of `history`: the key with 0x00 written as 0x00 0xff, then 0x00 0x01, then the location. It sorts by key, then age.
 pub(super) fn history_key(key: &[u8], location: Location) -> Vec<u8> {
-    let mut out = history_bound(key);
+    let mut out = Vec::with_capacity(key.len() + 10);
+    put_history_key(&mut out, key, location);
+    out
+}
+
+pub(super) fn put_history_key(out: &mut Vec<u8>, key: &[u8], location: Location) {
+    put_escaped(out, key);
     out.extend_from_slice(&[0, 1]);
     out.extend_from_slice(&location.to_be_bytes());
-    out
 }
 
 /// Below every history key of `key` and of all keys above it; above those of all keys below it.
 pub(super) fn history_bound(key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(key.len() + 10);
+    let mut out = Vec::with_capacity(key.len() + 2);
+    put_escaped(&mut out, key);
+    out
+}
+
+fn put_escaped(out: &mut Vec<u8>, key: &[u8]) {
     if !key.contains(&0) {
-        out.extend_from_slice(key);
-        return out;
+        return out.extend_from_slice(key);
     }
     for &byte in key {
         out.push(byte);
@@ -90,7 +99,6 @@ pub(super) fn history_bound(key: &[u8]) -> Vec<u8> {
             out.push(0xff);
         }
     }
-    out
 }
 
 pub(super) fn history_span(key: &[u8]) -> (Vec<u8>, Vec<u8>) {

@@ -12,6 +12,7 @@
 
 mod branch;
 mod build;
+mod bulk;
 mod check;
 mod cursor;
 mod leaf;
@@ -312,9 +313,8 @@ impl<R: LeafValue> Child<R> {
 
     fn of(node: Node<R>) -> Self {
         let (count, summary) = node.measure();
-        let child = Child { node: Arc::new(node), count, summary };
-        enforce(child.check());
-        child
+        enforce(node.check_order());
+        Child { node: Arc::new(node), count, summary }
     }
 
     /// Recomputes count and summary from what is directly below.

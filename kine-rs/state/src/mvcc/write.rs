@@ -2,10 +2,15 @@
 //!
 //! Called with the effects of a command while it is evaluated (`txn`, `apply`), and with those of whole batches (`absorb`).
 
-use super::history::{Past, history_key};
+use super::history::{Past, history_key, put_history_key};
 use super::{Granted, Location, State, Version};
-use crate::batch::Record;
+use crate::batch::{Record, Row};
+use crate::threshold::Threshold;
 use std::sync::Arc;
+
+/// Keys from which on a deletion rebuilds the leaves that it changes, and keys that it then handles at a time.
+const DELETED_TOGETHER_MIN: Threshold = Threshold::new(32, 3);
+const DELETED_TOGETHER_MAX: usize = 4096;
 
 impl State {
     /// Makes `version` the newest of `key`; returns the version it replaces.
@@ -29,20 +34,54 @@ impl State {
         let old = self.live.remove(key)?;
         self.supersede(key, old, revision);
         self.detach(key, old.lease);
-        self.add_tombstone(key, revision, old.create_revision, location);
+        self.history.insert(&history_key(key, location), &tombstone(revision, location, Some(old)));
         Some(old)
     }
 
-    pub(super) fn add_tombstone(
-        &mut self,
-        key: &[u8],
-        revision: i64,
-        create_revision: i64,
-        location: Location,
-    ) {
-        let version =
-            Version { mod_revision: revision, create_revision, version: 0, lease: 0, location, value_len: 0 };
-        self.history.insert(&history_key(key, location), &Past { version, end: revision + 1 });
+    /// Like `delete` for tombstones whose keys strictly ascend. Shows each with the version that it deletes.
+    pub fn delete_all(&mut self, tombstones: &[Row], mut each: impl FnMut(&Row, Option<Version>)) {
+        for rows in tombstones.chunks(DELETED_TOGETHER_MAX) {
+            if DELETED_TOGETHER_MIN.is_reached(rows.len()) {
+                rows.iter().zip(self.delete_together(rows)).for_each(|(row, old)| each(row, old));
+                continue;
+            }
+            for row in rows {
+                let Version { mod_revision, location, .. } = row.version;
+                let old = self.delete(&row.key, mod_revision, location);
+                if old.is_none() {
+                    self.history
+                        .insert(&history_key(&row.key, location), &tombstone(mod_revision, location, None));
+                }
+                each(row, old);
+            }
+        }
+    }
+
+    fn delete_together(&mut self, rows: &[Row]) -> Vec<Option<Version>> {
+        let deleted = self.live.remove_all(&rows.iter().map(|row| &row.key[..]).collect::<Vec<_>>());
+        // The keys of both trees are ranges of one buffer.
+        let (mut buffer, mut past, mut attachments) =
+            (Vec::new(), Vec::with_capacity(2 * rows.len()), Vec::new());
+        for (Row { key, version, .. }, old) in rows.iter().zip(&deleted) {
+            let ended = old.map(|old| Past { version: old, end: version.mod_revision });
+            for entry in ended.into_iter().chain([tombstone(version.mod_revision, version.location, *old)]) {
+                let start = buffer.len();
+                put_history_key(&mut buffer, key, entry.version.location);
+                past.push((start..buffer.len(), entry));
+            }
+            if let Some(old) = old.filter(|old| old.lease != 0) {
+                let start = buffer.len();
+                buffer.extend_from_slice(&old.lease.to_be_bytes());
+                buffer.extend_from_slice(key);
+                attachments.push(start..buffer.len());
+            }
+        }
+        self.history
+            .insert_all(&past.into_iter().map(|(key, entry)| (&buffer[key], entry)).collect::<Vec<_>>());
+        let mut attachments: Vec<&[u8]> = attachments.into_iter().map(|key| &buffer[key]).collect();
+        attachments.sort_unstable();
+        self.attached.remove_all(&attachments);
+        deleted
     }
 
     fn supersede(&mut self, key: &[u8], old: Version, end: i64) {
@@ -113,6 +152,13 @@ impl State {
             Record::PeerUrls(urls) => self.peer_urls = Some(urls.clone()),
         }
     }
+}
+
+/// `deleted` is `None` if compaction has dropped the version that the tombstone ended.
+fn tombstone(revision: i64, location: Location, deleted: Option<Version>) -> Past {
+    let create_revision = deleted.map_or(revision, |deleted| deleted.create_revision);
+    let version = Version { mod_revision: revision, create_revision, location, ..Version::default() };
+    Past { version, end: revision + 1 }
 }
 
 pub(super) fn attachment(lease: i64, key: &[u8]) -> Vec<u8> {

@@ -117,29 +117,34 @@ impl<'a, V: Values> Transaction<'a, V> {
         request: &DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, EvaluateError<V::Error>> {
         let keys = KeyRange::new(&request.key, &request.range_end);
-        let found = self.state.select(keys.span(), i64::MAX, usize::MAX, |_| true);
-        let (keys, versions) = found.into_parts();
-        let deleted = keys.len() as i64;
-        let prev_kvs = if request.prev_kv {
-            let values = self.load(&versions)?;
-            keys.iter()
-                .zip(&versions)
-                .zip(values)
-                .map(|((key, version), value)| version.key_value(key.clone(), value))
-                .collect()
+        let (keys, prev_kvs) = if request.prev_kv {
+            let (keys, versions) =
+                self.state.select(keys.span(), i64::MAX, usize::MAX, |_| true).into_parts();
+            let pairs = keys.iter().zip(&versions).zip(self.load(&versions)?);
+            let prev_kvs =
+                pairs.map(|((key, version), value)| version.key_value(key.clone(), value)).collect();
+            (keys, prev_kvs)
         } else {
-            Vec::new()
+            (self.state.live_keys(keys.span()), Vec::new())
         };
-        for key in keys {
-            self.delete(key);
-        }
+        let deleted = keys.len() as i64;
+        self.delete_keys(keys);
         Ok(DeleteRangeResponse { header: self.header(), deleted, prev_kvs })
     }
 
     /// Deletes keys that exist, in the order given.
     pub fn delete_keys(&mut self, keys: Vec<Bytes>) {
+        let first = self.rows.len();
+        self.rows.reserve(keys.len());
+        self.changeset.changes.reserve(keys.len());
         for key in keys {
-            self.delete(key);
+            let location = self.next_location();
+            let version = Version { mod_revision: self.revision, location, ..Version::default() };
+            self.rows.push(Row { sub: self.rows.len() as i64, key, version, value: Bytes::new() });
+            self.state.revision = self.revision;
+        }
+        for rows in self.rows[first..].chunk_by(|one, next| one.key < next.key) {
+            self.state.delete_all(rows, |row, old| self.changeset.push(row, old));
         }
     }
 
@@ -429,21 +434,6 @@ impl<'a, V: Values> Transaction<'a, V> {
             _ => None,
         };
         Ok(PutResponse { header: self.header(), prev_kv })
-    }
-
-    fn delete(&mut self, key: Bytes) {
-        let revision = self.revision;
-        let location = self.next_location();
-        let old = self.state.delete(&key, revision, location);
-        let tombstone = Version {
-            mod_revision: revision,
-            create_revision: 0,
-            version: 0,
-            lease: 0,
-            location,
-            value_len: 0,
-        };
-        self.record(key, tombstone, Bytes::new(), old);
     }
 
     fn next_location(&mut self) -> u64 {

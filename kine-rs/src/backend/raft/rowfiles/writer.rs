@@ -54,12 +54,6 @@ pub struct RowWriter {
     _lock: LockFile,
 }
 
-/// A row in the buffer.
-struct Buffered {
-    version: Version,
-    offset: u64,
-}
-
 /// The end of the last file.
 pub struct Tail {
     pub current: Arc<Segment>,
@@ -122,12 +116,11 @@ impl RowWriter {
         checksum: Option<u32>,
     ) -> Result<(), CommitError> {
         self.buffer.clear();
-        let (mut rows, mut next_location) = (Vec::new(), self.commit.next_location);
+        let (mut offsets, mut next_location) = (Vec::new(), self.commit.next_location);
         for batch in batches {
             for row in &batch.rows {
-                let begin = self.buffer.len();
+                offsets.push(self.buffer.len() as u64);
                 row_format::put_row(&mut self.buffer, self.current.seed, &row.into());
-                rows.push(Buffered { version: row.version, offset: begin as u64 });
                 next_location = row.version.location + 1;
             }
             for record in &batch.records {
@@ -139,7 +132,8 @@ impl RowWriter {
             let record = StoredRecord { bucket: Bucket::Meta as i64, key: CHECKSUM.to_vec(), value };
             row_format::put_stored(&mut self.buffer, self.current.seed, &record);
         }
-        self.append(&rows, Commit { applied, next_location })
+        let versions = batches.iter().flat_map(|batch| &batch.rows).map(|row| &row.version);
+        self.append(versions.zip(offsets), Commit { applied, next_location })
     }
 
     /// The last place in the log whose effects survive a power cut.
@@ -152,8 +146,12 @@ impl RowWriter {
         self.syncer.wait();
     }
 
-    /// Writes the buffer, which has `rows`, and a commit behind it.
-    fn append(&mut self, rows: &[Buffered], commit: Commit) -> Result<(), CommitError> {
+    /// Writes the buffer, which has `rows` at these offsets, and a commit behind it.
+    fn append<'a>(
+        &mut self,
+        rows: impl IntoIterator<Item = (&'a Version, u64)>,
+        commit: Commit,
+    ) -> Result<(), CommitError> {
         row_format::put_commit(&mut self.buffer, self.current.seed, commit);
         if let Err(error) = self.current.file.write_all_at(&self.buffer, self.offset) {
             // The part that was written must not be taken for records later.
@@ -164,7 +162,7 @@ impl RowWriter {
         let size = self.buffer.len() as u64;
         let added = segment.write(|table| {
             let live = table.usage.live;
-            for Buffered { version, offset: at } in rows {
+            for (version, at) in rows {
                 table.push(segment.header.first, version, offset + at);
             }
             table.extend_to(offset + size);
@@ -227,7 +225,7 @@ impl Rows for RowWriter {
     fn name_image(&mut self, image: ImageId) -> Result<(), CommitError> {
         self.buffer.clear();
         row_format::put_image(&mut self.buffer, self.current.seed, image);
-        self.append(&[], self.commit)?;
+        self.append([], self.commit)?;
         self.image = Some(image);
         Ok(())
     }

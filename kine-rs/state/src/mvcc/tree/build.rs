@@ -1,5 +1,6 @@
 //! Building a tree from sorted entries, or leaves, in one pass.
 
+use super::bulk::Level;
 use super::leaf::{Leaf, common};
 use super::{BRANCH_CHILDREN_MAX, Branch, Child, LEAF_BYTES_MAX, LEAF_ENTRIES_MAX, LeafValue, Node, Tree};
 use crate::invariant::{enforce, ensure};
@@ -7,7 +8,7 @@ use crate::invariant::{enforce, ensure};
 /// Builds the packed leaves left to right, then the levels above them.
 pub struct Builder<R: LeafValue> {
     /// Finished leaves, each with the separator before it.
-    leaves: Vec<(Vec<u8>, Child<R>)>,
+    leaves: Level<R>,
     /// Keys and records of the leaf being filled, one after the other, and where each key and each record ends.
     bytes: Vec<u8>,
     ends: Vec<(usize, usize)>,
@@ -73,23 +74,35 @@ impl<R: LeafValue> Builder<R> {
         true
     }
 
-    pub fn finish(mut self) -> Tree<R> {
+    pub(super) fn into_leaves(mut self) -> Level<R> {
         self.close_leaf();
-        let mut level = self.leaves;
+        self.leaves
+    }
+
+    pub fn finish(self) -> Tree<R> {
+        Tree::of_level(self.into_leaves())
+    }
+}
+
+impl<R: LeafValue> Tree<R> {
+    /// Builds the levels above these nodes.
+    pub(super) fn of_level(mut level: Level<R>) -> Self {
         while level.len() > 1 {
-            let mut above: Vec<(Vec<u8>, Child<R>)> = Vec::new();
-            let mut nodes = level.into_iter().peekable();
-            while let Some((separator, first)) = nodes.next() {
-                let mut branch = Branch { children: vec![first], separators: Vec::new(), ends: Vec::new() };
-                while branch.children.len() < BRANCH_CHILDREN_MAX.get() * 7 / 8
-                    && let Some((separator, child)) = nodes.next()
-                {
-                    branch.insert_child(branch.children.len(), &separator, child);
-                }
-                above.push((separator, Child::of(Node::Branch(branch))));
-            }
-            level = above;
+            level = level_above(level, BRANCH_CHILDREN_MAX.get() * 7 / 8);
         }
         Tree { root: level.pop().map_or_else(Child::empty, |(_, root)| root) }
     }
+}
+
+/// Puts nodes into branches of `width` children; the last may have fewer.
+pub(super) fn level_above<R: LeafValue>(level: Level<R>, width: usize) -> Level<R> {
+    let (mut above, mut nodes) = (Level::new(), level.into_iter());
+    while let Some((separator, first)) = nodes.next() {
+        let mut branch = Branch { children: vec![first], separators: Vec::new(), ends: Vec::new() };
+        for (separator, child) in nodes.by_ref().take(width - 1) {
+            branch.insert_child(branch.children.len(), &separator, child);
+        }
+        above.push((separator, Child::of(Node::Branch(branch))));
+    }
+    above
 }

@@ -27,10 +27,7 @@ impl<R: LeafValue> Child<R> {
 
     /// Checks this node, given that the nodes below it are sound.
     pub(super) fn check(&self) -> Result<(), Broken> {
-        match &*self.node {
-            Node::Leaf(leaf) => leaf.check()?,
-            Node::Branch(branch) => branch.check()?,
-        }
+        self.node.check_order()?;
         let (count, summary) = self.node.measure();
         ensure(self.count == count, "a node of the index knows the number of its entries")?;
         ensure(
@@ -71,6 +68,13 @@ impl<R: LeafValue> Branch<R> {
 }
 
 impl<R: LeafValue> Node<R> {
+    pub(super) fn check_order(&self) -> Result<(), Broken> {
+        match self {
+            Node::Leaf(leaf) => leaf.check(),
+            Node::Branch(branch) => branch.check(),
+        }
+    }
+
     fn height(&self) -> usize {
         match self {
             Node::Leaf(_) => 1,
