@@ -1,5 +1,5 @@
 // Command kubernetes is seven upstream programs in one executable: six of Kubernetes, and konnectivity-server.
-// k0s-decode is our own.
+// k0s-decode is our own, and so is the start of kube-apiserver.
 //
 // The name it is started under selects the program: install it once and link to it as kube-apiserver, kubelet and so on.
 // Each entry below does what the main function of its upstream program does; the packages behind them are
@@ -17,7 +17,9 @@ import (
 	_ "time/tzdata" // time zones of CronJobs, on hosts without a zone database
 
 	"github.com/spf13/cobra"
+	"k0s.invalid/upstream/kubernetes/apiserver"
 	"k0s.invalid/upstream/kubernetes/decode"
+	_ "k0s.invalid/upstream/kubernetes/owninit"
 	_ "k8s.io/client-go/plugin/pkg/client/auth" // kubectl: authentication plugins
 	"k8s.io/component-base/cli"
 	"k8s.io/component-base/logs"
@@ -27,7 +29,6 @@ import (
 	"k8s.io/klog/v2"
 	kubectl "k8s.io/kubectl/pkg/cmd"
 	kubectlutil "k8s.io/kubectl/pkg/cmd/util"
-	apiserver "k8s.io/kubernetes/cmd/kube-apiserver/app"
 	controllermanager "k8s.io/kubernetes/cmd/kube-controller-manager/app"
 	proxy "k8s.io/kubernetes/cmd/kube-proxy/app"
 	scheduler "k8s.io/kubernetes/cmd/kube-scheduler/app"
@@ -40,7 +41,7 @@ import (
 var programs = map[string]func(){
 	"k0s-decode":              decode.Run,
 	"konnectivity-server":     runKonnectivityServer,
-	"kube-apiserver":          daemon(apiserver.NewAPIServerCommand),
+	"kube-apiserver":          daemon(apiserver.NewCommand),
 	"kube-controller-manager": daemon(controllermanager.NewControllerManagerCommand),
 	"kube-proxy":              daemon(proxy.NewProxyCommand),
 	"kube-scheduler":          daemon(func() *cobra.Command { return scheduler.NewSchedulerCommand() }),

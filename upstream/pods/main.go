@@ -21,6 +21,7 @@ import (
 	kuberouterversion "github.com/cloudnativelabs/kube-router/v2/pkg/version"
 	"github.com/coredns/coredns/coremain"
 	"github.com/spf13/pflag"
+	_ "k0s.invalid/upstream/pods/owninit"
 	"k8s.io/apiserver/pkg/server"
 	"k8s.io/component-base/cli"
 	"k8s.io/component-base/logs"

@@ -18,6 +18,7 @@ mod files;
 mod go;
 mod go_command;
 mod images;
+mod own_init;
 mod patched;
 mod python;
 mod release;

@@ -26,6 +26,12 @@ pub struct Options {
     /// Datastore of the cluster
     #[arg(long, default_value = "raft", value_parser = ["raft", "sqlite"])]
     storage: String,
+    /// Run the datastore in processes of its own, to compare their costs
+    #[arg(long, value_parser = ["ours", "etcd"], conflicts_with = "storage")]
+    external: Option<String>,
+    /// Members of that datastore
+    #[arg(long, default_value = "1", requires = "external")]
+    members: NonZeroU32,
     /// Existing k0s executable [default: a release build of this checkout]
     #[arg(long, value_name = "FILE")]
     k0s: Option<PathBuf>,
@@ -49,6 +55,13 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
         .arg(cache.scratch("scale"));
     driver.args(["--nodes", &options.nodes.to_string(), "--pods", &options.pods.to_string()]);
     driver.args(["--replacements", &options.replacements.to_string(), "--storage", &options.storage]);
+    if let Some(external) = &options.external {
+        let program = match external.as_str() {
+            "etcd" => upstream::build(cache, versions, &["etcd"])?.join("etcd"),
+            _ => cargo::build_release(root, &["kine-rs"])?.join("kine"),
+        };
+        driver.arg("--external").arg(program).args(["--members", &options.members.to_string()]);
+    }
     // The driver replaces this process: it receives the signals, and the shell waits until it has stopped the cluster.
     Err(driver.exec()).context("cannot run cargo")
 }

@@ -73,6 +73,9 @@ pub struct Group {
     /// Binary that is several programs -> the names it is started under. Names other than its own become links beside it.
     #[serde(default)]
     pub links: BTreeMap<String, Vec<String>>,
+    /// Program of such a binary -> beginnings of the paths that `main` imports for it alone (see `own_init`).
+    #[serde(default)]
+    pub imports: BTreeMap<String, Vec<String>>,
     pub download: Option<Download>,
 }
 
@@ -203,5 +206,14 @@ mod tests {
         assert_eq!(kubernetes.len(), 8);
         assert!(kubernetes.iter().any(|name| *name == "kubelet"));
         assert!(versions.group("etcd").unwrap().programs().eq(["etcd", "etcdctl", "etcdutl"]));
+    }
+
+    #[test]
+    fn our_start_of_kube_apiserver_was_compared_with_this_minor_release() {
+        let versions = checked_in();
+        let group = versions.group("kubernetes").unwrap();
+        let minor = group.version.rsplit_once('.').unwrap().0;
+        let source = std::fs::read_to_string(group.dir.join("apiserver/command.go")).unwrap();
+        assert!(source.contains(&format!("server.go of Kubernetes {minor};")));
     }
 }

@@ -1,0 +1,1 @@
+../../kubernetes/owninit/skip.go

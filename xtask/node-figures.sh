@@ -1,0 +1,80 @@
+#!/usr/bin/env bash
+# Measures a node of `k0s controller --enable-worker` on a host and a disk of its own: the time to its first pod, its memory and the
+# bytes that it writes while it is idle, and the time to a pod after a power cut. Needs root, and takes seven minutes.
+#
+# Usage: xtask/node-figures.sh K0S BIN_DIR [FLAG...]   BIN_DIR is what `make upstream` prints; the flags are for k0s.
+#
+# Variables: SETTLE_SECONDS (180) and IDLE_SECONDS (180); MKFS_OPTIONS and MOUNT_OPTIONS, such as "-O ^has_journal" and "lazytime".
+set -euo pipefail
+host=$(dirname "$(realpath "$0")")/host.sh
+k0s=$(realpath "$1") programs=$(realpath "$2") flags=("${@:3}")
+readonly SETTLE=${SETTLE_SECONDS:-180} IDLE=${IDLE_SECONDS:-180} POD_WITHIN=300
+work=$(mktemp -d) node=
+disk=$work/disk
+
+stop() {
+    [ -z "$node" ] || { kill "$node" && wait "$node"; } 2>/dev/null || true
+    node=
+}
+trap 'stop; umount --lazy "$disk"; rm -rf "$work"' EXIT
+
+# The pod's output is the sign that it runs. Asking the API would take processor time from the start.
+start_and_wait_for_pod() {
+    local started=$EPOCHREALTIME deadline=$((SECONDS + POD_WITHIN))
+    rm -rf "$disk"/host/var/log/pods/default_first-*
+    GOGC=50 "$host" "$disk" "$k0s" controller --enable-worker --no-taints --bin-dir "$programs" --data-dir "$disk/data" "${flags[@]}" \
+        >>"$work/log" 2>&1 &
+    node=$!
+    until grep -qs running "$disk"/host/var/log/pods/default_first-*/first/*.log; do
+        [ "$SECONDS" -lt "$deadline" ] || { tail -n 50 "$work/log" && echo "No pod runs after $POD_WITHIN s." && exit 1; } >&2
+        sleep 0.1
+    done
+    awk -v what="$1" "BEGIN { printf \"%s: %.1f s\n\", what, $EPOCHREALTIME - $started }"
+    grep -o 'the Kubernetes API is ready after [0-9.]* s' "$work/log" | tail -n 1
+}
+
+# Prints the name and the anonymous KiB of each process.
+anonymous() {
+    # shellcheck disable=SC2016 # The program is awk's.
+    "$host" --enter "$disk" sh -c 'cat /proc/[0-9]*/status 2>/dev/null || true' |
+        awk '/^Name:/ { name = $2 } /^RssAnon:/ && name !~ /^(sh|bash|cat|host.sh)$/ { print name, $2 }'
+}
+
+sectors_written() { awk '{ print $7 }' "/sys/class/block/$(basename "$(findmnt -no SOURCE "$disk")")/stat"; }
+
+mkdir "$disk"
+truncate -s 8G "$work/image"
+# shellcheck disable=SC2086 # It has several words.
+mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 ${MKFS_OPTIONS:-} "$work/image"
+mount -o "loop,${MOUNT_OPTIONS:-defaults}" "$work/image" "$disk"
+mkdir -p "$disk/data/images" "$disk/data/manifests/first"
+ln -s "$programs/k0s-images.tar" "$programs/test-images.tar" "$disk/data/images/"
+cat >"$disk/data/manifests/first/first.yaml" <<'END'
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: first, namespace: default}
+spec:
+  selector: {matchLabels: {app: first}}
+  template:
+    metadata: {labels: {app: first}}
+    spec:
+      containers: [{name: first, image: "k0s.test/tools:1", command: [sh, -c, "echo running; exec sleep 1000000"]}]
+END
+
+start_and_wait_for_pod "first start to the first pod"
+sleep "$SETTLE"
+before=$(sectors_written) began=$SECONDS samples=0
+while [ $((SECONDS - began)) -lt "$IDLE" ]; do
+    anonymous >>"$work/memory"
+    samples=$((samples + 1))
+    sleep 7
+done
+echo "written while idle: $((($(sectors_written) - before) * 512 * 86400 / (SECONDS - began) / 1000000)) MB a day"
+echo "anonymous memory while idle, mean of $samples samples:"
+awk -v samples="$samples" '{ mb[$1] += $2 / samples / 977; all += $2 / samples / 977 }
+    END { for (name in mb) printf "%7.1f MB  %s\n", mb[name], name; printf "%7.1f MB  all\n", all }' "$work/memory" | sort -n
+
+# All processes of the host end at once. Unlike a real power cut, this loses no data that was not synced.
+"$host" --enter "$disk" kill -KILL -1 || true
+stop
+start_and_wait_for_pod "start after a power cut to the pod"
