@@ -51,6 +51,7 @@ use worker::host::paths::Paths;
 use crate::api_client;
 use crate::config::ClusterConfig;
 use crate::datastore::members::Members;
+use crate::election::Elections;
 use crate::plan::{self, Disableable};
 use controllers::Machine;
 pub(crate) use controllers::Roster;
@@ -73,6 +74,7 @@ pub struct Settings {
     pub disabled: BTreeSet<Disableable>,
     /// True if other controllers may share the datastore, so that one of them must lead.
     pub has_peers: bool,
+    pub elections: Elections,
     /// True if the API server reaches nodes through konnectivity.
     pub has_konnectivity: bool,
     /// `--enable-dynamic-config`.
@@ -281,7 +283,7 @@ impl Reconciler {
         let members = optional(members.map(|members| members::run(client, members)));
         let backup = optional(settings.backup.as_ref().map(|backup| async {
             match settings.has_peers {
-                true => Leadership::new(client, BACKUP_LEASE, &self.identity()).work(|| backup.run()).await,
+                true => self.leadership(client, BACKUP_LEASE).work(|| backup.run()).await,
                 false => backup.run().await,
             }
         }));
@@ -295,7 +297,8 @@ impl Reconciler {
         let configure_workers = worker_config.work(|| self.configure_workers(client));
         let (identity, machine) = (self.identity(), self.machine());
         let charts = helm::summary(&self.own.spec.extensions.helm);
-        let count = controllers::run(client, &identity, (&machine, &charts), &self.desired);
+        let count =
+            controllers::run(client, &identity, (&machine, &charts), &self.desired, &self.settings.elections);
         join(join(configuration, count), join(lead, configure_workers)).await.0.0
     }
 
@@ -308,9 +311,11 @@ impl Reconciler {
     }
 
     fn leases(&self, client: &Client) -> [Leadership; 2] {
-        let identity = self.identity();
-        [LEADER_LEASE.to_owned(), worker_config::lease()]
-            .map(|lease| Leadership::new(client, lease, &identity))
+        [LEADER_LEASE, &worker_config::lease()].map(|lease| self.leadership(client, lease))
+    }
+
+    fn leadership(&self, client: &Client, lease: &str) -> Leadership {
+        Leadership::new(client, lease, &self.identity(), self.settings.elections.clone())
     }
 
     async fn release(&self, client: &Client) {
@@ -318,7 +323,7 @@ impl Reconciler {
             let [leader, worker_config] = self.leases(client);
             let identity = self.identity();
             let controller = controllers::release(client, &identity);
-            let backup = Leadership::new(client, BACKUP_LEASE, &identity);
+            let backup = self.leadership(client, BACKUP_LEASE);
             join4(controller, leader.release(), worker_config.release(), backup.release()).await;
         }
     }

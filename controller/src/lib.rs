@@ -12,6 +12,7 @@ pub mod cli;
 pub mod cluster;
 pub mod config;
 pub mod datastore;
+pub mod election;
 #[cfg(test)]
 mod generated_page;
 mod history;

@@ -45,6 +45,12 @@ pub struct Scheduled {
 impl Scheduled {
     pub async fn run(&self) -> Infallible {
         let in_charge = InCharge::new(self.settings.continuous);
+        let place = Reporter::new("spec.backup.target");
+        if matches!(self.settings.target.parse(), Ok(Location::Directory(path)) if path.starts_with(&self.paths.data_dir))
+        {
+            let message = "is inside the data directory: `k0s reset` deletes it, and a restore needs that directory empty";
+            place.report(Severity::Warning, message, "choose a directory on another disk, or a bucket");
+        }
         let (announcer, series) = watch::channel(String::new());
         tokio::select! {
             never = self.take_archives(series, &in_charge) => never,

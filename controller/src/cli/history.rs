@@ -144,6 +144,15 @@ impl History {
             }
             Command::Diff { from, to, show_secrets, .. } => {
                 let (from, to) = (past("--from", from)?, to.as_ref().map(|to| past("--to", to)).transpose()?);
+                // `--since 1d` is a fair question to a target that is an hour old.
+                let oldest = catalog.archives_of(objects.archive.as_deref()).ok().map(|all| all[0].time);
+                let from = match oldest.filter(|oldest| from < *oldest && to.is_none_or(|to| to >= *oldest)) {
+                    Some(oldest) => {
+                        tracing::warn!("the target begins at {}: comparing from there", shown(oldest));
+                        oldest
+                    }
+                    None => from,
+                };
                 printer(*show_secrets)?
                     .diff(&state(Point::Time(from))?, &state(to.map_or(Point::Newest, Point::Time))?)
             }

@@ -21,6 +21,7 @@ use worker::status::problems::{Reporter, Severity};
 use super::applier::FIELD_MANAGER;
 use super::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting, WATCH_FOR, holder};
 use super::{Census, Desired, Settings, api, helm, objects};
+use crate::election::Elections;
 
 const COMPONENT: &str = "controller";
 /// Upstream's prefix of the leases' names.
@@ -61,6 +62,7 @@ pub async fn run(
     identity: &str,
     facts: (&Machine, &str),
     desired: &watch::Sender<Desired>,
+    elections: &Elections,
 ) -> Infallible {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
     let problem = Reporter::new("lease of this controller");
@@ -88,7 +90,13 @@ pub async fn run(
             Err(_) => {}
         }
         has_failed = outcome.is_err();
-        sleep(if has_failed { RETRY_AFTER } else { RENEW_EVERY }).await;
+        if has_failed {
+            sleep(RETRY_AFTER).await;
+        } else if elections.are_spared() && desired.borrow().controllers == 1 {
+            elections.resumed().await;
+        } else {
+            sleep(RENEW_EVERY).await;
+        }
     }
 }
 

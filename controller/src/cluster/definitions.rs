@@ -58,7 +58,8 @@ impl Definition {
     pub async fn establish(&self, client: &Client) {
         let problem = Reporter::new(format!("definition of {}", self.kind));
         for attempt in 0.. {
-            let Err(error) = self.objects(client).list_metadata(&ListParams::default().limit(1)).await else {
+            // A list with a limit would pass by the server's cache, which refuses others while it fills.
+            let Err(error) = self.objects(client).list_metadata(&ListParams::default()).await else {
                 return;
             };
             let error = match Api::all(client.clone()).create(&PostParams::default(), &self.document()).await

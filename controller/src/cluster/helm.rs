@@ -38,6 +38,9 @@ use crate::config;
 /// Pause after a failed operation. It doubles with each further failure of the same settings.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
+/// Pause when the API server asks for one, and the number of such pauses in a row that are not reported.
+const BUSY_FOR: Duration = Duration::from_secs(1);
+const QUIET_BUSY_ROUNDS: u32 = 10;
 /// Pause between two comparisons with the files of the other controllers.
 const COMPARE_EVERY: Duration = Duration::from_secs(15);
 /// Limit of `concurrencyLevel`: each operation is a process.
@@ -77,6 +80,7 @@ pub async fn run(
     let mut changes = pin!(watcher(chart::objects(client), watcher::Config::default()).default_backoff());
     let peers =
         (settings.has_peers && !settings.has_dynamic_config).then_some(Peers { own_lease, files: &files });
+    let mut busy_rounds = 0;
     loop {
         let config = desired.borrow_and_update().of_objects();
         let mut again_at = None;
@@ -85,7 +89,12 @@ pub async fn run(
             match charts.round(&helm, peers, has_nodes).await {
                 Ok(has_charts) => {
                     problem.resolve();
+                    busy_rounds = 0;
                     again_at = (has_charts && peers.is_some()).then(|| Instant::now() + COMPARE_EVERY);
+                }
+                Err(error) if api::is_busy(&error) && busy_rounds < QUIET_BUSY_ROUNDS => {
+                    busy_rounds += 1;
+                    again_at = Some(Instant::now() + BUSY_FOR);
                 }
                 Err(error) => {
                     problem.report(Severity::Error, api::reason(&error), "");

@@ -14,6 +14,7 @@ use kube::{Api, Client};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::api;
+use crate::election::Elections;
 
 /// Namespace of upstream k0s' leases.
 pub const NAMESPACE: &str = "kube-node-lease";
@@ -73,12 +74,13 @@ pub struct Leadership {
     leases: Api<Lease>,
     name: String,
     identity: String,
+    elections: Elections,
 }
 
 impl Leadership {
-    pub fn new(client: &Client, name: impl Into<String>, identity: &str) -> Leadership {
+    pub fn new(client: &Client, name: impl Into<String>, identity: &str, elections: Elections) -> Leadership {
         let leases = Api::namespaced(client.clone(), NAMESPACE);
-        Leadership { leases, name: name.into(), identity: identity.to_owned() }
+        Leadership { leases, name: name.into(), identity: identity.to_owned(), elections }
     }
 
     /// Does the work whenever this controller holds the lease.
@@ -99,14 +101,20 @@ impl Leadership {
 
     /// Renews the lease until it is lost.
     async fn keep(&self, mut renewed: Instant, seen: &mut Option<Sighting>) {
-        while let Ok(Some(again)) = timeout_at(renewed + GIVE_UP_AFTER, self.renew(seen)).await {
-            renewed = again;
+        let mut pause = RENEW_EVERY;
+        if self.elections.are_spared() {
+            // Nobody else could take it. A controller that joins watches a lease before it believes the times in it.
+            self.elections.resumed().await;
+            (renewed, pause) = (Instant::now(), Duration::ZERO);
+        }
+        while let Ok(Some(again)) = timeout_at(renewed + GIVE_UP_AFTER, self.renew(pause, seen)).await {
+            (renewed, pause) = (again, RENEW_EVERY);
         }
     }
 
     /// Tries until the lease is renewed, and returns when that request began. `None` if another controller has it.
-    async fn renew(&self, seen: &mut Option<Sighting>) -> Option<Instant> {
-        sleep(RENEW_EVERY).await;
+    async fn renew(&self, pause: Duration, seen: &mut Option<Sighting>) -> Option<Instant> {
+        sleep(pause).await;
         loop {
             let began = Instant::now();
             match timeout(REQUEST_WITHIN, self.try_hold(seen)).await {
@@ -224,7 +232,8 @@ mod tests {
     #[tokio::test]
     async fn work_stops_at_its_deadline_and_not_after_the_next_attempt_to_renew() {
         let silent = service_fn(|_: Request<Body>| pending::<Result<Response<Body>, Infallible>>());
-        let leadership = Leadership::new(&Client::new(silent, NAMESPACE), "lease", "own");
+        let leadership =
+            Leadership::new(&Client::new(silent, NAMESPACE), "lease", "own", Elections::default());
         let renewed = Instant::now() - GIVE_UP_AFTER + Duration::from_millis(50);
         timeout(RENEW_EVERY, leadership.keep(renewed, &mut None)).await.unwrap();
     }

@@ -29,6 +29,7 @@ use super::token;
 use crate::api_client::ClientError;
 use crate::config::{self, DatastoreKind};
 use crate::datastore::members::{Members, MembersError, Place};
+use crate::election::Elections;
 use crate::https::{self, PerAddress};
 use crate::pki::{Bundle, leaves};
 
@@ -61,6 +62,7 @@ pub struct Settings {
     pub storage: DatastoreKind,
     /// `None`: the datastore has no members of its own, and a controller only needs to know it.
     pub members: Option<Members>,
+    pub elections: Elections,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -267,6 +269,7 @@ impl Service {
             );
             members.remove(other.id).await?;
         }
+        self.settings.elections.require().await;
         let place = members.add_learner(&url).await?;
         *unstarted = Some((place.member_id, Instant::now()));
         let ca = Bundle::read(&self.settings.pki_dir).ok().and_then(|bundle| bundle.datastore_ca);

@@ -60,7 +60,8 @@ impl Running {
         };
         let Running { pki_dir, storage, members } = self;
         let address = Some(Ipv4Addr::LOCALHOST.into());
-        let settings = Settings { address, port, pki_dir, client: Box::new(client), storage, members };
+        let (client, elections) = (Box::new(client), Default::default());
+        let settings = Settings { address, port, pki_dir, client, storage, members, elections };
         tokio::spawn(JoinApi::bind(settings).await.unwrap().run());
         JoinToken {
             role: Role::Controller,

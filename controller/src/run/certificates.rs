@@ -10,6 +10,7 @@ use worker::status::problems::{Reporter, Severity};
 
 use crate::blocking::blocking;
 use crate::pki::authorities::Signers;
+use crate::pki::certificate::Authority;
 use crate::pki::{Authorities, Issued, PkiError, Request, leaves};
 
 /// Time before the end of a CA from which on it is reported. No certificate outlives its CA.
@@ -45,6 +46,10 @@ impl Certificates {
             Ok(Certificates { source, issued, checked: Instant::now(), renewal, ca })
         })
         .await
+    }
+
+    pub fn cluster_ca(&self) -> &Authority {
+        &self.source.signers.cluster
     }
 
     /// Waits until the certificates are due, and completes when they are renewed. Errors are logged, and it tries again. Cancel safe.

@@ -15,6 +15,7 @@ use super::prepare::{Prepared, planned};
 use super::{Options, RunError};
 use crate::cluster;
 use crate::config::ClusterConfig;
+use crate::election::Elections;
 use crate::plan::{self, Facts};
 
 /// Starts kube-apiserver, then its clients with the cluster's configuration, calls `ready`, and applies every change from then on.
@@ -24,10 +25,12 @@ pub(super) async fn run(
     options: &Options,
     prepared: Prepared,
     ports: &watch::Sender<Vec<PortClaim>>,
+    elections: &Elections,
     ready: impl FnOnce(),
 ) -> Result<Infallible, RunError> {
     let Prepared { mut certificates, mut facts, search, .. } = prepared;
     let mut config = Arc::new(options.config.clone());
+    facts.has_peers &= !elections.are_spared();
     start_api_server(group, &planned(&config, &facts, &search)?.stages, options).await?;
     cluster.use_new_credentials();
     let stages = |config: &ClusterConfig, facts: &Facts| {
@@ -59,6 +62,10 @@ pub(super) async fn run(
                 cluster.use_new_credentials();
             }
             desired = cluster.changed() => wanted = desired.config,
+            () = elections.requested() => {
+                tracing::info!("a second controller joins: the components elect their leaders from now on");
+                facts.has_peers = true;
+            }
         }
         let last = Some(stages(&config, &facts)?);
         match change(group, cluster, stages(&wanted, &facts)?, last).await {
@@ -67,6 +74,9 @@ pub(super) async fn run(
             Err(error) => {
                 tracing::error!("cannot restart a component with its previous settings: {error}")
             }
+        }
+        if facts.has_peers {
+            elections.confirm();
         }
     }
 }

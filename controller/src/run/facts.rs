@@ -9,6 +9,7 @@ use worker::host::paths::Paths;
 use crate::accounts::Accounts;
 use crate::config::{Datastore, GoDuration};
 use crate::datastore::members::Members;
+use crate::election::Elections;
 use crate::pki::names::{ServerNameFacts, server_names};
 use crate::pki::{self, PeerRequest};
 use crate::plan;
@@ -98,6 +99,7 @@ pub fn of_cluster(options: &Options, facts: &plan::Facts) -> cluster::Settings {
         paths: options.paths.clone(),
         disabled: options.disabled.clone(),
         has_peers: facts.has_peers,
+        elections: Elections::default(),
         has_konnectivity: facts.konnectivity.is_some(),
         has_dynamic_config: options.has_dynamic_config,
         metrics_port: options.metrics_port,

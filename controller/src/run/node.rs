@@ -22,13 +22,14 @@ use super::prepare::{Prepared, authorities, prepare};
 use super::status::{invocation_id, status_source};
 use super::systemd::feed_watchdog;
 use super::tasks::Tasks;
-use super::{Options, RunError, STOP_WITHIN, address, components, facts, stopped};
+use super::{Options, RunError, STOP_WITHIN, address, components, facts, kubelet_certificate, stopped};
 use crate::accounts::Account;
 use crate::cluster::Roster;
 use crate::config::{self, DatastoreKind};
 use crate::datastore::condition::Condition;
 use crate::datastore::members::Members;
 use crate::datastore::{self, Datastore, Standing, StartOptions};
+use crate::election::Elections;
 use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
 use crate::monitoring::{MetricsPort, Sources};
@@ -116,6 +117,7 @@ impl Node {
         for overridden in &plan.overridden {
             tracing::warn!("{overridden}");
         }
+        kubelet_certificate::provide(options, prepared.certificates.cluster_ca());
         self.stop_within = stop_within(plan);
         // Processes that an earlier k0s left running hold ports, so they are ended first.
         for spec in plan.stages.iter().flatten() {
@@ -148,12 +150,13 @@ impl Node {
             };
             self.tasks.spawn("metrics port", MetricsPort::bind(port, sources).await?.run());
         }
+        let settings = facts::of_cluster(options, facts);
+        let elections = settings.elections.clone();
         if options.serves_join_api() {
-            self.tasks.spawn("join API", join_api(options).await?.run());
+            self.tasks.spawn("join API", join_api(options, elections.clone()).await?.run());
         }
 
         let config = Arc::new(options.config.clone());
-        let settings = facts::of_cluster(options, facts);
         if !settings.disables("autopilot") {
             let configuration = backup::configuration(&config, &options.host, &options.paths.data_dir);
             let own = Agent::of_controller(
@@ -188,6 +191,9 @@ impl Node {
                     () = members.wait_until_voter(&peer_url) => {}
                     never = datastore::reconnect::pass_on(&options.paths, &suggestions) => match never {},
                 }
+                if members.list().await.is_ok_and(|group| group.members.len() == 1) {
+                    elections.spare();
+                }
             }
             datastore::existing::remember(&options.datastore, &options.paths)?;
             let ready = || {
@@ -198,7 +204,7 @@ impl Node {
                 && secrets::prepare(&options.paths, rotation.api.encrypt_secrets, !has_peers, owner).await;
             prepared.facts.has_keyring = has_keyring;
             tokio::select! {
-                ended = components::run(group, cluster, options, prepared, &ports, ready) => ended,
+                ended = components::run(group, cluster, options, prepared, &ports, &elections, ready) => ended,
                 never = Box::pin(rotation.run()), if has_keyring => match never {},
             }
         };
@@ -252,7 +258,7 @@ fn announcement(options: &Options) -> Announcement {
 }
 
 /// The API through which other controllers join this one's cluster.
-async fn join_api(options: &Options) -> Result<JoinApi, RunError> {
+async fn join_api(options: &Options, elections: Elections) -> Result<JoinApi, RunError> {
     let (paths, api) = (options.paths.clone(), options.config.spec.api.clone());
     let storage = options.datastore.kind();
     let settings = join::api::Settings {
@@ -260,6 +266,7 @@ async fn join_api(options: &Options) -> Result<JoinApi, RunError> {
         port: api.k0s_api_port.get(),
         pki_dir: paths.pki_dir(),
         storage,
+        elections,
         members: (storage == DatastoreKind::Raft).then(|| Members::of(&paths.datastore_socket())),
         client: Box::new(move || api_client::admin(&paths, &api)),
     };

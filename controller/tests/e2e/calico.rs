@@ -84,6 +84,10 @@ fn install_definitions_as_upstream(cluster: &Cluster) -> Value {
 fn pods_of_upstream_stay(cluster: &mut Cluster) {
     const MANIFEST: &str = "k0s.k0sproject.io/last-applied-configuration";
     change(cluster, json!({"network": {"provider": "calico"}}));
+    // The refused changes have removed `network.calico`, which takes effect now.
+    until("the default settings", || {
+        (workload(cluster, "daemonset/calico-node")["metadata"]["generation"] == 2).then_some(())
+    });
     let annotations =
         |cluster: &Cluster| workload(cluster, "daemonset/calico-node")["metadata"]["annotations"].take();
     let mut manifest: Value = serde_json::from_str(annotations(cluster)[MANIFEST].as_str().unwrap()).unwrap();

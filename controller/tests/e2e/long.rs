@@ -5,4 +5,5 @@ mod bucket;
 mod charts;
 mod keepalived;
 mod networks;
+mod point_in_time;
 mod release;

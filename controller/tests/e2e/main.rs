@@ -18,6 +18,7 @@ mod monitoring;
 mod one_file;
 mod ordinary_user;
 mod pods;
+mod programs;
 mod reconciled;
 mod refusals;
 mod scheduled;

@@ -39,8 +39,19 @@ fn prometheus_scrapes_three_controllers_and_alerts_when_one_is_lost() {
     start(&mut machines, 1);
     machines.get_mut(&1).unwrap().wait_until_up();
     let token = machines[&1].k0s(&["token", "create", "--role=controller"]);
+    let elects = |cluster: &Cluster, component| {
+        let pid = cluster.component(component).unwrap().0;
+        fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap().contains("--leader-elect=true")
+    };
+    let elected = ["kube-controller-manager", "kube-scheduler"];
+    assert_eq!(elected.map(|component| elects(&machines[&1], component)), [false; 2]);
     (2..=3).for_each(|machine| join(&mut machines, machine, &token));
+    until("a member to be added", || machines[&1].log().contains("added a controller").then_some(()));
+    assert_eq!(elected.map(|component| elects(&machines[&1], component)), [true; 2]);
     machines.values_mut().for_each(Cluster::wait_until_up);
+    until("the first controller to renew its lease again", || {
+        machines[&1].log().contains("3 controllers are running").then_some(())
+    });
     network.enter(1);
 
     let first = &machines[&1];

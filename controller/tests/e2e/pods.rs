@@ -111,6 +111,9 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     cluster.wait_until_up();
     apply(&cluster, &new_pod("first"));
     a_new_pod_runs(&cluster, "first", started);
+    // Either would cost the first pod seconds.
+    assert!(!cluster.log().contains("no IP ranges specified"), "{}", cluster.log());
+    assert!(!cluster.kubectl(&["get", "csr"]).contains("kube-apiserver-client-kubelet"));
     until("k0s to reach the API as the kubelet does", || {
         cluster.k0s(&["status"]).contains("\nKube-api probing successful: true\n").then_some(())
     });

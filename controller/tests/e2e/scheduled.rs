@@ -134,6 +134,7 @@ fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
             && !difference.contains("hunter2"),
         "{difference}"
     );
+    assert!(history(&cluster, &["diff", "--since", "1d", "--to", &time]).contains("\n+kind: Service"));
     assert!(!history(&cluster, &["show", "--at-revision", &whole]).contains(PASSWORD));
     apply(&cluster, &history(&cluster, &["show", "--at", &time, "--show-secrets"]));
     assert_eq!(

@@ -22,6 +22,10 @@ const EXPECTED: &str = "\
 755 root bin
 600 root datastore
 700 root db
+755 root kubelet
+755 root kubelet/pki
+777 root kubelet/pki/kubelet-client-current.pem
+600 root kubelet/pki/kubelet-client-first.pem
 700 root logs
 755 root manifests
 751 root pki

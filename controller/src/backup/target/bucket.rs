@@ -195,6 +195,12 @@ fn explained(error: object_store::Error) -> io::Error {
     };
     let message = match (code, cause.split_once("status code: ")) {
         (Some(code), _) => format!("the server answers {code}{remedy}"),
+        (None, _) if cause.contains("HTTPS server") || cause.contains("HTTPS port") => {
+            "the server expects TLS: begin s3.endpoint with https://".to_owned()
+        }
+        (None, None) if cause.contains("InvalidContentType") => {
+            "the server does not speak TLS: correct the port, or begin s3.endpoint with http://".to_owned()
+        }
         (None, Some((_, rest))) => {
             format!("the server answers {}", rest.split(':').next().unwrap_or_default())
         }

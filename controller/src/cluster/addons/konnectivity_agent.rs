@@ -129,6 +129,8 @@ fn daemon_set(inputs: &Inputs<'_>) -> Value {
     }
     let mut arguments = vec![
         "--logtostderr=true".to_owned(),
+        // At its default of 4 an idle agent logs a line every second.
+        "--v=2".to_owned(),
         "--ca-cert=/var/run/secrets/kubernetes.io/serviceaccount/ca.crt".to_owned(),
         format!("--proxy-server-host={host}"),
         format!("--proxy-server-port={port}"),

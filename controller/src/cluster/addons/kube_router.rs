@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::Inputs;
-use crate::config::{AddressFamily, Hairpin, KubeRouter};
+use crate::config::{AddressFamily, Hairpin, Images, KubeRouter};
 
 const CNI_DIR: &str = "/etc/cni/net.d";
 const CNI_FILE: &str = "/etc/cni/net.d/10-kuberouter.conflist";
@@ -15,16 +15,25 @@ const CNI_FILE: &str = "/etc/cni/net.d/10-kuberouter.conflist";
 const INSTALL_CONFIGURATION: &str = "\
 set -e
 file=/etc/cni/net.d/10-kuberouter.conflist
+text=`cat /etc/kube-router/cni-conf.json`
 if [ -s $file ]; then
-  checksum=`cat /etc/kube-router/cni-conf.json`
-  checksum=${checksum#*k0s-checksum-}
+  checksum=${text#*k0s-checksum-}
   case `cat $file` in *k0s-checksum-${checksum%%[!0-9a-f]*}*) exit 0 ;; esac
 else
   rm -f /etc/cni/net.d/*.conf
+HOLD_BACK
 fi
-cp /etc/kube-router/cni-conf.json /etc/cni/net.d/.tmp-kuberouter-cfg
+printf '%s\\n' \"$text\" >/etc/cni/net.d/.tmp-kuberouter-cfg
 mv /etc/cni/net.d/.tmp-kuberouter-cfg $file
 ";
+
+/// Keeps the node from being ready while its first configuration has no address range. Pods would fail, and the kubelet would try them again
+/// only after ten seconds or more.
+///
+/// The container runtime refuses a file with a number that is too large for a float. kube-router takes the last value of a key that
+/// occurs twice, and so drops the number when it adds the ranges. Only the release that our tests run is known to do that.
+const HOLD_BACK: &str =
+    r#"  case $text in *subnet*) ;; \{*host-local*) text='{"plugins": 1e999,'${text#?} ;; esac"#;
 
 pub fn objects(inputs: &Inputs<'_>) -> Vec<Value> {
     vec![
@@ -143,6 +152,8 @@ fn arguments(inputs: &Inputs<'_>) -> Vec<String> {
 fn daemon_set(inputs: &Inputs<'_>) -> Value {
     let images = &inputs.config.spec.images;
     let router_image = images.reference(&images.kube_router.cni);
+    let is_tested = images.kube_router.cni.version == Images::default().kube_router.cni.version;
+    let install = INSTALL_CONFIGURATION.replace("HOLD_BACK", if is_tested { HOLD_BACK } else { "" });
     let pull_policy = images.default_pull_policy.as_str();
     let metrics_port = inputs.config.spec.network.kube_router.metrics_port;
     let annotations = match metrics_port {
@@ -181,7 +192,7 @@ fn daemon_set(inputs: &Inputs<'_>) -> Value {
                             "name": "install-cniconf",
                             "image": router_image,
                             "imagePullPolicy": pull_policy,
-                            "command": ["/bin/sh", "-c", INSTALL_CONFIGURATION],
+                            "command": ["/bin/sh", "-c", install],
                             "volumeMounts": [
                                 {"name": "cni-conf-dir", "mountPath": CNI_DIR},
                                 {"name": "kube-router-cfg", "mountPath": "/etc/kube-router"},

@@ -176,9 +176,11 @@ fn a_changed_network_configuration_replaces_the_pods_and_the_file_of_a_node() {
         (pod, std::fs::read_to_string(&installed).unwrap())
     };
     let (first, file) = start_pod("");
+    assert!(serde_json::from_str::<Value>(&file).is_err(), "it has no range yet: {file}");
     let with_range = file.replace("host-local", "host-local with the node's range");
     std::fs::write(&installed, &with_range).unwrap();
     assert_eq!(start_pod(""), (first.clone(), with_range));
     let (second, file) = start_pod("spec: {network: {kuberouter: {ipMasq: true}}}");
     assert!(second != first && file.contains("\"ipMasq\": true"), "{file}");
+    assert_eq!(file, std::fs::read_to_string(&source).unwrap());
 }

@@ -1,0 +1,56 @@
+//! The first certificate of a controller's own kubelet.
+//!
+//! kube-controller-manager would issue it only seconds after the kubelet has started, whose clients then pause for more seconds.
+//! The kubelet replaces this one in the usual way.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::time::Duration;
+
+use time::OffsetDateTime;
+use worker::host::files::{self, Access};
+use worker::role::bootstrap::certificate_dir;
+
+use super::Options;
+use crate::pki::certificate::{Authority, LeafSpec, Subject};
+
+/// The default of kube-controller-manager.
+const LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
+const FIRST: &str = "kubelet-client-first.pem";
+/// The kubelet expects a link under this name.
+const CURRENT: &str = "kubelet-client-current.pem";
+const DIRECTORY_MODE: u32 = 0o755;
+const SECRET_MODE: u32 = 0o600;
+
+/// Does nothing if the kubelet has run before, or the user has configured the signer. The kubelet then requests a certificate that it lacks.
+pub(super) fn provide(options: &Options, ca: &Authority) {
+    let Some(kubelet) = options.worker.as_ref().map(|worker| &worker.kubelet) else { return };
+    let manager = &options.config.spec.controller_manager;
+    let mut arguments = manager
+        .extra_args
+        .keys()
+        .chain(&manager.raw_args)
+        .chain(options.controller_manager_extra_args.keys());
+    let directory = certificate_dir(&kubelet.root_dir);
+    if fs::symlink_metadata(&directory).is_err()
+        && !arguments.any(|argument| argument.contains("cluster-signing"))
+        && let Err(error) = issue(&directory, &kubelet.node_name(), ca)
+    {
+        tracing::debug!("cannot issue the kubelet's first certificate: {error}");
+    }
+}
+
+fn issue(directory: &Path, node: &str, ca: &Authority) -> Result<(), Box<dyn std::error::Error>> {
+    let subject =
+        Subject { common_name: format!("system:node:{node}"), organization: Some("system:nodes".to_owned()) };
+    let spec = LeafSpec { subject, names: Default::default(), lifetime: LIFETIME };
+    let pair = ca.issue(&spec, rcgen::KeyPair::generate()?.serialize_pem(), OffsetDateTime::now_utc())?;
+    files::ensure_directory(directory, Access::new(DIRECTORY_MODE))?;
+    files::replace(
+        &directory.join(FIRST),
+        (pair.certificate + &pair.key).as_bytes(),
+        Access::new(SECRET_MODE),
+    )?;
+    Ok(symlink(FIRST, directory.join(CURRENT))?)
+}

@@ -1,0 +1,34 @@
+//! Our changes to upstream's programs: each initializes only its own packages, and kube-apiserver builds OpenAPI documents on demand.
+
+use std::process::Command;
+
+use serde_json::Value;
+use testkit::node::Cluster;
+use testkit::process::run;
+use testkit::programs::upstream;
+use testkit::requirement;
+
+#[test]
+fn a_program_does_not_initialize_the_packages_of_the_others() {
+    let version = run(Command::new(upstream("kubectl")).args(["version", "--client", "-o", "json"]));
+    let test = "a_program_does_not_initialize_the_packages_of_the_others";
+    if !requirement::is_met(version.contains("\"go1.26"), "Go 1.26, which upstream/*/owninit knows", test) {
+        return;
+    }
+    let traced =
+        Command::new(upstream("kube-scheduler")).arg("--version").env("GODEBUG", "inittrace=1").output();
+    let trace = String::from_utf8(traced.unwrap().stderr).unwrap();
+    assert!(trace.contains("init k8s.io/kubernetes/cmd/kube-scheduler/app "), "{trace}");
+    assert!(!trace.contains("init k8s.io/kubectl/") && !trace.contains("cmd/kubelet"), "{trace}");
+}
+
+pub fn openapi_describes_the_built_in_kinds(cluster: &Cluster) {
+    let get = |path: &str| serde_json::from_str::<Value>(&cluster.kubectl(&["get", "--raw", path])).unwrap();
+    let url = get("/openapi/v3")["paths"]["apis/apps/v1"]["serverRelativeURL"].take();
+    let document = get(url.as_str().unwrap());
+    assert!(document["components"]["schemas"]["io.k8s.api.apps.v1.Deployment"].is_object());
+    // A client may have the hash of another release.
+    assert_eq!(get("/openapi/v3/apis/apps/v1?hash=other"), document);
+    assert!(get("/openapi/v2")["definitions"]["io.k8s.api.core.v1.Pod"].is_object());
+    assert!(cluster.kubectl(&["explain", "job.spec.backoffLimit"]).contains("retries"));
+}
