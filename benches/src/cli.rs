@@ -1,8 +1,10 @@
 //! Commands: `load`, `watch` and `fill` work on any endpoint that runs already, `suite` starts and compares servers itself,
-//! `scale` starts a control plane.
+//! `scale` and `backup` start a controller, `replay` and `growth` one server.
 //!
 //! Parses, calls the library and prints. All of it runs on one thread: the load generator is to use one core.
 
+mod backup;
+mod one_server;
 mod scale;
 mod suite;
 
@@ -37,6 +39,12 @@ enum Command {
     Suite(suite::Options),
     /// Start a control plane with simulated nodes, and replace all its pods several times
     Scale(scale::Options),
+    /// Start a server, and send it the load of a large cluster without Kubernetes
+    Replay(one_server::Replay),
+    /// Start a server, and measure writes, snapshots and restarts at several sizes
+    Growth(one_server::Growth),
+    /// Start a controller, and measure its continuous backup
+    Backup(backup::Options),
 }
 
 #[derive(Args)]
@@ -150,6 +158,9 @@ impl Cli {
                 Command::Fill(fill) => fill.run().await,
                 Command::Suite(options) => options.run().await,
                 Command::Scale(options) => options.run().await,
+                Command::Replay(options) => options.run().await,
+                Command::Growth(options) => options.run().await,
+                Command::Backup(options) => options.run().await,
             }
         })
     }

@@ -72,7 +72,7 @@ fn put(key: Bytes, value: Bytes) -> PutRequest {
 }
 
 /// If the key is at `revision` (0: absent) put it.
-fn put_if(key: Bytes, value: Bytes, revision: i64, failure: Vec<RequestOp>) -> TxnRequest {
+pub(crate) fn put_if(key: Bytes, value: Bytes, revision: i64, failure: Vec<RequestOp>) -> TxnRequest {
     let unchanged = Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Mod.into(),
@@ -497,6 +497,17 @@ pub async fn fill(
     keys: std::ops::Range<u64>,
     value_bytes: usize,
 ) -> Result<(), Status> {
+    fill_leased(connections, prefix, keys, value_bytes, 0).await
+}
+
+/// [`fill`] with keys that belong to a lease.
+pub async fn fill_leased(
+    connections: &[Connection],
+    prefix: &str,
+    keys: std::ops::Range<u64>,
+    value_bytes: usize,
+    lease: i64,
+) -> Result<(), Status> {
     use futures::stream::{self, StreamExt, TryStreamExt};
     /// etcd's limit is 128 operations a transaction.
     const KEYS_PER_TXN: u64 = 100;
@@ -507,7 +518,8 @@ pub async fn fill(
         .map(|(turn, start)| {
             let mut kv = connections[turn % connections.len()].kv();
             let numbers = start..keys.end.min(start + KEYS_PER_TXN);
-            let puts = numbers.map(|n| op(Request::RequestPut(put(key(prefix, n), value(value_bytes, n)))));
+            let put = |n| PutRequest { lease, ..put(key(prefix, n), value(value_bytes, n)) };
+            let puts = numbers.map(|n| op(Request::RequestPut(put(n))));
             let txn = TxnRequest { success: puts.collect(), ..TxnRequest::default() };
             async move {
                 let reply = kv.txn(txn).await?.into_inner();

@@ -31,6 +31,7 @@ use self::progress::Progress;
 use self::requests::Requests;
 use self::workload::{NODES_MAX, PODS_PER_NODE_MAX, Workload};
 use crate::effort::mb;
+use crate::server::Program;
 
 #[derive(Debug, Clone)]
 pub struct Scale {
@@ -40,6 +41,8 @@ pub struct Scale {
     /// Each run makes a directory below this one, and removes it if the run passes.
     pub work_dir: PathBuf,
     pub storage: Storage,
+    /// A datastore in processes of its own, in place of `storage`.
+    pub external: Option<Program>,
     pub nodes: NonZeroU32,
     pub pods: NonZeroU32,
     pub replacements: u32,
@@ -73,7 +76,7 @@ impl Scale {
 
     async fn run_in(&self, dir: &Path) -> Result<()> {
         let interrupted = interruption()?;
-        let mut cluster = Cluster::start(self, dir)?;
+        let mut cluster = Cluster::start(self, dir).await?;
         let checked = async {
             let outcome = self.exercise(&mut cluster).await;
             // A process that ended is the likely cause of whatever else failed, so it is named first.
@@ -174,22 +177,25 @@ struct Summary<'a> {
 impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { scale, elapsed, rounds, events, compactions, revision, requests, cost } = self;
-        let Scale { nodes, pods, replacements, storage, .. } = scale;
+        let Scale { nodes, pods, replacements, storage, external, .. } = scale;
         let rounds: Vec<_> = rounds.iter().map(|round| format!("{} s", round.as_secs())).collect();
-        let storage = storage.name();
+        let storage = match external {
+            Some(Program { kind, members, .. }) => format!("{members} x {}", kind.name()),
+            None => storage.name().to_owned(),
+        };
         writeln!(f, "cluster      {nodes} nodes, {pods} pods, {replacements} replacements, on {storage}")?;
         writeln!(f, "time         {} s; rounds: {}", elapsed.as_secs(), rounds.join(", "))?;
         writeln!(f, "requests     {requests}")?;
-        writeln!(f, "datastore    revision {revision}, {compactions} compactions")?;
         writeln!(f, "events       {} expired, at most {} in a list", events.expired, events.present_max)?;
         writeln!(
             f,
             "pages        {} in {} complete lists, {} by a continue token; {} tokens outlived their revision",
             events.pages, events.lists, events.continued_pages, events.expired_tokens
         )?;
-        writeln!(f, "k0s CPU      {:.1} s", cost.cpu.as_secs_f64())?;
-        writeln!(f, "k0s memory   {:.0} MB at the peak", mb(cost.peak_rss_bytes))?;
-        writeln!(f, "k0s wrote    {:.0} MB", mb(cost.written_bytes))
+        writeln!(f, "datastore    revision {revision}, {compactions} compactions")?;
+        writeln!(f, "its CPU      {:.1} s", cost.cpu.as_secs_f64())?;
+        writeln!(f, "its memory   {:.0} MB at the peak", mb(cost.peak_rss_bytes))?;
+        writeln!(f, "it wrote     {:.0} MB", mb(cost.written_bytes))
     }
 }
 

@@ -17,6 +17,7 @@ use proto::etcdserverpb::SnapshotRequest;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
+use crate::deletion;
 use crate::effort::{CLIENTS, CREATE_BYTES, Effort, Figures, SETTLE, mb, ms, us};
 use crate::endpoint::Connection;
 use crate::fanout::{self, Watchers};
@@ -36,6 +37,7 @@ pub enum Scenario {
     SharedWrite,
     Write,
     Churn,
+    Deletion,
     Read,
     Lists,
     Watched,
@@ -69,11 +71,12 @@ const CREATE_RETRIES_MAX: u32 = 20;
 const CREATE_RETRY_AFTER: Duration = Duration::from_millis(20);
 
 impl Scenario {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Idle,
         Self::SharedWrite,
         Self::Write,
         Self::Churn,
+        Self::Deletion,
         Self::Read,
         Self::Lists,
         Self::Watched,
@@ -99,7 +102,7 @@ impl Scenario {
             Self::Write => &[Kind::Ours, Kind::Raft, Kind::Etcd, Kind::Kine],
             Self::Churn | Self::Read | Self::Lists => &[Kind::Ours, Kind::Raft, Kind::Etcd],
             Self::Watched | Self::Fanout | Self::KeepAlive => &[Kind::Ours, Kind::Raft, Kind::Etcd],
-            Self::Million => &[Kind::Ours, Kind::Raft, Kind::Etcd],
+            Self::Million | Self::Deletion => &[Kind::Ours, Kind::Raft, Kind::Etcd],
             Self::Group => &[Kind::Raft, Kind::Etcd],
         }
     }
@@ -115,6 +118,7 @@ impl Scenario {
             Metric::ChurnThroughput | Metric::ChurnP99 => Self::Churn,
             Metric::ChurnWorst | Metric::ChurnWritten => Self::Churn,
             Metric::GetThroughput | Metric::GetCpu | Metric::GetP99 => Self::Read,
+            Metric::DeleteWorst | Metric::RevokeWorst => Self::Deletion,
             Metric::ProgressP99 => Self::Read,
             Metric::UnaryList | Metric::PagedList | Metric::StreamedList | Metric::ListsPeak => Self::Lists,
             Metric::PutP99Growth | Metric::WatcherBytes => Self::Watched,
@@ -153,6 +157,7 @@ impl Scenario {
             Self::SharedWrite => bench.shared_write().await,
             Self::Write => bench.write().await,
             Self::Churn => bench.churn().await,
+            Self::Deletion => deletion::run(&bench.connections).await,
             Self::Read => bench.read().await,
             Self::Lists => bench.lists().await,
             Self::Watched => bench.watched().await,
@@ -489,7 +494,7 @@ fn restore_snapshot(program: &Program, file: &Path, dir: &Path) -> Result<()> {
 }
 
 /// Disk space of the files below `dir`.
-fn allocated_bytes(dir: &Path) -> Result<u64> {
+pub(crate) fn allocated_bytes(dir: &Path) -> Result<u64> {
     const BLOCK_BYTES: u64 = 512;
     let mut bytes = 0;
     for entry in fs::read_dir(dir)? {

@@ -90,6 +90,8 @@ impl Kind {
                 format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer}"),
                 format!("--initial-cluster={}", group.join(",")),
                 "--log-level=warn".into(),
+                // The default of 2 GiB is too little for a large cluster.
+                format!("--quota-backend-bytes={}", 8u64 << 30),
             ],
         }
     }

@@ -52,6 +52,8 @@ const OF_A_STORE: &[(Metric, &str)] = &[
     (ChurnP99, "update with compactions: p99"),
     (ChurnWorst, "update with compactions: worst"),
     (ChurnWritten, "update with compactions: bytes written"),
+    (DeleteWorst, "worst put while 300,000 keys are deleted"),
+    (RevokeWorst, "worst put while a lease of 300,000 keys ends"),
     (GetThroughput, "linearizable gets"),
     (GetCpu, "get: CPU"),
     (GetP99, "get beside 64 writers: p99"),

@@ -23,6 +23,7 @@ use super::{Scale, Storage};
 use crate::endpoint::Endpoint;
 use crate::process::Process;
 use crate::running::Running;
+use crate::server::Server;
 
 /// Limit on the time until the control plane works, on a busy machine.
 const START_MAX: Duration = Duration::from_secs(300);
@@ -42,9 +43,12 @@ pub struct Cluster {
     port: u16,
     k0s: Running,
     kwok: Option<Running>,
+    /// Members of a datastore outside of k0s.
+    members: Vec<Server>,
 }
 
-/// Resources that the k0s process has used, without its components.
+/// Resources that the datastore has used: the k0s process without its components, or the sum of all members outside of it.
+#[derive(Default)]
 pub struct Cost {
     pub cpu: Duration,
     pub peak_rss_bytes: u64,
@@ -64,14 +68,22 @@ struct Component {
 }
 
 impl Cluster {
-    pub fn start(scale: &Scale, dir: &Path) -> Result<Self> {
+    pub async fn start(scale: &Scale, dir: &Path) -> Result<Self> {
         let port = free_port()?;
-        let config = write(dir.join("k0s.yaml"), &format!("{:#}\n", config(scale.storage, port, dir)?))?;
+        let mut config = config(scale.storage, port, dir)?;
+        let mut members = Vec::new();
+        if let Some(program) = &scale.external {
+            members = program.start_group(&dir.join("datastore"), program.members).await?;
+            let endpoints: Vec<_> = members.iter().map(|member| member.endpoint.to_string()).collect();
+            let external = json!({"endpoints": endpoints, "etcdPrefix": "/registry"});
+            config["spec"]["storage"] = json!({"type": "etcd", "etcd": {"externalCluster": external}});
+        }
+        let config = write(dir.join("k0s.yaml"), &format!("{config:#}\n"))?;
         let mut command = Command::new(&scale.k0s);
         command.args(["controller", "--disable-components", DISABLED, "--config"]).arg(config);
         command.args(directory_flags(dir)).arg("--bin-dir").arg(&scale.upstream);
         let k0s = start(command, &dir.join("k0s.log"))?;
-        Ok(Self { dir: dir.to_owned(), program: scale.k0s.clone(), port, k0s, kwok: None })
+        Ok(Self { dir: dir.to_owned(), program: scale.k0s.clone(), port, k0s, kwok: None, members })
     }
 
     /// Waits for kube-apiserver, and for kube-controller-manager, which creates the default service account.
@@ -106,7 +118,10 @@ impl Cluster {
     }
 
     pub fn datastore(&self) -> Endpoint {
-        Endpoint::Unix(self.dir.join("run/kine/kine.sock").display().to_string())
+        match self.members.first() {
+            Some(member) => member.endpoint.clone(),
+            None => Endpoint::Unix(self.dir.join("run/kine/kine.sock").display().to_string()),
+        }
     }
 
     /// Repeats [`Self::check`] until it fails.
@@ -146,12 +161,14 @@ impl Cluster {
     }
 
     pub fn cost(&self) -> Result<Cost> {
-        let process = Process { pid: self.k0s.child.id() };
-        Ok(Cost {
-            cpu: process.cpu()?,
-            peak_rss_bytes: process.peak_rss_bytes()?,
-            written_bytes: process.charged_written_bytes()?,
-        })
+        let k0s = self.members.is_empty().then(|| Process { pid: self.k0s.child.id() });
+        let mut cost = Cost::default();
+        for process in self.members.iter().map(Server::process).chain(k0s) {
+            cost.cpu += process.cpu()?;
+            cost.peak_rss_bytes += process.peak_rss_bytes()?;
+            cost.written_bytes += process.charged_written_bytes()?;
+        }
+        Ok(cost)
     }
 
     /// Kills kwok, which has no state, and stops k0s, which must end cleanly.
