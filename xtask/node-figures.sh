@@ -23,14 +23,14 @@ start_and_wait_for_pod() {
     local started=$EPOCHREALTIME deadline=$((SECONDS + POD_WITHIN))
     rm -rf "$disk"/host/var/log/pods/default_first-*
     GOGC=50 "$host" "$disk" "$k0s" controller --enable-worker --no-taints --bin-dir "$programs" --data-dir "$disk/data" "${flags[@]}" \
-        >>"$work/log" 2>&1 &
+        >"$work/log" 2>&1 &
     node=$!
     until grep -qs running "$disk"/host/var/log/pods/default_first-*/first/*.log; do
         [ "$SECONDS" -lt "$deadline" ] || { tail -n 50 "$work/log" && echo "No pod runs after $POD_WITHIN s." && exit 1; } >&2
         sleep 0.1
     done
     awk -v what="$1" "BEGIN { printf \"%s: %.1f s\n\", what, $EPOCHREALTIME - $started }"
-    grep -o 'the Kubernetes API is ready after [0-9.]* s' "$work/log" | tail -n 1
+    grep -o 'the Kubernetes API is ready after [0-9.]* s' "$work/log" || true
 }
 
 # Prints the name and the anonymous KiB of each process.

@@ -67,19 +67,19 @@ impl Replay {
         let seconds = self.report_every.as_secs_f64();
         println!("| minute | writes/s | p99 | CPU | memory (RSS), peak | disk | written | traffic |");
         while begun.elapsed() < self.duration {
-            let (cpu, written) = (process.cpu()?, process.charged_written_bytes()?);
+            let before = process.usage()?;
             process.forget_peak()?;
             sleep(self.report_every).await;
-            let latency = meter.latency.replace(new_histogram());
+            let (after, latency) = (process.usage()?, meter.latency.replace(new_histogram()));
             println!(
                 "| {:.0} | {:.0} | {:.1} ms | {:.1} % | {:.0} MB | {:.0} MB | {:.2} MB/s | {:.2} MB/s |",
                 begun.elapsed().as_secs_f64() / 60.0,
                 latency.len() as f64 / seconds,
                 ms(Duration::from_nanos(latency.value_at_quantile(0.99))),
-                100.0 * (process.cpu()? - cpu).as_secs_f64() / seconds,
+                100.0 * (after.cpu - before.cpu).as_secs_f64() / seconds,
                 mb(process.peak_rss_bytes()?),
                 mb(allocated_bytes(server.dir())?),
-                mb(process.charged_written_bytes()? - written) / seconds,
+                mb(after.written_bytes - before.written_bytes) / seconds,
                 mb(meter.traffic_bytes.take()) / seconds,
             );
         }
