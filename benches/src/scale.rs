@@ -186,16 +186,17 @@ impl fmt::Display for Summary<'_> {
         writeln!(f, "cluster      {nodes} nodes, {pods} pods, {replacements} replacements, on {storage}")?;
         writeln!(f, "time         {} s; rounds: {}", elapsed.as_secs(), rounds.join(", "))?;
         writeln!(f, "requests     {requests}")?;
+        writeln!(f, "datastore    revision {revision}, {compactions} compactions")?;
         writeln!(f, "events       {} expired, at most {} in a list", events.expired, events.present_max)?;
         writeln!(
             f,
             "pages        {} in {} complete lists, {} by a continue token; {} tokens outlived their revision",
             events.pages, events.lists, events.continued_pages, events.expired_tokens
         )?;
-        writeln!(f, "datastore    revision {revision}, {compactions} compactions")?;
-        writeln!(f, "its CPU      {:.1} s", cost.cpu.as_secs_f64())?;
-        writeln!(f, "its memory   {:.0} MB at the peak", mb(cost.peak_rss_bytes))?;
-        writeln!(f, "it wrote     {:.0} MB", mb(cost.written_bytes))
+        let whose = if external.is_some() { "store" } else { "k0s" };
+        writeln!(f, "{:<12} {:.1} s", format!("{whose} CPU"), cost.cpu.as_secs_f64())?;
+        writeln!(f, "{:<12} {:.0} MB at the peak", format!("{whose} memory"), mb(cost.peak_rss_bytes))?;
+        writeln!(f, "{:<12} {:.0} MB", format!("{whose} wrote"), mb(cost.written_bytes))
     }
 }
 

@@ -103,7 +103,7 @@ impl Leadership {
     async fn keep(&self, mut renewed: Instant, seen: &mut Option<Sighting>) {
         let mut pause = RENEW_EVERY;
         if self.elections.are_spared() {
-            // Nobody else could take it. A controller that joins watches a lease before it believes the times in it.
+            // The lease needs no renewal while this is the only controller. One that joins leaves it alone for `WATCH_FOR`, however old it is.
             self.elections.resumed().await;
             (renewed, pause) = (Instant::now(), Duration::ZERO);
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use time::OffsetDateTime;
 use worker::host::files::{self, Access};
-use worker::role::bootstrap::certificate_dir;
+use worker::role::bootstrap::{certificate_dir, client_file};
 
 use super::Options;
 use crate::pki::certificate::{Authority, LeafSpec, Subject};
@@ -18,8 +18,6 @@ use crate::pki::certificate::{Authority, LeafSpec, Subject};
 /// The default of kube-controller-manager.
 const LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 const FIRST: &str = "kubelet-client-first.pem";
-/// The kubelet expects a link under this name.
-const CURRENT: &str = "kubelet-client-current.pem";
 const DIRECTORY_MODE: u32 = 0o755;
 const SECRET_MODE: u32 = 0o600;
 
@@ -32,25 +30,26 @@ pub(super) fn provide(options: &Options, ca: &Authority) {
         .keys()
         .chain(&manager.raw_args)
         .chain(options.controller_manager_extra_args.keys());
-    let directory = certificate_dir(&kubelet.root_dir);
-    if fs::symlink_metadata(&directory).is_err()
+    if fs::symlink_metadata(certificate_dir(&kubelet.root_dir)).is_err()
         && !arguments.any(|argument| argument.contains("cluster-signing"))
-        && let Err(error) = issue(&directory, &kubelet.node_name(), ca)
+        && let Err(error) = issue(&kubelet.root_dir, &kubelet.node_name(), ca)
     {
         tracing::debug!("cannot issue the kubelet's first certificate: {error}");
     }
 }
 
-fn issue(directory: &Path, node: &str, ca: &Authority) -> Result<(), Box<dyn std::error::Error>> {
+fn issue(kubelet_dir: &Path, node: &str, ca: &Authority) -> Result<(), Box<dyn std::error::Error>> {
     let subject =
         Subject { common_name: format!("system:node:{node}"), organization: Some("system:nodes".to_owned()) };
     let spec = LeafSpec { subject, names: Default::default(), lifetime: LIFETIME };
     let pair = ca.issue(&spec, rcgen::KeyPair::generate()?.serialize_pem(), OffsetDateTime::now_utc())?;
-    files::ensure_directory(directory, Access::new(DIRECTORY_MODE))?;
+    let directory = certificate_dir(kubelet_dir);
+    files::ensure_directory(&directory, Access::new(DIRECTORY_MODE))?;
     files::replace(
         &directory.join(FIRST),
         (pair.certificate + &pair.key).as_bytes(),
         Access::new(SECRET_MODE),
     )?;
-    Ok(symlink(FIRST, directory.join(CURRENT))?)
+    // The kubelet renews its certificate only if this is a link.
+    Ok(symlink(FIRST, client_file(kubelet_dir))?)
 }

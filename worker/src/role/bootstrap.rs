@@ -21,6 +21,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use super::api_client;
+pub use super::certificates::client_file;
 use super::certificates::{self, Certificate};
 use crate::host::files::{self, Access, FileError};
 use crate::host::join_token::JoinToken;
@@ -186,7 +187,7 @@ impl ApiAccess {
     }
 
     fn certificate(&self) -> PathBuf {
-        certificates::client_file(&self.kubelet_dir)
+        client_file(&self.kubelet_dir)
     }
 
     /// URL of the server that the node was given.

@@ -23,7 +23,7 @@ pub(super) struct Certificate {
 }
 
 /// The kubelet keeps the newest certificate under this name, with the key.
-pub(super) fn client_file(kubelet_dir: &Path) -> PathBuf {
+pub fn client_file(kubelet_dir: &Path) -> PathBuf {
     certificate_dir(kubelet_dir).join("kubelet-client-current.pem")
 }
 
