@@ -91,8 +91,14 @@ fn prometheus_scrapes_three_controllers_and_alerts_when_one_is_lost() {
         address(3)
     );
     assert!(query(&firing).is_empty());
+    let has_api_servers = |first: &Cluster, count| {
+        let found = first.kubectl(&["get", "endpointslice", "kubernetes", "-o", "jsonpath={..addresses[*]}"]);
+        (found.split_whitespace().count() == count).then_some(())
+    };
+    until("the Service of the API to have all controllers", || has_api_servers(&machines[&1], 3));
     machines.get_mut(&3).unwrap().kill();
     until("an alert about the lost controller", || (!query(&firing).is_empty()).then_some(()));
+    until("the Service of the API to drop it", || has_api_servers(&machines[&1], 2));
 }
 
 const CERTIFICATE: [&str; 4] = ["--cert", "client.crt", "--key", "client.key"];

@@ -1,12 +1,15 @@
-//! Our changes to upstream's programs: each initializes only its own packages, and kube-apiserver builds OpenAPI documents on demand.
+//! Our changes to upstream's programs: each initializes only its own packages, and kube-apiserver builds OpenAPI documents on demand and
+//! renews its keys without writes.
 
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use testkit::node::Cluster;
 use testkit::process::run;
 use testkit::programs::upstream;
 use testkit::requirement;
+use testkit::wait::until;
 
 #[test]
 fn a_program_does_not_initialize_the_packages_of_the_others() {
@@ -31,4 +34,36 @@ pub fn openapi_describes_the_built_in_kinds(cluster: &Cluster) {
     assert_eq!(get("/openapi/v3/apis/apps/v1?hash=other"), document);
     assert!(get("/openapi/v2")["definitions"]["io.k8s.api.core.v1.Pod"].is_object());
     assert!(cluster.kubectl(&["explain", "job.spec.backoffLimit"]).contains("retries"));
+}
+
+/// The revisions of the two keys with the API server's address, and when they were seen.
+pub struct AddressKeys([Option<i64>; 2], Instant);
+
+impl AddressKeys {
+    /// Longer than their time to live.
+    const OUTLIVED_AFTER: Duration = Duration::from_secs(17);
+
+    pub fn of(cluster: &Cluster) -> AddressKeys {
+        let revision = |directory| {
+            let endpoint =
+                format!("--endpoints=unix://{}", cluster.run_dir().join("kine/kine.sock").display());
+            let found =
+                run(Command::new(upstream("etcdctl"))
+                    .args([&endpoint, "get", "--prefix", directory, "-w=json"]));
+            serde_json::from_str::<Value>(&found).unwrap()["kvs"][0]["mod_revision"].as_i64()
+        };
+        AddressKeys(["/registry/masterleases/", "/registry/peerserverleases/"].map(revision), Instant::now())
+    }
+
+    /// On a busy machine a renewal can come too late, and is then a write.
+    pub fn outlive_their_time_without_a_write(mut self, cluster: &Cluster) {
+        until("the API server's keys to stay without a write", || {
+            let now = AddressKeys::of(cluster);
+            if now.0 != self.0 || now.0.contains(&None) {
+                self = now;
+                return None;
+            }
+            (now.1 - self.1 > Self::OUTLIVED_AFTER).then_some(())
+        });
+    }
 }

@@ -1,4 +1,4 @@
-// Package apiserver starts upstream's kube-apiserver with OpenAPI documents that are built on demand.
+// Package apiserver starts upstream's kube-apiserver with OpenAPI documents that are built on demand, and with fewer idle writes.
 //
 // Upstream's command gives no access to the server between its configuration and its start, so this file takes the same steps with
 // the same packages. It follows cmd/kube-apiserver/app/server.go of Kubernetes 1.37; compare the two for each minor release.
@@ -91,9 +91,13 @@ func serve(stopped context.Context, settings options.CompletedOptions) (err erro
 	if err != nil {
 		return err
 	}
+	if err := renewWithoutWrites(config.KubeAPIs); err != nil {
+		return err
+	}
 	// The server of the built-in kinds. Those of custom resources and of aggregation have copies of this configuration.
 	builtIn := config.KubeAPIs.ControlPlane.Generic
 	builtIn.SkipOpenAPIInstallation = true
+	releaseBuilders(builtIn)
 	complete, err := config.Complete()
 	if err != nil {
 		return err

@@ -17,11 +17,24 @@ import (
 	"k8s.io/apiserver/pkg/server/routes"
 	"k8s.io/apiserver/pkg/util/feature"
 	"k8s.io/component-base/version"
+	"k8s.io/kube-openapi/pkg/common"
+	"k8s.io/kube-openapi/pkg/common/restfuladapter"
 	"k8s.io/kube-openapi/pkg/handler3"
 )
 
 // keptFor is the time after its last request for which a document stays in memory.
 const keptFor = time.Minute
+
+// releaseBuilders lets go of the schemas of all Go types, 8 MB for each version of OpenAPI, once a document is built. Where these two
+// functions are unset, upstream's first builder sets them to closures that hold on to itself.
+func releaseBuilders(config *generic.Config) {
+	name := config.OpenAPIConfig.GetOperationIDAndTags
+	ofRoute := func(route common.Route) (string, []string, error) {
+		return name(route.(*restfuladapter.RouteAdapter).Route)
+	}
+	config.OpenAPIConfig.GetOperationIDAndTagsFromRoute = ofRoute
+	config.OpenAPIV3Config.GetOperationIDAndTagsFromRoute = ofRoute
+}
 
 // serveOpenAPI serves the OpenAPI documents of the built-in kinds. Upstream's code builds each when it is asked for. Built at the
 // start, they take more than a second and a third of an idle server's heap.
