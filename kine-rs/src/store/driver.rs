@@ -132,9 +132,9 @@ pub struct Work {
     swept_sizes: Vec<oneshot::Sender<Size>>,
     /// When the compaction came that is being swept.
     compacted_at: Option<Instant>,
-    /// Locations of the next row at the last two compactions, the older one first. Until there were two, the location at the start of the
+    /// Locations of the next row at the last three compactions, the oldest first. Until there were three, the location at the start of the
     /// driver.
-    compactions: [Location; 2],
+    compactions: [Location; 3],
     /// Time until which the clients of the last batch are expected to send their next commands.
     quiet_at: Instant,
     /// When a full disk is tried again; `None`: the last write fitted.
@@ -157,7 +157,7 @@ impl Default for Work {
             defragmentations: Vec::new(),
             swept_sizes: Vec::new(),
             compacted_at: None,
-            compactions: [0; 2],
+            compactions: [0; 3],
             quiet_at: Instant::now(),
             probe_at: None,
             led_in: None,
@@ -187,7 +187,7 @@ impl Driver {
     /// Runs until it is stopped.
     pub fn run(mut self) {
         self.work.answers = Answers::after(self.machine.state.index);
-        self.work.compactions = [self.machine.state.next_location; 2];
+        self.work.compactions = [self.machine.state.next_location; 3];
         let mut stop_at = None;
         loop {
             let load = self.turn();
@@ -613,7 +613,8 @@ impl Driver {
                 }
                 Record::LeaseRevoked { id } => self.lessor.revoke(*id),
                 Record::CompactRevision(_) => {
-                    self.work.compactions = [self.work.compactions[1], state.next_location];
+                    let [_, earlier, last] = self.work.compactions;
+                    self.work.compactions = [earlier, last, state.next_location];
                     self.work.compacted_at.get_or_insert(now);
                 }
                 _ => {}

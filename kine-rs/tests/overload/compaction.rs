@@ -37,6 +37,26 @@ async fn many_rows_are_left_to_the_next_compaction_unless_their_space_is_needed(
     server.stop();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn under_a_steady_load_fewer_rows_are_left_to_the_next_compaction() {
+    const STEADY_ROWS: usize = 10_000;
+    let server = Inside::on_disk(Config::default());
+    let mut kv = KvClient::connect(server.url()).await.expect("it listens");
+    let put = |n: usize| PutRequest { key: format!("key-{}", n % KEYS).into(), ..Default::default() };
+    // The first compaction removes the dead rows at once. Each later one removes what is left of the interval before its own.
+    let interval = STEADY_ROWS + 1;
+    for (round, removed) in (1..).zip([interval - KEYS, interval, 2 * interval]) {
+        put_all(&mut kv, (0..STEADY_ROWS).map(put)).await;
+        let last = kv.put(put(0)).await.expect("put").into_inner().header.expect("a header").revision;
+        kv.compact(CompactionRequest { revision: last, physical: false }).await.expect("compacted");
+        while server.metric("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count") < round {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(server.metric("etcd_debugging_mvcc_db_compaction_keys_total"), removed, "round {round}");
+    }
+    server.stop();
+}
+
 /// Each list ends only after the next one has begun, so there is never a moment without one.
 #[tokio::test(flavor = "multi_thread")]
 async fn lists_that_overlap_hold_back_only_the_rows_that_they_read() {

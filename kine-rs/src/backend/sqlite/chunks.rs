@@ -15,6 +15,8 @@ use rusqlite::{Connection, OptionalExtension};
 const CHUNK_BYTES: Threshold = Threshold::new(4096, 512);
 /// A walk reads up to this many unneeded rows on its way to the next one, instead of searching for that.
 const GAP_MAX: Threshold = Threshold::new(64, 4);
+/// Memory for the rows that stay, during one removal.
+const REST_BYTES_MAX: usize = 1 << 20;
 
 /// Value that the checksums of rows begin with.
 fn seed() -> u32 {
@@ -39,9 +41,13 @@ impl Packer {
         if CHUNK_BYTES.is_exceeded(self.rows.len() + row.key.len() + row.value.len()) {
             self.finish(connection)?;
         }
+        self.push(row);
+        Ok(())
+    }
+
+    fn push(&mut self, row: &RowRef<'_>) {
         row_format::put_row(&mut self.rows, seed(), row);
         self.last = (row.version.location, row.version.mod_revision);
-        Ok(())
     }
 
     /// Writes the chunk that is not complete, if there is one.
@@ -58,11 +64,15 @@ impl Packer {
 }
 
 /// Removes rows in the caller's transaction. `locations` ascend; those that are gone already do no harm.
+///
+/// The other rows of their chunks are written again afterwards, all together. Written one by one, they would take pages in the midst of
+/// the freed ones, and every later use of those would change a block of the disk for one page.
 pub(super) fn remove(connection: &Connection, mut locations: &[Location]) -> rusqlite::Result<()> {
     let mut last_within = connection.prepare_cached("SELECT max(location) FROM rows WHERE location <= ?1")?;
     let mut delete = connection.prepare_cached("DELETE FROM rows WHERE location BETWEEN ?1 AND ?2")?;
     // A chunk ends right before this location.
     let mut boundary = None;
+    let (mut rests, mut rest_bytes) = (Vec::new(), 0);
     while let Some(&first) = locations.first() {
         let mut last = None;
         if boundary == Some(first) {
@@ -74,33 +84,36 @@ pub(super) fn remove(connection: &Connection, mut locations: &[Location]) -> rus
         if let Some(last) = last {
             delete.execute([first, last])?;
         } else {
-            last = remove_from_chunk(connection, locations)?;
+            let Some((end, rest)) = take_chunk(connection, locations)? else { break };
+            (last, rest_bytes) = (Some(end), rest_bytes + rest.rows.len());
+            rests.push(rest);
+        }
+        if rest_bytes >= REST_BYTES_MAX {
+            rests.drain(..).try_for_each(|mut rest| rest.finish(connection))?;
+            rest_bytes = 0;
         }
         let Some(last) = last else { break };
         locations = &locations[locations.partition_point(|location| *location <= last)..];
         boundary = Some(last + 1);
     }
-    Ok(())
+    rests.iter_mut().try_for_each(|rest| rest.finish(connection))
 }
 
-/// Removes rows of the chunk that the first location is in. Returns the last location of that chunk, `None` where the table ends before it.
-fn remove_from_chunk(connection: &Connection, removed: &[Location]) -> rusqlite::Result<Option<Location>> {
+/// Removes the chunk that the first location is in. Returns its last location and its rows that stay, `None` where the table ends before it.
+fn take_chunk(connection: &Connection, removed: &[Location]) -> rusqlite::Result<Option<(Location, Packer)>> {
     let mut find = connection
         .prepare_cached("SELECT location, data FROM rows WHERE location >= ?1 ORDER BY location LIMIT 1")?;
     let found = find.query_row([removed[0]], |chunk| Ok((chunk.get(0)?, chunk.get(1)?))).optional()?;
     let Some((last, data)): Option<(Location, Vec<u8>)> = found else { return Ok(None) };
-    let mut kept = Vec::new();
+    let mut rest = Packer::default();
     each_row(last, &data, &mut |row| {
         if removed.binary_search(&row.version.location).is_err() {
-            kept.push(row);
+            rest.push(&row);
         }
         true
     })?;
     connection.prepare_cached("DELETE FROM rows WHERE location = ?1")?.execute([last])?;
-    let mut packer = Packer::default();
-    kept.iter().try_for_each(|row| packer.add(connection, row))?;
-    packer.finish(connection)?;
-    Ok(Some(last))
+    Ok(Some((last, rest)))
 }
 
 /// Shows the rows of a chunk for as long as `each` wants more; false: it wants none.

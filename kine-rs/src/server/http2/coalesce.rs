@@ -37,7 +37,10 @@ thread_local! {
 pub struct Gathering<S>(Arc<Mutex<Gathered<S>>>);
 
 /// Gives turns to the connection on a [`Gathering`] stream.
-pub struct Turns<S>(Arc<Mutex<Gathered<S>>>, Arc<Connection>);
+pub struct Turns<S> {
+    gathered: Arc<Mutex<Gathered<S>>>,
+    connection: Arc<Connection>,
+}
 
 struct Gathered<S> {
     stream: S,
@@ -55,7 +58,7 @@ pub fn gather<S>(stream: S, requests: Arc<Connection>) -> (Gathering<S>, Turns<S
     let gathered =
         Gathered { stream, waiting: Vec::new(), written: 0, in_turn: false, kept: 0, failed: None };
     let gathered = Arc::new(Mutex::new(gathered));
-    (Gathering(gathered.clone()), Turns(gathered, requests))
+    (Gathering(gathered.clone()), Turns { gathered, connection: requests })
 }
 
 impl<S: AsyncWrite + Unpin> Turns<S> {
@@ -63,14 +66,14 @@ impl<S: AsyncWrite + Unpin> Turns<S> {
     pub async fn give<F: Future>(&self, mut connection: Pin<&mut F>) -> F::Output {
         let mut has_waited = false;
         std::future::poll_fn(|context| {
-            lock(&self.0).in_turn = true;
+            lock(&self.gathered).in_turn = true;
             let polled = connection.as_mut().poll(context);
-            let mut gathered = lock(&self.0);
+            let mut gathered = lock(&self.gathered);
             gathered.in_turn = false;
             has_waited = !has_waited
                 && polled.is_pending()
                 && (1..BUSY_BYTES_MAX).contains(&gathered.waiting.len())
-                && self.1.requests() >= BUSY_REQUESTS_MIN;
+                && self.connection.requests() >= BUSY_REQUESTS_MIN;
             if has_waited {
                 context.waker().wake_by_ref();
             } else if gathered.failed.is_none()
@@ -264,9 +267,9 @@ mod tests {
         });
         let mut given = pin!(turns.give(speak.as_mut()));
         assert!(given.as_mut().now_or_never().is_none());
-        assert_eq!(lock(&turns.0).stream.writes, [300]);
+        assert_eq!(lock(&turns.gathered).stream.writes, [300]);
         given.now_or_never().unwrap();
-        assert_eq!(lock(&turns.0).stream.writes, [300, WAITING_BYTES_MAX, WAITING_BYTES_MAX, 1]);
+        assert_eq!(lock(&turns.gathered).stream.writes, [300, WAITING_BYTES_MAX, WAITING_BYTES_MAX, 1]);
     }
 
     #[test]
@@ -283,7 +286,7 @@ mod tests {
         });
         let mut given = pin!(turns.give(speak.as_mut()));
         while given.as_mut().now_or_never().is_none() {}
-        assert_eq!(lock(&turns.0).stream.writes, [200, 200, 1]);
+        assert_eq!(lock(&turns.gathered).stream.writes, [200, 200, 1]);
     }
 
     #[test]
@@ -292,7 +295,7 @@ mod tests {
         for _ in 0..2 {
             stream.write_all(b"x").now_or_never().unwrap().unwrap();
         }
-        assert_eq!(lock(&turns.0).stream.writes, [1, 1]);
+        assert_eq!(lock(&turns.gathered).stream.writes, [1, 1]);
     }
 
     #[test]

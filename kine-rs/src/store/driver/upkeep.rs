@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of rows between two compactions from which on most of them are removed only after the next compaction.
 const LATE_ROWS_MIN: Threshold = Threshold::new(100_000, 500);
+/// The same if the interval before had as many: then the store is busy and is compacted regularly, so the next compaction will come.
+const STEADY_ROWS_MIN: Threshold = Threshold::new(10_000, 50);
 
 impl Driver {
     /// Notes whether the last write fitted on the disk. `Store::alarms` shows a full disk as the alarm NOSPACE of this member, which
@@ -139,8 +141,9 @@ impl Driver {
     /// now, and when the others are removed. So if there are many such rows, they stay until the next compaction, when most of them are
     /// dead. They are removed at once if a client waits for the removal or for a defragmentation, or if the space is needed.
     fn removed_before(&self) -> Location {
-        let [earlier, last] = self.work.compactions;
-        let many = LATE_ROWS_MIN.is_reached(last.saturating_sub(earlier));
+        let [oldest, earlier, last] = self.work.compactions;
+        let (rows, rows_before) = (last.saturating_sub(earlier), earlier.saturating_sub(oldest));
+        let many = STEADY_ROWS_MIN.is_reached(rows.min(rows_before)) || LATE_ROWS_MIN.is_reached(rows);
         if many && !self.needs_space() && self.storage.has_shared_pages() { earlier } else { Location::MAX }
     }
 

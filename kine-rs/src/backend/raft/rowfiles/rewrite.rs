@@ -33,6 +33,13 @@ const ROWS_MAX: Threshold = Threshold::new(256, 4);
 /// Tombstones that wait for older files may take up to one byte in this many. With more, the oldest file with dead values is rewritten,
 /// even if it has only a few.
 const TOMBSTONES_SHARE: u64 = 16;
+/// Files of old objects fill with dead rows slowly, so a large store would grow for hours until they are half dead. They are rewritten
+/// early while dead rows take more than one byte in this many, and more than [`DEAD_FILES_MIN`] files.
+const DEAD_SHARE: u64 = 10;
+const DEAD_FILES_MIN: u64 = 2;
+/// Early rewrites copy at most one byte for this many that clients write, and at most [`EARLY_FILES_MAX`] files in a row.
+const EARLY_SHARE: u64 = 2;
+const EARLY_FILES_MAX: u64 = 2;
 
 pub struct Rewriter {
     asker: Asker,
@@ -76,6 +83,7 @@ impl Rewriter {
             unmarked: Some(state),
             replaced: VecDeque::new(),
             failed_at: None,
+            allowance: Allowance::default(),
         };
         let shared = Arc::new(Shared {
             task: Mutex::new(task),
@@ -169,7 +177,7 @@ impl Shared {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Goal {
-    /// Files of which at least half can go.
+    /// Files of which at least half can go, and those that keep the store above [`DEAD_SHARE`].
     Worthwhile,
     All,
 }
@@ -183,6 +191,24 @@ struct Task {
     /// Files that were replaced and are still on the disk, the oldest first.
     replaced: VecDeque<PathBuf>,
     failed_at: Option<Instant>,
+    allowance: Allowance,
+}
+
+/// The bytes that early rewrites may copy.
+#[derive(Default)]
+struct Allowance {
+    bytes: u64,
+    /// Sequence number of the newest file when the allowance last grew.
+    sequence: Option<u64>,
+}
+
+impl Allowance {
+    /// Takes `bytes`, if clients have filled enough files for that.
+    fn take(&mut self, bytes: u64, newest: u64, file_bytes: u64) -> bool {
+        let filled = self.sequence.replace(newest).map_or(0, |known| newest.saturating_sub(known));
+        self.bytes = (self.bytes + filled * file_bytes / EARLY_SHARE).min(EARLY_FILES_MAX * file_bytes);
+        self.bytes.checked_sub(bytes).map(|left| self.bytes = left).is_some()
+    }
 }
 
 /// Neighbouring files to rewrite.
@@ -212,7 +238,7 @@ impl Run {
 
 impl Task {
     /// The next files to rewrite, of those with a sequence number below `newest`.
-    fn choose(&self, goal: Goal, newest: u64) -> Option<Run> {
+    fn choose(&mut self, goal: Goal, newest: u64) -> Option<Run> {
         let segments = self.files.read().clone();
         let is_complete = |segment: &&Arc<Segment>| {
             segment.header.sequence < newest && segment.is_sealed.load(Ordering::Acquire)
@@ -235,8 +261,19 @@ impl Task {
             Goal::All => gain(at) > 0,
         };
         let waiting: u64 = complete.iter().map(|(_, usage)| usage.dead_tombstones).sum();
-        let crowded = waiting > self.files.size().allocated / TOMBSTONES_SHARE;
-        let begin = (0..complete.len()).find(|at| is_worthwhile(*at)).or(first_dirty.filter(|_| crowded))?;
+        let allocated = self.files.size().allocated;
+        let crowded = waiting > allocated / TOMBSTONES_SHARE;
+        let early = || {
+            let dead: u64 = (0..complete.len()).map(gain).sum();
+            if dead <= (allocated / DEAD_SHARE).max(DEAD_FILES_MIN * self.file_bytes) {
+                return None;
+            }
+            let share = |at: usize| gain(at) as f64 / complete[at].1.live.max(1) as f64;
+            let emptiest = (0..complete.len()).max_by(|one, other| share(*one).total_cmp(&share(*other)))?;
+            self.allowance.take(complete[emptiest].1.live, newest, self.file_bytes).then_some(emptiest)
+        };
+        let worthwhile = (0..complete.len()).find(|at| is_worthwhile(*at));
+        let begin = worthwhile.or(first_dirty.filter(|_| crowded)).or_else(early)?;
         let mut live = complete[begin].1.live;
         let mut end = begin + 1;
         while end < complete.len() && is_worthwhile(end) && live + complete[end].1.live <= self.file_bytes {

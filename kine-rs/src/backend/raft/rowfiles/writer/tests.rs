@@ -269,6 +269,35 @@ fn space_of_dead_rows_is_given_back_and_a_received_store_takes_the_place() {
 }
 
 #[test]
+fn files_that_die_slowly_are_rewritten_before_they_are_half_dead() {
+    const OLD_KEYS: u32 = 2000;
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Store { keys: OLD_KEYS, ..Store::new(1, dir.path()) };
+    let write = |store: &mut Store, key| {
+        let batch = store.changes([(key, false)]);
+        store.append(batch);
+    };
+    (0..OLD_KEYS).for_each(|key| write(&mut store, key));
+    // A third of each old file dies, beside a key that changes all the time.
+    for key in (0..OLD_KEYS).step_by(3) {
+        write(&mut store, key);
+        (0..4).for_each(|_| write(&mut store, 0));
+        if key % 30 == 0 {
+            store.compact_all();
+            store.opened.as_ref().unwrap().writer.rewriter.ask();
+        }
+    }
+    testkit::wait::until("the dead rows to take less than an eighth", || {
+        store.opened.as_ref().unwrap().writer.rewriter.ask();
+        let usage = |segment: &Arc<Segment>| segment.read(|table| table.usage);
+        let usages: Vec<_> = store.files.read().iter().map(usage).collect();
+        let dead: u64 = usages.iter().map(|usage| usage.dead_values).sum();
+        (dead < store.files.size().allocated / 8).then_some(())
+    });
+    store.crash();
+}
+
+#[test]
 fn hundreds_of_files_survive_runs_of_writes_and_deletions() {
     const RUN_KEYS: u32 = 6000;
     for seed in 0..2 {
