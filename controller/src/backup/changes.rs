@@ -1,7 +1,7 @@
 //! The content of a file of changes: one zstd frame with a [`Header`] and [`Revision`]s, each a protobuf message after its length.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -59,13 +59,32 @@ impl Revision {
     }
 }
 
-/// The beginning of a file's content.
-pub fn header(series: &str, first: i64) -> Vec<u8> {
-    Header { format: FORMAT, series: series.to_owned(), first }.encode_length_delimited_to_vec()
+/// Compresses the content of a file while it grows, so that only the result is in memory.
+pub struct Writer {
+    frame: zstd::Encoder<'static, Vec<u8>>,
+    message: Vec<u8>,
+    /// Size of the content before compression.
+    pub bytes: usize,
 }
 
-pub fn compress(content: &[u8]) -> io::Result<Vec<u8>> {
-    zstd::bulk::compress(content, LEVEL)
+impl Writer {
+    pub fn new(series: &str, first: i64) -> io::Result<Writer> {
+        let mut writer =
+            Writer { frame: zstd::Encoder::new(Vec::new(), LEVEL)?, message: Vec::new(), bytes: 0 };
+        writer.add(&Header { format: FORMAT, series: series.to_owned(), first })?;
+        Ok(writer)
+    }
+
+    pub fn add(&mut self, message: &impl Message) -> io::Result<()> {
+        self.message.clear();
+        message.encode_length_delimited(&mut self.message)?;
+        self.bytes += self.message.len();
+        self.frame.write_all(&self.message)
+    }
+
+    pub fn finish(self) -> io::Result<Vec<u8>> {
+        self.frame.finish()
+    }
 }
 
 /// Checks that the content is what the name says.

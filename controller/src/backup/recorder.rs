@@ -8,13 +8,13 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::io::{self, Cursor};
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use prost::Message;
 use proto::mvccpb::Event;
+use sha2::digest::Output;
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -34,6 +34,8 @@ pub const SEND_QUIET_AFTER: Duration = Duration::from_secs(180);
 const QUIET: [&[u8]; 4] =
     [b"/registry/leases/", b"/registry/masterleases/", b"/registry/peerserverleases/", b"compact_rev_key"];
 const BATCH_BYTES: usize = 2 << 20;
+/// What encryption adds to a file, with a few keys.
+const ENCRYPTION_BYTES: usize = 8 << 10;
 const QUEUED_FILES_MAX: usize = 3;
 const KNOWN_LEASES_MAX: usize = 256;
 const RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -47,7 +49,7 @@ struct File {
 
 /// Revisions that are in no file yet.
 struct Batch {
-    content: Vec<u8>,
+    content: changes::Writer,
     first: i64,
     /// Time and events of the last revision.
     last: (Timestamp, Vec<Event>),
@@ -112,7 +114,7 @@ async fn send(scheduled: &Scheduled, mut files: mpsc::Receiver<File>, in_charge:
         loop {
             let sent = async {
                 let target = open.take().map_or_else(|| scheduled.target(), Ok)?;
-                target.put(&file.name, Cursor::new(file.content.clone())).await.map(|()| target)
+                target.put_bytes(&file.name, file.content.clone()).await.map(|()| target)
             };
             match sent.await {
                 Ok(target) => break open = Some(target),
@@ -122,6 +124,21 @@ async fn send(scheduled: &Scheduled, mut files: mpsc::Receiver<File>, in_charge:
         problem.resolve();
         in_charge.note(|condition| condition.in_flight = None);
     }
+}
+
+/// Returns the file as it is stored, after its digest.
+async fn seal(compressed: Vec<u8>, keys: Vec<String>) -> io::Result<(Output<Sha256>, Vec<u8>)> {
+    // Allocated here: each thread of the pool would keep the memory for itself after it is freed.
+    let mut encrypted =
+        Vec::with_capacity(if keys.is_empty() { 0 } else { compressed.len() + ENCRYPTION_BYTES });
+    blocking(move || {
+        if keys.is_empty() {
+            return Ok((Sha256::digest(&compressed), compressed));
+        }
+        encryption::write(&mut encrypted, &keys, |out| out.write_all(&compressed))?;
+        Ok((Sha256::digest(&encrypted), encrypted))
+    })
+    .await
 }
 
 /// Keeps the last file of each series.
@@ -237,22 +254,27 @@ impl<'a> Recorder<'a> {
             leases.insert(id, self.granted_seconds(id).await?);
         }
         let (now, time, first) = (Instant::now(), Timestamp::now(), self.revision + 1);
-        let batch = self.batch.get_or_insert_with(|| Batch {
-            content: changes::header(&self.series, first),
-            first,
-            last: (time, Vec::new()),
-            due: now + if self.has_file { SEND_QUIET_AFTER } else { SEND_AFTER },
-            since: None,
-        });
+        let mut batch = match self.batch.take() {
+            Some(batch) => batch,
+            None => Batch {
+                content: changes::Writer::new(&self.series, first)?,
+                first,
+                last: (time, Vec::new()),
+                due: now + if self.has_file { SEND_QUIET_AFTER } else { SEND_AFTER },
+                since: None,
+            },
+        };
         let revision = Revision { milliseconds: time.as_millisecond(), events: events.to_vec(), leases };
-        revision.encode_length_delimited(&mut batch.content)?;
+        // After an error, the watch brings the revisions of the batch again.
+        batch.content.add(&revision).inspect_err(|_| self.revision = batch.first - 1)?;
+        let batch = self.batch.insert(batch);
         self.revision = revision.number();
         batch.last = (time, revision.events);
         if !is_quiet {
             batch.due = batch.due.min(now + SEND_AFTER);
             batch.since.get_or_insert(now);
         }
-        if batch.content.len() >= BATCH_BYTES { self.flush().await } else { Ok(()) }
+        if batch.content.bytes >= BATCH_BYTES { self.flush().await } else { Ok(()) }
     }
 
     async fn granted_seconds(&mut self, lease: i64) -> io::Result<i64> {
@@ -284,11 +306,7 @@ impl<'a> Recorder<'a> {
         };
         let keys = self.scheduled.settings.encrypt_to.clone();
         let is_encrypted = !keys.is_empty();
-        let packed = blocking(move || {
-            let mut stored = Vec::new();
-            encryption::write(&mut stored, &keys, |out| out.write_all(&changes::compress(&content)?))?;
-            io::Result::Ok((Sha256::digest(&stored), stored))
-        });
+        let packed = async { seal(content.finish()?, keys).await };
         // After an error, the watch brings these revisions again.
         let (sha256, stored) = packed.await.inspect_err(|_| self.revision = first - 1)?;
         let name = Changes::name(

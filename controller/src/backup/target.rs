@@ -7,7 +7,7 @@ mod bucket;
 mod credentials;
 
 use std::fs;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
@@ -32,6 +32,25 @@ pub enum Target {
 
 fn flattened(error: FileError) -> io::Error {
     io::Error::new(error.source.kind(), with_causes(&error))
+}
+
+async fn write(
+    path: PathBuf,
+    fill: impl FnOnce(&mut fs::File) -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
+    let write = move || {
+        let folder = path.parent().expect("it is below the target");
+        if !folder.is_dir() {
+            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+            made.map_err(FileError::on("create directory", folder))?;
+            files::sync(folder)?;
+        }
+        files::replace_with(&path, Access::new(0o600), |file| {
+            fill(file).map_err(FileError::on("write", &path))
+        })
+    };
+    // Without the file's name, which differs at each attempt.
+    blocking(write).await.map_err(|error| error.source)
 }
 
 impl Target {
@@ -67,23 +86,20 @@ impl Target {
     }
 
     pub async fn put(&self, name: &str, mut content: impl Read + Send + 'static) -> io::Result<()> {
-        let path = match self {
-            Target::Bucket(bucket) => return bucket.put(name, content).await,
-            Target::Directory(root) => root.join(name),
-        };
-        let write = move || {
-            let folder = path.parent().expect("it is below the target");
-            if !folder.is_dir() {
-                let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-                made.map_err(FileError::on("create directory", folder))?;
-                files::sync(folder)?;
+        match self {
+            Target::Bucket(bucket) => bucket.put(name, content).await,
+            Target::Directory(root) => {
+                write(root.join(name), move |file| io::copy(&mut content, file).map(drop)).await
             }
-            files::replace_with(&path, Access::new(0o600), |file| {
-                io::copy(&mut content, file).map(drop).map_err(FileError::on("write", &path))
-            })
-        };
-        // Without the file's name, which differs at each attempt.
-        blocking(write).await.map_err(|error| error.source)
+        }
+    }
+
+    /// [`Target::put`] without a copy.
+    pub async fn put_bytes(&self, name: &str, content: Bytes) -> io::Result<()> {
+        match self {
+            Target::Bucket(bucket) => bucket.put_bytes(name, content).await,
+            Target::Directory(root) => write(root.join(name), move |file| file.write_all(&content)).await,
+        }
     }
 
     pub async fn get(&self, name: &str) -> io::Result<Pieces> {

@@ -123,7 +123,7 @@ impl Bucket {
     pub async fn put(&self, name: &str, content: impl Read + Send + 'static) -> io::Result<()> {
         let (path, (mut part, mut rest)) = (self.path(name)?, next_part(content).await?);
         if (part.len() as u64) < PART_BYTES {
-            return within(part.len(), self.store.put(&path, part.into())).await.map(drop);
+            return self.put_bytes(name, part).await;
         }
         let mut upload = within(0, self.store.put_multipart(&path)).await?;
         let sent = async {
@@ -138,6 +138,10 @@ impl Bucket {
             within(0, upload.abort()).await.ok();
         }
         sent
+    }
+
+    pub async fn put_bytes(&self, name: &str, content: Bytes) -> io::Result<()> {
+        within(content.len(), self.store.put(&self.path(name)?, content.into())).await.map(drop)
     }
 
     pub async fn get(&self, name: &str) -> io::Result<Pieces> {
