@@ -10,7 +10,7 @@
 #   suites       the test suites of etcd and of Kubernetes' storage
 #   scale        a control plane with 500 simulated nodes and 5,000 pods
 #   conformance  Kubernetes' conformance tests
-#   vm           the bundle in a virtual machine, with systemd and with OpenRC
+#   vm           the bundle in virtual machines: with systemd, with OpenRC, and with little memory
 #
 # Each run has a new seed, which it prints. K0S_TEST_SEED repeats it.
 set -euo pipefail
@@ -38,7 +38,7 @@ run_part() {
                 K0S_TEST_LONG=1 K0S_TEST_OLD_KINE=$old xtask/test.sh build upstream tests -- --profile long upgrade::a_group_under_load forwarding::
             ;;
         suites | scale | conformance) cargo xtask "$1" ;;
-        vm) bundle=$(cargo xtask bundle) && xtask/vm.sh systemd "$bundle" && xtask/vm.sh openrc "$bundle" ;;
+        vm) bundle=$(cargo xtask bundle) && machines "$bundle" ;;
     esac
 }
 
@@ -51,6 +51,14 @@ released_kine() {
             mv "$dir/target/release/kine" "$dir/kine" && rm -rf "$dir/source" "$dir/target" || return 1
     fi
     echo "$dir/kine"
+}
+
+machines() {
+    local kind status=0
+    for kind in systemd openrc worker single; do
+        xtask/vm.sh "$kind" "$1" || status=1
+    done
+    return "$status"
 }
 
 soak() {

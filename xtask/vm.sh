@@ -2,27 +2,31 @@
 # Tries k0s as one file on a freshly installed Debian, in a virtual machine with 1 GiB of memory and no way to other machines. It has what
 # the hosts of host.sh can't have: a real service manager, a kernel of its own (with systemd: cgroups of version 2), and power cuts.
 # vm-check.sh runs inside. The processor is emulated, so this works on every machine, and takes a quarter of an hour.
+# `worker` and `single` are a worker with 384 MiB and a single node with 768 MiB instead, which vm-small.sh checks.
 #
-# Usage, as root: xtask/vm.sh systemd|openrc K0S [ARGUMENT OF QEMU...]
+# Usage, as root: xtask/vm.sh systemd|openrc|worker|single K0S [ARGUMENT OF QEMU...]
 # K0S is the file that `cargo xtask bundle` has made for x86-64.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
+manager=systemd packages=systemd-sysv,dbus check=vm-check.sh memory=1G
 case ${1:-}/${2:+given} in
-    systemd/given) packages=systemd-sysv,dbus ;;
-    openrc/given) packages=sysvinit-core,openrc ;;
-    *) sed -n '2,7s/^# \{0,1\}//p' "$0" >&2 && exit 2 ;;
+    systemd/given) ;;
+    openrc/given) manager=openrc packages=sysvinit-core,openrc ;;
+    worker/given) check=vm-small-node.sh memory=384M ;;
+    single/given) check=vm-small-node.sh memory=768M ;;
+    *) sed -n '2,8s/^# \{0,1\}//p' "$0" >&2 && exit 2 ;;
 esac
-manager=$1 k0s=$2
+kind=$1 k0s=$(realpath "$2")
 shift 2
 for program in mmdebstrap qemu-system-x86_64 mke2fs; do
     command -v "$program" >/dev/null || { echo "$program is missing: apt-get install mmdebstrap qemu-system-x86 e2fsprogs" >&2 && exit 1; }
 done
-dir=${K0S_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/k0s-rs}/vm/$manager
-root=$dir/root
+machines=${K0S_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/k0s-rs}/vm
+dir=$machines/$kind root=$machines/$manager/root
+mkdir -p "$dir" "$machines/$manager"
 
 if [ ! -d "$root" ]; then
     rm -rf --one-file-system "$root.new"
-    mkdir -p "$dir"
     mmdebstrap --variant=minbase --include="$packages,linux-image-cloud-amd64,udev,apparmor,ifupdown,iproute2,nftables,procps" \
         bookworm "$root.new"
     mv "$root.new" "$root"
@@ -32,15 +36,20 @@ echo "127.0.0.1 localhost vm" >"$root/etc/hosts"
 echo "nameserver 10.0.2.3" >"$root/etc/resolv.conf"
 printf 'auto eth0\niface eth0 inet static\n address 10.0.2.15/24\n gateway 10.0.2.2\n' >"$root/etc/network/interfaces"
 printf '#!/bin/sh\nsetsid /root/vm-check.sh </dev/null >/dev/ttyS1 2>&1 &\n' | install /dev/stdin "$root/etc/rc.local"
-install "$here/vm-check.sh" "$root/root/"
+install "$here/$check" "$root/root/vm-check.sh"
 install "$k0s" "$root/usr/local/bin/k0s"
 images=$(cargo xtask images)
 cp "$(dirname "$images")"/*.tar "$root/root/"
 rm -f "$dir/disk"
 mke2fs -q -t ext4 -d "$root" "$dir/disk" 8G
 
-timeout --foreground 1h qemu-system-x86_64 -accel tcg -cpu Westmere -smp 2 -m 1G -nodefaults -display none \
-    -kernel "$root/vmlinuz" -initrd "$root/initrd.img" -append "root=/dev/vda rw console=ttyS0 net.ifnames=0" \
-    -drive "file=$dir/disk,format=raw,if=virtio" -nic user,model=virtio,restrict=on -device virtio-rng \
-    -serial "file:$dir/console" -serial stdio "$@" </dev/null | tee "$dir/log"
+boot=(timeout --foreground 1h qemu-system-x86_64 -accel tcg -cpu Westmere -smp 2 -m "$memory" -nodefaults -display none
+    -kernel "$root/vmlinuz" -initrd "$root/initrd.img" -append "root=/dev/vda rw console=ttyS0 net.ifnames=0"
+    -drive "file=$dir/disk,format=raw,if=virtio" -device virtio-rng -serial "file:$dir/console" "$@")
+if [ "$check" = vm-check.sh ]; then
+    "${boot[@]}" -nic user,model=virtio,restrict=on -serial stdio
+else
+    rm -rf --one-file-system "$dir/host"
+    "$here/host.sh" "$dir" "$here/vm-small.sh" "$kind" "$k0s" "$dir" "${boot[@]}"
+fi </dev/null | tee "$dir/log"
 grep -q '^all checks passed' "$dir/log" || { echo "failed; the machine's disk and console are in $dir" >&2 && exit 1; }

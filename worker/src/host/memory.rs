@@ -25,16 +25,20 @@ fn with_gogc(mut environment: Vec<(String, String)>, bytes: u64) -> Vec<(String,
     environment
 }
 
+/// Bytes that the kernel manages, whatever cgroups allow.
+#[allow(clippy::useless_conversion, reason = "it has 32 bits on armv7")]
+pub fn of_machine() -> u64 {
+    let system = rustix::system::sysinfo();
+    u64::from(system.totalram) * u64::from(system.mem_unit)
+}
+
 /// Bytes that this process and its children can have.
 fn available() -> u64 {
-    let system = rustix::system::sysinfo();
-    #[allow(clippy::useless_conversion, reason = "it has 32 bits on armv7")]
-    let machine = u64::from(system.totalram) * u64::from(system.mem_unit);
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     cgroup_files(&own)
         .iter()
         .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
-        .fold(machine, u64::min)
+        .fold(of_machine(), u64::min)
 }
 
 /// The files with the limits of a process's groups and of all groups above, for both versions.

@@ -3,6 +3,7 @@
 //! The cluster's part of the configuration comes from the worker profile; this adds what depends on the machine. Invariant: the
 //! same profile, options and facts give the same file and arguments. Called by `role`.
 
+use crate::host::memory;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -219,8 +220,9 @@ impl KubeletOptions {
         }
         let (of_pods, of_images) =
             (DiskReserve::of(machine.pods_disk_bytes), DiskReserve::of(machine.images_disk_bytes));
-        if of_pods.is_some() || of_images.is_some() {
-            set_default("evictionHard", eviction(of_pods.as_ref(), of_images.as_ref()));
+        let of_memory = (machine.memory_bytes < SMALL_MEMORY_BYTES).then_some(machine.memory_bytes / 10);
+        if of_pods.is_some() || of_images.is_some() || of_memory.is_some() {
+            set_default("evictionHard", eviction(of_memory, of_pods.as_ref(), of_images.as_ref()));
         }
         // One of them must be below the other, so the user's is not combined with ours.
         if let Some(reserve) =
@@ -301,6 +303,7 @@ fn object<'a>(fields: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<Str
 #[derive(Debug)]
 struct Machine {
     has_cgroup_v1: bool,
+    memory_bytes: u64,
     /// Size of the file system with the kubelet's directory.
     pods_disk_bytes: u64,
     /// Size of the file system with the images; 0 if the runtime is the user's, whose directory is unknown.
@@ -313,11 +316,15 @@ impl Machine {
         let size = |dir: &Path| rustix::fs::statvfs(dir).map_or(0, |disk| disk.f_blocks * disk.f_frsize);
         Machine {
             has_cgroup_v1,
+            memory_bytes: memory::of_machine(),
             pods_disk_bytes: size(root_dir),
             images_disk_bytes: containerd_dir.as_deref().map_or(0, size),
         }
     }
 }
+
+/// A machine with less keeps a tenth of its memory free. The kubelet's own 100 MiB are a third of what a machine of 384 MB has.
+const SMALL_MEMORY_BYTES: u64 = 900 << 20;
 
 /// Free space that the kubelet keeps on a large disk. By default it evicts pods and deletes images when 15 % are left, which may be
 /// hundreds of gigabytes.
@@ -340,10 +347,10 @@ impl DiskReserve {
     }
 }
 
-/// The kubelet's own limits, but for the space on large disks. A limit that is not named here would be turned off.
-fn eviction(of_pods: Option<&DiskReserve>, of_images: Option<&DiskReserve>) -> Value {
+/// The kubelet's own limits, but for small memories and large disks. A limit that is not named here would be turned off.
+fn eviction(of_memory: Option<u64>, of_pods: Option<&DiskReserve>, of_images: Option<&DiskReserve>) -> Value {
     json!({
-        "memory.available": "100Mi",
+        "memory.available": format!("{}Mi", of_memory.map_or(100, |bytes| bytes >> 20)),
         "nodefs.available": of_pods.map_or("10%", |_| "5Gi"),
         "nodefs.inodesFree": "5%",
         "imagefs.available": of_images.map_or("15%", |_| "5Gi"),
@@ -424,7 +431,12 @@ mod tests {
             log_level: "1".into(),
             ..Default::default()
         };
-        let machine = Machine { has_cgroup_v1: true, pods_disk_bytes: 1 << 30, images_disk_bytes: 1 << 30 };
+        let machine = Machine {
+            has_cgroup_v1: true,
+            memory_bytes: 970 << 20,
+            pods_disk_bytes: 1 << 30,
+            images_disk_bytes: 1 << 30,
+        };
         assert_eq!(
             Value::from(options.configuration(&facts, Path::new("/ca"), &machine)),
             json!({
@@ -438,6 +450,9 @@ mod tests {
                 "resolvConf": "/own",
             })
         );
+        let small = Machine { memory_bytes: 340 << 20, ..machine };
+        let limits = options.configuration(&facts, Path::new("/ca"), &small)["evictionHard"].take();
+        assert_eq!([&limits["memory.available"], &limits["nodefs.available"]], ["34Mi", "10%"]);
         let small_images_disk = Machine { pods_disk_bytes: 250 << 30, ..machine };
         let configuration = options.configuration(&facts, Path::new("/ca"), &small_images_disk);
         let limits =
