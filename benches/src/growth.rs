@@ -1,4 +1,4 @@
-//! One store that grows: the cost of a write, of a snapshot and of a restart at each size.
+//! One store that grows: the cost of a write, of a snapshot, of a restart and of catching up at each size.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tonic::Status;
 use crate::effort::{CLIENTS, Effort, SETTLE, mb, us};
 use crate::load::{self, Caller};
 use crate::request::{Kv, fill, key, value};
-use crate::server::Program;
+use crate::server::{Program, take_leader};
 
 const PREFIX: &str = "/registry/growth/";
 const VALUE_BYTES: usize = 128;
@@ -63,6 +63,24 @@ pub async fn run(program: &Program, dir: &Path, sizes: &[u64]) -> Result<()> {
         );
     }
     server.stop().await
+}
+
+/// Prints a line for each of the sizes. A follower is down while the store grows to it.
+pub async fn catch_up(program: &Program, dir: &Path, sizes: &[u64]) -> Result<()> {
+    let mut followers = program.start_group(dir, 3).await?;
+    let leader = take_leader(&mut followers).await?;
+    let mut present = 0;
+    println!("| keys | start of a follower until it has them |");
+    for &keys in sizes {
+        followers[0].kill()?;
+        fill(&leader.connections(CONNECTIONS).await?, PREFIX, present..keys, VALUE_BYTES).await?;
+        present = keys;
+        sleep(SETTLE).await;
+        // It counts as started when it answers a linearizable read.
+        program.restart(&mut followers[0]).await?;
+        println!("| {keys} | {:.2?} |", followers[0].ready_after);
+    }
+    Ok(())
 }
 
 async fn snapshot(connection: &crate::endpoint::Connection) -> Result<Duration> {

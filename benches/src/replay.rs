@@ -27,6 +27,8 @@ pub struct Replay {
     pub pods: u64,
     pub duration: Duration,
     pub report_every: Duration,
+    /// The cluster's time passes this many times as fast: it does in ten minutes what would take an hour, for example.
+    pub speed: u32,
 }
 
 /// Counts of the current interval.
@@ -96,7 +98,7 @@ mod tests {
     async fn a_small_cluster_is_replayed_on_etcd() {
         let dir = tempfile::tempdir().unwrap();
         let second = Duration::from_secs(1);
-        let replay = Replay { nodes: 100, pods: 3_000, duration: second, report_every: second };
+        let replay = Replay { nodes: 100, pods: 3_000, duration: second, report_every: second, speed: 1 };
         replay.run(&Program::new(Kind::Etcd, testkit::programs::upstream("etcd")), dir.path()).await.unwrap();
     }
 }

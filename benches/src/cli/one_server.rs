@@ -37,6 +37,9 @@ pub struct Replay {
     /// Seconds between two lines of figures
     #[arg(long, default_value = "300", value_parser = seconds)]
     report_every: Duration,
+    /// Let the cluster's time pass this many times as fast
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=60))]
+    speed: u32,
 }
 
 #[derive(Args)]
@@ -46,6 +49,9 @@ pub struct Growth {
     /// Numbers of keys, ascending
     #[arg(long, value_delimiter = ',', default_value = "100000,1000000,10000000")]
     keys: Vec<u64>,
+    /// Measure instead how long a member of three needs for the keys that it has missed
+    #[arg(long)]
+    catch_up: bool,
 }
 
 impl Server {
@@ -59,9 +65,10 @@ impl Server {
 
 impl Replay {
     pub async fn run(self) -> Result<()> {
-        let Replay { server, nodes, pods_per_node, duration, report_every } = self;
+        let Replay { server, nodes, pods_per_node, duration, report_every, speed } = self;
         let (program, dir) = server.prepare()?;
-        let replay = benches::replay::Replay { nodes, pods: nodes * pods_per_node, duration, report_every };
+        let replay =
+            benches::replay::Replay { nodes, pods: nodes * pods_per_node, duration, report_every, speed };
         replay.run(&program, dir.path()).await
     }
 }
@@ -69,6 +76,9 @@ impl Replay {
 impl Growth {
     pub async fn run(self) -> Result<()> {
         let (program, dir) = self.server.prepare()?;
-        benches::growth::run(&program, dir.path(), &self.keys).await
+        match self.catch_up {
+            true => benches::growth::catch_up(&program, dir.path(), &self.keys).await,
+            false => benches::growth::run(&program, dir.path(), &self.keys).await,
+        }
     }
 }

@@ -10,7 +10,7 @@ use prost::Message;
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{CompactionRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 
-use super::writes::{IN_FLIGHT_MAX, Kind, LEASES, NODES, PODS, every};
+use super::writes::{IN_FLIGHT_MAX, Kind, LEASES, NODES, PODS};
 use super::{Meter, Replay};
 use crate::endpoint::Connection;
 use crate::request::prefix_end;
@@ -27,14 +27,14 @@ pub async fn run(replay: &Replay, connections: &[Connection], revision: i64, met
         .iter()
         .flat_map(|connection| [LEASES, NODES, PODS].map(|kind| watch(connection, kind, revision, meter)));
     let earlier = Cell::new(0);
-    let compactions = every(COMPACT_EVERY, async |turn, _| {
+    let compactions = replay.every(COMPACT_EVERY, async |turn, _| {
         let revision = earlier.replace(meter.lease_revision.get().max(revision));
         if turn > 0 {
             of_turn(turn).kv().compact(CompactionRequest { revision, physical: false }).await?;
         }
         Ok(())
     });
-    let lists = every(LIST_EVERY, async |turn, _| list_pods(of_turn(turn), replay.pods, meter).await);
+    let lists = replay.every(LIST_EVERY, async |turn, _| list_pods(of_turn(turn), replay.pods, meter).await);
     tokio::try_join!(try_join_all(watches), compactions, lists).map(drop)
 }
 

@@ -42,7 +42,7 @@ pub async fn populate(replay: &Replay, connections: &[Connection]) -> Result<i64
     }
     let each_minute = replay.pods * WRITES_OF_POD * MINUTE.as_secs() / POD_LIFE.as_secs();
     for minute in 0..EVENT_MINUTES {
-        let lease = grant(&connections[0], minute + 1).await?;
+        let lease = grant(replay, &connections[0], minute + 1).await?;
         let earlier = format!("{}{minute}/", EVENTS.0);
         fill_leased(connections, &earlier, 0..each_minute, EVENTS.1, lease).await?;
     }
@@ -51,8 +51,8 @@ pub async fn populate(replay: &Replay, connections: &[Connection]) -> Result<i64
     Ok(found.into_inner().header.map_or(0, |header| header.revision))
 }
 
-async fn grant(connection: &Connection, minutes: u64) -> Result<i64> {
-    let ttl = (minutes * MINUTE.as_secs()) as i64;
+async fn grant(replay: &Replay, connection: &Connection, minutes: u64) -> Result<i64> {
+    let ttl = (minutes * MINUTE.as_secs()).div_ceil(replay.speed.into()) as i64;
     Ok(connection.lease().lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.into_inner().id)
 }
 
@@ -60,34 +60,40 @@ async fn grant(connection: &Connection, minutes: u64) -> Result<i64> {
 pub async fn run(replay: &Replay, connections: &[Connection], meter: &Meter) -> Result<()> {
     let client = |turn: u64| Client { kv: connections[turn as usize % connections.len()].kv(), meter };
     let (nodes, pods) = (replay.nodes, replay.pods);
-    let event_lease = Cell::new(grant(&connections[0], EVENT_MINUTES).await?);
-    let leases = every(LEASE_EVERY / nodes as u32, async |turn, due| {
+    let event_lease = Cell::new(grant(replay, &connections[0], EVENT_MINUTES).await?);
+    let leases = replay.every(LEASE_EVERY / nodes as u32, async |turn, due| {
         let revision = client(turn).put(LEASES, turn % nodes, 0, due).await?;
         meter.lease_revision.set(meter.lease_revision.get().max(revision));
         Ok(())
     });
-    let states = every(STATUS_EVERY / nodes as u32, async |turn, due| {
+    let states = replay.every(STATUS_EVERY / nodes as u32, async |turn, due| {
         client(turn).put(NODES, turn % nodes, 0, due).await.map(drop)
     });
-    let replacements = every(POD_LIFE / pods as u32, async |turn, due| {
+    let replacements = replay.every(POD_LIFE / pods as u32, async |turn, due| {
         client(turn).replace_pod(turn, pods, event_lease.get(), due).await
     });
-    let event_leases = every(MINUTE, async |_, _| {
-        event_lease.set(grant(&connections[0], EVENT_MINUTES).await?);
+    let event_leases = replay.every(MINUTE, async |_, _| {
+        event_lease.set(grant(replay, &connections[0], EVENT_MINUTES).await?);
         Ok(())
     });
     tokio::try_join!(leases, states, replacements, event_leases).map(drop)
 }
 
-/// Calls `work` with the number of its turn and the time at which it was due, whether or not earlier calls have ended.
-pub async fn every(period: Duration, work: impl AsyncFn(u64, Instant) -> Result<()>) -> Result<()> {
-    let start = Instant::now();
-    let turns = stream::iter(0..).then(async |turn: u64| {
-        let due = start + period.mul_f64(turn as f64);
-        sleep_until(due).await;
-        anyhow::Ok((turn, due))
-    });
-    turns.try_for_each_concurrent(IN_FLIGHT_MAX, |(turn, due)| work(turn, due)).await
+impl Replay {
+    /// Calls `work` with the number of its turn and the time at which it was due, whether or not earlier calls have ended.
+    pub(super) async fn every(
+        &self,
+        period: Duration,
+        work: impl AsyncFn(u64, Instant) -> Result<()>,
+    ) -> Result<()> {
+        let (start, period) = (Instant::now(), period / self.speed);
+        let turns = stream::iter(0..).then(async |turn: u64| {
+            let due = start + period.mul_f64(turn as f64);
+            sleep_until(due).await;
+            anyhow::Ok((turn, due))
+        });
+        turns.try_for_each_concurrent(IN_FLIGHT_MAX, |(turn, due)| work(turn, due)).await
+    }
 }
 
 struct Client<'a> {
