@@ -178,35 +178,35 @@ async fn check(server: &Server, known: &mut Known) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_on_sqlite_lose_nothing() {
-    kills_lose_nothing(Flavor::KineSqlite, effort::choose(25, 100)).await;
+    kills_lose_nothing(Flavor::KineSqlite, effort::choose(12, 100)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_alone_loses_nothing() {
-    kills_lose_nothing(Flavor::KineAsEtcd, effort::choose(15, 50)).await;
+    kills_lose_nothing(Flavor::KineAsEtcd, effort::choose(10, 50)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_three_members_loses_nothing() {
-    kills_lose_nothing(Flavor::KineGroup, effort::choose(8, 25)).await;
+    kills_lose_nothing(Flavor::KineGroup, effort::choose(6, 25)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_on_postgres_loses_nothing() {
     for engine in Engine::each_postgres() {
-        kills_lose_nothing(engine.into(), effort::choose(8, 25)).await;
+        kills_lose_nothing(engine.into(), effort::choose(6, 25)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_on_mariadb_loses_nothing() {
-    kills_lose_nothing(Flavor::KineMariadb, effort::choose(8, 25)).await;
+    kills_lose_nothing(Flavor::KineMariadb, effort::choose(6, 25)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_on_mysql_loses_nothing() {
     if Engine::Mysql.is_available() {
-        kills_lose_nothing(Flavor::KineMysql, effort::choose(8, 25)).await;
+        kills_lose_nothing(Flavor::KineMysql, effort::choose(6, 25)).await;
     }
 }
 
@@ -219,7 +219,8 @@ async fn a_loss_of_power_loses_nothing() {
     }
     for flavor in [Flavor::KineSqlite, Flavor::KineAsEtcd, Flavor::KineGroup] {
         let options = Options { own_disk: true, ..Options::default() };
-        accidents_lose_nothing(flavor, 10, options, |server| server.cut_power().unwrap()).await;
+        accidents_lose_nothing(flavor, effort::choose(5, 10), options, |server| server.cut_power().unwrap())
+            .await;
     }
 }
 

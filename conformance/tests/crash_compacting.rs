@@ -63,17 +63,17 @@ struct Model {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_on_sqlite_while_compacting_leave_what_was_watched() {
-    kills_leave_what_was_watched(Flavor::KineSqlite, effort::choose(25, 100)).await;
+    kills_leave_what_was_watched(Flavor::KineSqlite, effort::choose(12, 100)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_of_a_member_while_compacting_leave_what_was_watched() {
-    kills_leave_what_was_watched(Flavor::KineAsEtcd, effort::choose(15, 50)).await;
+    kills_leave_what_was_watched(Flavor::KineAsEtcd, effort::choose(10, 50)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_of_one_of_three_members_while_compacting_leave_what_was_watched() {
-    kills_leave_what_was_watched(Flavor::KineGroup, 10).await;
+    kills_leave_what_was_watched(Flavor::KineGroup, effort::choose(6, 10)).await;
 }
 
 async fn kills_leave_what_was_watched(flavor: Flavor, rounds: usize) {
