@@ -19,6 +19,14 @@ pub fn build_release(root: &Path, packages: &[&str]) -> Result<PathBuf> {
     Ok(target_dir()?.join("release"))
 }
 
+/// The absolute path of `given`, or else of a release build of k0s.
+pub fn given_or_built_k0s(root: &Path, given: Option<&Path>) -> Result<PathBuf> {
+    match given {
+        Some(k0s) => k0s.canonicalize().with_context(|| format!("cannot find {}", k0s.display())),
+        None => Ok(build_release(root, &["controller"])?.join("k0s")),
+    }
+}
+
 /// Directories of a build. Their paths have no effect on a program that is built with [`Places::build_static`].
 #[derive(Debug)]
 pub struct Places {

@@ -34,6 +34,9 @@ pub struct Options {
     /// Tests that run at the same time. Those that disturb others run alone, after them
     #[arg(long, default_value_t = 4, value_name = "N")]
     parallel: u32,
+    /// Existing k0s executable [default: a release build of this checkout]
+    #[arg(long, value_name = "FILE")]
+    k0s: Option<PathBuf>,
 }
 
 pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -> Result<()> {
@@ -42,7 +45,7 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
     let sources = root.join("upstream");
     let system = images::build(cache, versions, &sources)?.system;
     let bundles = [system, images::for_conformance(cache, versions, &sources)?];
-    let k0s = cargo::build_release(root, &["controller"])?.join("k0s");
+    let k0s = cargo::given_or_built_k0s(root, options.k0s.as_deref())?;
 
     let dir = cache.scratch("conformance");
     if dir.exists() {

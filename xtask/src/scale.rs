@@ -38,10 +38,7 @@ pub struct Options {
 }
 
 pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -> Result<()> {
-    let k0s = match &options.k0s {
-        Some(k0s) => k0s.canonicalize().with_context(|| format!("cannot find {}", k0s.display()))?,
-        None => cargo::build_release(root, &["controller"])?.join("k0s"),
-    };
+    let k0s = cargo::given_or_built_k0s(root, options.k0s.as_deref())?;
     let upstream = upstream::build(cache, versions, &["kubernetes", "kwok"])?;
     // The driver mostly waits, so it needs no release build.
     let mut driver = Command::new("cargo");
