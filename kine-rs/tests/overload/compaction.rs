@@ -49,10 +49,14 @@ async fn under_a_steady_load_fewer_rows_are_left_to_the_next_compaction() {
         put_all(&mut kv, (0..STEADY_ROWS).map(put)).await;
         let last = kv.put(put(0)).await.expect("put").into_inner().header.expect("a header").revision;
         kv.compact(CompactionRequest { revision: last, physical: false }).await.expect("compacted");
-        while server.metric("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count") < round {
-            tokio::task::yield_now().await;
-        }
-        assert_eq!(server.metric("etcd_debugging_mvcc_db_compaction_keys_total"), removed, "round {round}");
+        let counts = || {
+            ["total_duration_milliseconds_count", "keys_total"]
+                .map(|name| server.metric(&format!("etcd_debugging_mvcc_db_compaction_{name}")))
+        };
+        let found = testkit::wait::until("the rows to be removed", || {
+            Some(counts()).filter(|[sweeps, rows]| *sweeps >= round && *rows >= removed)
+        });
+        assert_eq!(found[1], removed, "round {round}");
     }
     server.stop();
 }

@@ -118,14 +118,15 @@ impl Driver {
         }
         let covered = self.indexer.as_ref().map_or(Location::MAX, Indexer::covered);
         let upto = self.published.load().compact_revision;
-        let before = self.removed_before();
+        let before = self.removed_before(false);
         if !self.work.sweep.is_behind(Garbage { upto, covered, before }) {
             return true;
         }
         // A view that is loaded from here on is at or above `upto`, so a pin that is taken meanwhile needs nothing that goes.
         let now = Instant::now();
         let hashed = self.hashing.pins.removable(upto, now);
-        let garbage = Garbage { upto: self.pins.removable(hashed, now), covered, before };
+        let removable = self.pins.removable(hashed, now);
+        let garbage = Garbage { upto: removable, covered, before: self.removed_before(removable < upto) };
         if self.work.sweep.is_behind(garbage) {
             let signals = self.signals.clone();
             // Not the published state: without a new batch, that still lists what the last round of the sweep has removed. Batches in
@@ -140,11 +141,14 @@ impl Driver {
     /// Many rows since the last compaction are still live. Removing only the dead ones now would write the pages that they share twice:
     /// now, and when the others are removed. So if there are many such rows, they stay until the next compaction, when most of them are
     /// dead. They are removed at once if a client waits for the removal or for a defragmentation, or if the space is needed.
-    fn removed_before(&self) -> Location {
+    ///
+    /// While a reader or a hash holds the last compaction back, the rows of the interval before stay as well: many of them are still seen.
+    fn removed_before(&self, is_held: bool) -> Location {
         let [oldest, earlier, last] = self.work.compactions;
         let (rows, rows_before) = (last.saturating_sub(earlier), earlier.saturating_sub(oldest));
         let many = STEADY_ROWS_MIN.is_reached(rows.min(rows_before)) || LATE_ROWS_MIN.is_reached(rows);
-        if many && !self.needs_space() && self.storage.has_shared_pages() { earlier } else { Location::MAX }
+        let late = if is_held { oldest } else { earlier };
+        if many && !self.needs_space() && self.storage.has_shared_pages() { late } else { Location::MAX }
     }
 
     /// True if a client waits for the removal of garbage, or the store has half the size that it may have.

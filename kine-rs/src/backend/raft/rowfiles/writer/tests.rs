@@ -278,20 +278,15 @@ fn files_that_die_slowly_are_rewritten_before_they_are_half_dead() {
         store.append(batch);
     };
     (0..OLD_KEYS).for_each(|key| write(&mut store, key));
-    // A third of each old file dies, beside a key that changes all the time.
-    for key in (0..OLD_KEYS).step_by(3) {
-        write(&mut store, key);
-        (0..4).for_each(|_| write(&mut store, 0));
-        if key % 30 == 0 {
-            store.compact_all();
-            store.opened.as_ref().unwrap().writer.rewriter.ask();
-        }
-    }
-    testkit::wait::until("the dead rows to take less than an eighth", || {
+    // A third of each old file dies. Afterwards only one key changes.
+    (0..OLD_KEYS).step_by(3).for_each(|key| write(&mut store, key));
+    testkit::wait::until("the old files to be less than an eighth dead", || {
+        (0..100).for_each(|_| write(&mut store, 0));
+        store.compact_all();
         store.opened.as_ref().unwrap().writer.rewriter.ask();
-        let usage = |segment: &Arc<Segment>| segment.read(|table| table.usage);
-        let usages: Vec<_> = store.files.read().iter().map(usage).collect();
-        let dead: u64 = usages.iter().map(|usage| usage.dead_values).sum();
+        let files = store.files.read().clone();
+        let old = files.iter().filter(|segment| segment.header.first < OLD_KEYS.into());
+        let dead: u64 = old.map(|segment| segment.read(|table| table.usage.dead_values)).sum();
         (dead < store.files.size().allocated / 8).then_some(())
     });
     store.crash();
