@@ -13,7 +13,9 @@ use super::catalog::Changes;
 
 const FORMAT: u32 = 1;
 const LEVEL: i32 = 1;
-/// A file has a few MB, unless one revision has more.
+/// Content at which a file is complete.
+const FULL_BYTES: usize = 1 << 20;
+/// A file has about [`FULL_BYTES`], unless one revision has more.
 const BYTES_MAX: u64 = 2 << 30;
 
 #[derive(Message)]
@@ -64,13 +66,14 @@ pub struct Writer {
     frame: zstd::Encoder<'static, Vec<u8>>,
     message: Vec<u8>,
     /// Size of the content before compression.
-    pub bytes: usize,
+    bytes: usize,
 }
 
 impl Writer {
     pub fn new(series: &str, first: i64) -> io::Result<Writer> {
-        let mut writer =
-            Writer { frame: zstd::Encoder::new(Vec::new(), LEVEL)?, message: Vec::new(), bytes: 0 };
+        // Buffers of one size take each other's place in the heap.
+        let frame = zstd::Encoder::new(Vec::with_capacity(FULL_BYTES + FULL_BYTES / 8), LEVEL)?;
+        let mut writer = Writer { frame, message: Vec::new(), bytes: 0 };
         writer.add(&Header { format: FORMAT, series: series.to_owned(), first })?;
         Ok(writer)
     }
@@ -80,6 +83,10 @@ impl Writer {
         message.encode_length_delimited(&mut self.message)?;
         self.bytes += self.message.len();
         self.frame.write_all(&self.message)
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.bytes >= FULL_BYTES
     }
 
     pub fn finish(self) -> io::Result<Vec<u8>> {

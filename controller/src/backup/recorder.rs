@@ -33,7 +33,6 @@ const SEND_AFTER: Duration = Duration::from_secs(3);
 pub const SEND_QUIET_AFTER: Duration = Duration::from_secs(180);
 const QUIET: [&[u8]; 4] =
     [b"/registry/leases/", b"/registry/masterleases/", b"/registry/peerserverleases/", b"compact_rev_key"];
-const BATCH_BYTES: usize = 2 << 20;
 /// What encryption adds to a file, with a few keys.
 const ENCRYPTION_BYTES: usize = 8 << 10;
 const QUEUED_FILES_MAX: usize = 3;
@@ -274,7 +273,7 @@ impl<'a> Recorder<'a> {
             batch.due = batch.due.min(now + SEND_AFTER);
             batch.since.get_or_insert(now);
         }
-        if batch.content.bytes >= BATCH_BYTES { self.flush().await } else { Ok(()) }
+        if batch.content.is_full() { self.flush().await } else { Ok(()) }
     }
 
     async fn granted_seconds(&mut self, lease: i64) -> io::Result<i64> {
