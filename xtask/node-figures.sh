@@ -5,12 +5,15 @@
 # Usage: xtask/node-figures.sh K0S BIN_DIR [FLAG...]   BIN_DIR is what `make upstream` prints; the flags are for k0s.
 #
 # Variables: SETTLE_SECONDS (180) and IDLE_SECONDS (180); MKFS_OPTIONS and MOUNT_OPTIONS, such as "-O ^has_journal" and "lazytime".
+# With ONLY_WORKER=1 the node is `k0s worker`. Its controller runs on the same host, and is not counted.
 set -euo pipefail
 host=$(dirname "$(realpath "$0")")/host.sh
 k0s=$(realpath "$1") programs=$(realpath "$2") flags=("${@:3}")
 readonly SETTLE=${SETTLE_SECONDS:-180} IDLE=${IDLE_SECONDS:-180} POD_WITHIN=300
 work=$(mktemp -d) node=
 disk=$work/disk
+controller_data=$disk/data
+[ -z "${ONLY_WORKER:-}" ] || controller_data=$work/controller
 
 stop() {
     [ -z "$node" ] || { kill "$node" && wait "$node"; } 2>/dev/null || true
@@ -18,12 +21,21 @@ stop() {
 }
 trap 'stop; umount --lazy "$disk"; rm -rf "$work"' EXIT
 
+run_node() {
+    local own=(--bin-dir "$programs" --data-dir "$disk/data" "${flags[@]}")
+    [ -n "${ONLY_WORKER:-}" ] || exec "$host" "$disk" "$k0s" controller --enable-worker --no-taints "${own[@]}"
+    # shellcheck disable=SC2016 # The script is the inner shell's.
+    exec "$host" "$disk" bash -c 'k0s=$1 other=(--data-dir "$2" --run-dir "$2/run")
+        "$k0s" controller --bin-dir "$3" "${other[@]}" &
+        until "$k0s" token create --role=worker "${other[@]}" >/run/token; do sleep 1; done
+        exec "$k0s" worker --token-file /run/token "${@:4}"' bash "$k0s" "$controller_data" "$programs" "${own[@]}"
+}
+
 # The pod's output is the sign that it runs. Asking the API would take processor time from the start.
 start_and_wait_for_pod() {
     local started=$EPOCHREALTIME deadline=$((SECONDS + POD_WITHIN))
     rm -rf "$disk"/host/var/log/pods/default_first-*
-    GOGC=50 "$host" "$disk" "$k0s" controller --enable-worker --no-taints --bin-dir "$programs" --data-dir "$disk/data" "${flags[@]}" \
-        >"$work/log" 2>&1 &
+    GOGC=50 run_node >"$work/log" 2>&1 &
     node=$!
     until grep -qs running "$disk"/host/var/log/pods/default_first-*/first/*.log; do
         [ "$SECONDS" -lt "$deadline" ] || { tail -n 50 "$work/log" && echo "No pod runs after $POD_WITHIN s." && exit 1; } >&2
@@ -35,8 +47,10 @@ start_and_wait_for_pod() {
 
 # Prints the name and the anonymous KiB of each process.
 anonymous() {
-    # shellcheck disable=SC2016 # The program is awk's.
-    "$host" --enter "$disk" sh -c 'cat /proc/[0-9]*/status 2>/dev/null || true' |
+    # shellcheck disable=SC2016 # The script is the inner shell's.
+    "$host" --enter "$disk" sh -c 'for process in /proc/[0-9]*; do
+            grep -qsF "$1" "$process/cmdline" || cat "$process/status"
+        done 2>/dev/null || true' sh "$work/controller" |
         awk '/^Name:/ { name = $2 } /^RssAnon:/ && name !~ /^(sh|bash|cat|host.sh)$/ { print name, $2 }'
 }
 
@@ -47,9 +61,9 @@ truncate -s 8G "$work/image"
 # shellcheck disable=SC2086 # It has several words.
 mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 ${MKFS_OPTIONS:-} "$work/image"
 mount -o "loop,${MOUNT_OPTIONS:-defaults}" "$work/image" "$disk"
-mkdir -p "$disk/data/images" "$disk/data/manifests/first"
+mkdir -p "$disk/data/images" "$controller_data/manifests/first"
 ln -s "$programs/k0s-images.tar" "$programs/test-images.tar" "$disk/data/images/"
-cat >"$disk/data/manifests/first/first.yaml" <<'END'
+cat >"$controller_data/manifests/first/first.yaml" <<'END'
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: first, namespace: default}
