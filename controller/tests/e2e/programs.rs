@@ -32,6 +32,10 @@ pub fn openapi_describes_the_built_in_kinds(cluster: &Cluster) {
     assert!(document["components"]["schemas"]["io.k8s.api.apps.v1.Deployment"].is_object());
     // A client may have the hash of another release.
     assert_eq!(get("/openapi/v3/apis/apps/v1?hash=other"), document);
+    let version = || get("/openapi/v3")["paths"]["version"]["serverRelativeURL"].take();
+    let first = version();
+    assert!(get(first.as_str().unwrap())["paths"]["/version/"].is_object());
+    assert!((0..8).all(|_| version() == first), "the document of /version has two hashes");
     assert!(get("/openapi/v2")["definitions"]["io.k8s.api.core.v1.Pod"].is_object());
     assert!(cluster.kubectl(&["explain", "job.spec.backoffLimit"]).contains("retries"));
 }

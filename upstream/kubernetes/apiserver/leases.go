@@ -122,6 +122,8 @@ func (k *keeper) renew(name string, write func() error) error {
 	if err := write(); err != nil {
 		return err
 	}
+	// The datastore answers. After an outage, this client would wait up to two minutes before it connects again.
+	k.client.ActiveConnection().ResetConnectBackoff()
 	limited, cancel := context.WithTimeout(context.Background(), keepAliveWithin)
 	defer cancel()
 	k.revision, k.lease = k.find(limited, key)

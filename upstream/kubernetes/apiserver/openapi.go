@@ -25,6 +25,9 @@ import (
 // keptFor is the time after its last request for which a document stays in memory.
 const keptFor = time.Minute
 
+// building lets one document be built at a time. Each build needs 8 MB, and some clients ask for all documents at once.
+var building sync.Mutex
+
 // releaseBuilders lets go of the schemas of all Go types, 8 MB for each version of OpenAPI, once a document is built. Where these two
 // functions are unset, upstream's first builder sets them to closures that hold on to itself.
 func releaseBuilders(config *generic.Config) {
@@ -50,6 +53,10 @@ func serveOpenAPI(server *generic.GenericAPIServer, config *generic.Config) {
 	index := handler3.OpenAPIV3Discovery{Paths: map[string]handler3.OpenAPIV3DiscoveryGroupVersion{}}
 	for _, service := range services.RegisteredWebServices() {
 		group, hash := service.RootPath()[1:], hashOf(service, config)
+		if group == "version" {
+			// The server of custom resources has the same document. Clients would get either hash.
+			continue
+		}
 		path := "/openapi/v3/" + group
 		index.Paths[group] = handler3.OpenAPIV3DiscoveryGroupVersion{ServerRelativeURL: path + "?hash=" + hash}
 		paths.UnlistedHandle(path, cacheable(hash, &document{build: func(into *mux.PathRecorderMux) {
@@ -109,6 +116,8 @@ func (d *document) use() http.Handler {
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	if d.handler == nil {
+		building.Lock()
+		defer building.Unlock()
 		handler := mux.NewPathRecorderMux("openapi")
 		d.build(handler)
 		d.handler, d.unused = handler, time.AfterFunc(keptFor, d.drop)
