@@ -511,7 +511,10 @@ impl<F: VfsFile> Machine<F> {
                 break;
             }
         }
-        self.node.mut_store().evict(self.delivered);
+        let raft = &self.node.raft;
+        let followers = raft.prs().iter().filter(|_| raft.state == StateRole::Leader);
+        let replicated = followers.map(|(_, follower)| follower.matched).min().unwrap_or(u64::MAX);
+        self.node.mut_store().evict(self.delivered, replicated);
     }
 
     /// Asks the quorum for the readers that wait, once the leader can answer: when it has committed something in its term. raft-rs drops

@@ -2,10 +2,11 @@
 //!
 //! A value never changes (a location is written once), so only another member's whole store invalidates it. Sharded to keep the writer and
 //! the readers out of each other's way; each shard evicts in insertion order, with a second chance for what was read.
+//! The watch hub removes values that were replaced a while ago, so a small store never fills the budget.
 
 use crate::mvcc::{Location, Version};
 use bytes::Bytes;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Mutex;
 
 const SHARDS: usize = 16;
@@ -26,6 +27,7 @@ pub struct ValueCache {
 #[derive(Default)]
 struct Shard {
     slots: HashMap<Location, Slot, foldhash::fast::RandomState>,
+    /// It also lists locations that were removed, but no more than it has others.
     order: VecDeque<Location>,
     bytes: usize,
 }
@@ -160,6 +162,17 @@ impl ValueCache {
         }
     }
 
+    pub fn remove(&self, location: Location) {
+        let shard = &mut *self.shard(location);
+        let Some(slot) = shard.slots.remove(&location) else { return };
+        shard.bytes -= slot.value.len() + ENTRY_OVERHEAD;
+        if shard.order.len() > 2 * shard.slots.len() {
+            // A location that was removed and read again is listed twice.
+            let mut listed = HashSet::with_capacity(shard.slots.len());
+            shard.order.retain(|location| shard.slots.contains_key(location) && listed.insert(*location));
+        }
+    }
+
     fn shard(&self, location: Location) -> std::sync::MutexGuard<'_, Shard> {
         self.shards[location as usize % SHARDS].lock().expect("no holder of a cache shard panics")
     }
@@ -168,7 +181,7 @@ impl ValueCache {
 impl Shard {
     fn evict_one(&mut self) {
         let Some(location) = self.order.pop_front() else { return };
-        let slot = self.slots.get_mut(&location).expect("the queue lists what the table holds");
+        let Some(slot) = self.slots.get_mut(&location) else { return };
         if std::mem::take(&mut slot.visited) {
             self.order.push_back(location);
             return;
@@ -192,6 +205,22 @@ mod tests {
         }
         let kept = (0..100u64).filter(|n| cache.get(n * SHARDS as u64).is_some()).count();
         assert_eq!(kept, 10);
+    }
+
+    #[test]
+    fn removed_values_leave_their_space_and_their_places() {
+        let cache = ValueCache::new(SHARDS * 10 * (1000 + ENTRY_OVERHEAD));
+        let insert = |n: u64| cache.insert(n * SHARDS as u64, Bytes::from(vec![0; 1000]));
+        (0..9).for_each(insert);
+        for n in (9..100).chain([100; 100]) {
+            insert(n);
+            cache.remove(n * SHARDS as u64);
+            assert!(cache.shard(0).order.len() <= 18);
+        }
+        let kept = || (0..200).filter(|n| cache.get(n * SHARDS as u64).is_some()).count();
+        assert_eq!(kept(), 9);
+        (101..200).for_each(insert);
+        assert_eq!(kept(), 10);
     }
 
     #[test]

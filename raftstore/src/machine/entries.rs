@@ -16,7 +16,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Payloads kept in memory after they have been written, for followers that are slightly behind.
+/// Payloads kept in memory after they have been written, for followers that lack them.
 const CACHED_BYTES_MAX: usize = 8 << 20;
 
 struct Stored<F> {
@@ -165,10 +165,13 @@ impl<F: VfsFile> Entries<F> {
         self.cached_bytes -= stored.payload.as_ref().map_or(0, Bytes::len);
     }
 
-    /// Drops payloads from memory that can be read from the files and that the state machine has received.
-    pub fn evict(&mut self, delivered: u64) {
+    /// Drops payloads from memory that can be read from the files and that the state machine has received. Some of those after
+    /// `replicated` stay: a follower still needs them.
+    pub fn evict(&mut self, delivered: u64, replicated: u64) {
         self.delivered = delivered;
-        while self.cached_bytes > CACHED_BYTES_MAX && self.cached_from <= delivered {
+        while self.cached_from <= delivered
+            && (self.cached_from <= replicated || self.cached_bytes > CACHED_BYTES_MAX)
+        {
             let slot = self.slot(self.cached_from).expect("cached entries follow the log's start");
             let Some(stored) = self.stored.get_mut(slot).filter(|stored| stored.place.is_some()) else {
                 return;

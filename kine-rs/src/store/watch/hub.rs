@@ -239,12 +239,16 @@ impl Core {
 
     fn publish(&mut self, revision: i64, changesets: Vec<Arc<Changeset>>) {
         for changeset in changesets {
-            let mut entry = Entry::new(changeset);
-            self.deliver(&mut entry);
-            self.recent.push(entry);
+            // The encoded events are twice as large as the changes, and only the queues keep them.
+            self.deliver(&mut Entry::new(changeset.clone()));
+            self.recent.push(changeset);
         }
         self.revision = revision;
         self.take_asked();
+        let compact_revision = self.published.load().compact_revision;
+        while let Some(outdated) = self.recent.pop_outdated(compact_revision) {
+            outdated.replaced().for_each(|location| self.cache.remove(location));
+        }
     }
 
     /// The revision that clients can read. Its changes are here a moment later.
@@ -706,5 +710,39 @@ mod tests {
         let changesets = vec![Arc::new(Changeset { revision: 2, changes: vec![change] })];
         core.handle(HubMessage::Publish { revision: 2, changesets });
         assert_eq!(answered(&queue), Some(2));
+    }
+
+    #[test]
+    fn replaced_values_leave_the_memory_with_the_next_compaction() {
+        let opened = Endpoint::Memory.open().unwrap();
+        let published = Arc::new(ArcSwap::from_pointee(State::default()));
+        let (cache, memory) = (Arc::new(ValueCache::new(1 << 20)), WatchBudget::new(1 << 20));
+        let (hub, _handle) =
+            Hub::new(opened.identity, published.clone(), cache.clone(), opened.reader, Duration::MAX, memory);
+        let mut core = hub.core;
+        let mut put = |revision: i64| {
+            let version = |revision| Version {
+                mod_revision: revision,
+                location: revision as u64,
+                ..Version::default()
+            };
+            let value = Bytes::from_static(b"v");
+            cache.insert(version(revision).location, value.clone());
+            let change = KeyChange {
+                key: "k".into(),
+                version: version(revision),
+                value,
+                old: Some(version(revision - 1)),
+            };
+            core.publish(revision, vec![Arc::new(Changeset { revision, changes: vec![change] })]);
+        };
+        (2..1000).for_each(&mut put);
+        assert!(cache.get(2).is_some());
+        let mut state = State::default();
+        state.compact_revision = 600;
+        published.store(Arc::new(state));
+        put(1000);
+        assert!(cache.get(2).is_none() && cache.get(599).is_some());
+        assert!(!core.recent.reaches(2) && core.recent.reaches(600));
     }
 }

@@ -6,6 +6,7 @@ use super::event::encode;
 use super::index::Watched;
 use crate::backend::interface::{Changeset, KeyChange};
 use crate::invariant::{Broken, ensure};
+use crate::mvcc::Location;
 use crate::threshold::Threshold;
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
@@ -27,8 +28,7 @@ pub(super) struct Entry {
 
 impl Entry {
     pub(super) fn new(changeset: Arc<Changeset>) -> Self {
-        let none = vec![None; changeset.changes.len()];
-        Entry { plain: none.clone(), with_prev: none, changeset }
+        Entry { changeset, plain: Vec::new(), with_prev: Vec::new() }
     }
 
     /// The event of one change. `load` finds the previous key-value; its error is returned, and nothing is kept then.
@@ -42,7 +42,9 @@ impl Entry {
         let change = &self.changeset.changes[at];
         // A change that creates a key has no previous value, so both encodings are the same.
         let with_prev = prev_kv && change.old.is_some();
-        let slot = if with_prev { &mut self.with_prev[at] } else { &mut self.plain[at] };
+        let slots = if with_prev { &mut self.with_prev } else { &mut self.plain };
+        slots.resize(self.changeset.changes.len(), None);
+        let slot = &mut slots[at];
         if let Some(event) = slot {
             return Ok(event.clone());
         }
@@ -76,7 +78,8 @@ pub(super) struct Run {
 pub(super) type Place = (u32, u32);
 
 impl RecentChanges {
-    pub(super) fn push(&mut self, entry: Entry) {
+    pub(super) fn push(&mut self, changeset: Arc<Changeset>) {
+        let entry = Entry::new(changeset);
         let is_full = |run: &Run| {
             run.changes >= RECENT_CHANGES_MAX.get() / RUNS || run.bytes >= RECENT_BYTES_MAX.get() / RUNS
         };
@@ -91,11 +94,16 @@ impl RecentChanges {
         run.by_key = None;
         self.changes += changes;
         self.bytes += bytes;
-        while RECENT_CHANGES_MAX.is_exceeded(self.changes) || RECENT_BYTES_MAX.is_exceeded(self.bytes) {
-            let Some(oldest) = self.runs.pop_front() else { return };
-            self.changes -= oldest.changes;
-            self.bytes -= oldest.bytes;
-        }
+    }
+
+    /// Takes the oldest changesets if there are too many, or if no watcher can ask for them any more.
+    pub(super) fn pop_outdated(&mut self, compact_revision: i64) -> Option<Run> {
+        let are_too_many =
+            RECENT_CHANGES_MAX.is_exceeded(self.changes) || RECENT_BYTES_MAX.is_exceeded(self.bytes);
+        let oldest = self.runs.pop_front_if(|oldest| are_too_many || oldest.is_before(compact_revision))?;
+        self.changes -= oldest.changes;
+        self.bytes -= oldest.bytes;
+        Some(oldest)
     }
 
     pub(super) fn check(&self) -> Result<(), Broken> {
@@ -113,14 +121,22 @@ impl RecentChanges {
 
     /// The runs with changes from a revision on.
     pub(super) fn from(&mut self, revision: i64) -> impl Iterator<Item = &mut Run> {
-        let is_before =
-            |run: &Run| run.entries.last().is_some_and(|entry| entry.changeset.revision < revision);
-        let first = self.runs.partition_point(is_before);
+        let first = self.runs.partition_point(|run| run.is_before(revision));
         self.runs.range_mut(first..)
     }
 }
 
 impl Run {
+    fn is_before(&self, revision: i64) -> bool {
+        self.entries.last().is_some_and(|entry| entry.changeset.revision < revision)
+    }
+
+    /// Locations of the values that its changes have replaced or deleted.
+    pub(super) fn replaced(&self) -> impl Iterator<Item = Location> {
+        let changes = self.entries.iter().flat_map(|entry| &entry.changeset.changes);
+        changes.filter_map(|change| Some(change.old?.location))
+    }
+
     /// Places of the changes in a range from a revision on, in their order.
     pub(super) fn places(&mut self, watched: &Watched, revision: i64) -> Vec<Place> {
         let entries = &self.entries;
