@@ -1,7 +1,7 @@
 //! The requests of all clients, from kube-apiserver's metrics. Controllers, the scheduler and kwok repeat a failed request silently.
 //!
-//! A request has failed if kube-apiserver replied with a status of 500 or above, or if its own call to the datastore failed. Statuses
-//! such as 404, 409 and 429 are part of how controllers work.
+//! A request has failed if kube-apiserver replied with a status of 500 or above, if its own call to the datastore failed, or if its
+//! cache differed from the datastore. Statuses such as 404, 409 and 429 are part of how controllers work.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,6 +13,8 @@ use super::api::Api;
 const API_REQUESTS: &str = "apiserver_request_total{";
 const DATASTORE_REQUESTS: &str = "etcd_requests_total{";
 const DATASTORE_ERRORS: &str = "etcd_request_errors_total{";
+/// kube-apiserver compares its cache with a list at the cache's revision. If that revision is compacted, the list fails, on etcd as well.
+const COMPARISONS: &str = "apiserver_storage_consistency_checks_total{";
 /// Labels of the pager's reads. The pager judges their errors itself, since an expired continue token is one of them.
 const PAGES: [&str; 2] = ["operation=\"list\"", "resource=\"events\""];
 
@@ -26,7 +28,9 @@ impl Requests {
 
     fn parse(metrics: &str) -> Result<Self> {
         let is_wanted = |line: &&str| {
-            [API_REQUESTS, DATASTORE_REQUESTS, DATASTORE_ERRORS].iter().any(|name| line.starts_with(name))
+            [API_REQUESTS, DATASTORE_REQUESTS, DATASTORE_ERRORS, COMPARISONS]
+                .iter()
+                .any(|name| line.starts_with(name))
         };
         let mut counters = BTreeMap::new();
         for line in metrics.lines().filter(is_wanted) {
@@ -59,8 +63,22 @@ impl Requests {
         self.0.iter().filter(|(series, count)| {
             let is_server_error = series.starts_with(API_REQUESTS) && series.contains("code=\"5");
             let is_page = PAGES.iter().all(|label| series.contains(label));
-            **count > 0 && (is_server_error || (series.starts_with(DATASTORE_ERRORS) && !is_page))
+            let is_difference = series.starts_with(COMPARISONS) && series.contains("status=\"failure\"");
+            let is_failure =
+                is_server_error || is_difference || (series.starts_with(DATASTORE_ERRORS) && !is_page);
+            is_failure && **count > self.failed_comparisons(series)
         })
+    }
+
+    /// Number of the errors in a series of the datastore that comparisons explain.
+    fn failed_comparisons(&self, series: &str) -> u64 {
+        let labels = series
+            .strip_prefix(DATASTORE_ERRORS)
+            .and_then(|labels| labels.split_once("operation=\"listStream\","));
+        let Some((group, resource)) = labels else { return 0 };
+        let comparisons =
+            format!("{COMPARISONS}{group}{},status=\"error\"}}", resource.trim_end_matches('}'));
+        self.0.get(&comparisons).copied().unwrap_or(0)
     }
 
     fn total(&self, name: &str) -> u64 {
@@ -108,6 +126,18 @@ mod tests {
                 .check()
                 .is_err()
         );
+    }
+
+    #[test]
+    fn a_comparison_may_come_too_late_but_must_find_no_difference() {
+        let lists = |count| {
+            format!("{DATASTORE_ERRORS}group=\"\",operation=\"listStream\",resource=\"nodes\"}} {count}\n")
+        };
+        let comparison =
+            |status| format!("{COMPARISONS}group=\"\",resource=\"nodes\",status=\"{status}\"}} 1\n");
+        run_with(&(lists(1) + &comparison("error"))).check().unwrap();
+        assert!(run_with(&(lists(2) + &comparison("error"))).check().is_err());
+        assert!(run_with(&comparison("failure")).check().is_err());
     }
 
     #[test]
