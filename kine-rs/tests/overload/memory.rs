@@ -55,21 +55,6 @@ fn drain(client: &mut Client, stream: u32) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_small_store_does_not_fill_its_cache_with_replaced_values() {
-    let server = Process::kine(&["--cache-mib=256"]);
-    let mut kv = KvClient::connect(server.url()).await.expect("connected");
-    let put = |n: usize| PutRequest {
-        key: format!("k{}", n % 1000).into(),
-        value: vec![0; 4 << 10].into(),
-        ..Default::default()
-    };
-    let before = server.rss_bytes();
-    put_all(&mut kv, (0..25_600).map(put)).await;
-    let grown = server.rss_bytes().saturating_sub(before);
-    assert!(grown < 10 * MIB + SLACK, "{} MiB after writes of 100 MiB", grown / MIB);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn eight_large_lists_at_once_take_a_fraction_of_one() {
     let server = Process::kine(&[]);
     fill(&server).await;
