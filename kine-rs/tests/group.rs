@@ -740,3 +740,22 @@ async fn a_second_downgrade_is_refused_by_every_member() {
         assert_eq!(refusal.message(), "etcdserver: cluster has a downgrade job in progress");
     }
 }
+
+/// Each write reaches a follower in a buffer of its own, which is far larger than the write.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn single_small_writes_take_no_more_memory_on_a_follower_than_on_the_leader() {
+    let group = Group::start(MEMBERS).await;
+    let leader = group.leader().await;
+    let memory = |member| group.metric(member, "process_resident_memory_bytes").unwrap() / 1e6;
+    let members = [leader, (leader + 1) % MEMBERS];
+    let mut kv = KvClient::new(group.channel(leader).await);
+    let before = members.map(memory);
+    for n in 0..3_000 {
+        assert!(increment(&mut kv, &format!("key{n}"), 0).await.unwrap());
+    }
+    let [of_leader, of_follower] = [0, 1].map(|at| memory(members[at]) - before[at]);
+    assert!(
+        of_follower < of_leader + 6.0,
+        "the leader grew by {of_leader} MB, a follower by {of_follower} MB"
+    );
+}

@@ -349,7 +349,7 @@ impl Replicated {
     fn follow(&mut self, index: u64, bytes: Bytes) -> Batch {
         self.unreported_bytes += bytes.len();
         let decoded = Batch::decode_linked(bytes.clone(), self.own_level);
-        let (batch, follows) =
+        let (mut batch, follows) =
             decoded.unwrap_or_else(|error| stop_process(&format!("entry {index} of the log: {error}")));
         let checked = self.link.check(&batch, follows);
         if self.is_forced && self.is_alone && (self.has_skipped || checked.is_err()) {
@@ -364,6 +364,10 @@ impl Replicated {
             raftstore::stop_diverged(&cause, self.group.member_id());
         }
         self.link = self.link.after(&batch, &bytes);
+        // The cache and the recent changes keep rows for long. Slices would keep the buffers of the connection, too.
+        for row in &mut batch.rows {
+            (row.key, row.value) = (Bytes::copy_from_slice(&row.key), Bytes::copy_from_slice(&row.value));
+        }
         batch
     }
 
