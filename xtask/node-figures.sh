@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
 # Measures a node of `k0s controller --enable-worker` on a host and a disk of its own: the time to its first pod, its memory and the
-# bytes that it writes while it is idle, and the time to a pod after a power cut. Needs root, and takes seven minutes.
+# bytes that it writes while it is idle, and the time to a pod after a power cut. Needs root, and takes 17 minutes.
 #
 # Usage: xtask/node-figures.sh K0S BIN_DIR [FLAG...]   BIN_DIR is what `make upstream` prints; the flags are for k0s.
 #
-# Variables: SETTLE_SECONDS (180) and IDLE_SECONDS (180); MKFS_OPTIONS and MOUNT_OPTIONS, such as "-O ^has_journal" and "lazytime".
+# Variables: SETTLE_SECONDS (360) and IDLE_SECONDS (600); MKFS_OPTIONS and MOUNT_OPTIONS, such as "-O ^has_journal" and "lazytime".
 # With ONLY_WORKER=1 the node is `k0s worker`. Its controller runs on the same host, and is not counted.
 set -euo pipefail
 host=$(dirname "$(realpath "$0")")/host.sh
 k0s=$(realpath "$1") programs=$(realpath "$2") flags=("${@:3}")
-readonly SETTLE=${SETTLE_SECONDS:-180} IDLE=${IDLE_SECONDS:-180} POD_WITHIN=300
+# The objects of the start reach the row files after five minutes.
+readonly SETTLE=${SETTLE_SECONDS:-360} IDLE=${IDLE_SECONDS:-600} POD_WITHIN=300
 work=$(mktemp -d) node=
 disk=$work/disk
 controller_data=$disk/data
