@@ -56,7 +56,8 @@ spec:
   progressDeadlineSeconds: $WITHIN
   selector: {matchLabels: {app: web}}
   template:
-    metadata: {labels: {app: web}}
+    # One shim for all. Ten of their own take 50 MB, and leave a worker too little for the code of its programs.
+    metadata: {labels: {app: web}, annotations: {io.containerd.runc.v2.group: web}}
     spec:
       terminationGracePeriodSeconds: 1
       containers: [{name: web, image: "k0s.test/tools:1", command: [httpd, -f, -p, "8080", -h, /etc]}]
