@@ -78,7 +78,7 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     }
     let names: Vec<String> = (1..=3).map(host_name).collect();
     assert_eq!(members(&machines[&2]).into_keys().collect::<Vec<_>>(), names);
-    machines[&3].k0s(&["etcd", "health"]);
+    until_healthy(&machines[&3]);
     status_and_table_show_the_member(&machines[&3], 3);
 
     a_leader_without_the_others_acknowledges_nothing(&network, &mut machines);
@@ -190,6 +190,14 @@ fn wrong_tokens_are_refused(first: &Cluster, joining: &Cluster) {
     assert!(error.contains("was prepared to join a cluster"), "{error}");
 }
 
+/// Waits until the leader hears from all members. Each connection between two members recovers by itself, so a member can serve
+/// requests before its answers to heartbeats arrive.
+pub fn until_healthy(cluster: &Cluster) {
+    until("all members to be healthy", || {
+        cluster.command(&["etcd", "health"]).output().unwrap().status.success().then_some(())
+    });
+}
+
 /// Name -> peer URL.
 fn members(cluster: &Cluster) -> BTreeMap<String, String> {
     let list: Value = serde_json::from_str(&cluster.k0s(&["etcd", "member-list"])).unwrap();
@@ -234,7 +242,7 @@ fn a_leader_without_the_others_acknowledges_nothing(
         let found = machines[&isolated].try_kubectl(&["get", "configmap", &format!("write-{CUT_OFF}-0")]);
         found.status.success().then_some(())
     });
-    machines[&isolated].k0s(&["etcd", "health"]);
+    until_healthy(&machines[&isolated]);
 }
 
 fn controllers_restart_one_after_the_other(network: &Network, machines: &mut BTreeMap<usize, Cluster>) {

@@ -10,7 +10,7 @@ use testkit::node::{Cluster, send};
 use testkit::wait::until;
 use testkit::{disk, effort};
 
-use crate::controllers::{join, on, start};
+use crate::controllers::{join, on, start, until_healthy};
 
 pub const IPV4: &str = "10.177.0.100";
 pub const IPV6: &str = "fd00:177::100";
@@ -143,7 +143,7 @@ fn the_address_follows_healthy_controllers_and_members_leave_by_their_objects() 
         if old != lost {
             machines.get_mut(&old).unwrap().wait_until_ended();
         }
-        machines[&new].k0s(&["etcd", "health"]);
+        until_healthy(&machines[&new]);
         until("the API to answer", || answer(&network, &machines[&new], IPV4));
     }
 }
