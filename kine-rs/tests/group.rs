@@ -554,10 +554,7 @@ async fn damaged_data_of_a_member_is_replaced_by_that_of_the_others() {
         group.start_again(member);
         group.ready(member).await;
         let log = std::fs::read_to_string(group.dir().join(format!("m{member}.log"))).unwrap();
-        let fetches =
-            |cause| log.matches(&format!(r#"all data again from another member","{cause}""#)).count();
-        // A read of the old file may fail just after it was replaced, and cause another fetch.
-        assert!(fetches("damage") >= 1 && fetches("problem") == 1, "{log}");
+        assert_eq!(log.matches("fetching all data again").count(), 2, "{log}");
         assert!(!rows.with_extension("rows.damaged").exists());
     }
     group.assert_equal().await;

@@ -178,9 +178,10 @@ impl Handle {
         self.tell(|inbox| inbox.durable = index);
     }
 
-    /// Reports that the snapshot of the last [`crate::Event::Install`] has durably replaced the state.
+    /// Reports that the snapshot of the last [`crate::Event::Install`] has durably replaced the state. Damage that was reported before
+    /// is gone with the old state.
     pub fn installed(&self) {
-        self.tell(|inbox| inbox.installed = true);
+        self.tell(|inbox| (inbox.installed, inbox.damage) = (true, None));
     }
 
     /// Reports damage in the state machine's data. [`crate::Event::Install`] replaces it with that of another member, if there is one.

@@ -33,7 +33,8 @@ impl RowFiles {
         let bytes = |segment: &Arc<Segment>| segment.read(|table| (table.end, table.usage.live));
         let (allocated, live) =
             segments.iter().map(bytes).fold((0, 0), |sum, bytes| (sum.0 + bytes.0, sum.1 + bytes.1));
-        *self.write() = segments;
+        let mut current = self.write();
+        *current = segments;
         self.replaced.fetch_add(1, Ordering::AcqRel);
         self.allocated.store(allocated, Ordering::Relaxed);
         self.live.store(live, Ordering::Relaxed);
@@ -50,10 +51,12 @@ impl RowFiles {
     fn checked<T>(&self, read: impl FnOnce() -> Result<T, ReadError>) -> Result<T, ReadError> {
         let replaced = self.replaced.load(Ordering::Acquire);
         let result = read();
-        if let (Err(ReadError::Damaged(damage)), Some(tell)) = (&result, self.damage.get())
-            && self.replaced.load(Ordering::Acquire) == replaced
-        {
-            tell(damage);
+        if let (Err(ReadError::Damaged(damage)), Some(tell)) = (&result, self.damage.get()) {
+            // The lock keeps the files in place: a report that came after their replacement would be taken for one about the new files.
+            let _files = self.read();
+            if self.replaced.load(Ordering::Acquire) == replaced {
+                tell(damage);
+            }
         }
         result
     }
