@@ -322,3 +322,26 @@ pub fn snapshot(at: &Position) -> Snapshot {
     metadata.set_conf_state(at.membership.conf_state());
     snapshot
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::machine::cluster::Cluster;
+
+    /// For each member, whether it has payloads in memory.
+    fn have_payloads(cluster: &mut Cluster) -> [bool; 3] {
+        cluster.pass(2);
+        [1, 2, 3].map(|id| cluster.machine(id).node.store().cached_bytes > 0)
+    }
+
+    #[test]
+    fn payloads_stay_in_memory_only_while_a_follower_lacks_them() {
+        let mut cluster = Cluster::new(None);
+        cluster.write(1, 3);
+        assert_eq!(have_payloads(&mut cluster), [false; 3]);
+        cluster.away = 3;
+        cluster.write(1, 3);
+        assert_eq!(have_payloads(&mut cluster), [true, false, false]);
+        cluster.away = 0;
+        assert_eq!(have_payloads(&mut cluster), [false; 3]);
+    }
+}
