@@ -43,8 +43,11 @@ cp "$(dirname "$images")"/*.tar "$root/root/"
 rm -f "$dir/disk"
 mke2fs -q -t ext4 -d "$root" "$dir/disk" 8G
 
+# An emulator forgets its address translations at each system call of a kernel with isolated page tables, and translates a library again
+# at each random address.
+parameters="root=/dev/vda rw console=ttyS0 net.ifnames=0 mitigations=off norandmaps"
 boot=(timeout --foreground 1h qemu-system-x86_64 -accel tcg -cpu Westmere -smp 2 -m "$memory" -nodefaults -display none
-    -kernel "$root/vmlinuz" -initrd "$root/initrd.img" -append "root=/dev/vda rw console=ttyS0 net.ifnames=0"
+    -kernel "$root/vmlinuz" -initrd "$root/initrd.img" -append "$parameters"
     -drive "file=$dir/disk,format=raw,if=virtio" -device virtio-rng -serial "file:$dir/console" "$@")
 if [ "$check" = vm-check.sh ]; then
     "${boot[@]}" -nic user,model=virtio,restrict=on -serial stdio
