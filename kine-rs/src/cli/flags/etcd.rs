@@ -57,6 +57,10 @@ pub enum VerifyError {
     NotInCluster(String),
     #[error("--initial-cluster: {0:?} is not name=URL")]
     NoMember(String),
+    #[error(
+        "--initial-cluster has duplicate url {url}, for {first} and for {second}: give each member its own"
+    )]
+    DuplicateUrl { url: String, first: String, second: String },
     #[error("--initial-cluster has {name}={missing} but missing from --initial-advertise-peer-urls={given}")]
     NotAdvertisedToPeers { name: String, missing: String, given: String },
     #[error("--initial-advertise-peer-urls has {missing} but missing from --initial-cluster={given}")]
@@ -550,6 +554,10 @@ mod tests {
         let text = "--initial-cluster has a=http://127.0.0.1:9 but missing from \
                     --initial-advertise-peer-urls=http://127.0.0.1:2380";
         assert_eq!(other, text);
+        let twice = cluster("a=http://127.0.0.1:2380,b=http://y:2380,c=http://z:2380,c=http://y:2380");
+        let text =
+            "--initial-cluster has duplicate url http://y:2380, for b and for c: give each member its own";
+        assert_eq!(twice.unwrap().unwrap_err().to_string(), text);
         let srv = VerifyError::Discovery("discovery-srv");
         assert_eq!(etcd(&["--discovery-srv=x"]).unwrap_err(), srv);
     }

@@ -75,11 +75,12 @@ impl FirstStart {
     /// names only where the URLs are not the same.
     ///
     /// # Errors
-    /// The reason why it is not in the list.
+    /// The reason why it is not in the list, or a URL that two members have.
     pub fn check(&self) -> Result<(), VerifyError> {
         if self.members.is_empty() {
             return Ok(());
         }
+        self.check_urls_differ()?;
         let name = &self.name;
         let urls = self.members.get(name).ok_or_else(|| VerifyError::NotInCluster(name.clone()))?;
         let missing = |from: &[String], of: &[String]| of.iter().find(|url| !from.contains(*url)).cloned();
@@ -99,6 +100,20 @@ impl FirstStart {
             (Some(here), Some(there)) if here == there => Ok(()),
             _ => Err(difference),
         }
+    }
+
+    /// Ids follow from the URLs, so two members with the same ones would count as two voters and vote as one.
+    fn check_urls_differ(&self) -> Result<(), VerifyError> {
+        let mut owners = BTreeMap::new();
+        for (name, urls) in &self.members {
+            for url in urls {
+                if let Some(first) = owners.insert(url, name).filter(|first| *first != name) {
+                    let (url, first, second) = (url.clone(), first.clone(), name.clone());
+                    return Err(VerifyError::DuplicateUrl { url, first, second });
+                }
+            }
+        }
+        Ok(())
     }
 }
 
