@@ -580,6 +580,9 @@ func uniqueURLs(tls *transport.TLSInfo) types.URLs {
 	return types.MustNewURLs([]string{fmt.Sprintf("%s://127.0.0.1:%05d%05d", scheme, number, os.Getpid())})
 }
 
+// peerAddresses has the addresses that members were given. The kernel can offer a port again until its member listens there.
+var peerAddresses sync.Map
+
 // peerURLs returns the URL of a free port. Members of our server reach each other over TCP only.
 func peerURLs(t testutil.TB, tls *transport.TLSInfo) types.URLs {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -587,6 +590,9 @@ func peerURLs(t testutil.TB, tls *transport.TLSInfo) types.URLs {
 		t.Fatal(err)
 	}
 	defer listener.Close()
+	if _, isTaken := peerAddresses.LoadOrStore(listener.Addr().String(), true); isTaken {
+		return peerURLs(t, tls)
+	}
 	scheme := "http"
 	if tls != nil {
 		scheme = "https"
