@@ -6,7 +6,7 @@
 set -euo pipefail
 role=$1 k0s=$2 dir=$3
 shift 3
-readonly PODS=10 WITHIN=2400
+readonly PODS=10 WITHIN=3600
 # The machine's second disk. A worker reads its token from it, and a single node writes its kubeconfig to it.
 exchange=$dir/exchange
 
@@ -32,7 +32,13 @@ has_only_ready_pods() {
 rm -f "$exchange" "$dir/admin.conf"
 install -m 600 /dev/null "$exchange"
 if [ "$role" = worker ]; then
-    "$k0s" controller >"$dir/controller.log" 2>&1 &
+    # The worker's clock is slow, and so are the renewals of its lease.
+    cat >"$dir/k0s.yaml" <<END
+apiVersion: k0s.k0sproject.io/v1beta1
+kind: ClusterConfig
+spec: {controllerManager: {extraArgs: {node-monitor-grace-period: 10m}}}
+END
+    "$k0s" controller --config "$dir/k0s.yaml" >"$dir/controller.log" 2>&1 &
     eventually grep -q 'all components are ready' "$dir/controller.log"
     "$k0s" token create --role=worker >"$exchange"
     "$k0s" kubeconfig admin >"$dir/admin.conf"

@@ -46,13 +46,15 @@ mke2fs -q -t ext4 -d "$root" "$dir/disk" 8G
 # An emulator forgets its address translations at each system call of a kernel with isolated page tables, and translates a library again
 # at each random address.
 parameters="root=/dev/vda rw console=ttyS0 net.ifnames=0 mitigations=off norandmaps"
-boot=(timeout --foreground 1h qemu-system-x86_64 -accel tcg -cpu Westmere -smp 2 -m "$memory" -nodefaults -display none
+boot=(timeout --foreground 2h qemu-system-x86_64 -accel tcg -cpu Westmere -m "$memory" -nodefaults -display none
     -kernel "$root/vmlinuz" -initrd "$root/initrd.img" -append "$parameters"
     -drive "file=$dir/disk,format=raw,if=virtio" -device virtio-rng -serial "file:$dir/console" "$@")
 if [ "$check" = vm-check.sh ]; then
-    "${boot[@]}" -nic user,model=virtio,restrict=on -serial stdio
+    "${boot[@]}" -smp 2 -nic user,model=virtio,restrict=on -serial stdio
 else
     rm -rf --one-file-system "$dir/host"
-    "$here/host.sh" "$dir" "$here/vm-small.sh" "$kind" "$k0s" "$dir" "${boot[@]}"
+    # The machine's clock counts instructions, so it has one core of 1 GHz however slow the emulator is. By the real clock, probes and
+    # statistics alone would fill the processor, and containers would not start within the kubelet's time limit.
+    "$here/host.sh" "$dir" "$here/vm-small.sh" "$kind" "$k0s" "$dir" "${boot[@]}" -icount shift=0
 fi </dev/null | tee "$dir/log"
 grep -q '^all checks passed' "$dir/log" || { echo "failed; the machine's disk and console are in $dir" >&2 && exit 1; }
