@@ -88,7 +88,7 @@ impl Header {
         rest.advance(4);
         let (term, index) = (rest.get_u64_le(), rest.get_u64_le());
         // No log gets that far, and counting on from there would overflow.
-        let is_reachable = !kind.is_entry() || index <= i64::MAX as u64;
+        let is_reachable = matches!(kind, Kind::Vote | Kind::Quarantine) || index <= i64::MAX as u64;
         is_reachable.then_some(Header {
             checksum,
             previous,
