@@ -5,7 +5,9 @@ use std::path::Path;
 use conformance::contents::contents;
 use proto::etcdserverpb::auth_client::AuthClient;
 use proto::etcdserverpb::lease_client::LeaseClient;
-use proto::etcdserverpb::{AuthRoleGetRequest, AuthUserGetRequest, LeaseTimeToLiveRequest};
+use proto::etcdserverpb::{
+    AuthRoleGetRequest, AuthUserGetRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest,
+};
 use testkit::database::{Database, Engine};
 use testkit::server::{Server, connect};
 
@@ -28,9 +30,15 @@ async fn a_dump_of_format_1_opens_with_all_its_contents() {
         assert_eq!(contents(&server.endpoint()).await.unwrap(), fixture("expected.txt"), "{engine:?}");
 
         let channel = connect(&server.endpoint()).await.unwrap();
-        let lease = LeaseTimeToLiveRequest { id: 7, keys: true };
-        let lease = LeaseClient::new(channel.clone()).lease_time_to_live(lease).await.unwrap().into_inner();
+        // The deadline in the dump has passed, but the holder had no process to renew the lease with.
+        let mut leases = LeaseClient::new(channel.clone());
+        let look_up = LeaseTimeToLiveRequest { id: 7, keys: true };
+        let lease = leases.lease_time_to_live(look_up).await.unwrap().into_inner();
+        assert!(lease.ttl > 0, "{engine:?}: {lease:?}");
         assert_eq!((lease.granted_ttl, lease.keys), (86_400, vec!["/leased".into()]));
+        let renewals = leases.lease_keep_alive(tokio_stream::once(LeaseKeepAliveRequest { id: 7 })).await;
+        assert_eq!(renewals.unwrap().into_inner().message().await.unwrap().unwrap().ttl, 86_400);
+        assert!(leases.lease_time_to_live(look_up).await.unwrap().into_inner().ttl > 80_000, "{engine:?}");
         let mut auth = AuthClient::new(channel);
         let user = auth.user_get(AuthUserGetRequest { name: "reader".into() }).await.unwrap().into_inner();
         assert_eq!(user.roles, ["readers"]);

@@ -115,6 +115,8 @@ pub fn open(Options { address, health }: &Options) -> Result<Opened, Failure> {
     let Started { identity, loaded: Loaded { state, place }, size } =
         handle.block_on(start(&address, health))?;
     let shared = Arc::new(Shared::new(place, identity.cluster_id, size, health.clone()));
+    // There may have been no process through which leases could be renewed.
+    shared.disturbances.note();
     handle.spawn(follow::run(address.clone(), shared.clone()));
     handle.spawn(tend::run(address.clone(), shared.clone()));
     let reads: Arc<dyn ReadOrder> = shared.clone();

@@ -125,18 +125,20 @@ async fn ask(
 ) -> Result<HashMap<i64, Duration>, Failure> {
     let mut connection = Connection::from_idle(idle.take(), address).await?;
     let now = proof::prove(&mut connection, address, shared).await?.now;
-    let graces = graces(shared, questions);
     let (mut renewed, mut ended) = (HashMap::new(), Vec::new());
     for question in questions {
         match *question {
             Question::Renew { id, ttl_seconds } => drop(renewed.insert(id, now + ttl_seconds * 1000)),
-            Question::End { id } if !graces.contains_key(&id) => ended.push(id),
-            Question::End { .. } | Question::Left { .. } => {}
+            Question::End { id } => ended.push(id),
+            Question::Left { .. } => {}
         }
     }
-    if !renewed.is_empty() {
-        let rows = renewed.iter().map(|(id, deadline)| format!("({id},{deadline},0)"));
-        quick(address, connection.run(renewal(connection.is_postgres(), rows))).await?;
+    // A grace is stored, so that no other process ends a lease before the time that this one reports.
+    for (deadlines, only_later) in [(renewed, false), (graces(shared, questions, now), true)] {
+        if !deadlines.is_empty() {
+            let statement = renewal(connection.is_postgres(), &deadlines, only_later);
+            quick(address, connection.run(statement)).await?;
+        }
     }
     if !ended.is_empty() {
         let rows = ended.iter().map(|id| format!("({id},0,1)"));
@@ -145,8 +147,7 @@ async fn ask(
     let mut left = HashMap::new();
     let take = |row: &dyn Columns| {
         let millis = u64::try_from(row.number(1)? - now).unwrap_or(0);
-        let id = row.number(0)?;
-        left.insert(id, Duration::from_millis(millis).max(graces.get(&id).copied().unwrap_or_default()));
+        left.insert(row.number(0)?, Duration::from_millis(millis));
         Ok(())
     };
     let ids: Vec<i64> = questions.iter().map(|question| question.id()).collect();
@@ -156,8 +157,8 @@ async fn ask(
     Ok(left)
 }
 
-/// Leases that must not end yet because of a disturbance, with the time for which that holds.
-fn graces(shared: &Shared, questions: &[Question]) -> HashMap<i64, Duration> {
+/// Leases that must not end yet because of a disturbance, with their earliest deadlines.
+fn graces(shared: &Shared, questions: &[Question], now: i64) -> HashMap<i64, i64> {
     let Some(listener) = shared.listener.get() else { return HashMap::new() };
     if shared.disturbances.grace(Duration::MAX).is_zero() {
         return HashMap::new();
@@ -169,19 +170,20 @@ fn graces(shared: &Shared, questions: &[Question]) -> HashMap<i64, Duration> {
         .iter()
         .filter_map(|question| grace(question.id()))
         .filter(|(_, grace)| !grace.is_zero())
+        .map(|(id, grace)| (id, now + grace.as_millis() as i64))
         .collect()
 }
 
-/// Gives leases a new deadline, but not those that are over.
-fn renewal(is_postgres: bool, rows: impl Iterator<Item = String>) -> String {
-    let rows = rows.collect::<Vec<_>>().join(",");
-    let insert = format!("INSERT INTO kine_leases (id, deadline, is_over) VALUES {rows}");
+/// Gives leases a new deadline, but not those that are over, and with `only_later` not those that have a later one.
+fn renewal(is_postgres: bool, deadlines: &HashMap<i64, i64>, only_later: bool) -> String {
+    let rows: Vec<_> = deadlines.iter().map(|(id, deadline)| format!("({id},{deadline},0)")).collect();
+    let insert = format!("INSERT INTO kine_leases (id, deadline, is_over) VALUES {}", rows.join(","));
+    let given = if is_postgres { "EXCLUDED.deadline" } else { "VALUES(deadline)" };
+    let new = if only_later { format!("GREATEST(kine_leases.deadline, {given})") } else { given.to_owned() };
     if is_postgres {
-        format!(
-            "{insert} ON CONFLICT (id) DO UPDATE SET deadline = EXCLUDED.deadline WHERE kine_leases.is_over = 0"
-        )
+        format!("{insert} ON CONFLICT (id) DO UPDATE SET deadline = {new} WHERE kine_leases.is_over = 0")
     } else {
-        format!("{insert} ON DUPLICATE KEY UPDATE deadline = IF(is_over = 0, VALUES(deadline), deadline)")
+        format!("{insert} ON DUPLICATE KEY UPDATE deadline = IF(is_over = 0, {new}, deadline)")
     }
 }
 

@@ -1,5 +1,5 @@
-//! Moments after which the deadlines in the database can't be trusted: renewals were not answered, a replica that took over may lack the
-//! last of them, or the database's clock has jumped. No lease ends until its holder has had time to renew it.
+//! Moments after which the deadlines in the database can't be trusted: no process ran, renewals were not answered, a replica that took over
+//! may lack the last of them, or the database's clock has jumped. No lease ends until its holder has had time to renew it.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
