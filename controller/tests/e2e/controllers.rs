@@ -194,7 +194,11 @@ fn wrong_tokens_are_refused(first: &Cluster, joining: &Cluster) {
 /// requests before its answers to heartbeats arrive.
 pub fn until_healthy(cluster: &Cluster) {
     until("all members to be healthy", || {
-        cluster.command(&["etcd", "health"]).output().unwrap().status.success().then_some(())
+        let health = cluster.command(&["etcd", "health"]).output().unwrap();
+        if !health.status.success() {
+            eprintln!("{health:?}");
+        }
+        health.status.success().then_some(())
     });
 }
 
