@@ -1,8 +1,8 @@
 //! A snapshot of the whole store as etcd's file, made piece by piece while the store goes on.
 //!
 //! Consistent: all of it is one view, whose rows a pin holds back from compaction. Two passes (see `bbolt`): the lengths of
-//! all rows, then the rows. Memory is one piece, whatever the store's size. The Snapshot RPC pulls the pieces at the pace
-//! of its client, and is one ahead of it at most. `restore` is the way back.
+//! all rows, then the rows. The first pass holds the lengths of a part of the rows, the second one piece. The Snapshot RPC pulls
+//! the pieces at the pace of its client, and is one ahead of it at most. `restore` is the way back.
 
 pub mod conversion;
 mod etcd_dir;
@@ -32,8 +32,10 @@ use crate::threshold::Threshold;
 use proto::etcdserverpb::AlarmMember;
 use std::sync::Arc;
 
-/// Rows measured in a walk over the index: 16 MiB.
+/// Rows measured in a walk over the index: 16 MiB. A large store measures more, see [`rows_of_a_walk`].
 const LENGTHS_MAX: Threshold = Threshold::new(1 << 20, 256);
+/// Walks over the index that measure a store of any size.
+const WALKS_MAX: usize = 4;
 /// Header of the reply to the Snapshot RPC, with the revision of the snapshot. etcd has none.
 pub(crate) const REVISION_HEADER: &str = "k0s-revision";
 /// Bytes of values read at a time: a piece is about as long.
@@ -127,9 +129,10 @@ impl Snapshot {
 fn measure(source: &PinnedRows, image: &Image) -> Result<(SnapshotPlan, Option<RecordKey>), SnapshotError> {
     let mut planner = SnapshotPlanner::new(image)?;
     let (mut from, mut has_newest) = (0, false);
+    let rows_max = rows_of_a_walk(source.view.kept_rows() as usize, LENGTHS_MAX.get());
     while from < source.view.next_location {
         source.pin.touch()?;
-        let (lengths, end) = lengths(&source.view, from, LENGTHS_MAX.get());
+        let (lengths, end) = lengths(&source.view, from, rows_max);
         for Length { tombstone, len, .. } in &lengths {
             // Of the key, too, only the length counts.
             planner.record(RecordKey { main: 0, sub: 0, tombstone: *tombstone }, *len as usize)?;
@@ -142,6 +145,12 @@ fn measure(source: &PinnedRows, image: &Image) -> Result<(SnapshotPlan, Option<R
         planner.record(key, 0)?;
     }
     Ok((planner.finish()?, raise))
+}
+
+/// Rows that a walk may hold. Each walk visits the whole index, so with a fixed number the time would grow with the square of the rows.
+/// A walk keeps at least three quarters of what it may hold; that takes about 5 bytes for each row of the store.
+fn rows_of_a_walk(rows: usize, at_least: usize) -> usize {
+    at_least.max(rows.div_ceil(WALKS_MAX * 3) * 4)
 }
 
 /// Lengths of a row in etcd's file.
@@ -226,7 +235,7 @@ mod tests {
     use crate::batch::{Batch, Row, Version};
 
     #[test]
-    fn several_walks_measure_every_row_once_and_in_order() {
+    fn a_few_walks_measure_every_row_once_and_in_order() {
         let row = |location: Location| {
             let revision = location as i64 + 1;
             let version = Version {
@@ -241,15 +250,18 @@ mod tests {
         };
         let mut state = State::default();
         state.absorb(&Batch { rows: (1..=100).map(row).collect(), ..Batch::default() });
-        for rows_max in [8, 100, 101] {
-            let (mut measured, mut from) = (Vec::new(), 0);
+        for at_least in [8, 100, 101] {
+            let rows_max = rows_of_a_walk(100, at_least);
+            let (mut measured, mut from, mut walks) = (Vec::new(), 0, 0);
             while from < state.next_location {
+                walks += 1;
                 let (found, end) = lengths(&state, from, rows_max);
                 assert!(found.len() <= rows_max);
                 measured.extend(found.iter().map(|length| length.location));
                 from = end;
             }
             assert_eq!(measured, Vec::from_iter(1..=100));
+            assert!(walks <= WALKS_MAX, "{walks} walks");
         }
     }
 }
