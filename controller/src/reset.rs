@@ -130,6 +130,7 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
         unpacked.parent().map(fs::remove_dir);
     }
     if let Some(service) = service.filter(|_| is_gone) {
+        problems.note("cgroups", cgroups::remove_service(service.role.service_name()));
         problems.note("service", service.uninstall());
     }
     match problems.0.is_empty() {

@@ -25,20 +25,28 @@ pub fn remove_pods() -> io::Result<()> {
             remove(&hierarchy.join(name))?;
         }
         for name in OF_CONTAINERD {
-            match fs::remove_dir(hierarchy.join(name)) {
-                Err(error)
-                    if !matches!(
-                        error.kind(),
-                        ErrorKind::NotFound | ErrorKind::ResourceBusy | ErrorKind::DirectoryNotEmpty
-                    ) =>
-                {
-                    return Err(error);
-                }
-                _ => {}
-            }
+            remove_if_unused(&hierarchy.join(name))?;
         }
     }
     Ok(())
+}
+
+/// Removes the group that OpenRC has made for a service. OpenRC leaves it if pods outlive the service's stop.
+pub fn remove_service(name: &str) -> io::Result<()> {
+    hierarchies()?.iter().try_for_each(|hierarchy| remove_service_in(hierarchy, name))
+}
+
+fn remove_service_in(hierarchy: &Path, name: &str) -> io::Result<()> {
+    // The name depends on the release of OpenRC.
+    [name, &format!("openrc.{name}")].iter().try_for_each(|name| remove_if_unused(&hierarchy.join(name)))
+}
+
+fn remove_if_unused(group: &Path) -> io::Result<()> {
+    use ErrorKind::{DirectoryNotEmpty, NotFound, ResourceBusy};
+    match fs::remove_dir(group) {
+        Err(error) if matches!(error.kind(), NotFound | ResourceBusy | DirectoryNotEmpty) => Ok(()),
+        removed => removed,
+    }
 }
 
 /// Removes groups whose name begins with `prefix`, wherever k0s was started.
@@ -86,6 +94,16 @@ fn listed(mounts: Vec<MountInfo>) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_group_of_the_service_goes_and_others_stay() {
+        let hierarchy = tempfile::tempdir().unwrap();
+        let groups = ["k0sworker", "openrc.k0sworker", "openrc.sshd"].map(|name| hierarchy.path().join(name));
+        groups.iter().try_for_each(fs::create_dir).unwrap();
+        remove_service_in(hierarchy.path(), "k0sworker").unwrap();
+        assert_eq!(groups.map(|group| group.exists()), [false, false, true]);
+        remove_service_in(hierarchy.path(), "k0sworker").unwrap();
+    }
 
     #[test]
     fn hierarchies_of_both_versions_are_found() {
