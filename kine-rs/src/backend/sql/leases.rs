@@ -157,7 +157,7 @@ async fn ask(
     Ok(left)
 }
 
-/// Leases that must not end yet because of a disturbance, with their earliest deadlines.
+/// Leases that must not end yet because of a disturbance, with their earliest deadlines. A renewal gives more time by itself.
 fn graces(shared: &Shared, questions: &[Question], now: i64) -> HashMap<i64, i64> {
     let Some(listener) = shared.listener.get() else { return HashMap::new() };
     if shared.disturbances.grace(Duration::MAX).is_zero() {
@@ -168,6 +168,7 @@ fn graces(shared: &Shared, questions: &[Question], now: i64) -> HashMap<i64, i64
         |id: i64| Some((id, shared.disturbances.grace(Duration::from_secs(view.lease(id)?.ttl as u64))));
     questions
         .iter()
+        .filter(|question| !matches!(question, Question::Renew { .. }))
         .filter_map(|question| grace(question.id()))
         .filter(|(_, grace)| !grace.is_zero())
         .map(|(id, grace)| (id, now + grace.as_millis() as i64))
