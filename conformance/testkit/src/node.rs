@@ -318,8 +318,10 @@ impl Cluster {
     /// Waits until k0s has ended, and returns its exit status and the time it took.
     pub fn wait_until_ended(&mut self) -> (ExitStatus, Duration) {
         let asked = Instant::now();
-        let mut process = self.process.take().expect("it was started");
+        // The cluster keeps the process until it has ended, and kills it if the wait fails.
+        let process = self.process.as_mut().expect("it was started");
         let status = until("k0s to end", || process.try_wait().unwrap());
+        self.process = None;
         (status, asked.elapsed())
     }
 
