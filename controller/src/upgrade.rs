@@ -8,9 +8,11 @@
 //! that does not even start strands nothing. Every step can be repeated after a power cut. `k0s upgrade` and `agent` call this.
 
 pub mod agent;
+mod authority;
 pub mod download;
 mod examine;
 pub mod guard;
+pub(crate) mod plan;
 mod record;
 pub mod signal;
 mod signature;

@@ -4,11 +4,11 @@
 //! UpdateConfig ─► channel ─► Plan ─► targets ─► signals to the machines (`upgrade::agent` follows them) ─► drain ─► uncordon
 //! ```
 //! Invariant: all state is in the Plan and in the signals, so another leader goes on where this one has stopped. Before a Plan gets its
-//! last state, no node is left cordoned by it. `plan` decides, and this file does it.
+//! last state, no node is left cordoned by it. `upgrade::plan` decides, and this file does it.
 
 mod channel;
 mod drain;
-mod plan;
+mod rights;
 mod schema;
 mod targets;
 
@@ -26,16 +26,13 @@ use tokio::time::{Instant, sleep};
 use worker::role::controller_health::Pace;
 use worker::status::problems::{Reporter, Severity};
 
-use self::plan::{Action, Plan, State, Status, Target, TargetState};
 use super::{Settings, api, control_node};
 use crate::api_client;
 use crate::config::join_host_port;
 use crate::datastore::condition::laggards;
+use crate::upgrade::plan::{self, ATTEMPT, Action, NAME, Plan, State, Status, Target, TargetState};
 use crate::upgrade::signal::{self, OPEN, Phase, Role, Signal};
 
-const NAME: &str = "autopilot";
-/// Annotation of the Plan with the attempt that its status is about.
-const ATTEMPT: &str = "autopilot.k0sproject.io/attempt";
 const ROUND_EVERY: Duration = Duration::from_secs(2);
 const PACE: Pace = Pace { ask_every: Duration::from_secs(1), healthy_within: Duration::from_secs(5) };
 
@@ -109,8 +106,7 @@ impl Pilot<'_> {
             }
         }
         if object.annotations().get(ATTEMPT) != Some(&plan.attempt) {
-            let patch = json!({"metadata": {"annotations": {ATTEMPT: plan.attempt}}});
-            self.plans.patch(NAME, &PatchParams::default(), &Patch::Merge(patch)).await?;
+            self.annotate(ATTEMPT, Some(&plan.attempt)).await?;
         }
         match status.failure() {
             Some(reason) => self.problem.report(
@@ -121,6 +117,12 @@ impl Pilot<'_> {
             None => self.problem.resolve(),
         }
         Ok(!status.state.is_final())
+    }
+
+    /// Sets or removes an annotation of the Plan. After a change, this round's status is in conflict, and the next round writes it.
+    async fn annotate(&self, name: &str, value: Option<&str>) -> kube::Result<()> {
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {name: value}}}));
+        api::optional(self.plans.patch(NAME, &PatchParams::default(), &patch).await).map(drop)
     }
 
     /// Withdraws the signals of a Plan that has changed, ended or gone. Returns true while a machine is on trial for one.
@@ -156,7 +158,8 @@ impl Pilot<'_> {
         // Uncordoning has changed a Node.
         let now = objects.get_metadata(&machine.name_any()).await?.metadata;
         self.seen.remove(&(role, machine.name_any()));
-        last.write(&objects, &now, Some(false)).await
+        last.write(&objects, &now, Some(false)).await?;
+        self.annotate(&plan::hold(role, &machine.name_any()), None).await
     }
 
     fn waited(&mut self, role: Role, machine: &DynamicObject) -> Duration {
@@ -209,18 +212,26 @@ impl Pilot<'_> {
         controllers: &[String],
     ) -> kube::Result<Result<Option<String>, String>> {
         let (objects, waited) = (role.objects(self.client), self.waited(role, machine));
-        let sent = Signal::of(&machine.metadata)
-            .filter(|signal| signal.attempt == plan.attempt && signal.command.id == at);
-        let Some(signal) = sent else {
-            let Some(mut signal) = plan.signal(at, &targets::platform(machine)) else {
-                return Ok(Err("the Plan has no file for its platform".to_owned()));
-            };
-            signal.created = signal::now();
-            signal.write(&objects, &machine.metadata, Some(true)).await?;
+        let Some(planned) = plan.signal(at, &targets::platform(machine)) else {
+            return Ok(Err("the Plan has no file for its platform".to_owned()));
+        };
+        let hold = plan::hold(role, &target.name);
+        if target.state == TargetState::SignalPending {
+            self.annotate(&hold, Some(&plan.attempt)).await?;
+            // The machine follows its signal only if the Plan's status has this, so the signal waits for the next round.
             target.set(TargetState::SignalSent);
             return Ok(Ok(None));
+        }
+        let Some(signal) = Signal::of(&machine.metadata).filter(|signal| signal.asks_the_same_as(&planned))
+        else {
+            if role == Role::Worker {
+                rights::grant(self.client).await?;
+            }
+            Signal { created: signal::now(), ..planned }
+                .write(&objects, &machine.metadata, Some(true))
+                .await?;
+            return Ok(Ok(None));
         };
-        target.set(TargetState::SignalSent);
         let (action, mut obstacle) = (plan::next(&signal, waited), None);
         if signal.phase() == Some(Phase::Cordoning) {
             if role == Role::Controller {
@@ -236,6 +247,7 @@ impl Pilot<'_> {
                 Ok(obstacle.map(|obstacle| format!("waits, because {obstacle}")))
             }
             Action::Clear => {
+                self.annotate(&hold, None).await?;
                 let now = objects.get_metadata(&target.name).await?.metadata;
                 signal.in_phase(Phase::ApplyingUpdate, "").write(&objects, &now, None).await?;
                 Ok(None)

@@ -1,6 +1,7 @@
 //! A machine's side of a Plan: follows the [`Signal`] on its own object.
 //!
-//! Invariant: the next step follows from the signal and from the record on the disk, so it is found again after any restart.
+//! Invariant: the next step follows from the signal and from the record on the disk, so it is found again after any restart. Nothing is
+//! downloaded or executed unless `authority` has found the signal in the Plan, and a command that the record names is only reported.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -19,7 +20,7 @@ use worker::role::{self, profile};
 
 use super::download::{self, Source};
 use super::signal::{File, Phase, Role, Signal};
-use super::{Record, State, Upgrade, Wanted, guard, illness};
+use super::{Record, State, Upgrade, Wanted, authority, guard, illness};
 use crate::release::Release;
 
 const RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -117,7 +118,7 @@ impl Agent {
     pub async fn run(mut self) -> Infallible {
         loop {
             if let Some(client) = (self.connect)().await
-                && let Err(error) = self.follow(&self.role.objects(&client)).await
+                && let Err(error) = self.follow(&client).await
             {
                 tracing::debug!("cannot follow this machine's signal: {error}");
             }
@@ -126,14 +127,15 @@ impl Agent {
     }
 
     /// Takes the steps that are due, and then waits for a change of the signal.
-    async fn follow(&mut self, objects: &Api<DynamicObject>) -> kube::Result<()> {
+    async fn follow(&mut self, client: &Client) -> kube::Result<()> {
+        let objects = &self.role.objects(client);
         loop {
             let seen = Signal::of(&objects.get_metadata(&self.name).await?.metadata);
             if let Some(signal) = &seen {
                 let is_download = signal.phase() == Some(Phase::Downloading);
                 let name = self.name.clone();
                 let outcome = tokio::select! {
-                    outcome = self.step(signal) => outcome,
+                    outcome = self.step(client, signal) => outcome?,
                     () = withdrawal(objects, &name, signal), if is_download => continue,
                 };
                 let next = match outcome {
@@ -171,13 +173,25 @@ impl Agent {
         }
     }
 
-    async fn step(&mut self, signal: &Signal) -> Outcome {
+    async fn step(&mut self, client: &Client, signal: &Signal) -> kube::Result<Outcome> {
+        Ok(match (signal.phase(), &signal.command.k0supdate) {
+            (None | Some(Phase::Downloading | Phase::ApplyingUpdate), _) => match self.record(signal) {
+                Ok(None) => match authority::confirm(client, self.role, &self.name, signal).await? {
+                    Ok(confirmed) => self.obey(&confirmed).await,
+                    Err(refusal) => Err(failed(format!("the signal is refused, because {refusal}"))),
+                },
+                recorded => recorded.map(|_| Some(Phase::Restart)),
+            },
+            (Some(Phase::Restart), Some(file)) => self.follow_trial(signal, file),
+            _ => Ok(None),
+        })
+    }
+
+    async fn obey(&mut self, signal: &Signal) -> Outcome {
         let is_allowed =
             |source: &profile::Source| source.cached().is_some_and(|profile| profile.accepts_upgrades);
         match (signal.phase(), &signal.command.k0supdate, &signal.command.airgapupdate) {
-            (None | Some(Phase::Downloading | Phase::ApplyingUpdate), ..)
-                if !self.profile.as_ref().is_none_or(is_allowed) =>
-            {
+            _ if !self.profile.as_ref().is_none_or(is_allowed) => {
                 Err(failed("the controllers have autopilot among their disabled components"))
             }
             (None, Some(file), _)
@@ -193,7 +207,6 @@ impl Agent {
                 self.get_images(file).await.map(|()| Some(Phase::Completed))
             }
             (Some(Phase::ApplyingUpdate), Some(file), _) => self.apply(signal, file).await,
-            (Some(Phase::Restart), Some(file), _) => self.follow_trial(signal, file),
             _ => Ok(None),
         }
     }
@@ -244,18 +257,16 @@ impl Agent {
 
     fn record(&self, signal: &Signal) -> Result<Option<Record>, (Phase, String)> {
         let record = Record::read(&self.paths).map_err(|error| failed(with_causes(&error)))?;
-        Ok(record.filter(|record| record.id == signal.id()))
+        Ok(record.filter(|record| record.id.starts_with(&signal.order())))
     }
 
     async fn apply(&mut self, signal: &Signal, file: &File) -> Outcome {
-        if self.record(signal)?.is_none() {
-            self.prepare(signal, file).await?;
-            let (id, upgrade) = self.prepared.take().expect("it was just prepared");
-            if let Some(configuration) = self.configuration.clone() {
-                upgrade.take_backup(configuration).await.map_err(|error| failed(with_causes(&error)))?;
-            }
-            upgrade.begin_trial(&id, signal.healthy_within()).map_err(|error| failed(with_causes(&error)))?;
+        self.prepare(signal, file).await?;
+        let (id, upgrade) = self.prepared.take().expect("it was just prepared");
+        if let Some(configuration) = self.configuration.clone() {
+            upgrade.take_backup(configuration).await.map_err(|error| failed(with_causes(&error)))?;
         }
+        upgrade.begin_trial(&id, signal.healthy_within()).map_err(|error| failed(with_causes(&error)))?;
         Ok(Some(Phase::Restart))
     }
 

@@ -4,7 +4,8 @@
 //! leader:   (no phase)                     drains ─► ApplyingUpdate                            uncordons ─► Completed
 //! machine:       └─► Downloading ─► Cordoning ─┘            └─► Restart ─► (trial) ─► UnCordoning ─┘
 //! ```
-//! Each side writes only if the object is as it has read it.
+//! Each side writes only if the object is as it has read it. Many accounts may write to a Node, so a signal alone permits nothing: see
+//! `authority`.
 
 use std::time::Duration;
 
@@ -116,7 +117,17 @@ impl Signal {
 
     /// Names this upgrade in the machine's record.
     pub fn id(&self) -> String {
-        format!("plan {} {} {} {}", self.plan_id, self.attempt, self.command.id, self.created)
+        self.order() + &self.created
+    }
+
+    /// The beginning of [`Signal::id`], which is the same whenever this command of this Plan is signalled.
+    pub(super) fn order(&self) -> String {
+        format!("plan {} {} {} ", self.plan_id, self.attempt, self.command.id)
+    }
+
+    /// True if both ask for the same file in the same command of the same Plan.
+    pub(crate) fn asks_the_same_as(&self, other: &Signal) -> bool {
+        (&self.plan_id, &self.attempt, &self.command) == (&other.plan_id, &other.attempt, &other.command)
     }
 
     pub fn healthy_within(&self) -> Duration {

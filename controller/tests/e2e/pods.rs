@@ -308,6 +308,7 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
         worker.arguments.extend(NODE_FLAGS.map(str::to_owned));
         worker
     });
+    workers[1].install_copy();
     let kubelet_dir = workers[0].dir().join("kubelet");
     let own_flags = ["--profile=small".to_owned(), format!("--kubelet-root-dir={}", kubelet_dir.display())];
     workers[0].arguments.extend(own_flags.clone());
@@ -349,6 +350,8 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
         (String::from_utf8(top).unwrap().lines().filter(|line| !line.contains("unknown")).count() == 2)
             .then_some(())
     });
+
+    crate::upgrade::only_a_plan_gives_a_node_a_file(&controller, "worker-2");
 
     // Whichever k0s is killed, the pods stay.
     let running = until("all containers to be ready", || {

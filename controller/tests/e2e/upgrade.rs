@@ -80,6 +80,46 @@ pub fn run_plan(cluster: &Cluster, id: &str, commands: Value) -> Value {
     last
 }
 
+const SIGNAL: &str = "k0sproject.io/autopilot-signal-data";
+
+fn signal_of(cluster: &Cluster, machine: &str) -> Value {
+    let object = cluster.kubectl_json(&["get", machine]);
+    serde_json::from_str(object["metadata"]["annotations"][SIGNAL].as_str().unwrap()).unwrap()
+}
+
+/// Writes a signal as any account may that can change the machine's object, and returns the reason of its failure.
+fn failure_of(cluster: &Cluster, machine: &str, signal: &Value) -> String {
+    cluster.kubectl(&["annotate", "--overwrite", machine, &format!("{SIGNAL}={signal}")]);
+    until("the signal to fail", || {
+        signal_of(cluster, machine)["status"]["message"].as_str().map(str::to_owned)
+    })
+}
+
+fn a_signal_is_not_followed_twice(cluster: &Cluster) {
+    let machine = cluster.kubectl(&["get", "controlnodes", "-o", "name"]).trim().to_owned();
+    let (mut again, api_server) = (signal_of(cluster, &machine), cluster.component("kube-apiserver"));
+    (again["created"], again["status"]) = (json!("later"), json!({"status": "ApplyingUpdate"}));
+    assert!(failure_of(cluster, &machine, &again).contains("went back to"));
+    assert_eq!(cluster.component("kube-apiserver"), api_server);
+}
+
+/// The node takes a file that a Plan names, but none that only its annotation names.
+pub fn only_a_plan_gives_a_node_a_file(controller: &Cluster, node: &str) {
+    let (file, ran) = (controller.dir().join("program"), controller.dir().join("ran"));
+    fs::write(&file, format!("#!/bin/sh\ntouch {}\n", ran.display())).unwrap();
+    let (url, sum) = (format!("file://{}", file.display()), sha256(&file));
+    let signal =
+        json!({"planId": "none", "command": {"k0supdate": {"url": url, "sha256": sum, "forceupdate": true}}});
+    let reason = failure_of(controller, &format!("node/{node}"), &signal);
+    assert!(reason.contains("there is no Plan") && !ran.exists(), "{reason}");
+
+    let targets = json!({"workers": {"discovery": {"static": {"nodes": [node]}}}});
+    let command = json!({"forceupdate": true, "platforms": platforms(&url, &sum), "targets": targets});
+    let (_, reason) = outcome_of(controller, "planned", command);
+    assert!(reason.contains("is not k0s") && ran.exists(), "{reason}");
+    controller.kubectl(&["delete", "plan", "autopilot"]);
+}
+
 fn outcome_of(cluster: &Cluster, id: &str, command: Value) -> (String, String) {
     let status = run_plan(cluster, id, json!([{"k0supdate": command}]));
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -172,6 +212,7 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
     assert!(cluster.data_dir().join("upgrade/backup.tar.gz").exists());
 
     assert_eq!(size(&installed), old);
+    a_signal_is_not_followed_twice(&cluster);
 
     let mut forced = plan(&sound, &sha256(&sound));
     forced["forceupdate"] = true.into();

@@ -21,12 +21,12 @@ use worker::host::causes::with_causes;
 use worker::host::text;
 use worker::status::problems::{Reporter, Severity};
 
-use super::plan::TIMEOUT;
 use super::{NAME, schema};
 use crate::cluster::api;
 use crate::config::{GoDuration, Schedule};
 use crate::release::Release;
 use crate::upgrade::download::Source;
+use crate::upgrade::plan::TIMEOUT;
 use crate::upgrade::signal;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);

@@ -6,8 +6,8 @@ use kube::api::{DynamicObject, ListParams};
 use kube::{Client, ResourceExt};
 use serde_json::Value;
 
-use super::plan::{Command, Progress, State, Target, TargetState, Targets};
 use crate::cluster::{api, control_node};
+use crate::upgrade::plan::{Command, Progress, State, Target, TargetState, Targets};
 use crate::upgrade::signal::Role;
 
 /// Machines in one reply.

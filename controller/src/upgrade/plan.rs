@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use kube::ResourceExt;
-use kube::api::DynamicObject;
+use kube::api::{DynamicObject, GroupVersionKind};
+use kube::discovery::ApiResource;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -17,6 +18,10 @@ use crate::upgrade::HEALTHY_WITHIN;
 use crate::upgrade::download::Source;
 use crate::upgrade::signal::{self, File, Phase, Role, Signal};
 
+/// Plans with other names are ignored.
+pub const NAME: &str = "autopilot";
+/// Annotation of the Plan with the attempt that its status is about.
+pub const ATTEMPT: &str = "autopilot.k0sproject.io/attempt";
 /// Annotation of a Plan with the time for a drain, and for a new release to become healthy.
 pub const TIMEOUT: &str = "autopilot.k0sproject.io/timeout";
 /// Time for a machine to notice its signal.
@@ -115,6 +120,15 @@ pub enum Action {
     Fail(String),
 }
 
+pub fn resource() -> ApiResource {
+    ApiResource::from_gvk(&GroupVersionKind::gvk(signal::GROUP, signal::VERSION, "Plan"))
+}
+
+/// Annotation of the Plan that forbids a machine to restart before the leader has drained it. Its value is the attempt.
+pub fn hold(role: Role, name: &str) -> String {
+    format!("{}/hold-{}", signal::GROUP, hex::encode(&Sha256::digest(format!("{role:?} {name}"))[..16]))
+}
+
 /// Time for which a machine may stay in the phase of this signal.
 pub fn limit(signal: &Signal) -> Duration {
     match signal.phase() {
@@ -190,9 +204,9 @@ impl Plan {
         status
     }
 
-    /// `None` if the command has no file for the platform.
+    /// `None` if there is no such command, or it has no file for the platform.
     pub fn signal(&self, id: usize, platform: &str) -> Option<Signal> {
-        let command = &self.commands[id];
+        let command = self.commands.get(id)?;
         let file = Some(command.file(platform)?);
         let (k0supdate, airgapupdate) = if command.is_airgap { (None, file) } else { (file, None) };
         Some(Signal {
@@ -420,8 +434,8 @@ mod tests {
                 {"airgapupdate": {"platforms": {"linux-amd64": right}}},
                 {"k0supdate": {"version": version, "platforms": {"linux-amd64": file}}},
             ]);
-            let object = DynamicObject::new("autopilot", &super::super::schema::PLAN.resource())
-                .data(json!({"spec": {"commands": commands}}));
+            let object =
+                DynamicObject::new("autopilot", &resource()).data(json!({"spec": {"commands": commands}}));
             let status = Plan::of(&object).begin();
             assert_eq!(status.state, State::ApplyFailed);
             assert!(status.failure().unwrap().contains(expected), "{status:?}");
