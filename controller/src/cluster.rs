@@ -4,7 +4,7 @@
 //! every controller           controllers, configuration ──► Desired ──► ranges; run: arguments of components
 //!                            control_node, members
 //! the leader                 stacks (addons, manifests of the user), helm, autopilot, approvals, nodes, endpoints, cloud_provider,
-//!                            metrics_service
+//!                            metrics_service, node_names
 //! one controller a release   worker_config
 //! one with `spec.backup`     `backup::Scheduled`
 //! ```
@@ -29,6 +29,7 @@ mod leadership;
 mod manifests;
 mod members;
 mod metrics_service;
+mod node_names;
 mod nodes;
 mod objects;
 mod patches;
@@ -93,6 +94,13 @@ pub struct Settings {
     pub members: Option<Members>,
     /// Names of the arguments in `--kube-controller-manager-extra-args`.
     pub controller_manager_arguments: Vec<String>,
+}
+
+/// Settings that only the command line gives. [`Settings`] and `run::Options` are public, so they cannot gain fields.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Setup {
+    /// `--strict-node-names`.
+    pub has_strict_node_names: bool,
 }
 
 /// State of the cluster that the components of every controller depend on.
@@ -196,6 +204,14 @@ impl Handle {
 
 /// The task does nothing until [`Handle::use_new_credentials`] is called.
 pub fn new(config: Arc<ClusterConfig>, settings: Settings) -> (Handle, impl Future<Output = ()> + Send) {
+    with_setup(config, settings, Setup::default())
+}
+
+pub(crate) fn with_setup(
+    config: Arc<ClusterConfig>,
+    settings: Settings,
+    setup: Setup,
+) -> (Handle, impl Future<Output = ()> + Send) {
     let (credentials, mut renewed) = watch::channel(0);
     let object = if settings.has_dynamic_config { ObjectState::Unread } else { ObjectState::Used };
     let census = (!settings.has_peers).then_some(Census { running: 1, has_had_several: false });
@@ -203,7 +219,7 @@ pub fn new(config: Arc<ClusterConfig>, settings: Settings) -> (Handle, impl Futu
         watch::channel(Desired { config: config.clone(), controllers: 1, census, object });
     let (stop, mut stopped) = oneshot::channel();
     let (refusal, refused) = watch::channel(String::new());
-    let reconciler = Reconciler { settings, own: config, desired: publisher, refused };
+    let reconciler = Reconciler { settings, setup, own: config, desired: publisher, refused };
     let task = async move {
         let mut client = None;
         tokio::select! {
@@ -226,6 +242,7 @@ async fn renewal(renewed: &mut watch::Receiver<u32>) {
 
 struct Reconciler {
     settings: Settings,
+    setup: Setup,
     /// This controller's configuration as its file has it.
     own: Arc<ClusterConfig>,
     desired: watch::Sender<Desired>,
@@ -347,6 +364,9 @@ impl Reconciler {
         let nodes = nodes::run(client, &node_count, unless_disabled("node-role"));
         let reserved = approvals::Reserved::new(&own.spec, self.machine());
         let approvals = unless_disabled("csr-approver").then(|| approvals::run(client, &reserved));
+        let is_strict = self.setup.has_strict_node_names;
+        let node_names = unless_disabled("system-rbac")
+            .then(|| node_names::NodeNames { client, own: &settings.node_name, is_strict }.run());
         let external = plan::external_endpoint(own, &settings.disabled);
         let endpoints = external.map(|external| endpoints::run(client, external, &own.spec));
         let configuration = settings.has_dynamic_config.then(|| configuration::create(client, own));
@@ -358,6 +378,7 @@ impl Reconciler {
             never = optional(charts) => never,
             never = optional(autopilot) => never,
             never = optional(approvals) => never,
+            never = optional(node_names) => never,
             never = optional(endpoints) => never,
             never = optional(configuration) => never,
             never = optional(cloud_provider) => never,

@@ -35,6 +35,7 @@ use ::worker::host::paths::Paths;
 use ::worker::supervise::StopError;
 use sd_notify::NotifyState;
 
+use crate::cluster::Setup;
 use crate::join::entry::Wanted;
 use crate::upgrade::guard;
 pub use error::RunError;
@@ -49,11 +50,15 @@ const STOP_WITHIN: Duration = Duration::from_secs(30);
 
 /// Runs a controller until a signal asks it to stop. That is the only way to return without an error.
 pub async fn until_signal(options: &Options) -> Result<(), RunError> {
+    with_setup(options, Setup::default()).await
+}
+
+pub(crate) async fn with_setup(options: &Options, setup: Setup) -> Result<(), RunError> {
     guard::run(&options.paths).await.map_err(RunError::Upgrade)?;
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
     let lock = claim_directories(&options.paths, options.is_repeatable)?;
     let _last_upgrade = guard::announce(&options.paths, options.is_repeatable);
-    let ended = until_stopped(options, &lock, &mut signals).await;
+    let ended = until_stopped(options, setup, &lock, &mut signals).await;
     finish(ended, lock, &options.paths)
 }
 
@@ -70,9 +75,14 @@ fn finish(ended: Result<(), RunError>, lock: RuntimeLock, paths: &Paths) -> Resu
     }
 }
 
-async fn until_stopped(options: &Options, lock: &RuntimeLock, signals: &mut Signals) -> Result<(), RunError> {
+async fn until_stopped(
+    options: &Options,
+    setup: Setup,
+    lock: &RuntimeLock,
+    signals: &mut Signals,
+) -> Result<(), RunError> {
     let node = Node::open(options, lock)?;
-    serve(Controller { node, options }, signals).await
+    serve(Controller { node, options, setup }, signals).await
 }
 
 /// Everything that runs in a k0s process. Dropping it kills its components.
@@ -85,11 +95,12 @@ trait Serves {
 struct Controller<'a> {
     node: Node,
     options: &'a Options,
+    setup: Setup,
 }
 
 impl Serves for Controller<'_> {
     async fn run(&mut self) -> Result<Infallible, RunError> {
-        self.node.run(self.options).await
+        self.node.run(self.options, self.setup).await
     }
 
     async fn stop(&mut self) -> Result<(), RunError> {

@@ -1,7 +1,7 @@
 //! The worker role: joins the cluster and runs its pods with containerd and the kubelet.
 //!
 //! ```text
-//! kernel, iptables ─► connection ─► containerd ─► image bundles ─┬─► kubelet ─► readiness
+//! kernel, iptables ─► connection ─► containerd ─► image bundles ─┬─► name claim ─► kubelet ─► readiness
 //!                          └─► controller ports ─► worker profile ┘
 //! ```
 //! Invariant: pods outlive everything here. Stopping, killing or restarting k0s, containerd or the kubelet leaves them running, and
@@ -23,6 +23,7 @@ pub mod kubelet;
 pub mod labels;
 pub mod load_balancer;
 mod machine;
+mod name_claim;
 pub mod network;
 mod pod_range;
 pub mod profile;
@@ -55,6 +56,7 @@ use images::{Bundles, Progress};
 use iptables::ModeChoice;
 use kubelet::{Facts, Kubelet, KubeletError, KubeletOptions};
 use machine::Machine;
+use name_claim::NameClaim;
 use network::{Family, MissingFamily};
 use profile::{Profile, ProfileError, Source};
 use readiness::Refresh;
@@ -220,6 +222,19 @@ impl Worker {
         self.controllers.follow(&profile).await.ok();
         files::ensure_directory(&paths.kubelet_run_dir(), Access::new(DIRECTORY_MODE))?;
         let machine = Machine::detect(options, &profile, &name)?;
+        let claim = NameClaim::new(&connection, &options.kubelet.root_dir, &name)?;
+        let claimed = async {
+            if matches!(options.join, Join::Cluster(_)) && !access.has_certificate() {
+                claim.get_certificate(&self.readiness).await?;
+                return Ok(access.joined(paths).await?);
+            }
+            claim.wait_for_other_holder(&self.readiness).await;
+            Ok::<_, WorkerError>(())
+        };
+        tokio::select! {
+            claimed = claimed => claimed?,
+            never = &mut health => match never {},
+        }
         let plan = KubeletPlan {
             options,
             search: &search,
@@ -235,7 +250,7 @@ impl Worker {
         }
         let joined = async {
             connection.access.joined(paths).await?;
-            pending::<Result<Infallible, WorkerError>>().await
+            Ok(claim.record().await)
         };
         let deprecations = async {
             if options.own_runtime.is_some() {

@@ -14,6 +14,7 @@ use worker::role::bootstrap::Join;
 use super::feature_gates::FeatureGates;
 use super::worker::{NodeFlags, STDIN, token_source};
 use super::{LongRunningLogFlags, PathFlags};
+use crate::cluster::Setup;
 use crate::config::{self, GoDuration, HostAddresses, Overrides, Source, StorageType};
 use crate::join::entry::TokenSource;
 use crate::monitoring;
@@ -69,6 +70,9 @@ pub struct Controller {
     no_taints: bool,
     #[command(flatten)]
     node: NodeFlags,
+    /// Give the name of a node to another machine only after `kubectl delete node`; the same on all controllers
+    #[arg(long)]
+    strict_node_names: bool,
     /// Read the cluster-wide configuration from the ClusterConfig object in the API
     #[arg(long)]
     enable_dynamic_config: bool,
@@ -108,6 +112,7 @@ impl Controller {
         self.logs.install();
         let init_only = self.init_only;
         let ignore_checks = self.ignore_pre_flight_checks;
+        let setup = Setup { has_strict_node_names: self.strict_node_names };
         let options = self.options(started)?;
         let mut problems = run::check::settings(&options).errors;
         // The files of `--init-only` may be made for another machine.
@@ -120,7 +125,7 @@ impl Controller {
         super::long_running(async {
             match init_only {
                 true => run::initialise(&options).await,
-                false => run::until_signal(&options).await,
+                false => run::with_setup(&options, setup).await,
             }
         })
     }

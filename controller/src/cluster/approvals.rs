@@ -1,6 +1,6 @@
 //! Approves the serving certificates of kubelets.
 //!
-//! kube-controller-manager approves their client certificates, but nobody in Kubernetes approves serving certificates, which
+//! `node_names` approves their client certificates, but nobody in Kubernetes approves serving certificates, which
 //! kube-apiserver needs for `kubectl logs` and `exec`. Invariant: only a node gets one, for its own name, and never for a name
 //! under which the cluster's clients look for the API server, unless it is a controller's machine. A request that breaks a rule
 //! stays pending, and is reported until it is approved or removed.
@@ -123,7 +123,7 @@ pub async fn run(client: &Client, reserved: &Reserved) -> Infallible {
     }
 }
 
-fn is_decided(request: &CertificateSigningRequest) -> bool {
+pub fn is_decided(request: &CertificateSigningRequest) -> bool {
     let conditions = request.status.iter().filter_map(|status| status.conditions.as_ref()).flatten();
     conditions.into_iter().any(|condition| ["Approved", "Denied"].contains(&condition.type_.as_str()))
 }

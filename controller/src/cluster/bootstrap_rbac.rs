@@ -1,6 +1,6 @@
 //! The rights that a node needs to join: request a client certificate with its bootstrap token, and renew it later.
 //!
-//! kube-controller-manager approves these requests because of the bindings. `approvals` approves serving certificates.
+//! `node_names` approves the first request, kube-controller-manager the renewals, and `approvals` serving certificates.
 
 use serde_json::{Value, json};
 
@@ -10,17 +10,20 @@ pub const STACK: &str = "bootstraprbac";
 pub fn objects() -> Vec<Value> {
     let approved = "system:certificates.k8s.io:certificatesigningrequests";
     [
-        ("kubelet-bootstrap", "system:node-bootstrapper".to_owned(), "system:bootstrappers"),
-        ("node-autoapprove-bootstrap", format!("{approved}:nodeclient"), "system:bootstrappers"),
-        ("node-autoapprove-certificate-rotation", format!("{approved}:selfnodeclient"), "system:nodes"),
+        ("kubelet-bootstrap", "system:node-bootstrapper".to_owned(), Some("system:bootstrappers")),
+        // Upstream binds it to all tokens, which then get any name. Emptying it takes effect sooner than pruning it would.
+        ("node-autoapprove-bootstrap", format!("{approved}:nodeclient"), None),
+        ("node-autoapprove-certificate-rotation", format!("{approved}:selfnodeclient"), Some("system:nodes")),
     ]
     .map(|(name, role, group)| {
+        let subject = group
+            .map(|group| json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": group}));
         json!({
             "apiVersion": "rbac.authorization.k8s.io/v1",
             "kind": "ClusterRoleBinding",
             "metadata": {"name": name},
             "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
-            "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": group}],
+            "subjects": subject.as_slice(),
         })
     })
     .into()

@@ -138,7 +138,9 @@ impl Roster {
 
 async fn list(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
     let labels = format!("app.kubernetes.io/component={COMPONENT},app.kubernetes.io/name=k0s");
-    Ok(leases.list(&ListParams::default().labels(&labels)).await?.items)
+    let labelled = leases.list(&ListParams::default().labels(&labels)).await?;
+    // A node can give its own lease these labels, but not such a name.
+    Ok(labelled.into_iter().filter(|lease| lease.name_any().starts_with(PREFIX)).collect())
 }
 
 /// Counts this controller and those with a lease in force. `others` has their leases as they were seen before.
@@ -200,6 +202,14 @@ pub async fn release(client: &Client, identity: &str) {
 /// Machines of the controllers that have not given up their lease.
 pub async fn machines(client: &Client) -> kube::Result<Vec<Machine>> {
     Ok(list(&Api::namespaced(client.clone(), NAMESPACE)).await?.iter().filter_map(machine).collect())
+}
+
+/// Name of the lease of the controller, running or stopped, whose machine has this name as a node.
+pub async fn lease_of_node(client: &Client, node: &str) -> kube::Result<Option<String>> {
+    let node_of =
+        |lease: &Lease| lease.annotations().get(NODE).cloned().or_else(|| Some(machine(lease)?.node));
+    let all = list(&Api::namespaced(client.clone(), NAMESPACE)).await?;
+    Ok(all.iter().find(|lease| node_of(lease).as_deref() == Some(node)).map(ResourceExt::name_any))
 }
 
 fn machine(lease: &Lease) -> Option<Machine> {

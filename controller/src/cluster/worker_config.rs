@@ -25,6 +25,7 @@ use crate::plan::CIPHER_SUITES;
 use crate::release;
 
 const COMPONENT: &str = "worker-config";
+pub const LEASE_PREFIX: &str = "k0s-worker-config-";
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// `1.37`: a part of the names, so that every release of Kubernetes has its own.
@@ -35,7 +36,7 @@ fn minor_release() -> &'static str {
 
 /// Name of the lease whose holder writes the configuration.
 pub fn lease() -> String {
-    format!("k0s-{COMPONENT}-{}", minor_release())
+    format!("{LEASE_PREFIX}{}", minor_release())
 }
 
 /// Keeps the ConfigMaps as the configuration and the API servers of the cluster are.

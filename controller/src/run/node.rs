@@ -24,7 +24,7 @@ use super::systemd::feed_watchdog;
 use super::tasks::Tasks;
 use super::{Options, RunError, STOP_WITHIN, address, components, facts, kubelet_certificate, stopped};
 use crate::accounts::Account;
-use crate::cluster::Roster;
+use crate::cluster::{Roster, Setup};
 use crate::config::{self, DatastoreKind};
 use crate::datastore::condition::Condition;
 use crate::datastore::members::Members;
@@ -106,7 +106,7 @@ impl Node {
     }
 
     /// Starts everything and keeps it running. When this is dropped, the next start completes what it has left.
-    pub(super) async fn run(&mut self, options: &Options) -> Result<Infallible, RunError> {
+    pub(super) async fn run(&mut self, options: &Options, setup: Setup) -> Result<Infallible, RunError> {
         let starting = Reporter::new("controller");
         starting.report(Severity::Waiting, "starting", "");
         let (are_ready, ready) = oneshot::channel();
@@ -172,7 +172,7 @@ impl Node {
         let (has_peers, owner) = (facts.has_peers, facts.accounts.owner(Account::KubeApiserver));
         let roster = Roster::new(&settings, config.spec.api.address);
         let rotation = Rotation { paths: options.paths.clone(), api: config.spec.api.clone(), owner, roster };
-        let (handle, reconciler) = cluster::new(config, settings);
+        let (handle, reconciler) = cluster::with_setup(config, settings, setup);
         self.tasks.spawn(CLUSTER, reconciler);
 
         let Node { group, worker, tasks, cluster, .. } = self;

@@ -15,6 +15,7 @@ mod life;
 mod logs;
 mod long;
 mod monitoring;
+mod node_names;
 mod one_file;
 mod ordinary_user;
 mod pods;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! join token, <data>/kubelet-bootstrap.conf, or the admin.conf of a controller on this machine
-//!      └─► the kubelet requests a certificate (TLS bootstrap), and renews it from then on
+//!      └─► `name_claim` requests a certificate (TLS bootstrap), and the kubelet renews it from then on
 //!               └─► <data>/kubelet.conf: this node has joined; a token is not needed any more
 //! ```
 //! Invariant: `<data>/kubelet.conf` exists only after the cluster has issued a certificate, so a failed join is tried again. Files

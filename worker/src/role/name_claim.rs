@@ -1,0 +1,193 @@
+//! Claims the node's name for this machine, before the kubelet starts.
+//!
+//! The machine has a key that lasts until a reset. It requests its first certificate with that key, and the node's Lease has the key's
+//! fingerprint. So the cluster tells a machine that joins again from a second one with the same host name. The leader decides
+//! (`cluster::node_names` in crate `controller`); the kubelet renews the certificate with keys of its own.
+
+use std::convert::Infallible;
+use std::fs;
+use std::future::pending;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
+use kube::{Api, ResourceExt};
+use rcgen::{CertificateParams, DnType, KeyPair, PublicKeyData};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::WorkerError;
+use super::api_client::Failure;
+use super::bootstrap::{AccessError, certificate_dir, client_file};
+use super::connection::Connection;
+use super::readiness::START_USUALLY_WITHIN;
+use crate::host::files::{self, Access, FileError};
+use crate::status::problems::{Reporter, Severity};
+
+/// Annotation of the node's Lease: SHA-256 of the machine's public key.
+const MACHINE: &str = "k0s.k0sproject.io/machine";
+/// Annotation of a certificate request: why the leader has not approved it, and the remedy.
+const REFUSAL: &str = "k0s.k0sproject.io/refusal";
+const KEY: &str = "machine.key";
+const FIRST_CERTIFICATE: &str = "kubelet-client-first.pem";
+const SECRET: Access = Access::new(0o600);
+/// The first pause between two looks at a request. It doubles up to the second value.
+const LOOK_AFTER: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// An API server that has just started rejects every token, until it has read them.
+const REJECTIONS_MAX: u32 = 12;
+/// Time for the cluster to name the holder. A node starts its pods also while its controllers are down.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// Time in which a running kubelet renews its Lease twice.
+const RENEWED_WITHIN: Duration = Duration::from_secs(20);
+
+pub(super) struct NameClaim<'a> {
+    connection: &'a Connection,
+    kubelet_dir: &'a Path,
+    name: &'a str,
+    key: KeyPair,
+}
+
+impl<'a> NameClaim<'a> {
+    /// Reads the machine's key, or makes one if it is missing or damaged.
+    pub fn new(connection: &'a Connection, kubelet_dir: &'a Path, name: &'a str) -> Result<Self, FileError> {
+        let file = certificate_dir(kubelet_dir).join(KEY);
+        let stored = fs::read_to_string(&file).ok().and_then(|pem| KeyPair::from_pem(&pem).ok());
+        let key = stored.map_or_else(KeyPair::generate, Ok);
+        let key = key.map_err(|error| FileError::on("create", &file)(io::Error::other(error)))?;
+        files::ensure_directory(&certificate_dir(kubelet_dir), Access::new(0o755))?;
+        files::ensure(&file, key.serialize_pem().as_bytes(), SECRET)?;
+        Ok(NameClaim { connection, kubelet_dir, name, key })
+    }
+
+    fn fingerprint(&self) -> String {
+        hex::encode(Sha256::digest(self.key.subject_public_key_info()))
+    }
+
+    /// Waits until the cluster has issued a certificate for the name, and stores it for the kubelet.
+    pub async fn get_certificate(&self, problem: &Reporter) -> Result<(), WorkerError> {
+        let requests = Api::all(self.connection.client().await?);
+        let mut rejections = 0;
+        let certificate = loop {
+            let outcome = self.request(&requests, problem).await.map_err(|error| Failure::of(&error));
+            rejections = if outcome == Err(Failure::Unauthorized) { rejections + 1 } else { 0 };
+            match outcome {
+                Ok(Some(certificate)) => break certificate,
+                Ok(None) => {}
+                Err(failure @ Failure::Unauthorized) if rejections > REJECTIONS_MAX => {
+                    let (reason, remedy) = (failure.message(), failure.remedy().to_owned());
+                    return Err(AccessError::Stale { reason, remedy }.into());
+                }
+                Err(failure) => {
+                    let message = format!("waiting for this node's certificate: {}", failure.message());
+                    problem.report(Severity::Waiting, message, failure.remedy());
+                }
+            }
+            sleep(RETRY_AFTER).await;
+        };
+        let (current, key) = (client_file(self.kubelet_dir), self.key.serialize_pem());
+        let pair = [certificate.0.trim_ascii_end(), b"\n", key.as_bytes()].concat();
+        files::replace(&current.with_file_name(FIRST_CERTIFICATE), &pair, SECRET)?;
+        // The kubelet renews its certificate only if this is a link.
+        payload::replace_link(FIRST_CERTIFICATE.as_ref(), &current)
+            .map_err(FileError::on("write", &current))?;
+        tracing::info!("this node has joined the cluster");
+        Ok(())
+    }
+
+    /// Makes one request and waits for its end. `None` if it was denied.
+    async fn request(
+        &self,
+        requests: &Api<CertificateSigningRequest>,
+        problem: &Reporter,
+    ) -> kube::Result<Option<ByteString>> {
+        let name = requests.create(&PostParams::default(), &self.new_request()).await?.name_any();
+        let ([mut pause, pause_max], begun) = (LOOK_AFTER, Instant::now());
+        loop {
+            sleep(pause).await;
+            pause = pause_max.min(pause * 2);
+            let mut request = requests.get(&name).await?;
+            let status = request.status.take().unwrap_or_default();
+            if status.certificate.is_some() {
+                return Ok(status.certificate);
+            }
+            let denial = status.conditions.iter().flatten().find(|condition| condition.type_ != "Approved");
+            if let Some(reason) =
+                request.annotations().get(REFUSAL).or(denial.and_then(|found| found.message.as_ref()))
+            {
+                problem.report(Severity::NotReady, format!("the cluster refuses this machine: {reason}"), "");
+            } else if begun.elapsed() > START_USUALLY_WITHIN {
+                let remedy =
+                    format!("see `k0s kubectl describe csr {name}` and `k0s status` on a controller");
+                problem.report(
+                    Severity::NotReady,
+                    "the cluster has not issued this node's certificate",
+                    remedy,
+                );
+            }
+            if denial.is_some() {
+                return Ok(None);
+            }
+        }
+    }
+
+    fn new_request(&self) -> CertificateSigningRequest {
+        let mut subject = CertificateParams::default();
+        subject.distinguished_name.push(DnType::OrganizationName, "system:nodes");
+        subject.distinguished_name.push(DnType::CommonName, format!("system:node:{}", self.name));
+        let pem = subject.serialize_request(&self.key).and_then(|request| request.pem());
+        CertificateSigningRequest {
+            metadata: ObjectMeta { generate_name: Some("csr-".to_owned()), ..ObjectMeta::default() },
+            spec: CertificateSigningRequestSpec {
+                request: ByteString(pem.expect("the name was checked, and the key can sign").into_bytes()),
+                signer_name: "kubernetes.io/kube-apiserver-client-kubelet".to_owned(),
+                usages: Some(vec!["digital signature".to_owned(), "client auth".to_owned()]),
+                ..CertificateSigningRequestSpec::default()
+            },
+            status: None,
+        }
+    }
+
+    /// Waits while another machine runs as this node. A certificate stays valid after its name was given away.
+    pub async fn wait_for_other_holder(&self, problem: &Reporter) {
+        let renewal_by_another = async || {
+            let lease = timeout(ANSWER_WITHIN, self.leases().await?.get(self.name)).await.ok()?.ok()?;
+            lease.annotations().get(MACHINE).filter(|holder| **holder != self.fingerprint())?;
+            Some(lease.spec?.renew_time?.0)
+        };
+        // A restored cluster has the Lease of the machine that it was saved on.
+        let is_recent = |renewed: &Timestamp| Timestamp::now() < *renewed + START_USUALLY_WITHIN;
+        let Some(mut last) = renewal_by_another().await.filter(is_recent) else { return };
+        loop {
+            sleep(RENEWED_WITHIN).await;
+            let Some(renewed) = renewal_by_another().await.filter(|renewed| *renewed != last) else { return };
+            last = renewed;
+            problem.report(
+                Severity::NotReady,
+                format!("another machine runs as the node {}, so the kubelet is not started", self.name),
+                "stop that machine, or give this one a host name of its own",
+            );
+        }
+    }
+
+    /// Names this machine in the Lease, which the kubelet of a controller, or of a node that registers again, makes without it.
+    pub async fn record(&self) -> Infallible {
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {MACHINE: self.fingerprint()}}}));
+        let write =
+            async || self.leases().await?.patch(self.name, &PatchParams::default(), &patch).await.ok();
+        while write().await.is_none() {
+            sleep(RETRY_AFTER).await;
+        }
+        pending().await
+    }
+
+    async fn leases(&self) -> Option<Api<Lease>> {
+        Some(Api::namespaced(self.connection.client().await.ok()?, "kube-node-lease"))
+    }
+}
