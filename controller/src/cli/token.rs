@@ -59,9 +59,9 @@ struct Create {
     /// Role of the joining machine: worker or controller
     #[arg(long, default_value = "worker")]
     role: Role,
-    /// Lifetime of the token, such as 100h; 0s means that it never expires
-    #[arg(long, value_name = "DURATION", default_value = "0s")]
-    expiry: GoDuration,
+    /// Lifetime of the token, such as 100h; 0s means that it never expires [default: 0s]
+    #[arg(long, value_name = "DURATION")]
+    expiry: Option<GoDuration>,
     /// Wait up to two minutes for the Kubernetes API
     #[arg(long)]
     wait: bool,
@@ -100,11 +100,18 @@ impl Token {
 
 impl Create {
     async fn run(self, paths: &PathFlags) -> anyhow::Result<()> {
-        let lifetime = lifetime(self.expiry, "--expiry")?;
+        let lifetime = self.expiry.map_or(Ok(None), |expiry| lifetime(expiry, "--expiry"))?;
         let (mut attempts, pause) = WAIT;
         loop {
             match self.attempt(paths, lifetime).await {
-                Ok(token) => return super::print(&format!("{token}\n")),
+                Ok(token) => {
+                    if self.expiry.is_none() {
+                        eprintln!(
+                            "This token never expires. Limit the next one with --expiry=1h, and revoke this one with `k0s token invalidate`."
+                        );
+                    }
+                    return super::print(&format!("{token}\n"));
+                }
                 Err(Failure::NotReady(_)) if self.wait && attempts > 1 => {
                     attempts -= 1;
                     tokio::time::sleep(pause).await;

@@ -29,7 +29,9 @@ fn a_second_machine_gets_the_name_of_a_node_only_when_that_is_free() {
     controller.arguments = vec!["--disable-components=kube-scheduler".into(), "--strict-node-names".into()];
     controller.start();
     controller.wait_until_up();
-    let token = controller.k0s(&["token", "create"]);
+    let created = controller.command(&["token", "create"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&created.stderr).contains("never expires"));
+    let token = String::from_utf8(created.stdout).unwrap();
     let [mut first, mut second] = ["board", "controller"].map(|name| {
         let mut worker = Cluster::on_own_host(name, Some(&network));
         fs::remove_dir_all(worker.data_dir().join("images")).unwrap();
