@@ -17,7 +17,6 @@ import (
 )
 
 func main() {
-	go returnUnusedMemory()
 	name, run := "containerd", daemon.App().Run
 	if filepath.Base(os.Args[0]) == "ctr" {
 		name, run = "ctr", client.New().Run

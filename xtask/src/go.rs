@@ -19,7 +19,7 @@ use crate::files::{self, read};
 use crate::go_command::go_command;
 use crate::patched::{self, Patched};
 use crate::versions::{GoToolchain, Group, Libraries};
-use crate::{debian, own_init, xtables};
+use crate::{debian, xtables};
 
 const INSTALL_GO: &str = "install it from https://go.dev/dl/ and put its bin directory on PATH, or give official binaries \
                           instead (`cargo xtask kubernetes --download`, `make run BIN_DIR=...`)";
@@ -60,10 +60,6 @@ impl Go {
             let total = group.packages.len();
             let patched = Patched::new(group, dir)?;
             let libraries = c_libraries(cache, group)?;
-            let generated = tempfile::tempdir_in(dir)?;
-            let overlay = (!group.imports.is_empty())
-                .then(|| own_init::overlay(group, generated.path()))
-                .transpose()?;
             eprintln!("building {} {} with {}", group.module, group.version, self.identity);
             for (done, (binary, package)) in group.packages.iter().enumerate() {
                 let start = Instant::now();
@@ -72,7 +68,7 @@ impl Go {
                 let mut compiler = if package.ends_with(".c") {
                     c_compiler(group, package, &output)?
                 } else {
-                    go_compiler(group, package, patched.as_ref(), overlay.as_deref(), &output)
+                    go_compiler(group, package, patched.as_ref(), &output)
                 };
                 compiler.envs(libraries.iter().map(|(name, value)| (name, value)));
                 let status = compiler
@@ -106,9 +102,6 @@ impl Go {
         if !group.links.is_empty() {
             recipe += &format!(" {:?}", group.links);
         }
-        if !group.imports.is_empty() {
-            recipe += &format!(" {:?}", group.imports);
-        }
         if !group.libraries.packages.is_empty() {
             recipe += &format!(" {:?}", group.libraries);
         }
@@ -121,18 +114,11 @@ impl Go {
     }
 }
 
-fn go_compiler(
-    group: &Group,
-    package: &str,
-    patched: Option<&Patched>,
-    overlay: Option<&Path>,
-    output: &Path,
-) -> Command {
+fn go_compiler(group: &Group, package: &str, patched: Option<&Patched>, output: &Path) -> Command {
     let mut go = go_command();
     go.current_dir(patched.map_or(&group.dir, |patched| &patched.dir))
         .args(if group.tests { &["test", "-c", "-vet=off"][..] } else { &["build"] })
         .args(FLAGS)
-        .args(overlay.map(|file| format!("-overlay={}", file.display())))
         .args(["-tags", &group.tags.join(","), "-ldflags", &group.ldflags(), "-o"])
         .args([output, Path::new(package)])
         // The compiler is faster when it collects garbage less often. The linker needs by far the most memory, and hardly more than with 200.

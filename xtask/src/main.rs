@@ -18,7 +18,6 @@ mod files;
 mod go;
 mod go_command;
 mod images;
-mod own_init;
 mod patched;
 mod python;
 mod release;
@@ -68,6 +67,11 @@ enum Task {
     Programs { dir: PathBuf },
     /// Build the programs that tests and benchmarks compare ours with (etcd, etcdctl, etcdutl, Go kine) and print the directory
     Peers,
+    /// Build groups of upstream/versions.toml, and print the directory with their programs
+    Groups {
+        #[arg(required = true)]
+        names: Vec<String>,
+    },
     /// Build every program that tests run, with clients and test suites, and print the directory
     Upstream,
     /// Move a group of upstream/versions.toml to another upstream release
@@ -116,13 +120,18 @@ fn main() -> Result<()> {
         Task::Kubernetes(Kubernetes { download: true, base_url }) => {
             print_path(download::install(&cache, versions.group("kubernetes")?, base_url.as_deref())?)
         }
-        Task::Kubernetes(_) => print_path(upstream::build(&cache, &versions, &["kubernetes"])?),
+        Task::Kubernetes(_) => {
+            print_path(upstream::build(&cache, &versions, &["kubernetes", "konnectivity"])?)
+        }
         Task::Node => print_path(upstream::for_node(&cache, &versions)?),
         Task::Images => print_path(images::build(&cache, &versions, &sources)?.system),
         Task::Bundle(options) => print_path(bundle::run(&root, &cache, &versions, &options)?),
         Task::Release(options) => print_path(release::write(&root, &cache, &versions, &options)?),
         Task::Programs { dir } => bundle::copy_programs(&root, &cache, &versions, &dir),
         Task::Peers => print_path(upstream::build(&cache, &versions, &["etcd", "kine"])?),
+        Task::Groups { names } => {
+            print_path(upstream::build(&cache, &versions, &Vec::from_iter(names.iter().map(String::as_str)))?)
+        }
         Task::Upstream => print_path(upstream::for_tests(&cache, &versions, &root)?),
         Task::Upgrade(options) => upgrade::run(&root, &versions, &options),
         Task::Bench(options) => bench::run(&root, &cache, &versions, &options),

@@ -4,7 +4,6 @@
 //! `versions.toml`. It builds and tests nothing, and tells the user to do so.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -19,8 +18,6 @@ use crate::versions::{Group, Versions};
 
 /// Document that shows the Kubernetes release. (k0s itself reads `versions.toml` when it is built.)
 const SHOWS_KUBERNETES: &str = "README.md";
-/// Library that kube-router needs in a newer version than Kubernetes.
-const NOT_SHARED: &str = "github.com/vishvananda/netlink";
 
 #[derive(Args)]
 pub struct Options {
@@ -41,8 +38,6 @@ struct GoMod {
     require: Vec<Module>,
     #[serde(default, deserialize_with = "list")]
     replace: Vec<Replacement>,
-    #[serde(default, deserialize_with = "list")]
-    exclude: Vec<Module>,
 }
 
 /// Go writes an empty list as null.
@@ -84,13 +79,8 @@ pub fn run(root: &Path, versions: &Versions, options: &Options) -> Result<()> {
         edit(dir, &staging)?;
         run_go(dir, &["mod", "tidy"])?;
     }
-    let upstream = root.join("upstream");
-    let (kubernetes, pods) = (upstream.join("kubernetes"), upstream.join("pods"));
-    if dirs.contains(&kubernetes) || dirs.contains(&pods) {
-        share_libraries(&kubernetes, &pods)?;
-    }
 
-    let path = upstream.join("versions.toml");
+    let path = root.join("upstream/versions.toml");
     let mut text = files::read_text(&path)?;
     for other in versions.groups().filter(|other| dirs.contains(&other.dir)) {
         let selected = selected_version(other)?;
@@ -132,43 +122,6 @@ fn follow_staging(upstream: &GoMod, new: &str) -> Vec<String> {
         edits.extend(upstream.godebug.iter().map(|Setting { key, value }| format!("-godebug={key}={value}")));
     }
     edits
-}
-
-/// Gives the system's pods the libraries that Kubernetes has, so that Go compiles what both need once. Go takes the highest version
-/// that any module requires; the higher ones are therefore excluded.
-fn share_libraries(kubernetes: &Path, pods: &Path) -> Result<()> {
-    let read = |dir: &Path| GoMod::read(&dir.join("go.mod"));
-    let excluded = read(pods)?.exclude;
-    let mut edits: Vec<String> = excluded.iter().map(|old| format!("-dropexclude={old}")).collect();
-    loop {
-        edit(pods, &edits)?;
-        run_go(pods, &["mod", "tidy"])?;
-        edits = differences(&read(kubernetes)?, &read(pods)?);
-        if edits.is_empty() {
-            return Ok(());
-        }
-    }
-}
-
-fn differences(kubernetes: &GoMod, pods: &GoMod) -> Vec<String> {
-    let mut edits = Vec::new();
-    for own in pods.require.iter().filter(|module| module.path != NOT_SHARED) {
-        let Some(wanted) = kubernetes.require.iter().find(|module| module.path == own.path) else { continue };
-        if wanted.version != own.version {
-            edits.push(format!("-require={wanted}"));
-            // Versions of Kubernetes' own libraries are only names: all are replaced by one.
-            if !pods.replace.iter().any(|replaced| replaced.old.path == own.path) {
-                edits.push(format!("-exclude={own}"));
-            }
-        }
-    }
-    edits
-}
-
-impl fmt::Display for Module {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.path, self.version)
-    }
 }
 
 impl GoMod {
@@ -253,14 +206,6 @@ mod tests {
         let expected = text.replace("\"1\" # why", "\"2.0\" # why");
         assert_eq!(with_version(text, "b", "2.0").unwrap(), expected);
         assert!(with_version(text, "c", "2").is_err());
-    }
-
-    #[test]
-    fn the_pods_have_the_libraries_of_kubernetes() {
-        let upstream = Path::new(env!("CARGO_MANIFEST_DIR")).join("../upstream");
-        let read = |name: &str| GoMod::read(&upstream.join(name).join("go.mod")).unwrap();
-        let different = differences(&read("kubernetes"), &read("pods"));
-        assert!(different.is_empty(), "compiled twice: {different:?}; `cargo xtask upgrade` corrects that");
     }
 
     #[test]

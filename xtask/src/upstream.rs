@@ -15,7 +15,7 @@ use crate::{images, python, xtables};
 type Link = (String, PathBuf);
 
 /// Groups with the programs that k0s starts on a node.
-pub const NODE: &[&str] = &["containerd", "runc", "kubernetes", "helm"];
+pub const NODE: &[&str] = &["containerd", "runc", "kubernetes", "konnectivity", "helm"];
 
 /// Directory for tests with programs as the Kubernetes project releases them.
 const OFFICIAL: &str = "official";

@@ -52,6 +52,8 @@ pub struct Group {
     pub tags: Vec<String>,
     #[serde(default)]
     ldflags: Vec<String>,
+    /// Group whose `tags` and `ldflags` this one has.
+    flags_of: Option<String>,
     /// Builds the test binaries of the packages instead of their commands.
     #[serde(default)]
     pub tests: bool,
@@ -67,15 +69,12 @@ pub struct Group {
     /// File that the tests read from another module of `go.mod` -> that module.
     #[serde(default)]
     pub files: BTreeMap<String, String>,
-    /// Name of the binary -> Go package. None: another group with this `go.mod` links the module.
+    /// Name of the binary -> Go package.
     #[serde(default)]
     pub packages: BTreeMap<String, String>,
     /// Binary that is several programs -> the names it is started under. Names other than its own become links beside it.
     #[serde(default)]
     pub links: BTreeMap<String, Vec<String>>,
-    /// Program of such a binary -> beginnings of the paths that `main` imports for it alone (see `own_init`).
-    #[serde(default)]
-    pub imports: BTreeMap<String, Vec<String>>,
     pub download: Option<Download>,
 }
 
@@ -116,7 +115,16 @@ impl Versions {
         let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let File { go, k0s, mut groups } =
             toml::from_str(&text).with_context(|| format!("in {}", path.display()))?;
+        let flags: BTreeMap<String, _> = groups
+            .iter()
+            .map(|(name, group)| (name.clone(), (group.tags.clone(), group.ldflags.clone())))
+            .collect();
         for (name, group) in &mut groups {
+            if let Some(other) = &group.flags_of {
+                let missing =
+                    || format!("{}: groups.{name}.flags_of: there is no group {other}", path.display());
+                (group.tags, group.ldflags) = flags.get(other).with_context(missing)?.clone();
+            }
             group.name = name.clone();
             let own_dir = if group.dir.as_os_str().is_empty() { Path::new(name) } else { &group.dir };
             group.dir = dir.join(own_dir);
@@ -168,6 +176,7 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{cache, files};
 
     fn checked_in() -> Versions {
         Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../upstream")).unwrap()
@@ -203,17 +212,60 @@ mod tests {
     fn a_binary_with_links_is_known_by_its_links() {
         let versions = checked_in();
         let kubernetes: Vec<_> = versions.group("kubernetes").unwrap().programs().collect();
-        assert_eq!(kubernetes.len(), 8);
+        assert_eq!(kubernetes.len(), 7);
         assert!(kubernetes.iter().any(|name| *name == "kubelet"));
         assert!(versions.group("etcd").unwrap().programs().eq(["etcd", "etcdctl", "etcdutl"]));
     }
 
+    /// A change here needs a line in docs/reference/upstream-programs.md, and a very good reason.
     #[test]
-    fn our_start_of_kube_apiserver_was_compared_with_this_minor_release() {
-        let versions = checked_in();
-        let group = versions.group("kubernetes").unwrap();
-        let minor = group.version.rsplit_once('.').unwrap().0;
-        let source = std::fs::read_to_string(group.dir.join("apiserver/command.go")).unwrap();
-        assert!(source.contains(&format!("server.go of Kubernetes {minor};")));
+    fn upstream_has_no_code_and_no_edits_but_those_that_the_manual_lists() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../upstream");
+        let mut code = Vec::new();
+        for file in files::below(&dir).unwrap() {
+            let (name, text) =
+                (file.strip_prefix(&dir).unwrap().display(), fs::read_to_string(&file).unwrap());
+            match file.extension().and_then(|ending| ending.to_str()) {
+                Some("mod") => has_the_libraries_that_are_required(&name.to_string(), &text),
+                Some("sum" | "toml") => {}
+                _ => code.push(format!("{name} {}", cache::key(&[text.as_bytes()]))),
+            }
+        }
+        for group in checked_in().groups().filter(|group| !group.tests) {
+            assert!(group.patches.is_empty(), "{} is patched", group.name);
+            if !group.edits.is_empty() {
+                code.push(format!(
+                    "edits of {} {}",
+                    group.name,
+                    cache::key(&[format!("{:?}", group.edits).as_bytes()])
+                ));
+            }
+        }
+        assert_eq!(
+            code,
+            [
+                "cni/main.go b0fd1dc79cd5d19b",
+                "containerd/main.go a5c99544230a98d1",
+                "kubernetes/decode/decode.go b4cc79fafdaa6efd",
+                "kubernetes/main.go b45bab292d0710cd",
+                "xtables.sh f22bd5b1a3599a30",
+                "edits of cni 792abb7fe7b5f3ba"
+            ]
+        );
+    }
+
+    /// Go never selects an older library than a module requires, unless `go.mod` excludes or replaces it.
+    fn has_the_libraries_that_are_required(name: &str, go_mod: &str) {
+        assert!(!go_mod.contains("\nexclude"), "{name} excludes a library");
+        let kubernetes =
+            go_mod.split("k8s.io/kubernetes v1.").nth(1).and_then(|rest| rest.split_whitespace().next());
+        for (old, new) in go_mod.lines().filter_map(|line| line.trim().split_once(" => ")) {
+            // Kubernetes publishes the libraries in its own directory under these versions.
+            assert_eq!(
+                Some(new.to_owned()),
+                kubernetes.map(|release| format!("{old} v0.{release}")),
+                "{name}"
+            );
+        }
     }
 }

@@ -125,15 +125,14 @@ fn upgrade_of_kubernetes_changes_every_file_that_names_its_release() {
     let go_mods =
         ["kubernetes", "pods"].map(|name| fixture.read(&format!("checkout/upstream/{name}/go.mod")));
     for go_mod in &go_mods {
-        for line in [
-            "k8s.io/kubernetes v1.38.1",
-            "k8s.io/api => k8s.io/api v0.38.1",
-            "example.com/text v1.0.0 // indirect",
-        ] {
+        for line in ["k8s.io/kubernetes v1.38.1", "k8s.io/api => k8s.io/api v0.38.1"] {
             assert!(go_mod.contains(line), "no {line} in {go_mod}");
         }
     }
-    // The pods have the library in the version of Kubernetes, not in the newer one of CoreDNS.
-    assert!(go_mods[1].contains("exclude example.com/text v1.1.0"), "{}", go_mods[1]);
+    // No program gets an older library than it requires.
+    assert!(
+        go_mods[0].contains("example.com/text v1.0.0") && go_mods[1].contains("example.com/text v1.1.0"),
+        "{go_mods:?}"
+    );
     assert!(fixture.path("checkout/upstream/pods/go.sum").exists());
 }

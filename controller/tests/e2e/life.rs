@@ -27,13 +27,11 @@ fn a_cluster_serves_kubectl_survives_kills_and_stops_in_order() {
     another_k0s_is_refused(&cluster);
     its_objects_are_those_of_upstream_but_for_the_documented_ones(&cluster);
 
-    let address_keys = crate::programs::AddressKeys::of(&cluster);
-    crate::programs::openapi_describes_the_built_in_kinds(&cluster);
+    crate::programs::the_server_names_its_build(&cluster);
     three_hundred_objects_are_applied(&cluster);
     a_watch_delivers_changes(&cluster);
     a_deployment_gets_its_pods(&cluster);
     kubeconfigs_work_from_outside(&cluster);
-    address_keys.outlive_their_time_without_a_write(&cluster);
 
     a_killed_api_server_is_started_again(&cluster);
     let before = everything(&cluster);

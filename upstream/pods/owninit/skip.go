@@ -1,1 +1,0 @@
-../../kubernetes/owninit/skip.go
