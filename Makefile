@@ -14,6 +14,12 @@ export K0S_CACHE_DIR ?= $(CACHE_HOME)/k0s-rs
 export CARGO_TARGET_DIR ?= $(K0S_CACHE_DIR)/target
 RELEASE := $(CARGO_TARGET_DIR)/release
 
+# The minor release of Kubernetes for run, install and release, such as 1.36; by default the newest of upstream/versions.toml.
+KUBERNETES ?=
+ifneq ($(KUBERNETES),)
+export K0S_KUBERNETES := $(KUBERNETES)
+endif
+
 # make run: directory of the cluster's state, and a directory with the programs to use instead of compiling them.
 DATA_DIR ?= $(CURDIR)/.run
 BIN_DIR ?=
@@ -36,8 +42,8 @@ help:
 	echo "make unit    the tests alone, or some of them (ARGS='--test crash')"
 	echo "make test-long  the check before a release; takes many hours (PART=)"
 	echo "make build   k0s and kine, release profile, into $(RELEASE)"
-	echo "make install k0s as one file, with its images, into $(PREFIX)/bin (PREFIX=, DESTDIR=)"
-	echo "make release the signed files for x86-64, arm64 and armv7 (ARGS='--arches=amd64 --key=FILE --output=DIR')"
+	echo "make install k0s as one file, with its images, into $(PREFIX)/bin (KUBERNETES=, PREFIX=, DESTDIR=)"
+	echo "make release the signed files for x86-64, arm64 and armv7 (KUBERNETES=, ARGS='--arches=amd64 --key=FILE --output=DIR')"
 	echo "make bench   compare with real etcd and kine; takes an hour (a look: make bench ARGS=--quick)"
 	echo "make docs    the manual as a book, into $(K0S_CACHE_DIR)/book"
 

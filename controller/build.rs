@@ -4,6 +4,8 @@ use std::{env, fs};
 
 const VERSIONS: &str = "../upstream/versions.toml";
 const IN_BUNDLE: &str = "K0S_IN_BUNDLE";
+/// A minor release of that file, or the full version of programs that others have built.
+const KUBERNETES: &str = "K0S_KUBERNETES";
 
 fn main() {
     println!("cargo::rerun-if-changed={VERSIONS}");
@@ -15,10 +17,21 @@ fn main() {
     println!("cargo::rerun-if-env-changed={IN_BUNDLE}");
     let package = env::var("CARGO_MANIFEST_DIR").ok().filter(|_| env::var_os(IN_BUNDLE).is_none());
     println!("cargo::rustc-env=K0S_SOURCE_DIR={}", package.unwrap_or_default());
-    for name in ["containerd", "konnectivity", "kubernetes", "runc"] {
-        let group = versions.split(&format!("[groups.{name}]\n")).nth(1).expect("it is one of the groups");
-        let line = group.lines().find_map(|line| line.strip_prefix("version = "));
-        let version = line.expect("every group has a version").trim_matches('"');
-        println!("cargo::rustc-env=K0S_{}_VERSION={version}", name.to_uppercase());
+    let version = |table: &str| {
+        let mut lines = versions.split(&format!("[{table}]\n")).nth(1)?.lines();
+        Some(lines.find_map(|line| line.strip_prefix("version = "))?.trim_matches('"'))
+    };
+    let of_group = |name: &str| version(&format!("groups.{name}")).expect("it is one of the groups");
+    for name in ["containerd", "konnectivity", "runc"] {
+        println!("cargo::rustc-env=K0S_{}_VERSION={}", name.to_uppercase(), of_group(name));
     }
+    println!("cargo::rerun-if-env-changed={KUBERNETES}");
+    let (chosen, newest) = (env::var(KUBERNETES).unwrap_or_default(), of_group("kubernetes"));
+    let kubernetes = match version(&format!("minors.{chosen:?}")) {
+        Some(earlier) => earlier,
+        None if chosen.is_empty() || newest.starts_with(&format!("{chosen}.")) => newest,
+        None if chosen.split('.').map(|part| part.parse::<u32>().is_ok()).eq([true; 3]) => &chosen,
+        None => panic!("{KUBERNETES} is {chosen:?}: give a minor release that {VERSIONS} has"),
+    };
+    println!("cargo::rustc-env=K0S_KUBERNETES_VERSION={kubernetes}");
 }

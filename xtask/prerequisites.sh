@@ -35,6 +35,13 @@ check_go() {
         "install it from https://go.dev/dl/, or name a directory that has them: make run BIN_DIR=..."
 }
 
+check_kubernetes() {
+    local minors
+    minors=$(sed -n '/^\[\(minors\..*\|groups\.kubernetes\)\]/,/^version/s/^version = "\(.*\)\..*"$/\1/p' upstream/versions.toml | xargs)
+    [ -z "${K0S_KUBERNETES:-}" ] || [[ " $minors " == *" $K0S_KUBERNETES "* ]] && return
+    complain "Kubernetes $K0S_KUBERNETES in upstream/versions.toml" "set KUBERNETES to one of: $minors"
+}
+
 check_gcc() {
     command -v gcc >/dev/null && return
     complain "gcc; it compiles SQLite and the TLS library" "apt-get install gcc libc6-dev"
@@ -121,6 +128,7 @@ if [ "${1:-}" = --install ]; then
     shift
     install_with_apt "$@" </dev/null
 fi
+check_kubernetes
 for tool in "$@"; do
     tool=${tool//-/_}
     "check_${tool//+/x}"

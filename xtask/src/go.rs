@@ -89,7 +89,6 @@ impl Go {
     }
 
     fn key(&self, group: &Group) -> Result<String> {
-        let read = |name: &str| read(&group.dir.join(name));
         let sources = sources(&group.dir)?;
         let mut recipe = format!(
             "{} {FLAGS:?} cgo={} {:?} {} {:?}",
@@ -105,7 +104,7 @@ impl Go {
         if !group.libraries.packages.is_empty() {
             recipe += &format!(" {:?}", group.libraries);
         }
-        let (go_mod, go_sum) = (read("go.mod")?, read("go.sum")?);
+        let (go_mod, go_sum) = (read(&group.go_mod())?, read(&group.go_mod().with_extension("sum"))?);
         let mut parts: Vec<&[u8]> = vec![&go_mod, &go_sum, recipe.as_bytes()];
         parts.extend(sources.iter().flat_map(|(name, content)| [name.as_encoded_bytes(), content]));
         let patches = patched::key(group)?;
@@ -115,7 +114,7 @@ impl Go {
 }
 
 fn go_compiler(group: &Group, package: &str, patched: Option<&Patched>, output: &Path) -> Command {
-    let mut go = go_command();
+    let mut go = group.go();
     go.current_dir(patched.map_or(&group.dir, |patched| &patched.dir))
         .args(if group.tests { &["test", "-c", "-vet=off"][..] } else { &["build"] })
         .args(FLAGS)

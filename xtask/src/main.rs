@@ -114,7 +114,8 @@ fn main() -> Result<()> {
     }
     let root = workspace_root()?;
     let sources = root.join("upstream");
-    let versions = Versions::read(&sources)?;
+    let versions =
+        Versions::read(&sources)?.with_minor(&std::env::var(versions::KUBERNETES).unwrap_or_default())?;
     let cache = Cache::from_environment()?;
     match cli.task {
         Task::Kubernetes(Kubernetes { download: true, base_url }) => {

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 
 use crate::files::{self, read};
-use crate::go_command::go_command;
 use crate::versions::Group;
 
 /// Directory beside the binaries with the files that tests read.
@@ -46,7 +45,7 @@ impl Patched {
         }
         edit(group, &sources)?;
         let replacement = format!("-replace={}={SOURCES}", group.module);
-        let edited = go_command().current_dir(&patched.dir).args(["mod", "edit", &replacement]).output();
+        let edited = group.go().current_dir(&patched.dir).args(["mod", "edit", &replacement]).output();
         let output = edited.context("cannot run `go`")?;
         if !output.status.success() {
             bail!("`go mod edit` failed: {}", String::from_utf8_lossy(&output.stderr).trim());
@@ -110,12 +109,7 @@ pub fn key(group: &Group) -> Result<Vec<Vec<u8>>> {
 pub fn module_dir(group: &Group, module: &str) -> Result<PathBuf> {
     let mut dir = String::new();
     for question in [&["mod", "download"][..], &["list", "-mod=readonly", "-m", "-f", "{{.Dir}}"]] {
-        let output = go_command()
-            .current_dir(&group.dir)
-            .args(question)
-            .arg(module)
-            .output()
-            .context("cannot run `go`")?;
+        let output = group.go().args(question).arg(module).output().context("cannot run `go`")?;
         if !output.status.success() {
             let problem = String::from_utf8_lossy(&output.stderr);
             bail!("`go {} {module}` failed: {}", question.join(" "), problem.trim());

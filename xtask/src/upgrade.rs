@@ -3,18 +3,17 @@
 //! Edits every `go.mod` that has the group's module, and its `go.sum`, with Go's own tools, then writes the versions that Go selected to
 //! `versions.toml`. It builds and tests nothing, and tells the user to do so.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use serde::{Deserialize, Deserializer};
 
 use crate::files;
 use crate::go::Go;
 use crate::go_command::go_command;
-use crate::versions::{Group, Versions};
+use crate::versions::{Group, KUBERNETES, Versions};
 
 /// Document that shows the Kubernetes release. (k0s itself reads `versions.toml` when it is built.)
 const SHOWS_KUBERNETES: &str = "README.md";
@@ -71,20 +70,29 @@ pub fn run(root: &Path, versions: &Versions, options: &Options) -> Result<()> {
     Go::find(&versions.go)?;
     let group = versions.group(&options.group)?;
     let new = options.version.trim_start_matches('v');
-    let same_module = versions.groups().filter(|other| other.module == group.module);
-    let dirs: BTreeSet<&PathBuf> = same_module.map(|other| &other.dir).collect();
+    let in_series = group.minor.as_ref().is_none_or(|minor| new.starts_with(&format!("{minor}.")));
+    ensure!(in_series, "{new} is not of the minor release in {KUBERNETES}");
+    let same_module =
+        versions.groups().filter(|other| other.module == group.module && other.minor == group.minor);
+    let modules: BTreeMap<PathBuf, &Group> = same_module.map(|other| (other.go_mod(), other)).collect();
     let staging = follow_staging(&GoMod::published(&group.module, new)?, new);
-    for dir in &dirs {
-        edit(dir, &require_release(&GoMod::read(&dir.join("go.mod"))?, group, new))?;
-        edit(dir, &staging)?;
-        run_go(dir, &["mod", "tidy"])?;
+    for (go_mod, module) in &modules {
+        edit(module, &require_release(&GoMod::read(go_mod)?, group, new))?;
+        edit(module, &staging)?;
+        run_go(module, &["mod", "tidy"])?;
     }
 
     let path = root.join("upstream/versions.toml");
     let mut text = files::read_text(&path)?;
-    for other in versions.groups().filter(|other| dirs.contains(&other.dir)) {
+    if let Some(minor) = &group.minor {
+        return files::write(
+            &path,
+            with_version(&text, &format!("minors.{minor:?}"), &selected_version(group)?)?,
+        );
+    }
+    for other in versions.groups().filter(|other| modules.contains_key(&other.go_mod())) {
         let selected = selected_version(other)?;
-        text = with_version(&text, &other.name, &selected)?;
+        text = with_version(&text, &format!("groups.{}", other.name), &selected)?;
         eprintln!("{}: {} {} -> {selected}", other.name, other.module, other.version);
     }
     files::write(&path, &text)?;
@@ -153,19 +161,18 @@ impl GoMod {
     }
 }
 
-fn edit(dir: &Path, edits: &[String]) -> Result<()> {
+fn edit(group: &Group, edits: &[String]) -> Result<()> {
     if edits.is_empty() {
         return Ok(());
     }
     let arguments: Vec<&str> = ["mod", "edit"].into_iter().chain(edits.iter().map(String::as_str)).collect();
-    run_go(dir, &arguments)
+    run_go(group, &arguments)
 }
 
-fn run_go(dir: &Path, arguments: &[&str]) -> Result<()> {
-    let mut go: Command = go_command();
-    let status = go.current_dir(dir).args(arguments).status().context("cannot run `go`")?;
+fn run_go(group: &Group, arguments: &[&str]) -> Result<()> {
+    let status = group.go().args(arguments).status().context("cannot run `go`")?;
     if !status.success() {
-        bail!("`go {}` failed in {} ({status})", arguments[..2].join(" "), dir.display());
+        bail!("`go {}` failed in {} ({status})", arguments[..2].join(" "), group.dir.display());
     }
     Ok(())
 }
@@ -173,26 +180,26 @@ fn run_go(dir: &Path, arguments: &[&str]) -> Result<()> {
 /// Release of the group's module that `go.mod` selects, after replacements.
 fn selected_version(group: &Group) -> Result<String> {
     let format = "{{with .Replace}}{{.Version}}{{else}}{{.Version}}{{end}}";
-    let output = go_command()
-        .current_dir(&group.dir)
+    let output = group
+        .go()
         .args(["list", "-mod=readonly", "-m", "-f", format, &group.module])
         .output()
         .context("cannot run `go`")?;
     let version = String::from_utf8_lossy(&output.stdout).trim().trim_start_matches('v').to_owned();
     if !output.status.success() || version.is_empty() {
-        bail!("{} does not select a version of {}", group.dir.join("go.mod").display(), group.module);
+        bail!("{} does not select a version of {}", group.go_mod().display(), group.module);
     }
     Ok(version)
 }
 
-/// `versions.toml` with another version in the table of one group. Comments and order stay as they are.
-fn with_version(text: &str, group: &str, version: &str) -> Result<String> {
+/// `versions.toml` with another version in one table. Comments and order stay as they are.
+fn with_version(text: &str, name: &str, version: &str) -> Result<String> {
     const FIELD: &str = "\nversion = \"";
-    let header = format!("[groups.{group}]\n");
+    let header = format!("[{name}]\n");
     let table = text.find(&header).with_context(|| format!("versions.toml has no {}", header.trim_end()))?;
     let start = text[table..].find(FIELD).map(|at| table + at + FIELD.len());
     let end = start.and_then(|start| text[start..].find('"').map(|length| start + length));
-    let (Some(start), Some(end)) = (start, end) else { bail!("[groups.{group}] has no version") };
+    let (Some(start), Some(end)) = (start, end) else { bail!("[{name}] has no version") };
     Ok([&text[..start], version, &text[end..]].concat())
 }
 
@@ -204,8 +211,8 @@ mod tests {
     fn only_the_version_of_the_named_group_changes() {
         let text = "# a\n[groups.a]\nversion = \"1\"\n[groups.b]\nmodule = \"m\"\nversion = \"1\" # why\n";
         let expected = text.replace("\"1\" # why", "\"2.0\" # why");
-        assert_eq!(with_version(text, "b", "2.0").unwrap(), expected);
-        assert!(with_version(text, "c", "2").is_err());
+        assert_eq!(with_version(text, "groups.b", "2.0").unwrap(), expected);
+        assert!(with_version(text, "groups.c", "2").is_err());
     }
 
     #[test]

@@ -6,14 +6,21 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
+
+use crate::go_command::go_command;
+
+/// Variable with the minor release of Kubernetes to build. The build script of `controller` reads it, too.
+pub const KUBERNETES: &str = "K0S_KUBERNETES";
 
 #[derive(Debug)]
 pub struct Versions {
     pub go: GoToolchain,
     k0s: Own,
+    minors: BTreeMap<String, Minor>,
     groups: BTreeMap<String, Group>,
 }
 
@@ -30,6 +37,13 @@ struct Own {
     number: u32,
 }
 
+/// An earlier minor release of Kubernetes.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Minor {
+    version: String,
+}
+
 /// Binaries that one `go.mod` builds.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -40,6 +54,12 @@ pub struct Group {
     /// Directory of its `go.mod`. In the file it is relative to the file, and by default the group's name.
     #[serde(default)]
     pub dir: PathBuf,
+    /// The earlier minor release of Kubernetes that it follows, whose file replaces `go.mod`.
+    #[serde(skip)]
+    pub minor: Option<String>,
+    /// Follows no earlier minor release.
+    #[serde(default)]
+    always_newest: bool,
     /// The Go module whose release `version` is.
     pub module: String,
     pub version: String,
@@ -105,6 +125,8 @@ struct File {
     go: GoToolchain,
     #[serde(default)]
     k0s: Own,
+    #[serde(default)]
+    minors: BTreeMap<String, Minor>,
     groups: BTreeMap<String, Group>,
 }
 
@@ -113,7 +135,7 @@ impl Versions {
     pub fn read(dir: &Path) -> Result<Self> {
         let path = dir.join("versions.toml");
         let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let File { go, k0s, mut groups } =
+        let File { go, k0s, minors, mut groups } =
             toml::from_str(&text).with_context(|| format!("in {}", path.display()))?;
         let flags: BTreeMap<String, _> = groups
             .iter()
@@ -129,7 +151,29 @@ impl Versions {
             let own_dir = if group.dir.as_os_str().is_empty() { Path::new(name) } else { &group.dir };
             group.dir = dir.join(own_dir);
         }
-        Ok(Self { go, k0s, groups })
+        Ok(Self { go, k0s, minors, groups })
+    }
+
+    /// Moves the groups of Kubernetes to this minor release, such as `1.36`. An empty one is the newest.
+    pub fn with_minor(mut self, minor: &str) -> Result<Self> {
+        let Group { dir, version, .. } = self.group("kubernetes")?;
+        let (dir, newest) = (dir.clone(), version.rsplit_once('.').unwrap_or_default().0);
+        if minor.is_empty() || minor == newest {
+            return Ok(self);
+        }
+        let Some(Minor { version }) = self.minors.get(minor) else {
+            let known: Vec<&str> = self.minors.keys().map(String::as_str).chain([newest]).collect();
+            bail!(
+                "{KUBERNETES} is {minor:?}, which upstream/versions.toml does not have: choose one of {}",
+                known.join(", ")
+            );
+        };
+        for group in self.groups.values_mut().filter(|group| group.dir == dir && !group.always_newest) {
+            // Kubernetes' libraries have the major version 0.
+            group.version.replace_range(1.., &version[1..]);
+            group.minor = Some(minor.to_owned());
+        }
+        Ok(self)
     }
 
     /// The release of k0s, as `k0s version` prints it.
@@ -150,6 +194,19 @@ impl Versions {
 }
 
 impl Group {
+    /// Its `go.mod`. The checksums are beside it, with the ending `sum`.
+    pub fn go_mod(&self) -> PathBuf {
+        self.dir.join(format!("{}.mod", self.minor.as_deref().unwrap_or("go")))
+    }
+
+    /// The `go` command in the group's module.
+    pub fn go(&self) -> Command {
+        let mut go = go_command();
+        go.current_dir(&self.dir)
+            .envs(self.minor.iter().map(|minor| ("GOFLAGS", format!("-modfile={minor}.mod"))));
+        go
+    }
+
     pub fn ldflags(&self) -> String {
         let mut numbers = self.version.split('.');
         let mut number = || numbers.next().unwrap_or_default();
@@ -184,8 +241,9 @@ mod tests {
 
     #[test]
     fn versions_are_those_that_go_mod_pins() {
-        for group in checked_in().groups.values() {
-            let go_mod = fs::read_to_string(group.dir.join("go.mod")).unwrap();
+        let minors = checked_in().minors.into_keys().chain([String::new()]);
+        for group in minors.flat_map(|minor| checked_in().with_minor(&minor).unwrap().groups.into_values()) {
+            let go_mod = fs::read_to_string(group.go_mod()).unwrap();
             let pinned = [group.module.clone(), format!("v{}", group.version)];
             assert!(
                 go_mod.lines().any(|line| line
@@ -194,9 +252,19 @@ mod tests {
                     .take(2)
                     .eq(&pinned)),
                 "{} does not require {pinned:?}",
-                group.dir.join("go.mod").display()
+                group.go_mod().display()
             );
         }
+    }
+
+    #[test]
+    fn each_of_the_three_newest_minor_releases_can_be_chosen() {
+        let newest: u32 = checked_in().release().unwrap().split('.').nth(1).unwrap().parse().unwrap();
+        let release = |minor| checked_in().with_minor(&format!("1.{minor}"))?.release();
+        for minor in newest - 2..=newest {
+            assert!(release(minor).unwrap().starts_with(&format!("v1.{minor}.")));
+        }
+        assert!(release(newest - 3).unwrap_err().to_string().contains("choose one of 1."));
     }
 
     #[test]
