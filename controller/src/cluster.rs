@@ -4,7 +4,7 @@
 //! every controller           controllers, configuration ──► Desired ──► ranges; run: arguments of components
 //!                            control_node, members
 //! the leader                 stacks (addons, manifests of the user), helm, autopilot, approvals, nodes, endpoints, cloud_provider,
-//!                            metrics_service, node_names
+//!                            metrics_service, node_names, image_names
 //! one controller a release   worker_config
 //! one with `spec.backup`     `backup::Scheduled`
 //! ```
@@ -25,6 +25,7 @@ mod controllers;
 mod definitions;
 mod endpoints;
 mod helm;
+mod image_names;
 mod leadership;
 mod manifests;
 mod members;
@@ -54,6 +55,7 @@ use crate::config::ClusterConfig;
 use crate::datastore::members::Members;
 use crate::election::Elections;
 use crate::plan::{self, Disableable};
+use crate::release::Kubernetes;
 use controllers::Machine;
 pub(crate) use controllers::Roster;
 use leadership::Leadership;
@@ -96,11 +98,13 @@ pub struct Settings {
     pub controller_manager_arguments: Vec<String>,
 }
 
-/// Settings that only the command line gives. [`Settings`] and `run::Options` are public, so they cannot gain fields.
+/// Further facts about this controller. [`Settings`] and `run::Options` are public, so they cannot gain fields.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Setup {
     /// `--strict-node-names`.
     pub has_strict_node_names: bool,
+    /// The release that kube-apiserver has named. Without it, k0s assumes the one that it was built for.
+    pub kubernetes: Option<Kubernetes>,
 }
 
 /// State of the cluster that the components of every controller depend on.
@@ -360,8 +364,14 @@ impl Reconciler {
             .then(|| helm::run(client, settings, &lease, self.desired.subscribe(), known_nodes));
         let autopilot =
             unless_disabled("autopilot").then(|| autopilot::run(client, settings, own.spec.api.port.get()));
-        let stacks = stacks::run(client, settings, self.desired.subscribe(), nodes);
-        let nodes = nodes::run(client, &node_count, unless_disabled("node-role"));
+        let (holdings, choices) = (watch::Sender::new(None), watch::Sender::new(None));
+        let kubernetes = self.setup.kubernetes.unwrap_or_default();
+        let images =
+            image_names::ImageNames { client, kubernetes, runs_pods: settings.runs_pods, choices: &choices };
+        let images = Box::pin(images.run(self.desired.subscribe(), holdings.subscribe()));
+        let stacks =
+            stacks::run(client, settings, self.desired.subscribe(), nodes, (kubernetes, choices.subscribe()));
+        let nodes = nodes::run(client, &node_count, &holdings, unless_disabled("node-role"));
         let reserved = approvals::Reserved::new(&own.spec, self.machine());
         let approvals = unless_disabled("csr-approver").then(|| approvals::run(client, &reserved));
         let is_strict = self.setup.has_strict_node_names;
@@ -375,6 +385,7 @@ impl Reconciler {
         tokio::select! {
             never = stacks => never,
             never = nodes => never,
+            never = images => never,
             never = optional(charts) => never,
             never = optional(autopilot) => never,
             never = optional(approvals) => never,

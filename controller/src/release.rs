@@ -10,6 +10,35 @@ pub const KUBERNETES: &str = env!("K0S_KUBERNETES_VERSION");
 /// `v<Kubernetes version>+k0s.<n>`.
 pub const K0S: &str = concat!("v", env!("K0S_KUBERNETES_VERSION"), "+k0s.", env!("K0S_NUMBER"));
 
+/// The `<n>` in it.
+pub(crate) const NUMBER: &str = env!("K0S_NUMBER");
+
+/// A release of Kubernetes 1. By default the one that this k0s was built for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Kubernetes {
+    pub minor: u32,
+    pub patch: u32,
+}
+
+impl Kubernetes {
+    pub fn parse(text: &str) -> Option<Kubernetes> {
+        let [major, minor, patch] = Release::parse(text)?.kubernetes;
+        (major == 1).then_some(Kubernetes { minor, patch })
+    }
+}
+
+impl Default for Kubernetes {
+    fn default() -> Kubernetes {
+        Kubernetes::parse(KUBERNETES).expect("it has this form")
+    }
+}
+
+impl std::fmt::Display for Kubernetes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "1.{}.{}", self.minor, self.patch)
+    }
+}
+
 /// `1.37` of `1.37.3`: names the objects that only nodes of this release use.
 pub fn kubernetes_minor() -> String {
     KUBERNETES.split('.').take(2).collect::<Vec<_>>().join(".")

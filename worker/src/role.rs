@@ -30,6 +30,7 @@ pub mod profile;
 pub mod readiness;
 mod resolv_conf;
 mod runtime;
+mod system_images;
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -200,18 +201,24 @@ impl Worker {
                 search: search.clone(),
                 log_level: options.containerd_log_level.clone(),
                 environment: environment.clone(),
-                pause_image: pause_image(source.cached().as_ref(), options),
+                pause_image: system_images::pause(
+                    source.cached().as_ref(),
+                    options,
+                    &system_images::configured(options),
+                ),
             })
         });
         // Images are imported while the cluster prepares the profile.
-        let prepared =
-            futures::future::try_join(connection.profile(&source), self.start_containerd(runtime.as_mut()));
+        let prepared = futures::future::try_join(
+            connection.profile(&source),
+            self.start_containerd(runtime.as_mut(), source.cached(), options),
+        );
         let (profile, bundles) = tokio::select! {
             prepared = prepared => prepared?,
             never = &mut health => match never {},
         };
         if let Some(runtime) = &mut runtime {
-            runtime.containerd.pause_image = pause_image(Some(&profile), options);
+            choose_pause_image(runtime, Some(&profile), options).await;
             runtime.apply(&mut self.group).await?;
         }
         if network::families(&profile).contains(&Family::Ipv6) {
@@ -270,6 +277,7 @@ impl Worker {
         tokio::select! {
             ended = joined => ended,
             never = deprecations => match never {},
+            never = system_images::report(options, &connection, &name) => match never {},
             never = health => match never {},
             never = readiness::follow(node, readiness, refresh) => match never {},
             never = follow_profile(&connection, &source, controllers, profile.clone()) => match never {},
@@ -281,6 +289,8 @@ impl Worker {
     async fn start_containerd(
         &mut self,
         runtime: Option<&mut Runtime>,
+        last_profile: Option<Profile>,
+        options: &Options,
     ) -> Result<Option<Bundles>, WorkerError> {
         let Some(runtime) = runtime else { return Ok(None) };
         runtime.apply(&mut self.group).await?;
@@ -293,6 +303,9 @@ impl Worker {
             progress: Progress::default(),
         };
         bundles.update().await;
+        if choose_pause_image(runtime, last_profile.as_ref(), options).await {
+            runtime.apply(&mut self.group).await?;
+        }
         Ok(Some(bundles))
     }
 
@@ -314,9 +327,11 @@ impl Worker {
     }
 }
 
-fn pause_image(profile: Option<&Profile>, options: &Options) -> String {
-    let of_profile = profile.and_then(|profile| profile.pause_image.as_ref());
-    of_profile.map_or_else(|| options.pause_image.clone(), |image| image.reference())
+/// Chooses the pause image by the images that containerd has now. Returns true if it is another one.
+async fn choose_pause_image(runtime: &mut Runtime, profile: Option<&Profile>, options: &Options) -> bool {
+    let Some(stored) = system_images::stored(options).await else { return false };
+    let chosen = system_images::pause(profile, options, &stored);
+    std::mem::replace(&mut runtime.containerd.pause_image, chosen.clone()) != chosen
 }
 
 /// URL of the container runtime's socket.
@@ -391,6 +406,11 @@ async fn follow_machine(
         tokio::select! {
             Some(runtime) = changed(runtime.as_mut()) => runtime.follow_change(group).await,
             _ = looks.tick() => {
+                if let Some(runtime) = &mut runtime
+                    && choose_pause_image(runtime, Some(plan.profile), plan.options).await
+                {
+                    runtime.follow_change(group).await;
+                }
                 let Some(reason) = machine.look() else { continue };
                 tracing::info!("restarting the kubelet, because {reason}; pods keep running");
                 if let Err(error) = restart_kubelet(group, plan.on(&machine)).await {

@@ -19,6 +19,8 @@ use crate::files;
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Directory of a cache entry with the unpacked files.
 const ROOT: &str = "root";
+/// Directory with a file for each package, where scanners look in an image that has no dpkg.
+const STATUS: &str = "var/lib/dpkg/status.d";
 /// File of a cache entry with one package a line.
 const LIST: &str = "packages";
 
@@ -41,7 +43,7 @@ pub struct Package {
 /// Unpacks `packages`, unless the cache has them.
 pub fn unpack(cache: &Cache, suite: &str, packages: &[String]) -> Result<Unpacked> {
     let list = packages.join(" ");
-    let parts = [ROOT, LIST, suite, Arch::target().in_debian(), &list];
+    let parts = [ROOT, LIST, STATUS, suite, Arch::target().in_debian(), &list];
     let entry = cache.entry(&format!("debian-{}", cache::key(&parts.map(str::as_bytes))), |dir| {
         eprintln!("downloading from Debian {suite}: {list}");
         let state = tempfile::tempdir().context("cannot create a temporary directory")?;
@@ -61,6 +63,11 @@ fn extract(downloads: &Path, entry: &Path) -> Result<()> {
         run(Command::new("dpkg-deb").arg("--extract").arg(&file).arg(entry.join(ROOT)))?;
         let fields = "--showformat=${Package} ${Version} ${Architecture}";
         let described = run(Command::new("dpkg-deb").args(["--show", fields]).arg(&file))?;
+        let (status, control) =
+            (entry.join(ROOT).join(STATUS), run(Command::new("dpkg-deb").arg("--field").arg(&file))?);
+        fs::create_dir_all(&status).with_context(|| format!("cannot create {}", status.display()))?;
+        let name = described.split(' ').next().unwrap_or_default();
+        files::write(&status.join(name), control + "Status: install ok installed\n")?;
         list += &format!("{described} {}\n", hex::encode(Sha256::digest(files::read(&file)?)));
     }
     files::write(&entry.join(LIST), list)
@@ -154,6 +161,8 @@ mod tests {
 
         extract(&downloads, &entry).unwrap();
         assert_eq!(fs::read_to_string(entry.join("root/greeting")).unwrap(), "hello");
+        let status = fs::read_to_string(entry.join("root/var/lib/dpkg/status.d/hello")).unwrap();
+        assert_eq!(status, format!("{control}Status: install ok installed\n"));
         let digest = hex::encode(Sha256::digest(fs::read(downloads.join("hello.deb")).unwrap()));
         let package = Package::parse(fs::read_to_string(entry.join("packages")).unwrap().trim_end()).unwrap();
         assert_eq!((package.name.as_str(), package.version.as_str()), ("hello", "1:2.0~rc1-3+deb12u1"));

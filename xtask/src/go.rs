@@ -55,7 +55,7 @@ impl Go {
 
     /// Directory with the group's binaries, compiled now unless the cache has them.
     pub fn build(&self, cache: &Cache, group: &Group) -> Result<PathBuf> {
-        let name = format!("{}-{}", group.name, self.key(group)?);
+        let name = format!("{}-{}", group.name, Self::key(&self.identity, group)?);
         cache.entry(&name, |dir| {
             let total = group.packages.len();
             let patched = Patched::new(group, dir)?;
@@ -88,11 +88,15 @@ impl Go {
         })
     }
 
-    fn key(&self, group: &Group) -> Result<String> {
+    /// Digest of everything that the group's programs are made from. It is the same for all architectures.
+    pub fn recipe(&self, group: &Group) -> Result<String> {
+        Self::key(self.identity.split(' ').next().unwrap_or_default(), group)
+    }
+
+    fn key(toolchain: &str, group: &Group) -> Result<String> {
         let sources = sources(&group.dir)?;
         let mut recipe = format!(
-            "{} {FLAGS:?} cgo={} {:?} {} {:?}",
-            self.identity,
+            "{toolchain} {FLAGS:?} cgo={} {:?} {} {:?}",
             group.cgo,
             group.tags,
             group.ldflags(),

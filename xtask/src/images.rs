@@ -25,10 +25,11 @@ use crate::versions::Versions;
 
 /// Takes a tenth of the time of the highest levels, for layers that are 10 % larger.
 const COMPRESSION_LEVEL: i32 = 12;
+/// Raise it when a change of this program packs the same sources in another way: it is a part of every tag.
+const PACKING: &str = "1";
 const EPOCH: &str = "1970-01-01T00:00:00Z";
 const SEARCH_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const CERTIFICATES: &str = "usr/share/ca-certificates/mozilla";
-/// The images have the names of upstream's, so only this label tells a scanner or an auditor who built them.
 const VENDOR: &str = "k0s-rs, an independent implementation of k0s; not built by the k0s project";
 
 /// Archive that an image is packed into.
@@ -59,6 +60,8 @@ struct Definitions {
 #[serde(deny_unknown_fields)]
 struct Debian {
     suite: String,
+    /// The suite's number.
+    release: String,
 }
 
 /// Parts of a file system. Paths are relative to its root.
@@ -138,7 +141,7 @@ pub fn of_k0s(cache: &Cache, versions: &Versions, upstream: &Path, bundle: &Path
     tree.add_file(Path::new("usr/local/bin/k0s"), bundle.to_owned())?;
     layers.insert("k0s", PackedLayer::pack(&tree)?);
     let file = fs::File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
-    layout(definitions.images.iter(), &layers, "").write(file).map(drop)
+    layout(definitions.images.iter(), &layers).write(file).map(drop)
 }
 
 /// Programs and packages in the system images.
@@ -158,11 +161,11 @@ pub fn materials(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<
 }
 
 fn pack(cache: &Cache, versions: &Versions, upstream: &Path, bundles: &[Bundle]) -> Result<PathBuf> {
-    let definitions = Definitions::read(upstream)?.only(bundles);
-    let kubernetes = &versions.group("kubernetes")?.version;
+    let mut definitions = Definitions::read(upstream)?.only(bundles);
     let sources = Sources::fetch(cache, versions, &definitions)?;
+    definitions.fill_tags(versions, &sources.recipes)?;
     let recipe = format!("{definitions:?}");
-    let mut parts = vec![recipe.as_bytes(), kubernetes.as_bytes(), VENDOR.as_bytes()];
+    let mut parts = vec![recipe.as_bytes(), VENDOR.as_bytes()];
     parts.extend(sources.directories().map(|dir| dir.as_os_str().as_encoded_bytes()));
     cache.entry(&format!("images-{}", cache::key(&parts)), |dir| {
         eprintln!("packing {} images", definitions.images.len());
@@ -172,7 +175,7 @@ fn pack(cache: &Cache, versions: &Versions, upstream: &Path, bundles: &[Bundle])
             let file =
                 fs::File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
             let images = definitions.images.iter().filter(|(_, image)| image.bundle == *bundle);
-            layout(images, &layers, kubernetes).write(file)?;
+            layout(images, &layers).write(file)?;
         }
         Ok(())
     })
@@ -191,23 +194,42 @@ impl Bundle {
 }
 
 /// Directories that the layers' files are copied from.
+#[derive(Default)]
 struct Sources {
     /// Group of `versions.toml` -> directory with its programs.
     groups: BTreeMap<String, PathBuf>,
     /// Layer -> its unpacked packages.
     packages: BTreeMap<String, Unpacked>,
+    /// Layer -> all that its content depends on, but for the architecture: the nodes of a cluster need one name for an image.
+    recipes: BTreeMap<String, String>,
 }
 
 impl Sources {
     fn fetch(cache: &Cache, versions: &Versions, definitions: &Definitions) -> Result<Self> {
         let go = Go::find(&versions.go)?;
-        let mut sources = Self { groups: BTreeMap::new(), packages: BTreeMap::new() };
+        let mut sources = Self::default();
         for name in definitions.groups() {
             sources.groups.insert(name.to_owned(), go.build(cache, versions.group(name)?)?);
         }
         for (name, layer) in definitions.layers.iter().filter(|(_, layer)| !layer.packages.is_empty()) {
             let unpacked = debian::unpack(cache, &definitions.debian.suite, &layer.packages)?;
             sources.packages.insert(name.clone(), unpacked);
+        }
+        for (name, layer) in &definitions.layers {
+            let mut recipe = format!("{layer:?}");
+            for (group, program) in layer.programs.values().map(|name| group_and_program(name)) {
+                let group = versions.group(group)?;
+                // The C compiler is unknown. Each node chooses its own image of pause, the only such program.
+                recipe += &match group.packages[program].ends_with(".c") {
+                    true => cache::key(&[&files::read(&sources.groups[&group.name].join(program))?]),
+                    false => go.recipe(group)?,
+                };
+            }
+            for package in sources.packages.get(name).iter().flat_map(|unpacked| &unpacked.packages) {
+                // Debian appends +b1 where it has compiled the same sources again for one architecture.
+                recipe += package.version.rsplit_once("+b").map_or(&package.version, |(source, _)| source);
+            }
+            sources.recipes.insert(name.clone(), recipe);
         }
         Ok(sources)
     }
@@ -216,11 +238,17 @@ impl Sources {
         self.groups.values().chain(self.packages.values().map(|unpacked| &unpacked.root))
     }
 
-    fn tree(&self, name: &str, layer: &Layer) -> Result<Tree> {
+    fn tree(&self, name: &str, layer: &Layer, Debian { suite, release }: &Debian) -> Result<Tree> {
         let mut tree = Tree::default();
         if let Some(Unpacked { root, .. }) = self.packages.get(name) {
             add_packages(&mut tree, root, root)?;
             add_certificates(&mut tree, root)?;
+            // Scanners choose the list of flaws by these two files.
+            let system = format!(
+                "ID=debian\nNAME=\"Debian GNU/Linux\"\nVERSION_ID=\"{release}\"\nVERSION_CODENAME={suite}\n"
+            );
+            tree.add_text(Path::new("etc/os-release"), system.into(), 0o644);
+            tree.add_text(Path::new("etc/debian_version"), format!("{release}\n").into(), 0o644);
         }
         for (path, program) in &layer.programs {
             let (group, program) = group_and_program(program);
@@ -256,6 +284,20 @@ impl Definitions {
         self
     }
 
+    /// Gives each image a tag that no image with other sources has.
+    fn fill_tags(&mut self, versions: &Versions, recipes: &BTreeMap<String, String>) -> Result<()> {
+        for image in self.images.values_mut() {
+            let layers: Vec<&String> = image.layers.iter().map(|layer| &recipes[layer]).collect();
+            let digest = cache::key(&[format!("{PACKING} {image:?} {layers:?}").as_bytes()]);
+            let build = format!("k0s.{}-{}", versions.number(), &digest[..10]);
+            image.tag = image
+                .tag
+                .replace("{kubernetes}", &versions.group("kubernetes")?.version)
+                .replace("{build}", &build);
+        }
+        Ok(())
+    }
+
     /// Groups of `versions.toml` with programs in the images.
     fn groups(&self) -> BTreeSet<&str> {
         self.programs().map(|(group, _)| group).collect()
@@ -273,7 +315,9 @@ impl Definitions {
         let next = || queue.lock().expect("taking from an iterator does not panic").next();
         let work = || -> Result<Vec<(&str, PackedLayer)>> {
             std::iter::from_fn(next)
-                .map(|(name, layer)| Ok((name.as_str(), PackedLayer::pack(&sources.tree(name, layer)?)?)))
+                .map(|(name, layer)| {
+                    Ok((name.as_str(), PackedLayer::pack(&sources.tree(name, layer, &self.debian)?)?))
+                })
                 .collect()
         };
         std::thread::scope(|scope| {
@@ -289,10 +333,6 @@ impl Definitions {
 }
 
 impl Image {
-    fn tags(&self, kubernetes: &str) -> impl Iterator<Item = String> {
-        [&self.tag].into_iter().chain(&self.more_tags).map(move |tag| tag.replace("{kubernetes}", kubernetes))
-    }
-
     fn config(&self, layers: &[&PackedLayer]) -> Value {
         let diff_ids: Vec<&str> = layers.iter().map(|layer| layer.diff_id.as_str()).collect();
         let history = self.layers.iter().map(|name| json!({ "created": EPOCH, "created_by": name }));
@@ -316,7 +356,6 @@ impl Image {
 fn layout<'a>(
     images: impl Iterator<Item = (&'a String, &'a Image)>,
     layers: &BTreeMap<&str, PackedLayer>,
-    kubernetes: &str,
 ) -> Tree {
     let mut tree = Tree::default();
     let mut add = |path: &str, content: &[u8]| tree.add_text(Path::new(path), content.to_vec(), 0o644);
@@ -326,7 +365,7 @@ fn layout<'a>(
         let used: Vec<&PackedLayer> = image.layers.iter().map(|layer| &layers[layer.as_str()]).collect();
         let config = Blob::from_json(&image.config(&used));
         let manifest = Blob::from_json(&manifest(&config, &used));
-        for tag in image.tags(kubernetes) {
+        for tag in [&image.tag].into_iter().chain(&image.more_tags) {
             let mut descriptor = manifest.descriptor("application/vnd.oci.image.manifest.v1+json");
             descriptor["annotations"] = json!({
                 // The first is the name that containerd gives the image, the second is the specification's.
@@ -437,14 +476,27 @@ mod tests {
         let configuration = include_str!("../../controller/src/config/images.rs");
         let images = Definitions::parse(CHECKED_IN).unwrap().images;
         for (name, image) in images.into_iter().filter(|(_, image)| image.bundle == Bundle::System) {
-            let tag = if image.tag.contains('{') {
-                "&kubernetes_tag()".to_owned()
-            } else {
-                format!("{:?}", image.tag)
+            let tag = match image.tag.strip_suffix("-{build}").unwrap() {
+                "v{kubernetes}" => "&kubernetes_tag()".to_owned(),
+                version => format!("\"{version}-"),
             };
-            let expected = format!("Image::new({name:?}, {tag})");
+            let expected = format!("k0sproject/{}\", {tag}", name.strip_prefix("k0s-rs.invalid/").unwrap());
             assert!(configuration.contains(&expected), "controller/src/config/images.rs has no {expected}");
         }
+    }
+
+    #[test]
+    fn a_tag_changes_with_the_layers_of_its_image_and_with_no_others() {
+        let versions = Versions::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../upstream")).unwrap();
+        let tag_after = |changed: &str| {
+            let mut definitions = Definitions::parse(CHECKED_IN).unwrap();
+            let recipes =
+                definitions.layers.keys().map(|name| (name.clone(), (name == changed).to_string())).collect();
+            definitions.fill_tags(&versions, &recipes).unwrap();
+            definitions.images.remove("k0s-rs.invalid/kube-router").unwrap().tag
+        };
+        assert_ne!(tag_after("netfilter"), tag_after(""));
+        assert_eq!(tag_after("coredns"), tag_after(""));
     }
 
     #[test]
@@ -479,7 +531,7 @@ mod tests {
             // The last layer has the name of the group whose program the image is for.
             let group = versions.group(image.layers.last().unwrap()).unwrap();
             // The pause process has a version of its own, which its flags state.
-            let has = |version: &str| image.tags("1.37.3").all(|tag| tag.contains(version));
+            let has = |version: &str| image.tag.replace("{kubernetes}", &group.version).contains(version);
             let flags = group.ldflags();
             let stated =
                 flags.split_once("-DVERSION=v").map_or(group.version.as_str(), |(_, version)| version);

@@ -181,6 +181,11 @@ impl Versions {
         Ok(format!("v{}+k0s.{}", self.group("kubernetes")?.version, self.k0s.number))
     }
 
+    /// The number of our release.
+    pub fn number(&self) -> u32 {
+        self.k0s.number
+    }
+
     pub fn groups(&self) -> impl Iterator<Item = &Group> {
         self.groups.values()
     }

@@ -112,7 +112,7 @@ impl Controller {
         self.logs.install();
         let init_only = self.init_only;
         let ignore_checks = self.ignore_pre_flight_checks;
-        let setup = Setup { has_strict_node_names: self.strict_node_names };
+        let setup = Setup { has_strict_node_names: self.strict_node_names, kubernetes: None };
         let options = self.options(started)?;
         let mut problems = run::check::settings(&options).errors;
         // The files of `--init-only` may be made for another machine.

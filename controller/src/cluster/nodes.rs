@@ -1,6 +1,5 @@
-//! Watches the nodes: counts them for the addons, and gives them the role that they were started with.
+//! Watches the nodes: counts them for the addons, collects their system images, and gives them the role that they were started with.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::api;
+use super::image_names::{self, Holdings};
 
 /// Label that k0s gives to kubelet. Kubernetes does not let a kubelet label its own node with a role.
 const WANTED_ROLE: &str = "node.k0sproject.io/role";
@@ -24,12 +24,17 @@ const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 /// The count of nodes waits for this request.
 const LABEL_WITHIN: Duration = Duration::from_secs(5);
 
-/// Publishes the number of Linux nodes once it is known, and labels nodes with their role if `gives_roles`.
-pub async fn run(client: &Client, count: &watch::Sender<Option<u32>>, gives_roles: bool) -> Infallible {
+/// Publishes the number and the images of the Linux nodes once they are known, and labels nodes with their role if `gives_roles`.
+pub async fn run(
+    client: &Client,
+    count: &watch::Sender<Option<u32>>,
+    holdings: &watch::Sender<Option<Holdings>>,
+    gives_roles: bool,
+) -> Infallible {
     let nodes: Api<PartialObjectMeta<Node>> = Api::all(client.clone());
     loop {
         let mut changes = pin!(watcher::watcher(nodes.clone(), watcher::Config::default()).default_backoff());
-        let (mut linux, mut listed) = (BTreeSet::new(), BTreeSet::new());
+        let (mut linux, mut listed) = (Holdings::new(), Holdings::new());
         while let Some(change) = changes.next().await {
             match change {
                 Ok(Event::Init) => {
@@ -41,7 +46,7 @@ pub async fn run(client: &Client, count: &watch::Sender<Option<u32>>, gives_role
                         give_role(&nodes, &node).await;
                     }
                     if is_linux(&node) {
-                        listed.insert(node.name_any());
+                        listed.insert(node.name_any(), images_of(&node));
                     }
                     continue;
                 }
@@ -51,7 +56,10 @@ pub async fn run(client: &Client, count: &watch::Sender<Option<u32>>, gives_role
                         give_role(&nodes, &node).await;
                     }
                     if is_linux(&node) {
-                        linux.insert(node.name_any());
+                        let images = images_of(&node);
+                        if linux.insert(node.name_any(), images.clone()) == Some(images) {
+                            continue;
+                        }
                     }
                 }
                 Ok(Event::Delete(node)) => drop(linux.remove(&node.name_any())),
@@ -60,10 +68,24 @@ pub async fn run(client: &Client, count: &watch::Sender<Option<u32>>, gives_role
                     continue;
                 }
             }
+            holdings.send_replace(Some(linux.clone()));
             let number = Some(u32::try_from(linux.len()).unwrap_or(u32::MAX));
             count.send_if_modified(|count| std::mem::replace(count, number) != number);
         }
     }
+}
+
+fn images_of(node: &PartialObjectMeta<Node>) -> Option<Vec<String>> {
+    /// A node reports no more.
+    const IMAGES_MAX: usize = 64;
+    Some(
+        node.annotations()
+            .get(image_names::ANNOTATION)?
+            .split(',')
+            .take(IMAGES_MAX)
+            .map(str::to_owned)
+            .collect(),
+    )
 }
 
 fn is_linux(node: &PartialObjectMeta<Node>) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a stack is deleted only if this controller has seen its directory disappear, or if it is one of k0s' own that was
 //! turned off. Another controller's manifests may be missing here, and their objects must survive a change of the leader. Stacks of
-//! k0s stay as they are until the cluster's configuration, its nodes and its controllers are known.
+//! k0s stay as they are until the cluster's configuration, its nodes, its images and its controllers are known.
 //!
 //! This file decides which stacks exist; `schedule` decides when each is applied.
 
@@ -21,10 +21,12 @@ use worker::status::problems::{Reporter, Severity};
 
 use super::addons::{self, Inputs, calico};
 use super::applier::Applier;
+use super::image_names::{self, Choices};
 use super::manifests::{self, Changes, Files};
 use super::{Desired, Settings, api, bootstrap_rbac, configuration};
 use crate::blocking::blocking;
 use crate::config::{self, ClusterConfig, Provider};
+use crate::release::Kubernetes;
 use schedule::{Schedule, Source};
 
 /// Pause before the directory of manifests is written and read again after an error.
@@ -51,6 +53,7 @@ pub async fn run(
     settings: &Settings,
     desired: watch::Receiver<Desired>,
     nodes: watch::Receiver<Option<u32>>,
+    images: (Kubernetes, watch::Receiver<Option<Choices>>),
 ) -> Infallible {
     let applier = Applier::new(client.clone());
     // Workloads show which of k0s' own stacks are installed. Other kinds may take long, or never answer.
@@ -66,7 +69,7 @@ pub async fn run(
         own_problem: Reporter::new("manifests of k0s"),
         directory_problem: Reporter::new("manifests"),
     };
-    join(stacks.follow(desired, nodes), applier.take_inventory(|_| true)).await.0
+    join(stacks.follow(desired, nodes, images), applier.take_inventory(|_| true)).await.0
 }
 
 impl Stacks<'_> {
@@ -74,13 +77,18 @@ impl Stacks<'_> {
         mut self,
         mut desired: watch::Receiver<Desired>,
         mut nodes: watch::Receiver<Option<u32>>,
+        (kubernetes, mut images): (Kubernetes, watch::Receiver<Option<Choices>>),
     ) -> Infallible {
         let mut changes = Changes::new();
         loop {
             let current = desired.borrow_and_update().clone();
             let nodes_now = *nodes.borrow_and_update();
             let mut has_failed = false;
-            if let (Some(config), Some(nodes)) = (&current.of_objects(), nodes_now) {
+            let choices = images.borrow_and_update().clone();
+            if let (Some(config), Some(nodes), Some(choices)) =
+                (&mut current.of_objects(), nodes_now, choices)
+            {
+                image_names::use_in(&mut config.spec.images, kubernetes, &choices);
                 let inputs = Inputs {
                     config,
                     disabled: &self.settings.disabled,
@@ -100,6 +108,7 @@ impl Stacks<'_> {
                 () = changes.settled() => {}
                 Ok(()) = desired.changed() => {}
                 Ok(()) = nodes.changed() => {}
+                Ok(()) = images.changed() => {}
                 () = self.schedule.work() => {}
                 () = sleep(RETRY_AFTER), if has_failed => {}
             }

@@ -116,6 +116,17 @@ impl Image {
         Self { image: image.to_owned(), version: version.to_owned() }
     }
 
+    /// Gives the image of kube-proxy the release that runs, unless the user has chosen a tag.
+    pub(crate) fn follow(&mut self, kubernetes: release::Kubernetes) {
+        if self.version == kubernetes_tag() {
+            self.version = format!("v{kubernetes}");
+        }
+    }
+
+    pub(crate) fn is_tag(text: &str) -> bool {
+        !text.contains('@') && is_version(text)
+    }
+
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         if self.image.is_empty() {
             report.required(&at.child("image"), "must be specified");

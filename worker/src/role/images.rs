@@ -27,7 +27,7 @@ use crate::host::files::FileError;
 use crate::role::containerd::client::{Client, Image, Target};
 use crate::status::problems::{Reporter, Severity};
 
-const PINNED: &str = "io.cri-containerd.pinned";
+pub(super) const PINNED: &str = "io.cri-containerd.pinned";
 /// JSON: path of a bundle -> its time of modification when it was imported.
 const SOURCES: &str = "io.k0sproject.ocibundle-paths";
 /// Interval of looking for new files.

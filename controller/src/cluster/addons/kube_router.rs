@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::Inputs;
+use crate::cluster::image_names;
 use crate::config::{AddressFamily, Hairpin, Images, KubeRouter};
 
 const CNI_DIR: &str = "/etc/cni/net.d";
@@ -152,7 +153,8 @@ fn arguments(inputs: &Inputs<'_>) -> Vec<String> {
 fn daemon_set(inputs: &Inputs<'_>) -> Value {
     let images = &inputs.config.spec.images;
     let router_image = images.reference(&images.kube_router.cni);
-    let is_tested = images.kube_router.cni.version == Images::default().kube_router.cni.version;
+    let is_tested = images.kube_router.cni.version == Images::default().kube_router.cni.version
+        || router_image.starts_with(image_names::OWN);
     let install = INSTALL_CONFIGURATION.replace("HOLD_BACK", if is_tested { HOLD_BACK } else { "" });
     let pull_policy = images.default_pull_policy.as_str();
     let metrics_port = inputs.config.spec.network.kube_router.metrics_port;

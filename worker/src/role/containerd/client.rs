@@ -158,7 +158,7 @@ impl Client {
         self.images(format!("labels.{label:?}")).await
     }
 
-    async fn images(&self, filter: String) -> Result<Vec<Image>, Status> {
+    pub(crate) async fn images(&self, filter: String) -> Result<Vec<Image>, Status> {
         let path = PathAndQuery::from_static("/containerd.services.images.v1.Images/List");
         let request = ListImagesRequest { filters: vec![filter] };
         let answer: ListImagesResponse = self.call(path, request).await?;

@@ -1,0 +1,96 @@
+//! The system images that this node has: tells the cluster, and chooses the pause image.
+//!
+//! Our builds have other names than the k0s project's, and no registry has them. The leader uses them when all nodes have reported them
+//! (`cluster::image_names` in crate `controller`). The pause image is in no object, so each node decides alone.
+
+use std::convert::Infallible;
+use std::fs;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use kube::Api;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::Options;
+use super::connection::Connection;
+use super::containerd::client::Client;
+use super::images::PINNED;
+use super::profile::Profile;
+
+/// Annotation of the Node: its system images, separated by commas. Those that are in a bundle come first.
+const ANNOTATION: &str = "k0s.k0sproject.io/system-images";
+const OWN: &str = "k0s-rs.invalid/";
+const PUBLISHED: &str = "quay.io/k0sproject/";
+const REPORTED_MAX: usize = 64;
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// First pause after a failed report; it grows by a quarter. The system pods of a new cluster wait for the report, and that for the Node.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// `None` while containerd does not answer.
+pub(super) async fn stored(options: &Options) -> Option<Vec<String>> {
+    if options.own_runtime.is_some() {
+        return Some(Vec::new());
+    }
+    let client = Client::new(&options.paths.containerd_socket());
+    let mut images = client.images(format!("name~=\"^({OWN}|{PUBLISHED})[^@]*$\"")).await.ok()?;
+    images.sort_by_key(|image| std::cmp::Reverse((image.labels.contains_key(PINNED), image.name.clone())));
+    Some(images.into_iter().map(|image| image.name).take(REPORTED_MAX).collect())
+}
+
+/// Our images that containerd's configuration of the last start names. Beginning with them spares containerd a restart.
+pub(super) fn configured(options: &Options) -> Vec<String> {
+    let text = fs::read_to_string(options.paths.containerd_config()).unwrap_or_default();
+    text.split('"').filter(|word| word.starts_with(OWN)).map(str::to_owned).collect()
+}
+
+/// The profile's pause image, or our build of it if that is among `stored`.
+pub(super) fn pause(profile: Option<&Profile>, options: &Options, stored: &[String]) -> String {
+    let of_profile = profile.and_then(|profile| profile.pause_image.as_ref());
+    let wanted = of_profile.map_or_else(|| options.pause_image.clone(), |image| image.reference());
+    own_build(&wanted, stored).cloned().unwrap_or(wanted)
+}
+
+fn own_build<'a>(wanted: &str, stored: &'a [String]) -> Option<&'a String> {
+    let with_version =
+        wanted.strip_prefix(PUBLISHED).filter(|name| !name.contains('@'))?.split('-').next()?;
+    stored.iter().find(|name| name.starts_with(&format!("{OWN}{with_version}-")))
+}
+
+/// Keeps the annotation true. It writes only after a change.
+pub(super) async fn report(options: &Options, connection: &Connection, node: &str) -> Infallible {
+    let (mut reported, mut pause) = (None, RETRY_AFTER);
+    loop {
+        let round = async {
+            let images = stored(options).await?.join(",");
+            if reported.as_ref() != Some(&images) {
+                let nodes = Api::<Node>::all(connection.client().await.ok()?);
+                let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: images}}}));
+                nodes.patch_metadata(node, &PatchParams::default(), &patch).await.ok()?;
+            }
+            Some(images)
+        };
+        reported = round.await;
+        pause = if reported.is_some() { LOOK_EVERY } else { LOOK_EVERY.min(pause + pause / 4) };
+        sleep(pause).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn our_pause_image_replaces_only_the_same_release_of_the_k0s_project() {
+        let stored = ["k0s-rs.invalid/pause:3.10.2-k0s.101-0a".to_owned()];
+        assert_eq!(own_build("quay.io/k0sproject/pause:3.10.2-0", &stored), stored.first());
+        for other in [
+            "quay.io/k0sproject/pause:3.10",
+            "my.host/k0sproject/pause:3.10.2-0",
+            "quay.io/k0sproject/pause:3.10.2-0@sha256:00",
+        ] {
+            assert_eq!(own_build(other, &stored), None);
+        }
+    }
+}
