@@ -44,7 +44,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{Either, join, join4, join5};
+use futures::future::{Either, join, join_all, join5};
 use kube::Client;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -313,9 +313,9 @@ impl Reconciler {
         if !self.settings.has_peers {
             return join(configuration, join(self.lead(client), self.configure_workers(client))).await.0;
         }
-        let [leader, worker_config] = self.leases(client);
+        let leader = self.leadership(client, LEADER_LEASE);
         let lead = leader.work(|| self.lead(client));
-        let configure_workers = worker_config.work(|| self.configure_workers(client));
+        let configure_workers = self.configure_workers(client);
         let (identity, machine) = (self.identity(), self.machine());
         let charts = helm::summary(&self.own.spec.extensions.helm);
         let count =
@@ -331,26 +331,31 @@ impl Reconciler {
         Machine { node: self.settings.node_name.clone(), address: Some(self.own.spec.api.address) }
     }
 
-    fn leases(&self, client: &Client) -> [Leadership; 2] {
-        [LEADER_LEASE, &worker_config::lease()].map(|lease| self.leadership(client, lease))
-    }
-
     fn leadership(&self, client: &Client, lease: &str) -> Leadership {
         Leadership::new(client, lease, &self.identity(), self.settings.elections.clone())
     }
 
     async fn release(&self, client: &Client) {
         if self.settings.has_peers {
-            let [leader, worker_config] = self.leases(client);
             let identity = self.identity();
             let controller = controllers::release(client, &identity);
-            let backup = self.leadership(client, BACKUP_LEASE);
-            join4(controller, leader.release(), worker_config.release(), backup.release()).await;
+            let of_workers =
+                worker_config::minors(self.setup.kubernetes).into_iter().map(worker_config::lease);
+            let leases = of_workers.chain([LEADER_LEASE, BACKUP_LEASE].map(str::to_owned));
+            let released = leases.map(|lease| async move { self.leadership(client, &lease).release().await });
+            join(controller, join_all(released)).await;
         }
     }
 
     async fn configure_workers(&self, client: &Client) -> Infallible {
-        worker_config::run(client, self.desired.subscribe(), &self.settings).await
+        let of_minor = |minor| async move {
+            let work = || worker_config::run(client, self.desired.subscribe(), &self.settings, minor);
+            match self.settings.has_peers {
+                true => self.leadership(client, &worker_config::lease(minor)).work(work).await,
+                false => work().await,
+            }
+        };
+        join_all(worker_config::minors(self.setup.kubernetes).into_iter().map(of_minor)).await[0]
     }
 
     /// The work of the leader.

@@ -21,6 +21,7 @@ pub mod join;
 pub mod monitoring;
 pub mod pki;
 pub mod plan;
+mod programs;
 pub mod release;
 pub mod reset;
 pub mod run;

@@ -17,6 +17,7 @@ pub mod check;
 mod components;
 mod error;
 mod facts;
+mod kubelet;
 mod kubelet_certificate;
 mod node;
 mod options;

@@ -12,6 +12,8 @@ use worker::host::{paths, text};
 use super::{LogFlags, PathFlags, instance};
 use crate::airgap::{self, Download, Logins, Security};
 use crate::config::{self, HostAddresses, Overrides, Source, StorageType};
+use crate::plan::KUBE_APISERVER;
+use crate::programs::Program;
 
 /// A list of images has about 100 bytes for each.
 const LIST_BYTES_MAX: u64 = 1024 * 1024;
@@ -81,7 +83,7 @@ impl Airgap {
         let located = instance::locate(self.paths.choices())?;
         match self.command {
             AirgapCommand::ListImages { all, config, platform: _ } => {
-                let config = match config {
+                let mut config = match config {
                     // A file that was named wins over the running k0s.
                     Some(file) => {
                         let overrides = Overrides {
@@ -94,6 +96,12 @@ impl Airgap {
                     }
                     None => located.config(&Source::Default)?,
                 };
+                let server = super::runtime()?.block_on(Program::ask(&located.paths, KUBE_APISERVER));
+                config
+                    .spec
+                    .images
+                    .kube_proxy
+                    .follow(server.and_then(|server| server.release).unwrap_or_default());
                 let images: String =
                     airgap::images(&config, all).iter().map(|image| format!("{image}\n")).collect();
                 super::print(&images)

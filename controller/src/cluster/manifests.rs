@@ -106,7 +106,7 @@ pub fn read(directory: &Path) -> Result<Found, FileError> {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if fs::metadata(&path).is_ok_and(|metadata| !metadata.is_dir()) {
             found.ignore(path, "move it into a directory, whose name becomes the name of its stack");
-        } else if NOT_FROM_FILES.contains(&name.as_str()) || name == worker_config::lease() {
+        } else if NOT_FROM_FILES.contains(&name.as_str()) || name.starts_with(worker_config::LEASE_PREFIX) {
             found.ignore(path, "k0s reserves the name of its directory");
         } else {
             let files = found.read_stack(&path, &name);

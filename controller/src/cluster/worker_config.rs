@@ -3,7 +3,7 @@
 //! Invariant: the list of API servers in it is never empty, because a worker could not recover from that. Controllers of different
 //! releases run side by side during an upgrade; each release has ConfigMaps of its own, and a lease that decides who writes them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
@@ -22,25 +22,30 @@ use super::manifests::Content;
 use super::{Desired, Settings, objects};
 use crate::config::{ClusterConfig, join_host_port};
 use crate::plan::CIPHER_SUITES;
-use crate::release;
+use crate::release::Kubernetes;
 
 const COMPONENT: &str = "worker-config";
-pub const LEASE_PREFIX: &str = "k0s-worker-config-";
+pub const LEASE_PREFIX: &str = "k0s-worker-config-1.";
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// `1.37`: a part of the names, so that every release of Kubernetes has its own.
-fn minor_release() -> &'static str {
-    let end = release::KUBERNETES.match_indices('.').nth(1).map(|(end, _)| end);
-    &release::KUBERNETES[..end.unwrap_or(release::KUBERNETES.len())]
+/// The minor releases whose workers this controller configures: that of its k0s, which workers with the same file ask for, and that of
+/// its API server.
+pub fn minors(running: Option<Kubernetes>) -> BTreeSet<u32> {
+    [Kubernetes::default().minor, running.unwrap_or_default().minor].into()
 }
 
 /// Name of the lease whose holder writes the configuration.
-pub fn lease() -> String {
-    format!("{LEASE_PREFIX}{}", minor_release())
+pub fn lease(minor: u32) -> String {
+    format!("{LEASE_PREFIX}{minor}")
 }
 
 /// Keeps the ConfigMaps as the configuration and the API servers of the cluster are.
-pub async fn run(client: &Client, mut desired: watch::Receiver<Desired>, settings: &Settings) -> Infallible {
+pub async fn run(
+    client: &Client,
+    mut desired: watch::Receiver<Desired>,
+    settings: &Settings,
+    minor: u32,
+) -> Infallible {
     let applier = Applier::new(client.clone());
     applier
         .take_inventory(|kind| {
@@ -48,7 +53,7 @@ pub async fn run(client: &Client, mut desired: watch::Receiver<Desired>, setting
                 && ["ConfigMap", "Role", "RoleBinding"].contains(&kind.kind.as_str())
         })
         .await;
-    let (stack, problem) = (lease(), Reporter::new("worker configuration"));
+    let (stack, problem) = (lease(minor), Reporter::new("worker configuration"));
     let endpoints: Api<Endpoints> = Api::namespaced(client.clone(), "default");
     let mut changes = pin!(watcher::watch_object(endpoints, "kubernetes").default_backoff());
     let mut api_servers = Vec::new();
@@ -67,7 +72,7 @@ pub async fn run(client: &Client, mut desired: watch::Receiver<Desired>, setting
         }
         let current = desired.borrow_and_update().clone();
         let Some(config) = current.of_objects().filter(|_| !api_servers.is_empty()) else { continue };
-        let mut objects = objects(&config, &api_servers, settings.has_konnectivity);
+        let mut objects = objects(&config, &api_servers, settings.has_konnectivity, minor);
         for data in objects
             .iter_mut()
             .filter_map(|object| object.get_mut("data"))
@@ -102,10 +107,10 @@ pub fn addresses(endpoints: &Endpoints) -> Vec<String> {
     addresses
 }
 
-fn objects(config: &ClusterConfig, api_servers: &[String], has_konnectivity: bool) -> Vec<Value> {
+fn objects(config: &ClusterConfig, api_servers: &[String], has_konnectivity: bool, minor: u32) -> Vec<Value> {
     let profiles = profiles(config);
-    let name = |profile: &str| format!("{COMPONENT}-{profile}-{}", minor_release());
-    let role = format!("system:bootstrappers:{COMPONENT}-{}", minor_release());
+    let name = |profile: &str| format!("{COMPONENT}-{profile}-1.{minor}");
+    let role = format!("system:bootstrappers:{COMPONENT}-1.{minor}");
     let metadata =
         json!({"name": role, "namespace": "kube-system", "labels": objects::common_labels(COMPONENT)});
     let names: Vec<String> = profiles.keys().map(|profile| name(profile)).collect();
@@ -243,7 +248,7 @@ mod tests {
     use crate::config::WorkerProfile;
 
     fn entry(objects: &[Value], profile: &str, key: &str) -> Value {
-        let name = format!("worker-config-{profile}-{}", minor_release());
+        let name = format!("worker-config-{profile}-1.34");
         let object = objects.iter().find(|object| object["metadata"]["name"] == name.as_str()).unwrap();
         object["data"][key].as_str().map_or(Value::Null, |text| serde_json::from_str(text).unwrap())
     }
@@ -257,7 +262,7 @@ mod tests {
             profile("default", json!({"failSwapOn": true, "kubeletCgroups": null})),
             profile("empty", Value::Null),
         ];
-        let objects = objects(&config, &["192.0.2.1:6443".to_owned()], true);
+        let objects = objects(&config, &["192.0.2.1:6443".to_owned()], true, 34);
         let names = objects[0]["rules"][0]["resourceNames"].as_array().unwrap();
         assert_eq!((names.len(), objects.len()), (4, 6));
         let big = entry(&objects, "big", "kubeletConfiguration");
@@ -271,7 +276,7 @@ mod tests {
 
     #[test]
     fn entries_have_upstreams_form() {
-        let objects = objects(&ClusterConfig::default(), &["192.0.2.1:6443".to_owned()], true);
+        let objects = objects(&ClusterConfig::default(), &["192.0.2.1:6443".to_owned()], true, 34);
         for (key, expected) in [
             ("apiServerAddresses", json!(["192.0.2.1:6443"])),
             ("konnectivity", json!({"enabled": true, "agentPort": 8132})),

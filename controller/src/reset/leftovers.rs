@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::directories;
 use super::problems::Problems;
+use crate::programs::DEFAULT_CONTAINERD_SOCKET;
 
 /// Name of the pods' network in the configuration of the CNI plugins (`cluster::addons::kube_router`).
 pub const NETWORK: &str = "mynet";
@@ -98,6 +99,12 @@ pub fn clean(containerd_run_dir: &Path, problems: &mut Problems) {
     let sockets = entries(Path::new(SHIM_SOCKETS)).map(|socket| socket.path());
     for socket in sockets.chain(PLUGIN_SOCKETS.map(PathBuf::from)).filter(|socket| is_abandoned(socket)) {
         remove(&socket);
+    }
+    // The link for an official kubelet, which a killed k0s leaves.
+    if fs::read_link(DEFAULT_CONTAINERD_SOCKET)
+        .is_ok_and(|target| target.parent() == containerd_run_dir.parent())
+    {
+        remove(Path::new(DEFAULT_CONTAINERD_SOCKET));
     }
     for plugin in installed_plugins(Path::new(PLUGIN_DIR), Path::new(KUBE_ROUTER_CONFIG)) {
         remove(&plugin);

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::OptionFuture;
 use kine_rs::backend::SqlHealth;
 use tokio::sync::{oneshot, watch};
 use worker::host::causes::with_causes;
@@ -18,6 +19,7 @@ use worker::status::server::{StatusServer, StatusSource};
 use worker::supervise::{CgroupUse, Group, Launcher, LauncherConfig};
 
 use super::announce::{self, Announcement};
+use super::kubelet::Fitted;
 use super::prepare::{Prepared, authorities, prepare};
 use super::status::{invocation_id, status_source};
 use super::systemd::feed_watchdog;
@@ -33,7 +35,8 @@ use crate::election::Elections;
 use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
 use crate::monitoring::{MetricsPort, Sources};
-use crate::plan::Plan;
+use crate::plan::{self, Plan};
+use crate::programs::{self, Program};
 use crate::secrets::{self, Rotation};
 use crate::upgrade::agent::Agent;
 use crate::virtual_address::VirtualAddresses;
@@ -111,6 +114,17 @@ impl Node {
         starting.report(Severity::Waiting, "starting", "");
         let (are_ready, ready) = oneshot::channel();
         self.tasks.spawn("announcement", announcement(options).run(ready));
+        let (server, kubelet) = tokio::join!(
+            Program::ask(&options.paths, plan::KUBE_APISERVER),
+            OptionFuture::from(options.worker.as_ref().map(Fitted::new))
+        );
+        let setup = Setup { kubernetes: server.as_ref().and_then(|server| server.release), ..setup };
+        if let Some(server) = &server {
+            let runs = |name: &str| !options.disabled.iter().any(|disabled| disabled.name() == name);
+            for warning in programs::warnings(&options.paths, server, runs).await {
+                tracing::warn!("{warning}");
+            }
+        }
         let (authorities, place) = authorities(options, Wanted::Place).await?;
         let mut prepared = prepare(options, authorities).await?;
         let Prepared { plan, facts, .. } = &prepared;
@@ -178,8 +192,15 @@ impl Node {
         let Node { group, worker, tasks, cluster, .. } = self;
         let cluster = cluster.insert(handle);
         let pods = async {
-            match &options.worker {
-                Some(role) => run_pods(worker, role, options.started).await,
+            match &kubelet {
+                Some(kubelet) => {
+                    futures::future::join(
+                        run_pods(worker, &kubelet.options, options.started),
+                        kubelet.compare_with_server(),
+                    )
+                    .await
+                    .0
+                }
                 None => std::future::pending().await,
             }
         };

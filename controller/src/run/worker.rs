@@ -13,6 +13,7 @@ use worker::status::server::{StatusServer, StatusSource};
 use worker::supervise::{CgroupUse, Launcher, LauncherConfig};
 
 use super::announce::Announcement;
+use super::kubelet::Fitted;
 use super::prepare::claim_directories;
 use super::signals::Signals;
 use super::status::{self, invocation_id};
@@ -80,8 +81,10 @@ impl Serves for Alone<'_> {
             are_ready.send(()).ok();
             tracing::info!("all components are ready after {:.1} s", options.started.elapsed().as_secs_f64());
         };
+        let kubelet = Fitted::new(&options.role).await;
         tokio::select! {
-            ended = worker.run(&options.role, ready) => Ok(ended?),
+            ended = worker.run(&kubelet.options, ready) => Ok(ended?),
+            never = kubelet.compare_with_server() => match never {},
             name = tasks.next_end() => Err(RunError::TaskEnded(name)),
         }
     }

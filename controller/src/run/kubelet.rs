@@ -1,0 +1,112 @@
+//! Fits a node to the kubelet that it has, which may be another build or release than ours.
+//!
+//! cAdvisor, inside the kubelet, asks containerd which pod a container belongs to. Our kubelet reads the socket from a variable. Others
+//! have a flag up to 1.36, and from then on look only at containerd's default path.
+
+use std::convert::Infallible;
+use std::fs;
+use std::future::pending;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use worker::host::paths::same_file;
+use worker::role;
+use worker::status::problems::{Reporter, Severity};
+
+use crate::programs::{self, DEFAULT_CONTAINERD_SOCKET, KUBELET, Program};
+use crate::release::Kubernetes;
+
+const FLAG_UNTIL_MINOR: u32 = 36;
+const ASK_EVERY: Duration = Duration::from_secs(10);
+
+pub(super) struct Fitted {
+    pub options: role::Options,
+    program: Option<Program>,
+    _link: Option<SocketLink>,
+}
+
+impl Fitted {
+    pub async fn new(given: &role::Options) -> Fitted {
+        let (mut options, program, mut link) =
+            (given.clone(), Program::ask(&given.paths, KUBELET).await, None);
+        if let Some(kubelet @ Program { file, release }) = &program {
+            for warning in programs::absence(&given.paths, KUBELET, file).into_iter().chain(kubelet.doubt()) {
+                tracing::warn!("{warning}");
+            }
+            let (is_ours, socket) =
+                (same_file(file, &file.with_file_name("k0s-decode")), given.paths.containerd_socket());
+            match release.unwrap_or_default().minor {
+                _ if is_ours || given.own_runtime.is_some() => {}
+                ..=FLAG_UNTIL_MINOR => drop(
+                    options
+                        .kubelet
+                        .extra_args
+                        .entry("containerd".to_owned())
+                        .or_insert(socket.display().to_string()),
+                ),
+                _ => link = Some(SocketLink::new(socket, file)),
+            }
+        }
+        Fitted { options, program, _link: link }
+    }
+
+    /// Reports a kubelet that does not fit the cluster's API server, until it does.
+    pub async fn compare_with_server(&self) -> Infallible {
+        let problem = Reporter::new("version skew");
+        let server = async || {
+            let client =
+                role::api_client::of_file(&self.options.paths.kubelet_kubeconfig_in_use()).await.ok()?;
+            Kubernetes::parse(&client.apiserver_version().await.ok()?.git_version)
+        };
+        while let Some(kubelet) = &self.program {
+            match server().await.map(|server| kubelet.misfit(KUBELET, server)) {
+                Some(Some(misfit)) => problem.report(Severity::Warning, misfit, ""),
+                Some(None) => break,
+                None => {}
+            }
+            tokio::time::sleep(ASK_EVERY).await;
+        }
+        problem.resolve();
+        pending().await
+    }
+}
+
+/// A link from containerd's default path to our socket, for as long as k0s runs.
+struct SocketLink {
+    socket: PathBuf,
+    problem: Reporter,
+}
+
+impl SocketLink {
+    fn new(socket: PathBuf, kubelet: &Path) -> SocketLink {
+        let (link, path) = (
+            SocketLink { socket, problem: Reporter::new("metrics of containers") },
+            Path::new(DEFAULT_CONTAINERD_SOCKET),
+        );
+        if link.socket != path
+            && !link.exists()
+            && let Err(error) =
+                fs::create_dir_all(path.with_file_name("")).and_then(|()| symlink(&link.socket, path))
+        {
+            link.problem.report(
+                Severity::Warning,
+                format!("they name no pods: {} asks only {DEFAULT_CONTAINERD_SOCKET}, where k0s cannot make a link ({error})", kubelet.display()),
+                "stop the other containerd and restart k0s, or use the kubelet that comes with k0s",
+            );
+        }
+        link
+    }
+
+    fn exists(&self) -> bool {
+        fs::read_link(DEFAULT_CONTAINERD_SOCKET).is_ok_and(|target| target == self.socket)
+    }
+}
+
+impl Drop for SocketLink {
+    fn drop(&mut self) {
+        if self.exists() {
+            fs::remove_file(DEFAULT_CONTAINERD_SOCKET).ok();
+        }
+    }
+}
