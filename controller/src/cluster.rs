@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! every controller           controllers, configuration ──► Desired ──► ranges; run: arguments of components
-//!                            control_node, members
+//!                            control_node, members, recorded_release
 //! the leader                 stacks (addons, manifests of the user), helm, autopilot, approvals, nodes, endpoints, cloud_provider,
 //!                            metrics_service, node_names, image_names
 //! one controller a release   worker_config
@@ -35,6 +35,7 @@ mod nodes;
 mod objects;
 mod patches;
 mod ranges;
+mod recorded_release;
 mod stacks;
 mod worker_config;
 
@@ -51,7 +52,7 @@ use tokio::time::{sleep, timeout};
 use worker::host::paths::Paths;
 
 use crate::api_client;
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, Datastore};
 use crate::datastore::members::Members;
 use crate::election::Elections;
 use crate::plan::{self, Disableable};
@@ -308,8 +309,17 @@ impl Reconciler {
                 false => backup.run().await,
             }
         }));
-        let configuration =
-            async { join5(configuration::run(client, self), ranges, control_node, members, backup).await.0 };
+        let release = optional(self.setup.kubernetes.map(|Kubernetes { minor, .. }| {
+            let has_external_etcd =
+                matches!(self.own.spec.datastore(&settings.paths.data_dir), Ok(Datastore::ExternalEtcd(_)));
+            let lease = controllers::lease(&self.identity());
+            recorded_release::RecordedRelease { client, settings, lease, minor, has_external_etcd }.run()
+        }));
+        let configuration = async {
+            join5(configuration::run(client, self), ranges, control_node, members, join(backup, release))
+                .await
+                .0
+        };
         if !self.settings.has_peers {
             return join(configuration, join(self.lead(client), self.configure_workers(client))).await.0;
         }

@@ -121,6 +121,12 @@ pub enum DatastoreError {
     ExternalFile { field: &'static str, path: PathBuf, source: io::Error },
 }
 
+impl DatastoreError {
+    pub(crate) fn skew(reason: String) -> DatastoreError {
+        TakeoverError::Skew(reason).into()
+    }
+}
+
 impl Datastore {
     /// When this returns, kube-apiserver can connect.
     pub async fn start(

@@ -27,5 +27,6 @@ pub mod reset;
 pub mod run;
 mod secrets;
 pub mod service;
+mod skew;
 pub mod upgrade;
 pub mod virtual_address;

@@ -140,7 +140,7 @@ impl<'a> Restore<'a> {
         // The restored controller is the first of its cluster, whether the saved one was or not.
         remove(&at(KEYS).join(authorities::IMPORTED))?;
         tracing::info!("Restore step: datastore");
-        let database = Endpoint::sqlite(at(DATABASE).join("state.db"));
+        let database = Endpoint::sqlite(self.database());
         remove(&at(DATABASE))?;
         if at(ETCD_SNAPSHOT).is_file() {
             restore_snapshot(&at(ETCD_SNAPSHOT), later, &database)?;
@@ -150,6 +150,11 @@ impl<'a> Restore<'a> {
         }
         self.configuration = configuration;
         Ok(())
+    }
+
+    /// The SQLite file with the cluster's data.
+    pub(crate) fn database(&self) -> PathBuf {
+        self.directory.join(DATABASE).join("state.db")
     }
 
     /// Moves everything to its place.

@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use kine_rs::snapshot::Later;
 use worker::host::files::{self, Access};
-use worker::host::paths::Paths;
+use worker::host::paths::{PathChoices, Paths};
 use worker::host::progress;
 
 use super::target::{PointFlags, TargetFlags};
@@ -18,6 +18,9 @@ use super::{LogFlags, PathFlags, instance};
 use crate::backup::catalog::{Point, shown};
 use crate::backup::encryption::Identities;
 use crate::backup::{self, RestoreError, UnpackError};
+use crate::plan::KUBE_APISERVER;
+use crate::programs::Program;
+use crate::skew::Evidence;
 
 /// The configuration may have passwords.
 const MODE: u32 = 0o600;
@@ -42,18 +45,29 @@ pub struct Restore {
     /// the archive comes from standard input]
     #[arg(long, value_name = "FILE")]
     config_out: Option<PathBuf>,
+    /// Directory with the Kubernetes executables that the controller will run; their release must fit the backup
+    #[arg(long, value_name = "DIR")]
+    bin_dir: Option<PathBuf>,
 }
 
 impl Restore {
     pub fn run(self) -> anyhow::Result<()> {
         files::use_usual_umask();
         self.logs.install();
-        let paths = Paths::resolve(self.paths.clone().choices(), super::is_root())?;
+        let paths = Paths::resolve(
+            PathChoices { bin_dir: self.bin_dir.clone(), ..self.paths.clone().choices() },
+            super::is_root(),
+        )?;
         let is_file = |source: &&PathBuf| !source.is_dir() && !source.to_string_lossy().contains("://");
         let (restore, archive) = match self.source.as_ref().filter(is_file) {
             Some(file) => (self.of_file(file, &paths)?, file.clone()),
             None => self.of_target(&paths)?,
         };
+        if let Some(server) = super::runtime()?.block_on(Program::ask(&paths, KUBE_APISERVER))
+            && let Some(reason) = Evidence::in_files(&[restore.database()])?.refusal(&server)
+        {
+            bail!("nothing was restored: {reason}");
+        }
         let mut next = "k0s controller".to_owned();
         if let Some(configuration) = &restore.configuration {
             let file = self.config_out.unwrap_or_else(|| configuration_file(&archive));

@@ -12,6 +12,8 @@ use worker::status::Status;
 use super::instance::{self, Located};
 use super::{LogFlags, PathFlags};
 use crate::config::{self, GoDuration, HostAddresses};
+use crate::programs::Program;
+use crate::skew::Evidence;
 use crate::upgrade::download::Source;
 use crate::upgrade::{self, Installed, Record, State, Wanted, guard};
 use crate::{backup, release};
@@ -68,6 +70,7 @@ impl Upgrade {
             match &self.source {
                 Some(source) => self.upgrade(source, &located, installed, running).await,
                 None => {
+                    check_way_back(&located.paths).await?;
                     upgrade::roll_back(&located.paths, &installed)?;
                     eprintln!("{} is the k0s from before the last upgrade again", installed.0.display());
                     restart(&located.paths, running).await
@@ -155,6 +158,21 @@ impl Upgrade {
 }
 
 /// Restarts k0s if it runs, and waits until it answers again.
+/// Refuses to put back a file whose Kubernetes would not start on the data of the controller that runs here.
+async fn check_way_back(paths: &Paths) -> anyhow::Result<()> {
+    if paths.bin_dir.is_none()
+        && let Some(Record { from, installed, .. }) = Record::read(paths)?
+        && let Ok(evidence) = Evidence::in_datastore(paths).await
+        && let Some(reason) = evidence.refusal(&Program {
+            file: Installed(installed).previous(),
+            release: release::Kubernetes::parse(&from),
+        })
+    {
+        bail!(reason);
+    }
+    Ok(())
+}
+
 async fn restart(paths: &Paths, running: Option<Status>) -> anyhow::Result<()> {
     let Some(running) = running else { return Ok(()) };
     upgrade::restart(running.pid).context("cannot restart k0s")?;

@@ -136,7 +136,7 @@ impl Roster {
     }
 }
 
-async fn list(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
+pub async fn list(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
     let labels = format!("app.kubernetes.io/component={COMPONENT},app.kubernetes.io/name=k0s");
     let labelled = leases.list(&ListParams::default().labels(&labels)).await?;
     // A node can give its own lease these labels, but not such a name.

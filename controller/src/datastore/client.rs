@@ -52,6 +52,27 @@ impl Client {
         Ok(self.keys().range(request).await.map_err(failed)?.into_inner().kvs.pop())
     }
 
+    /// The keys that begin with `prefix`, without their values.
+    pub async fn names(&self, prefix: &str) -> io::Result<Vec<Bytes>> {
+        let range_end = [prefix.as_bytes(), b"\xff"].concat().into();
+        let request = RangeRequest {
+            key: prefix.to_owned().into(),
+            range_end,
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        Ok(self
+            .keys()
+            .range(request)
+            .await
+            .map_err(failed)?
+            .into_inner()
+            .kvs
+            .into_iter()
+            .map(|found| found.key)
+            .collect())
+    }
+
     /// The next keys below `directory`, which ends with a slash. Empty after the last.
     pub async fn page(&self, directory: &str, after: Option<&KeyValue>) -> io::Result<Vec<KeyValue>> {
         let key = after.map_or_else(|| directory.into(), |last| [&last.key[..], b"\0"].concat());

@@ -26,6 +26,9 @@ pub enum TakeoverError {
     Left { dir: PathBuf },
     #[error("cannot take over the etcd in {dir}")]
     Read { dir: PathBuf, source: Box<EtcdDirError> },
+    /// The data is of another release of Kubernetes than the programs can take over.
+    #[error("{0}")]
+    Skew(String),
 }
 
 /// Reads the etcd in `etcd_dir` and checks that its members allow a takeover. Works while that etcd runs.

@@ -26,11 +26,12 @@ use super::systemd::feed_watchdog;
 use super::tasks::Tasks;
 use super::{Options, RunError, STOP_WITHIN, address, components, facts, kubelet_certificate, stopped};
 use crate::accounts::Account;
+use crate::blocking::blocking;
 use crate::cluster::{Roster, Setup};
 use crate::config::{self, DatastoreKind};
 use crate::datastore::condition::Condition;
 use crate::datastore::members::Members;
-use crate::datastore::{self, Datastore, Standing, StartOptions};
+use crate::datastore::{self, Datastore, DatastoreError, Standing, StartOptions};
 use crate::election::Elections;
 use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
@@ -38,6 +39,7 @@ use crate::monitoring::{MetricsPort, Sources};
 use crate::plan::{self, Plan};
 use crate::programs::{self, Program};
 use crate::secrets::{self, Rotation};
+use crate::skew::Evidence;
 use crate::upgrade::agent::Agent;
 use crate::virtual_address::VirtualAddresses;
 use crate::{api_client, backup, cluster, join};
@@ -51,6 +53,7 @@ const CLIENTS_STOP_WITHIN: Duration = Duration::from_secs(6);
 
 /// Pause before a controller that cannot run pods tries it again.
 const PODS_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 const DATASTORE: &str = "datastore";
 const CLUSTER: &str = "reconciler of the cluster";
@@ -120,6 +123,8 @@ impl Node {
         );
         let setup = Setup { kubernetes: server.as_ref().and_then(|server| server.release), ..setup };
         if let Some(server) = &server {
+            let (datastore, paths) = (options.datastore.clone(), options.paths.clone());
+            check_skew(&blocking(move || Evidence::before_start(&datastore, &paths)).await?, server)?;
             let runs = |name: &str| !options.disabled.iter().any(|disabled| disabled.name() == name);
             for warning in programs::warnings(&options.paths, server, runs).await {
                 tracing::warn!("{warning}");
@@ -217,11 +222,15 @@ impl Node {
                 }
             }
             datastore::existing::remember(&options.datastore, &options.paths)?;
+            let is_external = matches!(options.datastore, config::Datastore::ExternalEtcd(_));
+            if let Some(server) = server.as_ref().filter(|_| !is_external) {
+                check_skew(&stored_release(options).await, server)?;
+            }
             let ready = || {
                 starting.resolve();
                 are_ready.send(()).ok();
             };
-            let has_keyring = !matches!(options.datastore, config::Datastore::ExternalEtcd(_))
+            let has_keyring = !is_external
                 && secrets::prepare(&options.paths, rotation.api.encrypt_secrets, !has_peers, owner).await;
             prepared.facts.has_keyring = has_keyring;
             tokio::select! {
@@ -263,6 +272,20 @@ impl Node {
         }
         self.tasks.shutdown().await;
         stopped(&errors)
+    }
+}
+
+fn check_skew(evidence: &Evidence, server: &Program) -> Result<(), DatastoreError> {
+    evidence.refusal(server).map_or(Ok(()), |reason| Err(DatastoreError::skew(reason)))
+}
+
+/// Waits until the datastore answers. Its monitor reports why it does not.
+async fn stored_release(options: &Options) -> Evidence {
+    loop {
+        match Evidence::in_datastore(&options.paths).await {
+            Ok(evidence) => return evidence,
+            Err(_) => tokio::time::sleep(READ_AGAIN_AFTER).await,
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Asks the components whether they accept the user's arguments and feature gates.
+//! Asks the components whether they accept the user's arguments and feature gates, and whether their release fits the data.
 //!
 //! With `--version`, a component parses its arguments and exits. A component is asked only if the user has given it any, and a program
 //! that is missing or does not answer has no objection.
@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use tokio::process::Command;
 use worker::host::executables::SearchPath;
+use worker::host::instance::{self, Instance};
 use worker::host::paths::Paths;
 use worker::role;
 
 use super::plan_of;
 use crate::plan::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
+use crate::programs::Program;
 use crate::run::Options;
+use crate::skew::Evidence;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
@@ -41,7 +44,24 @@ pub async fn controller(options: &Options) -> Vec<String> {
             problems.push(format!("{name} refuses its arguments: {reason}; correct {section}.extraArgs, rawArgs or spec.featureGates"));
         }
     }
+    problems.extend(skew(options).await);
     problems
+}
+
+/// Compares kube-apiserver with the data of the k0s that runs here, or that has run here.
+async fn skew(options: &Options) -> Option<String> {
+    let mut evidence = Evidence::before_start(&options.datastore, &options.paths).ok()?;
+    // The run directory may be that of a cluster with another data directory.
+    if let Ok(Instance::Running(running)) = instance::of_running_instance(&options.paths)
+        && running.k0s_vars.paths().data_dir == options.paths.data_dir
+        && let Ok(live) = Evidence::in_datastore(&options.paths).await
+    {
+        // Without a service, `config validate` does not know the `--bin-dir` of the next start.
+        (options.paths.bin_dir.is_some() || running.k0s_vars.paths().bin_dir.is_none()).then_some(())?;
+        evidence = live;
+    }
+    evidence.minor()?;
+    evidence.refusal(&Program::ask(&options.paths, KUBE_APISERVER).await?)
 }
 
 pub async fn worker(options: &role::Options) -> Option<String> {

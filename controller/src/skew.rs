@@ -1,0 +1,141 @@
+//! Refuses a kube-apiserver that is older than the cluster's data, or more than one minor release newer.
+//!
+//! The release is in the names of objects, so the datastore's keys show it before any API server runs, whatever encrypts the values:
+//! `cluster::recorded_release` writes the ConfigMap `k0s-kubernetes-1.37`, and a cluster without one has `worker-config-default-1.37`.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::PathBuf;
+
+use regex::bytes::Regex;
+use worker::host::files::FileError;
+use worker::host::paths::Paths;
+
+use crate::config::Datastore;
+use crate::datastore::client::Client;
+use crate::datastore::existing;
+use crate::programs::Program;
+
+/// Beginning of the name of the record, in `kube-system`.
+pub const RECORD: &str = "k0s-kubernetes-1.";
+const CONFIG_MAPS: &str = "/registry/configmaps/kube-system/";
+const PROFILE: &str = "worker-config-default-1.";
+/// k0s up to release 100 named its profiles 1.37 whatever it ran. An API server makes this role from 1.37 on.
+const MADE_BY_1_37: &str = "/registry/clusterroles/system:controller:storage-version-migrator-controller";
+const CHUNK_BYTES: u64 = 1 << 20;
+/// Longer than each of these keys.
+const OVERLAP_BYTES: usize = 128;
+
+/// The keys that show a cluster's release.
+#[derive(Debug, Default)]
+pub struct Evidence {
+    recorded: Option<u32>,
+    of_profiles: Option<u32>,
+    has_run_1_37: bool,
+}
+
+impl Evidence {
+    pub async fn in_datastore(paths: &Paths) -> io::Result<Evidence> {
+        let (datastore, mut evidence) = (Client::of(&paths.datastore_socket())?, Evidence::default());
+        for prefix in [&format!("{CONFIG_MAPS}{RECORD}"), &format!("{CONFIG_MAPS}{PROFILE}"), MADE_BY_1_37] {
+            datastore.names(prefix).await?.iter().for_each(|key| evidence.add(key));
+        }
+        Ok(evidence)
+    }
+
+    /// From the data directory alone: the files of upstream's etcd or kine that a start would convert, or our note of an external etcd.
+    pub fn before_start(datastore: &Datastore, paths: &Paths) -> Result<Evidence, FileError> {
+        let sqlite = match datastore {
+            Datastore::ExternalEtcd(_) => return Evidence::in_files(&[note(paths)]),
+            _ if existing::is_remembered(paths) => return Ok(Evidence::default()),
+            Datastore::Sqlite { file } => file.clone(),
+            _ => paths.database(),
+        };
+        let mut log = sqlite.clone().into_os_string();
+        log.push("-wal");
+        Evidence::in_files(&[paths.etcd_dir().join("member/snap/db"), sqlite, log.into()])
+    }
+
+    /// Searches the bytes of those files that exist. All formats have keys as plain text, and their owner may be running. Deleted keys
+    /// are found, too, which does no harm: the highest release counts.
+    pub fn in_files(files: &[PathBuf]) -> Result<Evidence, FileError> {
+        let keys = Regex::new(&format!("{CONFIG_MAPS}({RECORD}|{PROFILE})[0-9][0-9]|{MADE_BY_1_37}"))
+            .expect("it is valid");
+        let mut evidence = Evidence::default();
+        for path in files.iter().filter(|path| path.is_file()) {
+            let (file, mut window) = (File::open(path).map_err(FileError::on("read", path))?, Vec::new());
+            while (&file).take(CHUNK_BYTES).read_to_end(&mut window).map_err(FileError::on("read", path))? > 0
+            {
+                keys.find_iter(&window).for_each(|key| evidence.add(key.as_bytes()));
+                window.drain(..window.len().saturating_sub(OVERLAP_BYTES));
+            }
+        }
+        Ok(evidence)
+    }
+
+    fn add(&mut self, key: &[u8]) {
+        let minor =
+            |name| std::str::from_utf8(key).ok()?.strip_prefix(CONFIG_MAPS)?.strip_prefix(name)?.parse().ok();
+        self.recorded = self.recorded.max(minor(RECORD));
+        self.of_profiles = self.of_profiles.max(minor(PROFILE));
+        self.has_run_1_37 |= key == MADE_BY_1_37.as_bytes();
+    }
+
+    /// The cluster's minor release, if the data shows it.
+    pub fn minor(&self) -> Option<u32> {
+        self.recorded.or(self.of_profiles.filter(|minor| *minor != 37 || self.has_run_1_37))
+    }
+
+    /// The reason why this kube-apiserver must not run on the data.
+    pub fn refusal(&self, server: &Program) -> Option<String> {
+        let (minor, release) = (self.minor()?, server.release?);
+        let next = minor.saturating_add(1);
+        let way_out = match release.minor {
+            own if own < minor => format!(
+                "Kubernetes cannot go back, so run 1.{minor}, or restore a backup from before the upgrade"
+            ),
+            own if own > next => format!(
+                "Kubernetes allows one minor release at a time, so run 1.{next} on all controllers first"
+            ),
+            _ => return None,
+        };
+        Some(format!(
+            "the cluster's data is of Kubernetes 1.{minor}, and {} is {release}: {way_out} (another k0s, or its programs in --bin-dir)",
+            server.file.display()
+        ))
+    }
+}
+
+/// File with the key of the record. k0s has no client for an external etcd, so each of its controllers keeps one.
+pub fn note(paths: &Paths) -> PathBuf {
+    paths.pki("kubernetes-release")
+}
+
+pub fn key_of_record(minor: u32) -> String {
+    format!("{CONFIG_MAPS}{RECORD}{minor}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::release::Kubernetes;
+
+    /// The first key lies across the end of a chunk, and a digit follows each.
+    fn allowed(keys: &[&str]) -> Vec<u32> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "\0".repeat(CHUNK_BYTES as usize - 20) + &keys.join("9")).unwrap();
+        let evidence = Evidence::in_files(&[file.path().to_owned(), "/missing".into()]).unwrap();
+        let server = |minor| Program { file: PathBuf::new(), release: Some(Kubernetes { minor, patch: 0 }) };
+        (34..=38).filter(|minor| evidence.refusal(&server(*minor)).is_none()).collect()
+    }
+
+    #[test]
+    fn the_release_of_the_data_and_the_next_one_may_run() {
+        let profile = |minor| format!("{CONFIG_MAPS}{PROFILE}{minor}");
+        assert_eq!(allowed(&[&key_of_record(35), &key_of_record(34), &profile(36)]), [35, 36]);
+        assert_eq!(allowed(&[&profile(34), &profile(33)]), [34, 35]);
+        assert_eq!(allowed(&[&profile(37), MADE_BY_1_37]), [37, 38]);
+        assert_eq!(allowed(&[&profile(37)]), allowed(&[]));
+        assert_eq!(allowed(&[]).len(), 5);
+    }
+}
