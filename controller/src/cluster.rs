@@ -104,6 +104,8 @@ pub struct Settings {
 pub(crate) struct Setup {
     /// `--strict-node-names`.
     pub has_strict_node_names: bool,
+    /// No second controller can exist: the datastore is SQLite, or `--sole-controller` is given.
+    pub is_sole: bool,
     /// The release that kube-apiserver has named. Without it, k0s assumes the one that it was built for.
     pub kubernetes: Option<Kubernetes>,
 }
@@ -393,7 +395,9 @@ impl Reconciler {
         let node_names = unless_disabled("system-rbac")
             .then(|| node_names::NodeNames { client, own: &settings.node_name, is_strict }.run());
         let external = plan::external_endpoint(own, &settings.disabled);
-        let endpoints = external.map(|external| endpoints::run(client, external, &own.spec));
+        let sole = plan::sole::endpoint(own, &settings.disabled).filter(|_| self.setup.is_sole);
+        let endpoints =
+            external.or(sole.as_ref()).map(|external| endpoints::run(client, external, &own.spec));
         let configuration = settings.has_dynamic_config.then(|| configuration::create(client, own));
         let cloud_provider = settings.cloud_provider_period.map(|period| cloud_provider::run(client, period));
         let metrics = settings.metrics_port.map(|port| metrics_service::run(client, self.machine(), port));

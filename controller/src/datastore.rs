@@ -114,7 +114,7 @@ pub enum DatastoreError {
     SharedDatabase(#[from] SharedDatabaseError),
     #[error(
         "--single is for a cluster of one controller, and this one has {0} others: start without --single, or let them leave first \
-         (`k0s etcd leave` on each)"
+         (`k0s etcd leave` on each); the same holds for --sole-controller"
     )]
     NotSingle(usize),
     #[error("cannot read {path} (spec.storage.etcd.externalCluster.{field})")]

@@ -12,6 +12,7 @@ mod kube_controller_manager;
 mod kube_scheduler;
 pub mod log_levels;
 mod proxy;
+pub(crate) mod sole;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

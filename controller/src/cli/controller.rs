@@ -65,6 +65,9 @@ pub struct Controller {
     /// Run a cluster of this machine alone, with pods
     #[arg(long)]
     single: bool,
+    /// On raft: let workers join, but no other controller, and write less to the disk. On SQLite this always holds
+    #[arg(long)]
+    sole_controller: bool,
     /// With --enable-worker: let all pods run here, not only those that tolerate control planes
     #[arg(long)]
     no_taints: bool,
@@ -112,7 +115,11 @@ impl Controller {
         self.logs.install();
         let init_only = self.init_only;
         let ignore_checks = self.ignore_pre_flight_checks;
-        let setup = Setup { has_strict_node_names: self.strict_node_names, kubernetes: None };
+        let setup = Setup {
+            has_strict_node_names: self.strict_node_names,
+            is_sole: self.sole_controller,
+            kubernetes: None,
+        };
         let options = self.options(started)?;
         let mut problems = run::check::settings(&options).errors;
         // The files of `--init-only` may be made for another machine.
@@ -191,10 +198,16 @@ impl Controller {
             }
             false => None,
         };
+        let datastore = loaded.config.spec.datastore(&paths.data_dir)?;
+        let is_local = matches!(datastore, config::Datastore::Raft { .. } | config::Datastore::Sqlite { .. });
+        ensure!(
+            !self.sole_controller || is_local && token.is_none(),
+            "--sole-controller needs raft or SQLite, and no join token, because k0s must know that no other controller exists: leave it out"
+        );
         Ok(Options {
             single: self.single,
             worker,
-            datastore: loaded.config.spec.datastore(&paths.data_dir)?,
+            datastore,
             config: loaded.config,
             config_file: source.path(),
             datastore_nice: self.datastore_nice,

@@ -132,6 +132,13 @@ impl Create {
         let datastore =
             config.spec.datastore(&located.paths.data_dir).map_err(|error| Failure::Final(error.into()))?;
         self.check(datastore.kind(), status.single_node).map_err(Failure::Final)?;
+        let is_sole =
+            |argument: &String| ["--sole-controller", "--sole-controller=true"].contains(&argument.as_str());
+        if self.role == Role::Controller && status.args.iter().any(is_sole) {
+            return Err(Failure::Final(anyhow::anyhow!(
+                "refusing to create token: restart this controller without --sole-controller first"
+            )));
+        }
         self.create(&located, &config, lifetime).await.map_err(Failure::NotReady)
     }
 

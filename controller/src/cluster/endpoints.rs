@@ -1,4 +1,5 @@
-//! Endpoints of the service `kubernetes` when the API has an external address: pods then reach the API through it.
+//! Endpoints of the service `kubernetes` when the API has an external address: pods then reach the API through it. Also those of a sole
+//! controller, whose API server then needs no lease for them.
 //!
 //! kube-apiserver would write its own address, so `plan` tells it to leave the endpoints alone. Invariant: an address that cannot be
 //! resolved for a while changes nothing.
@@ -23,8 +24,8 @@ use super::applier::FIELD_MANAGER;
 use crate::config::{HostPort, Spec};
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
-/// The endpoints can be lost by a restored backup or a curious administrator.
-const WRITE_AGAIN_AFTER: u32 = 30;
+/// A new API server makes the namespace a moment after it is ready, and nodes wait for the endpoints.
+const FIRST_RETRY_AFTER: Duration = Duration::from_millis(500);
 const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
 const NAME: &str = "kubernetes";
 
@@ -43,12 +44,14 @@ enum EndpointsError {
 pub async fn run(client: &Client, external: &HostPort, spec: &Spec) -> Infallible {
     let (host, port) = (external.host(), external.port().unwrap_or(spec.api.port.get()));
     let is_ipv6 = spec.service_cidrs()[0].is_ipv6();
-    let problem = Reporter::new(format!("spec.api.externalAddress ({host})"));
+    let field =
+        if spec.api.external_address.as_ref() == Some(external) { "externalAddress" } else { "address" };
+    let problem = Reporter::new(format!("spec.api.{field} ({host})"));
     let mut written = BTreeSet::new();
-    for n in 0.. {
-        if n % WRITE_AGAIN_AFTER == 0 {
-            written.clear();
-        }
+    if reconcile(client, (host, port), is_ipv6, &mut written).await.is_err() {
+        sleep(FIRST_RETRY_AFTER).await;
+    }
+    loop {
         match reconcile(client, (host, port), is_ipv6, &mut written).await {
             Ok(()) => problem.resolve(),
             Err(error) => {
@@ -57,9 +60,9 @@ pub async fn run(client: &Client, external: &HostPort, spec: &Spec) -> Infallibl
         }
         sleep(CHECK_EVERY).await;
     }
-    unreachable!("the numbers do not end")
 }
 
+/// Repairs objects that were changed or deleted. The API server stores nothing if they are as wanted.
 async fn reconcile(
     client: &Client,
     (host, port): (&str, u16),
@@ -70,9 +73,6 @@ async fn reconcile(
     let addresses: BTreeSet<IpAddr> = resolved.map(|address| address.ip()).collect();
     if addresses.is_empty() {
         return Err(EndpointsError::NoAddress);
-    }
-    if addresses == *written {
-        return Ok(());
     }
     let ips: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
     let parameters = PatchParams::apply(FIELD_MANAGER).force();
@@ -108,7 +108,9 @@ async fn reconcile(
         "ports": [{"name": "https", "port": port, "protocol": "TCP"}],
     });
     slices.patch(NAME, &parameters, &Patch::Apply(slice)).await?;
-    tracing::info!("the service kubernetes points to {} (port {port})", ips.join(", "));
+    if addresses != *written {
+        tracing::info!("the service kubernetes points to {} (port {port})", ips.join(", "));
+    }
     *written = addresses;
     Ok(())
 }

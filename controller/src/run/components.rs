@@ -28,15 +28,15 @@ pub(super) async fn run(
     elections: &Elections,
     ready: impl FnOnce(),
 ) -> Result<Infallible, RunError> {
-    let Prepared { mut certificates, mut facts, search, .. } = prepared;
+    let Prepared { mut certificates, mut facts, search, of_api_server, .. } = prepared;
     let mut config = Arc::new(options.config.clone());
     facts.has_peers &= !elections.are_spared();
-    start_api_server(group, &planned(&config, &facts, &search)?.stages, options).await?;
+    start_api_server(group, &planned(&of_api_server, &facts, &search)?.stages, options).await?;
     cluster.use_new_credentials();
     let stages = |config: &ClusterConfig, facts: &Facts| {
         let mut stages = planned(config, facts, &search)?.stages;
         // A mistake in the cluster-wide configuration must not take away the API that is needed to correct it.
-        stages[0] = planned(&options.config, facts, &search)?.stages.swap_remove(0);
+        stages[0] = planned(&of_api_server, facts, &search)?.stages.swap_remove(0);
         Ok::<_, MissingExecutable>(stages)
     };
     // The cluster may have another configuration than this controller's file, and no component shall start twice.

@@ -121,7 +121,8 @@ impl Node {
             Program::ask(&options.paths, plan::KUBE_APISERVER),
             OptionFuture::from(options.worker.as_ref().map(Fitted::new))
         );
-        let setup = Setup { kubernetes: server.as_ref().and_then(|server| server.release), ..setup };
+        let is_sole = setup.is_sole || !options.datastore.kind().is_shared();
+        let setup = Setup { is_sole, kubernetes: server.as_ref().and_then(|server| server.release), ..setup };
         if let Some(server) = &server {
             let (datastore, paths) = (options.datastore.clone(), options.paths.clone());
             check_skew(&blocking(move || Evidence::before_start(&datastore, &paths)).await?, server)?;
@@ -132,6 +133,14 @@ impl Node {
         }
         let (authorities, place) = authorities(options, Wanted::Place).await?;
         let mut prepared = prepare(options, authorities).await?;
+        if is_sole {
+            prepared.facts.has_peers = false;
+            prepared.of_api_server = plan::sole::configured(
+                &options.config,
+                &options.disabled,
+                setup.kubernetes.unwrap_or_default(),
+            );
+        }
         let Prepared { plan, facts, .. } = &prepared;
         for overridden in &plan.overridden {
             tracing::warn!("{overridden}");
@@ -149,7 +158,7 @@ impl Node {
             accounts: &facts.accounts,
             place,
             health: self.health.clone(),
-            is_single: options.single,
+            is_single: options.single || is_sole,
             serving_nice: options.datastore_nice,
             timing: options.config.spec.storage.etcd.timing(),
         };
@@ -171,7 +180,7 @@ impl Node {
         }
         let settings = facts::of_cluster(options, facts);
         let elections = settings.elections.clone();
-        if options.serves_join_api() {
+        if options.serves_join_api() && !is_sole {
             self.tasks.spawn("join API", join_api(options, elections.clone()).await?.run());
         }
 

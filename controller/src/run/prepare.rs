@@ -68,6 +68,8 @@ pub(super) struct Prepared {
     pub plan: Plan,
     pub facts: Facts,
     pub search: SearchPath,
+    /// The configuration of kube-apiserver, which is never the cluster-wide one.
+    pub of_api_server: ClusterConfig,
 }
 
 /// Origin of the authorities, and the place in the datastore of a controller that has just joined.
@@ -104,7 +106,7 @@ pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Resu
     if facts.konnectivity.is_some() {
         prepare_konnectivity(&options.paths, &facts.accounts)?;
     }
-    Ok(Prepared { certificates, plan, facts, search })
+    Ok(Prepared { certificates, plan, facts, search, of_api_server: options.config.clone() })
 }
 
 fn write_signing_certificate(paths: &Paths) -> Result<(), FileError> {

@@ -1,0 +1,84 @@
+//! Settings of kube-apiserver that are right only while no second one can exist.
+//!
+//! API servers find each other by two keys and a Lease, which each writes every ten seconds: seven of eight commits of an idle node.
+//! Invariant: whatever the user has set stays, and so does what that depends on.
+
+use std::collections::BTreeSet;
+
+use super::{Disableable, KUBE_APISERVER, external_endpoint, last_value};
+use crate::config::{ClusterConfig, FeatureGate, HostPort, join_host_port};
+use crate::release::Kubernetes;
+
+const RECONCILER: &str = "endpoint-reconciler-type";
+const GATES: [&str; 2] = ["APIServerIdentity", "UnknownVersionInteroperabilityProxy"];
+/// Minor releases in which both can be turned off.
+const GATES_IN: std::ops::RangeInclusive<u32> = 28..=37;
+/// Gates and flags that need one of them, or may turn on one that does.
+const DEPENDENTS: [&str; 5] =
+    ["StorageVersionAPI", "CoordinatedLeaderElection", "AllAlpha", "AllBeta", "peer-"];
+
+/// The configuration with these settings.
+pub fn configured(
+    config: &ClusterConfig,
+    disabled: &BTreeSet<Disableable>,
+    kubernetes: Kubernetes,
+) -> ClusterConfig {
+    let (mut sole, api) = (config.clone(), &config.spec.api);
+    if endpoint(config, disabled).is_some() {
+        sole.spec.api.extra_args.insert(RECONCILER.to_owned(), "none".to_owned());
+    }
+    let gates = config
+        .spec
+        .feature_gates_argument(KUBE_APISERVER, api.extra_args.get("feature-gates").map(String::as_str));
+    let mut given = gates.iter().chain(&api.raw_args).chain(api.extra_args.keys());
+    // kube-apiserver refuses gates with and without the name of a component side by side.
+    let is_concerned =
+        |text: &String| GATES.iter().chain(&DEPENDENTS).chain(&["kube:"]).any(|name| text.contains(name));
+    if GATES_IN.contains(&kubernetes.minor) && !given.any(is_concerned) {
+        let off = |name: &str| FeatureGate {
+            name: name.to_owned(),
+            enabled: false,
+            components: vec![KUBE_APISERVER.to_owned()],
+        };
+        sole.spec.feature_gates.extend(GATES.map(off));
+    }
+    sole
+}
+
+/// The API server's address, if k0s writes it to the endpoints of the service `kubernetes` in the server's place.
+pub fn endpoint(config: &ClusterConfig, disabled: &BTreeSet<Disableable>) -> Option<HostPort> {
+    let api = &config.spec.api;
+    let given = |name: &str| last_value(&api.raw_args, name).or(api.extra_args.get(name).map(String::as_str));
+    let is_left_to_us =
+        [RECONCILER, "advertise-address", "secure-port"].into_iter().all(|name| given(name).is_none())
+            && !disabled.contains(&Disableable("endpoint-reconciler"))
+            && external_endpoint(config, disabled).is_none();
+    join_host_port(api.address, api.port.get()).parse().ok().filter(|_| is_left_to_us)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether k0s writes the endpoints, and whether it turns the gates off.
+    fn savings(raw: &str, minor: u32) -> (bool, bool) {
+        let mut config = ClusterConfig::default();
+        config.spec.api.raw_args.push(raw.to_owned());
+        let spec = configured(&config, &BTreeSet::new(), Kubernetes { minor, patch: 0 }).spec;
+        (spec.api.extra_args.contains_key(RECONCILER), !spec.feature_gates.is_empty())
+    }
+
+    #[test]
+    fn the_settings_of_the_user_win_and_unknown_releases_keep_their_gates() {
+        let own = Kubernetes::default().minor;
+        assert_eq!(savings("--v=2", own), (true, true), "if this release has both gates, extend GATES_IN");
+        assert_eq!(savings("--v=2", 99), (true, false));
+        assert_eq!(savings("--endpoint-reconciler-type=lease", own), (false, true));
+        assert_eq!(savings("--advertise-address=192.0.2.7", own), (false, true));
+        for gates in
+            ["APIServerIdentity=true", "StorageVersionAPI=true", "AllAlpha=true", "kube:WatchList=true"]
+        {
+            assert_eq!(savings(&format!("--feature-gates={gates}"), own), (true, false));
+        }
+    }
+}
