@@ -1,5 +1,6 @@
 //! The objects of a cluster at an earlier time, and their changes, read from the target of its backups. Blocks.
 
+mod api_server;
 mod decoder;
 pub mod manifest;
 mod names;

@@ -31,6 +31,9 @@ pub struct History {
     paths: PathFlags,
     #[command(flatten)]
     logs: LogFlags,
+    /// Directory with the Kubernetes executables, which decode the objects [default: that of the running k0s]
+    #[arg(long, value_name = "DIR", global = true)]
+    bin_dir: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -90,7 +93,8 @@ struct Objects {
 impl History {
     pub fn run(self) -> anyhow::Result<()> {
         self.logs.install();
-        let located = instance::locate(self.paths.choices())?;
+        let mut located = instance::locate(self.paths.choices())?;
+        located.paths.bin_dir = self.bin_dir.map(std::path::absolute).transpose()?.or(located.paths.bin_dir);
         let (Command::List { objects, .. } | Command::Show { objects, .. } | Command::Diff { objects, .. }) =
             &self.command;
         let (reader, catalog) = objects.flags.open(objects.target.as_deref(), &located)?;
@@ -174,7 +178,7 @@ impl Printer {
     /// Null if the object does not exist or is left out.
     fn object(&mut self, state: &State, name: &Name) -> anyhow::Result<Value> {
         let Some(value) = state.values.get(name) else { return Ok(Value::Null) };
-        match self.decoder.decode(value, &state.keyring)? {
+        match self.decoder.decode(name, value, &state.keyring)? {
             Ok(mut object) if self.shows_derived || !manifest::is_derived(&object) => {
                 manifest::clean(&mut object);
                 return Ok(object);

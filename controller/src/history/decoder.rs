@@ -1,6 +1,8 @@
-//! Turns stored values into objects with Kubernetes' own code, which runs as a child (`upstream/kubernetes/decode`).
+//! Turns stored values into objects with Kubernetes' own code, which runs as a child (`upstream/kubernetes/decode`, or else `api_server`).
 
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::io::{BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::Context;
@@ -9,32 +11,71 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use worker::host::executables::SearchPath;
 
+use super::Name;
+use super::api_server::ApiServer;
+use crate::plan::KUBE_APISERVER;
 use crate::secrets::Keyring;
 
 const PROGRAM: &str = "k0s-decode";
 
-pub struct Decoder {
+pub enum Decoder {
+    Own(OwnProgram),
+    /// kube-apiserver's file, and the servers that were started, by their configuration of keys.
+    Official(PathBuf, BTreeMap<String, ApiServer>),
+}
+
+pub struct OwnProgram {
     child: Child,
     answers: BufReader<ChildStdout>,
 }
 
 impl Decoder {
+    /// `k0s-decode` is used if it belongs to the cluster's kube-apiserver: another release would not know all fields.
     pub fn start(search: &SearchPath) -> anyhow::Result<Decoder> {
-        let program = search.find(PROGRAM)?;
-        let started = Command::new(&program).env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut child = started.with_context(|| format!("cannot run {}", program.display()))?;
-        Ok(Decoder { answers: BufReader::new(child.stdout.take().expect("it is a pipe")), child })
+        match (search.find(PROGRAM), search.find(KUBE_APISERVER)) {
+            (Ok(own), server) if server.iter().all(|server| server.parent() == own.parent()) => {
+                OwnProgram::start(&own).map(Decoder::Own)
+            }
+            (_, server) => Ok(Decoder::Official(server?, BTreeMap::new())),
+        }
     }
 
     /// The object, or the reason why the value is none.
-    pub fn decode(&mut self, value: &[u8], keyring: &Keyring) -> anyhow::Result<Result<Value, String>> {
-        let (key, value) = match keyring.key_of(value) {
-            Some(encrypted) => encrypted,
-            None if value.starts_with(b"k8s:enc:") => {
-                return Ok(Err("it is encrypted with a key that k0s has not made".to_owned()));
-            }
-            None => ("", value),
+    pub fn decode(
+        &mut self,
+        name: &Name,
+        value: &[u8],
+        keyring: &Keyring,
+    ) -> anyhow::Result<Result<Value, String>> {
+        let encrypted = keyring.key_of(value);
+        if encrypted.is_none() && value.starts_with(b"k8s:enc:") {
+            return Ok(Err("it is encrypted with a key that k0s has not made".to_owned()));
+        }
+        // Custom resources.
+        if let Ok(object @ Value::Object(_)) = serde_json::from_slice(value) {
+            return Ok(Ok(object));
+        }
+        let server = match self {
+            Decoder::Own(own) => return own.decode(encrypted.unwrap_or(("", value))),
+            Decoder::Official(program, servers) => match servers.entry(keyring.configuration()) {
+                Entry::Occupied(running) => running.into_mut(),
+                Entry::Vacant(place) => place.insert(ApiServer::start(program, keyring)?),
+            },
         };
+        Ok(server.decode(name, value)?.ok_or_else(|| {
+            "it is not an object that this release of Kubernetes serves by default".to_owned()
+        }))
+    }
+}
+
+impl OwnProgram {
+    fn start(program: &Path) -> anyhow::Result<OwnProgram> {
+        let started = Command::new(program).env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut child = started.with_context(|| format!("cannot run {}", program.display()))?;
+        Ok(OwnProgram { answers: BufReader::new(child.stdout.take().expect("it is a pipe")), child })
+    }
+
+    fn decode(&mut self, (key, value): (&str, &[u8])) -> anyhow::Result<Result<Value, String>> {
         let (request, mut line) = (json!({"key": key, "value": STANDARD.encode(value)}), String::new());
         let asked =
             self.child.stdin.as_mut().expect("it is a pipe").write_all(format!("{request}\n").as_bytes());
@@ -47,7 +88,7 @@ impl Decoder {
     }
 }
 
-impl Drop for Decoder {
+impl Drop for OwnProgram {
     fn drop(&mut self) {
         // This closes its input first, at which it exits.
         self.child.wait().ok();

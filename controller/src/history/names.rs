@@ -55,6 +55,26 @@ impl Name {
         })
     }
 
+    pub fn plural(&self) -> &str {
+        self.resource.split('.').next().unwrap_or_default()
+    }
+
+    /// The reverse of [`Name::of`].
+    pub fn key(&self) -> String {
+        let real = match self.resource.split_once('.') {
+            Some((plural, group)) => format!("{group}/{plural}/"),
+            None => format!("{}/", self.resource),
+        };
+        let directory =
+            RENAMED.iter().find(|(_, of)| *of == real).map_or(real.as_str(), |(stored, _)| stored);
+        format!(
+            "/registry/{directory}{}{}{}",
+            self.namespace,
+            if self.namespace.is_empty() { "" } else { "/" },
+            self.name
+        )
+    }
+
     fn is_of_kind(&self, given: &str) -> bool {
         let given = given.to_lowercase();
         let (kind, wanted_group) = given.split_once('.').unwrap_or((&given, ""));

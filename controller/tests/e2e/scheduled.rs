@@ -136,7 +136,16 @@ fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
     );
     assert!(history(&cluster, &["diff", "--since", "1d", "--to", &time]).contains("\n+kind: Service"));
     assert!(!history(&cluster, &["show", "--at-revision", &whole]).contains(PASSWORD));
-    apply(&cluster, &history(&cluster, &["show", "--at", &time, "--show-secrets"]));
+    let shown = history(&cluster, &["show", "--at", &time, "--show-secrets"]);
+    // Official programs have no k0s-decode.
+    std::os::unix::fs::symlink(
+        testkit::programs::upstream("kube-apiserver"),
+        cluster.dir().join("kube-apiserver"),
+    )
+    .unwrap();
+    let official = format!("--bin-dir={}", cluster.dir().display());
+    assert_eq!(history(&cluster, &["show", "--at", &time, "--show-secrets", &official]), shown);
+    apply(&cluster, &shown);
     assert_eq!(
         cluster.kubectl_json(&["-n", "shop", "get", "configmap/prices"])["data"],
         json!({"tea": "010", "sale": "no"})
