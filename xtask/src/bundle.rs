@@ -44,18 +44,18 @@ pub fn run(root: &Path, cache: &Cache, versions: &Versions, options: &Options) -
     }
     let mut materials = Materials::default();
     let mut contents = contents(root, cache, versions, options.with_images, &mut materials)?;
-    let places = Places::of_checkout(root)?;
+    let (places, kubernetes) = (Places::of_checkout(root)?, versions.group("kubernetes")?);
     let k0s = match &options.program {
         Some(program) => program.clone(),
-        None => places.build_static("controller", "k0s")?,
+        None => places.build_static("controller", "k0s", &kubernetes.version)?,
     };
     contents.insert(0, Content { name: payload::PROGRAM.to_owned(), source: k0s, links: Vec::new() });
-    let launcher = places.build_static("payload", "k0s-launcher")?;
+    let launcher = places.build_static("payload", "k0s-launcher", &kubernetes.version)?;
     let dir = options.output.clone().unwrap_or_else(|| cache.scratch("bundle"));
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let bundle = dir.join(format!("k0s-{}-{}", versions.release()?, Arch::target().name()));
     payload::append(&launcher, contents, &bundle)?;
-    if !options.with_images {
+    if !options.with_images && kubernetes.given.is_none() {
         check_size(&bundle, BYTES_MAX)?;
     }
     describe(root, &bundle, &materials)?;

@@ -46,8 +46,8 @@ impl Places {
         Ok(Self { root: root.to_owned(), target_dir: target_dir()?, cargo_home })
     }
 
-    /// Builds one program without dependencies on shared libraries, for the chosen architecture, and returns its path.
-    pub fn build_static(&self, package: &str, program: &str) -> Result<PathBuf> {
+    /// Builds one program without dependencies on shared libraries, for the chosen architecture and this release of Kubernetes, and returns its path.
+    pub fn build_static(&self, package: &str, program: &str, kubernetes: &str) -> Result<PathBuf> {
         let arch = Arch::target();
         let triple = arch.triple().replace('-', "_");
         let mut build = cargo(&self.root);
@@ -55,7 +55,7 @@ impl Places {
         // With a target, even this machine's own, cargo keeps the output apart. So other release builds need not begin anew.
         build.args(["--target", arch.triple(), "--target-dir"]).arg(&self.target_dir);
         build.env("CARGO_HOME", &self.cargo_home).env("CARGO_ENCODED_RUSTFLAGS", self.flags());
-        build.env("K0S_IN_BUNDLE", "1");
+        build.env("K0S_IN_BUNDLE", "1").env(crate::versions::KUBERNETES, kubernetes);
         if !arch.is_host() {
             arch.check_compilers()?;
             build.env(format!("CC_{triple}"), arch.cc());
@@ -151,7 +151,7 @@ mod tests {
     fn static_programs_are_equal_wherever_they_are_built() {
         let dir = tempfile::tempdir().unwrap();
         let [one, other] = ["one", "another"]
-            .map(|name| places(&dir.path().join(name)).build_static("program", "program").unwrap());
+            .map(|name| places(&dir.path().join(name)).build_static("program", "program", "").unwrap());
         let output = Command::new(&one).output().unwrap();
         assert_eq!(
             String::from_utf8(output.stdout).unwrap(),

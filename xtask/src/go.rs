@@ -55,6 +55,9 @@ impl Go {
 
     /// Directory with the group's binaries, compiled now unless the cache has them.
     pub fn build(&self, cache: &Cache, group: &Group) -> Result<PathBuf> {
+        if let Some(given) = &group.given {
+            return Ok(given.clone());
+        }
         let name = format!("{}-{}", group.name, Self::key(&self.identity, group)?);
         cache.entry(&name, |dir| {
             let total = group.packages.len();

@@ -219,8 +219,8 @@ impl Sources {
             let mut recipe = format!("{layer:?}");
             for (group, program) in layer.programs.values().map(|name| group_and_program(name)) {
                 let group = versions.group(group)?;
-                // The C compiler is unknown. Each node chooses its own image of pause, the only such program.
-                recipe += &match group.packages[program].ends_with(".c") {
+                // The compiler of these is unknown, so their bytes count. Each node chooses its own image of pause, which is in C.
+                recipe += &match group.given.is_some() || group.packages[program].ends_with(".c") {
                     true => cache::key(&[&files::read(&sources.groups[&group.name].join(program))?]),
                     false => go.recipe(group)?,
                 };

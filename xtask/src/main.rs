@@ -18,6 +18,7 @@ mod files;
 mod go;
 mod go_command;
 mod images;
+mod official;
 mod patched;
 mod python;
 mod release;
@@ -47,6 +48,9 @@ struct Cli {
     /// Architecture to build programs, images and bundles for [default: this machine's]
     #[arg(long, global = true)]
     arch: Option<Arch>,
+    /// Directory with official programs, which bundle, images and node take instead of building them
+    #[arg(long, global = true, value_name = "DIR")]
+    from: Option<PathBuf>,
     #[command(subcommand)]
     task: Task,
 }
@@ -114,8 +118,15 @@ fn main() -> Result<()> {
     }
     let root = workspace_root()?;
     let sources = root.join("upstream");
-    let versions =
+    let mut versions =
         Versions::read(&sources)?.with_minor(&std::env::var(versions::KUBERNETES).unwrap_or_default())?;
+    if let Some(dir) = &cli.from {
+        anyhow::ensure!(
+            matches!(cli.task, Task::Bundle(_) | Task::Images | Task::Node),
+            "--from is for bundle, images and node"
+        );
+        official::adopt(&mut versions, dir)?;
+    }
     let cache = Cache::from_environment()?;
     match cli.task {
         Task::Kubernetes(Kubernetes { download: true, base_url }) => {

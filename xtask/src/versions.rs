@@ -57,6 +57,9 @@ pub struct Group {
     /// The earlier minor release of Kubernetes that it follows, whose file replaces `go.mod`.
     #[serde(skip)]
     pub minor: Option<String>,
+    /// Directory with programs that others have built, which replace ours (`official.rs`).
+    #[serde(skip)]
+    pub given: Option<PathBuf>,
     /// Follows no earlier minor release.
     #[serde(default)]
     always_newest: bool,
@@ -188,6 +191,10 @@ impl Versions {
 
     pub fn groups(&self) -> impl Iterator<Item = &Group> {
         self.groups.values()
+    }
+
+    pub fn groups_mut(&mut self) -> impl Iterator<Item = &mut Group> {
+        self.groups.values_mut()
     }
 
     pub fn group(&self, name: &str) -> Result<&Group> {
