@@ -23,6 +23,9 @@ endif
 # make run: directory of the cluster's state, and a directory with the programs to use instead of compiling them.
 DATA_DIR ?= $(CURDIR)/.run
 BIN_DIR ?=
+# make run: built, or published for the makers' own files and images; and a server with copies of those files.
+PROGRAMS ?= built
+MIRROR ?=
 # More arguments: for `k0s controller` in make run, for `cargo nextest run` in make unit.
 ARGS ?=
 # Seconds that each fuzz target runs in make fuzz.
@@ -37,7 +40,7 @@ PART ?=
 .PHONY: help run build install release test test-long check mine lint deny unit fuzz upstream bench docs
 
 help:
-	@echo "make run     build what is missing and run a cluster in the foreground; pods need root (DATA_DIR=, BIN_DIR=, ARGS=)"
+	@echo "make run     build what is missing and run a cluster in the foreground; pods need root (KUBERNETES=, PROGRAMS=published, DATA_DIR=, BIN_DIR=, ARGS=)"
 	echo "make test    everything CI runs"
 	echo "make unit    the tests alone, or some of them (ARGS='--test crash')"
 	echo "make test-long  the check before a release; takes many hours (PART=)"
@@ -48,8 +51,7 @@ help:
 	echo "make docs    the manual as a book, into $(K0S_CACHE_DIR)/book"
 
 run: mine
-	@xtask/prerequisites.sh rust gcc $(if $(BIN_DIR),,go)
-	exec xtask/run.sh "$(DATA_DIR)" "$(BIN_DIR)" $(ARGS)
+	@PROGRAMS="$(PROGRAMS)" MIRROR="$(MIRROR)" exec xtask/run.sh "$(DATA_DIR)" "$(BIN_DIR)" $(ARGS)
 
 # Cargo detects changes by the times of files, and all clones share one target directory. Output of another clone may be newer than
 # a file that differs here. The first build after another clone's therefore treats every file as changed.
@@ -66,7 +68,12 @@ build: mine
 
 install: mine
 	@xtask/prerequisites.sh rust gcc go
-	bundle=$$(cargo xtask bundle --with-images)
+	. xtask/steps.sh
+	step 1/5 "Compiling the build tool" cargo build --locked --package xtask
+	step 2/5 "Compiling Kubernetes" cargo xtask groups kubernetes >/dev/null
+	step 3/5 "Compiling containerd, runc, konnectivity and Helm" cargo xtask node >/dev/null
+	step 4/5 "Building the system images" cargo xtask images >/dev/null
+	bundle=$$(step 5/5 "Compiling k0s, and packing the one file" cargo xtask bundle --with-images)
 	directory="$(DESTDIR)$(PREFIX)/bin"
 	sudo=; mkdir -p "$$directory" 2>/dev/null && [ -w "$$directory" ] || sudo=sudo
 	$$sudo install -D -m 755 "$$bundle" "$$directory/k0s"

@@ -32,7 +32,7 @@ check_go() {
     found=$(GOTOOLCHAIN=local go env GOVERSION 2>/dev/null)
     [ -n "$found" ] && at_least "$wanted" "${found#go}" && return
     complain "go >= $wanted (found: ${found:-none}); it compiles the Kubernetes binaries" \
-        "install it from https://go.dev/dl/, or name a directory that has them: make run BIN_DIR=..."
+        "install it from https://go.dev/dl/, or use the makers' own files: make run PROGRAMS=published"
 }
 
 check_kubernetes() {

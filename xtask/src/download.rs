@@ -16,6 +16,7 @@ use sha2::{Digest, Sha256};
 
 use crate::arch::Arch;
 use crate::cache::{self, Cache};
+use crate::cargo;
 use crate::versions::Group;
 
 /// Limit on the number of times that a broken transfer is resumed. Each attempt must have received something.
@@ -54,18 +55,33 @@ pub fn install(cache: &Cache, group: &Group, base_url: Option<&str>) -> Result<P
         eprintln!("downloading {name} {} from {base_url}", group.version);
         fs::create_dir_all(&fetched).with_context(|| format!("cannot create {}", fetched.display()))?;
         for binary in group.official_programs() {
-            let path = download
-                .path
-                .replace("{version}", &group.version)
-                .replace("{arch}", arch)
-                .replace("{name}", binary);
-            let url = format!("{base_url}/{path}");
+            let filled = |text: &str| {
+                text.replace("{path}", &download.path)
+                    .replace("{version}", &group.version)
+                    .replace("{arch}", arch)
+                    .replace("{name}", binary)
+            };
+            let url = format!("{base_url}/{}", filled(&download.path));
+            let checksums =
+                format!("{base_url}/{}", filled(download.checksums.as_deref().unwrap_or("{path}.sha256")));
             eprintln!("  {binary}");
             let expected = match download.sha256.get(&format!("{arch}/{binary}")) {
                 Some(pinned) => pinned.clone(),
-                None => published_digest(&url, &fetched.join("digest"))?,
+                None => published_digest(
+                    checksums,
+                    url.rsplit('/').next().unwrap_or_default(),
+                    &fetched.join("digest"),
+                )?,
             };
-            fetch_verified(&url, &expected, &fetched.join(binary))?;
+            let (program, archive) = (fetched.join(binary), fetched.join("archive"));
+            fetch_verified(&url, &expected, if download.member.is_some() { &archive } else { &program })?;
+            if let Some(member) = &download.member {
+                let file =
+                    File::create(&program).with_context(|| format!("cannot create {}", program.display()))?;
+                cargo::run(Command::new("tar").arg("-xzOf").arg(&archive).arg(filled(member)).stdout(file))?;
+            }
+            fs::set_permissions(&program, Permissions::from_mode(0o755))
+                .with_context(|| format!("cannot chmod {}", program.display()))?;
         }
         for binary in group.official_programs() {
             fs::rename(fetched.join(binary), dir.join(binary))
@@ -84,8 +100,7 @@ fn fetch_verified(url: &str, expected: &str, file: &Path) -> Result<()> {
             return Err(DownloadError::Mismatch { url: url.into(), actual, expected: expected.into() }.into());
         }
     }
-    fs::set_permissions(file, Permissions::from_mode(0o755))
-        .with_context(|| format!("cannot chmod {}", file.display()))
+    Ok(())
 }
 
 /// Completes a file that an earlier call has left, or removes it if the result has the wrong checksum.
@@ -114,8 +129,8 @@ fn remove(file: &Path) -> Result<()> {
     fs::remove_file(file).with_context(|| format!("cannot remove {}", file.display()))
 }
 
-fn published_digest(url: &str, scratch: &Path) -> Result<String> {
-    let url = format!("{url}.sha256");
+/// The file at `url` has one digest, or the lines of `sha256sum` for several files.
+fn published_digest(url: String, file: &str, scratch: &Path) -> Result<String> {
     if scratch.exists() {
         remove(scratch)?;
     }
@@ -123,7 +138,8 @@ fn published_digest(url: &str, scratch: &Path) -> Result<String> {
     let content = fs::read(scratch)?;
     fs::remove_file(scratch)?;
     let content = String::from_utf8_lossy(&content);
-    let digest = content.split_whitespace().next().unwrap_or_default().to_ascii_lowercase();
+    let line = content.lines().find(|line| line.trim_end().rsplit([' ', '*', '/']).next() == Some(file));
+    let digest = line.unwrap_or(&content).split_whitespace().next().unwrap_or_default().to_ascii_lowercase();
     if digest.len() != 64 || hex::decode(&digest).is_err() {
         let content = content.chars().take(80).collect();
         return Err(DownloadError::NoDigest { url, content }.into());

@@ -19,7 +19,7 @@ use crate::files::{self, read};
 use crate::go_command::go_command;
 use crate::patched::{self, Patched};
 use crate::versions::{GoToolchain, Group, Libraries};
-use crate::{debian, xtables};
+use crate::{debian, go_progress, xtables};
 
 const INSTALL_GO: &str = "install it from https://go.dev/dl/ and put its bin directory on PATH, or give official binaries \
                           instead (`cargo xtask kubernetes --download`, `make run BIN_DIR=...`)";
@@ -74,9 +74,19 @@ impl Go {
                     go_compiler(group, package, patched.as_ref(), &output)
                 };
                 compiler.envs(libraries.iter().map(|(name, value)| (name, value)));
-                let status = compiler
-                    .status()
-                    .with_context(|| format!("cannot run {}", compiler.get_program().display()))?;
+                let status = match go_progress::is_wanted() && !package.ends_with(".c") {
+                    true => {
+                        let mut list = go_with_flags(
+                            group,
+                            patched.as_ref(),
+                            &["list", "-deps", "-f={{if .Stale}}1{{end}}"],
+                        );
+                        go_progress::run(binary, list.arg(package), &mut compiler)
+                    }
+                    false => compiler.status(),
+                };
+                let status =
+                    status.with_context(|| format!("cannot run {}", compiler.get_program().display()))?;
                 if !status.success() {
                     bail!("building {package} in {} failed ({status})", group.dir.display());
                 }
@@ -121,12 +131,20 @@ impl Go {
 }
 
 fn go_compiler(group: &Group, package: &str, patched: Option<&Patched>, output: &Path) -> Command {
+    let mut go =
+        go_with_flags(group, patched, if group.tests { &["test", "-c", "-vet=off"] } else { &["build"] });
+    go.args(go_progress::is_wanted().then_some("-v"))
+        .args(["-ldflags", &group.ldflags(), "-o"])
+        .args([output, Path::new(package)]);
+    go
+}
+
+fn go_with_flags(group: &Group, patched: Option<&Patched>, command: &[&str]) -> Command {
     let mut go = group.go();
     go.current_dir(patched.map_or(&group.dir, |patched| &patched.dir))
-        .args(if group.tests { &["test", "-c", "-vet=off"][..] } else { &["build"] })
+        .args(command)
         .args(FLAGS)
-        .args(["-tags", &group.tags.join(","), "-ldflags", &group.ldflags(), "-o"])
-        .args([output, Path::new(package)])
+        .args(["-tags", &group.tags.join(",")])
         // The compiler is faster when it collects garbage less often. The linker needs by far the most memory, and hardly more than with 200.
         .env("GOGC", "400")
         .env("GOARCH", Arch::target().name())

@@ -17,9 +17,11 @@ mod failovers;
 mod files;
 mod go;
 mod go_command;
+mod go_progress;
 mod images;
 mod official;
 mod patched;
+mod proxy;
 mod python;
 mod release;
 mod sbom;
@@ -61,6 +63,14 @@ enum Task {
     Kubernetes(Kubernetes),
     /// Build every program that k0s starts on a node (Kubernetes, containerd, runc, konnectivity) and print the directory
     Node,
+    /// Download the makers' own files of Kubernetes, containerd, runc and Helm, verify their SHA-256, and print the directory
+    Published {
+        /// Server that has the files under <URL>/<maker's host>/<path>
+        #[arg(long, value_name = "URL")]
+        mirror: Option<String>,
+    },
+    /// Serve an HTTP proxy on the loopback of the host that xtask/host.sh starts with DIR, for make run
+    Proxy { dir: PathBuf, port: u16 },
     /// Build the system images as one file that k0s imports, and print its path
     Images,
     /// Build k0s as one file with all programs inside, and print its path
@@ -136,6 +146,8 @@ fn main() -> Result<()> {
             print_path(upstream::build(&cache, &versions, &["kubernetes", "konnectivity"])?)
         }
         Task::Node => print_path(upstream::for_node(&cache, &versions)?),
+        Task::Published { mirror } => print_path(upstream::published(&cache, &versions, mirror.as_deref())?),
+        Task::Proxy { dir, port } => proxy::run(&dir, port),
         Task::Images => print_path(images::build(&cache, &versions, &sources)?.system),
         Task::Bundle(options) => print_path(bundle::run(&root, &cache, &versions, &options)?),
         Task::Release(options) => print_path(release::write(&root, &cache, &versions, &options)?),

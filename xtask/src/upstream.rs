@@ -9,7 +9,7 @@ use crate::cache::{self, Cache};
 use crate::go::Go;
 use crate::patched::DATA;
 use crate::versions::Versions;
-use crate::{images, python, xtables};
+use crate::{download, images, python, xtables};
 
 /// Name in the collecting directory, and the file it leads to.
 type Link = (String, PathBuf);
@@ -32,6 +32,19 @@ pub fn build(cache: &Cache, versions: &Versions, groups: &[&str]) -> Result<Path
 /// Directory with every program that k0s starts on a node.
 pub fn for_node(cache: &Cache, versions: &Versions) -> Result<PathBuf> {
     collect(cache, "node", &of_node(&Go::find(&versions.go)?, cache, versions)?)
+}
+
+/// Directory with the makers' own files of a node. konnectivity-server and iptables have none. A mirror has each below its server's name.
+pub fn published(cache: &Cache, versions: &Versions, mirror: Option<&str>) -> Result<PathBuf> {
+    let mut links = Vec::new();
+    for group in versions.groups() {
+        let Some(source) = &group.download else { continue };
+        let mirrored =
+            mirror.map(|mirror| source.base_url.replacen("https:/", mirror.trim_end_matches('/'), 1));
+        let dir = download::install(cache, group, mirrored.as_deref())?;
+        links.extend(group.official_programs().map(|name| (name.clone(), dir.join(name))));
+    }
+    collect(cache, "published", &links)
 }
 
 /// Directory with everything that tests need besides our own programs: programs of a node, clients, test suites, and images for pods.

@@ -115,10 +115,15 @@ pub struct Libraries {
 pub struct Download {
     pub base_url: String,
     pub path: String,
+    /// File with the published SHA-256; by default `{path}.sha256`.
+    pub checksums: Option<String>,
+    /// Place of a program in the file, if that is an archive.
+    pub member: Option<String>,
     /// Programs of the group that the server does not have.
     #[serde(default)]
     pub without: Vec<String>,
-    /// `<arch>/<program>` -> lower-case hex digest. It is used instead of the one that the server publishes.
+    /// `<arch>/<program>` -> lower-case hex digest of its file or archive. It is used instead of the one that the server publishes.
+    #[serde(default)]
     pub sha256: BTreeMap<String, String>,
 }
 
