@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # Measures a node of `k0s controller --enable-worker` on a host and a disk of its own: the time to its first pod, its memory and the
-# bytes that it writes while it is idle, and the time to a pod after a power cut. Needs root, and takes 17 minutes.
+# bytes that it writes while it is idle, and the time to a pod after a power cut. Needs root, and takes 20 minutes.
 #
 # Usage: xtask/node-figures.sh K0S BIN_DIR [FLAG...]   BIN_DIR is what `make upstream` prints; the flags are for k0s.
 #
-# Variables: SETTLE_SECONDS (360) and IDLE_SECONDS (600); MKFS_OPTIONS and MOUNT_OPTIONS, such as "-O ^has_journal" and "lazytime".
+# Variables: GOGC (that of a small machine), SETTLE_SECONDS (360) and IDLE_SECONDS (600); MKFS_OPTIONS and MOUNT_OPTIONS, such as "-O ^has_journal" and "lazytime".
 # With ONLY_WORKER=1 the node is `k0s worker`. Its controller runs on the same host, and is not counted.
 set -euo pipefail
 host=$(dirname "$(realpath "$0")")/host.sh
 k0s=$(realpath "$1") programs=$(realpath "$2") flags=("${@:3}")
 # The objects of the start reach the row files after five minutes.
-readonly SETTLE=${SETTLE_SECONDS:-360} IDLE=${IDLE_SECONDS:-600} POD_WITHIN=300
+readonly SETTLE=${SETTLE_SECONDS:-360} IDLE=${IDLE_SECONDS:-600} POD_WITHIN=300 AFTER_OPENAPI=150
 work=$(mktemp -d) node=
 disk=$work/disk
 controller_data=$disk/data
@@ -29,14 +29,14 @@ run_node() {
     exec "$host" "$disk" bash -c 'k0s=$1 other=(--data-dir "$2" --run-dir "$2/run")
         "$k0s" controller --bin-dir "$3" "${other[@]}" &
         until "$k0s" token create --role=worker "${other[@]}" >/run/token; do sleep 1; done
-        exec "$k0s" worker --token-file /run/token "${@:4}"' bash "$k0s" "$controller_data" "$programs" "${own[@]}"
+        exec "$k0s" worker --token-file /run/token --kubelet-extra-args=--hostname-override=worker "${@:4}"' bash "$k0s" "$controller_data" "$programs" "${own[@]}"
 }
 
 # The pod's output is the sign that it runs. Asking the API would take processor time from the start.
 start_and_wait_for_pod() {
     local started=$EPOCHREALTIME deadline=$((SECONDS + POD_WITHIN))
     rm -rf "$disk"/host/var/log/pods/default_first-*
-    GOGC=50 run_node >"$work/log" 2>&1 &
+    GOGC=${GOGC:-50} run_node >"$work/log" 2>&1 &
     node=$!
     until grep -qs running "$disk"/host/var/log/pods/default_first-*/first/*.log; do
         [ "$SECONDS" -lt "$deadline" ] || { tail -n 50 "$work/log" && echo "No pod runs after $POD_WITHIN s." && exit 1; } >&2
@@ -88,6 +88,12 @@ echo "written while idle: $((($(sectors_written) - before) * 512 * 86400 / (SECO
 echo "anonymous memory while idle, mean of $samples samples:"
 awk -v samples="$samples" '{ mb[$1] += $2 / samples / 977; all += $2 / samples / 977 }
     END { for (name in mb) printf "%7.1f MB  %s\n", mb[name], name; printf "%7.1f MB  all\n", all }' "$work/memory" | sort -n
+
+if [ -z "${ONLY_WORKER:-}" ]; then
+    "$host" --enter "$disk" "$k0s" kubectl --data-dir "$disk/data" get --raw /openapi/v2 >/dev/null
+    sleep "$AFTER_OPENAPI"
+    anonymous | awk -v after="$AFTER_OPENAPI" '{ all += $2 / 977 } END { printf "%7.1f MB  all, %d s after a request for /openapi/v2\n", all, after }'
+fi
 
 # All processes of the host end at once. Unlike a real power cut, this loses no data that was not synced.
 "$host" --enter "$disk" kill -KILL -1 || true

@@ -4,6 +4,7 @@
 # Usage, as root: make test-long [PART='PART...']
 #
 #   full         all tests on the release programs, with the full numbers of kills and seeds, and the clusters of e2e/long
+#   programs     nodes on programs that are linked alone, on conda-forge's and on each earlier minor release; make run with pulls
 #   fuzz         every fuzz target with coverage instrumentation, FUZZ_SECONDS each (600)
 #   soak         the soak test on every storage and on three members, SOAK_DURATION each (10m)
 #   upgrade      a group of three under load, from the last release to this one; K0S_TEST_OLD_KINE names its kine, or it is built
@@ -16,9 +17,12 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-readonly ALL_PARTS=(full fuzz soak upgrade suites scale conformance vm)
+readonly ALL_PARTS=(full programs fuzz soak upgrade suites scale conformance vm)
 # The commit of the last release.
 readonly RELEASED=df62ae4
+readonly OF_PROGRAMS='test(/^long::(official|first_run)::/)'
+# The release of Kubernetes that is taken from conda-forge.
+readonly OFFICIAL=1.34.3
 export K0S_TEST_SEED=${K0S_TEST_SEED:-$((RANDOM * 32768 + RANDOM))}
 
 run_part() {
@@ -29,8 +33,9 @@ run_part() {
                 cargo build --locked --release --package controller --package kine-rs &&
                 files=$(cargo xtask release --arches "$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')") &&
                 K0S_TEST_RELEASE=$files K0S_TEST_LONG=1 K0S_TEST_ALL=1 K0S_TEST_K0S=$release/k0s K0S_TEST_KINE=$release/kine \
-                    xtask/test.sh build upstream tests -- --profile long
+                    xtask/test.sh build upstream tests -- --profile long -E "not $OF_PROGRAMS"
             ;;
+        programs) programs ;;
         fuzz) fuzz/run.sh "${FUZZ_SECONDS:-600}" ;;
         soak) soak ;;
         upgrade)
@@ -51,6 +56,18 @@ released_kine() {
             mv "$dir/target/release/kine" "$dir/kine" && rm -rf "$dir/source" "$dir/target" || return 1
     fi
     echo "$dir/kine"
+}
+
+programs() {
+    local official=$K0S_CACHE_DIR/tools/kubernetes-$OFFICIAL alone images minor
+    [ -x "$official/bin/kubelet" ] ||
+        micromamba create --quiet --yes --prefix "$official" --channel conda-forge kubernetes-{server,node,client}=$OFFICIAL || return
+    alone=$(cargo xtask groups kubernetes-alone containerd-alone) && images=$(cargo xtask images --from "$official/bin") &&
+        K0S_TEST_ALL=1 K0S_TEST_ALONE=$alone K0S_TEST_OFFICIAL=$official/bin K0S_TEST_OFFICIAL_IMAGES=$images \
+            xtask/test.sh build upstream tests -- --profile long -E "$OF_PROGRAMS" || return
+    for minor in upstream/kubernetes/1.*.mod; do
+        K0S_KUBERNETES=$(basename "$minor" .mod) cargo xtask conformance 'sig-network. (DNS|Services)' || return
+    done
 }
 
 machines() {

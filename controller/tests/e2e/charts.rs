@@ -15,7 +15,7 @@ use testkit::wait::until;
 
 const PASSWORD: &str = "hunter2";
 /// `me:hunter2`
-const LOGIN: &str = "Basic bWU6aHVudGVyMg==";
+pub const LOGIN: &str = "Basic bWU6aHVudGVyMg==";
 
 /// `hangs` makes a hook that never ends, and `broken` an object that the API refuses.
 const APP: &str = r#"
@@ -88,14 +88,14 @@ fn push(dir: &Path) {
 }
 
 /// Serves the files of `dir` to those who log in, until the test ends.
-fn serve(dir: PathBuf) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+pub fn serve(host: &str, dir: PathBuf) -> SocketAddr {
+    let listener = TcpListener::bind((host, 0)).unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-            let Some(path) = head.first().and_then(|line| line.split(' ').nth(1)) else { continue };
+            let Some(path) = head.first().and_then(|line| line.split([' ', '?']).nth(1)) else { continue };
             let (status, body) = match fs::read(dir.join(&path[1..])) {
                 _ if !head.iter().any(|line| line.ends_with(LOGIN)) => (401, Vec::new()),
                 Ok(body) => (200, body),
@@ -175,7 +175,7 @@ fn charts_are_installed_in_order_upgraded_repaired_and_removed() {
     }
     helm(&served, &["repo", "index", "."]);
     push(&served);
-    let server = serve(served);
+    let server = serve("127.0.0.1", served);
     let base = fs::read_to_string(cluster.config()).unwrap();
     let file = cluster.config();
     let configure = |charts: &[&Value]| {

@@ -28,6 +28,7 @@ fn a_cluster_serves_kubectl_survives_kills_and_stops_in_order() {
     its_objects_are_those_of_upstream_but_for_the_documented_ones(&cluster);
 
     crate::programs::the_server_names_its_build(&cluster);
+    crate::programs::a_sole_server_holds_no_leases_and_k0s_keeps_its_endpoints(&cluster);
     three_hundred_objects_are_applied(&cluster);
     a_watch_delivers_changes(&cluster);
     a_deployment_gets_its_pods(&cluster);

@@ -3,7 +3,9 @@
 mod autopilot;
 mod bucket;
 mod charts;
+mod first_run;
 mod keepalived;
 mod networks;
+mod official;
 mod point_in_time;
 mod release;

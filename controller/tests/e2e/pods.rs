@@ -163,6 +163,8 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
         (containers(&cluster, "client")[0].restarts == 1).then_some(())
     });
     everything_is_ready(&cluster, 4);
+    let images = cluster.kubectl(&["-n", "kube-system", "get", "pods", "-ojsonpath={..image}"]);
+    assert!(images.split(' ').all(|image| image.starts_with("k0s-rs.invalid/")), "{images}");
     system_pods_share_a_shim_that_outlives_each(&cluster);
     the_node_reports_deprecations(&cluster);
     // To nodes in other subnets.
