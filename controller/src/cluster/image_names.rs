@@ -5,7 +5,7 @@
 
 mod choice;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Client};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use worker::status::problems::{Reporter, Severity};
@@ -31,15 +31,31 @@ pub const ANNOTATION: &str = "k0s.k0sproject.io/system-images";
 /// The ConfigMap with the choices. It exists from the first one on.
 const RECORD: &str = "k0s-images";
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
-/// Time for this controller's own node to report. Without this wait, a new single node would start each system pod twice.
-const OWN_NODE_WITHIN: Duration = Duration::from_secs(120);
+/// Time for the first nodes of a cluster to report. Those of earlier releases and of upstream k0s never do.
+const REPORTED_WITHIN: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Chosen {
+    pub choices: Choices,
+    /// True until the first nodes have reported. A pod with the wrong image would hold up an air-gapped node until its pulls time out.
+    pub is_provisional: bool,
+}
+
+/// Keeps the pods of these objects from being scheduled.
+pub fn hold_back(objects: &mut [Value]) {
+    for pod in
+        objects.iter_mut().filter_map(|object| object.pointer_mut("/spec/template/spec")?.as_object_mut())
+    {
+        pod.insert("schedulingGates".to_owned(), json!([{"name": ANNOTATION}]));
+    }
+}
 
 pub struct ImageNames<'a> {
     pub client: &'a Client,
     pub kubernetes: Kubernetes,
     pub runs_pods: bool,
     /// `None` until the first decision.
-    pub choices: &'a watch::Sender<Option<Choices>>,
+    pub choices: &'a watch::Sender<Option<Chosen>>,
 }
 
 impl ImageNames<'_> {
@@ -48,17 +64,26 @@ impl ImageNames<'_> {
         mut desired: watch::Receiver<Desired>,
         mut holdings: watch::Receiver<Option<Holdings>>,
     ) -> Infallible {
-        let (problem, begun) = (Reporter::new("system images"), Instant::now());
+        let (problem, mut was_empty, mut reports_due) =
+            (Reporter::new("system images"), false, Instant::now());
         let mut edits = pin!(watcher::watch_object(self.maps(), RECORD).default_backoff());
         loop {
             let (config, nodes) =
                 (desired.borrow_and_update().of_objects(), holdings.borrow_and_update().clone());
-            let awaits_own = self.runs_pods && begun.elapsed() < OWN_NODE_WITHIN;
-            let nodes = nodes.filter(|nodes| !awaits_own || nodes.values().any(Option::is_some));
             let mut is_open = true;
             if let (Some(config), Some(nodes)) = (config, nodes) {
+                if std::mem::replace(&mut was_empty, nodes.is_empty()) {
+                    reports_due = Instant::now() + REPORTED_WITHIN;
+                }
+                if !nodes.values().any(Option::is_none) {
+                    reports_due = Instant::now();
+                }
+                let awaits_reports = Instant::now() < reports_due;
                 match self.round(&config.spec.images, &nodes, &problem).await {
-                    Ok(depends_on_pulls) => is_open = depends_on_pulls,
+                    Ok((choices, depends_on_pulls)) => {
+                        is_open = depends_on_pulls || awaits_reports;
+                        self.publish(Chosen { choices, is_provisional: nodes.is_empty() || awaits_reports });
+                    }
                     Err(error) => problem.report(
                         Severity::Warning,
                         format!("cannot record them: {}", api::reason(&error)),
@@ -79,8 +104,13 @@ impl ImageNames<'_> {
         Api::namespaced(self.client.clone(), "kube-system")
     }
 
-    /// Returns true if a pull that fails later would change the result.
-    async fn round(&self, images: &Images, nodes: &Holdings, problem: &Reporter) -> kube::Result<bool> {
+    /// Also returns true if a pull that fails later would change the result.
+    async fn round(
+        &self,
+        images: &Images,
+        nodes: &Holdings,
+        problem: &Reporter,
+    ) -> kube::Result<(Choices, bool)> {
         let recorded = self.maps().get_opt(RECORD).await?.and_then(|record| record.data).unwrap_or_default();
         let decide = |cannot_pull: &dyn Fn(&str) -> bool| {
             choice::decide(images, self.kubernetes, &recorded, nodes, cannot_pull)
@@ -105,12 +135,16 @@ impl ImageNames<'_> {
                 ),
             ),
         }
-        let choices = Some(decision.choices);
-        self.choices.send_if_modified(|last| std::mem::replace(last, choices.clone()) != choices);
-        Ok(depends_on_pulls)
+        Ok((decision.choices, depends_on_pulls))
     }
 
-    async fn record(&self, choices: &BTreeMap<String, String>) -> kube::Result<()> {
+    fn publish(&self, chosen: Chosen) {
+        // This controller's own node comes in a moment, and its pods start sooner without a rollout.
+        let chosen = Some(chosen).filter(|chosen| !(chosen.is_provisional && self.runs_pods));
+        self.choices.send_if_modified(|last| std::mem::replace(last, chosen.clone()) != chosen);
+    }
+
+    async fn record(&self, choices: &Choices) -> kube::Result<()> {
         let record = Patch::Apply(
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": RECORD}, "data": choices}),
         );

@@ -21,7 +21,7 @@ use worker::status::problems::{Reporter, Severity};
 
 use super::addons::{self, Inputs, calico};
 use super::applier::Applier;
-use super::image_names::{self, Choices};
+use super::image_names::{self, Chosen};
 use super::manifests::{self, Changes, Files};
 use super::{Desired, Settings, api, bootstrap_rbac, configuration};
 use crate::blocking::blocking;
@@ -53,7 +53,7 @@ pub async fn run(
     settings: &Settings,
     desired: watch::Receiver<Desired>,
     nodes: watch::Receiver<Option<u32>>,
-    images: (Kubernetes, watch::Receiver<Option<Choices>>),
+    images: (Kubernetes, watch::Receiver<Option<Chosen>>),
 ) -> Infallible {
     let applier = Applier::new(client.clone());
     // Workloads show which of k0s' own stacks are installed. Other kinds may take long, or never answer.
@@ -77,18 +77,17 @@ impl Stacks<'_> {
         mut self,
         mut desired: watch::Receiver<Desired>,
         mut nodes: watch::Receiver<Option<u32>>,
-        (kubernetes, mut images): (Kubernetes, watch::Receiver<Option<Choices>>),
+        (kubernetes, mut images): (Kubernetes, watch::Receiver<Option<Chosen>>),
     ) -> Infallible {
         let mut changes = Changes::new();
         loop {
             let current = desired.borrow_and_update().clone();
             let nodes_now = *nodes.borrow_and_update();
             let mut has_failed = false;
-            let choices = images.borrow_and_update().clone();
-            if let (Some(config), Some(nodes), Some(choices)) =
-                (&mut current.of_objects(), nodes_now, choices)
+            let chosen = images.borrow_and_update().clone();
+            if let (Some(config), Some(nodes), Some(chosen)) = (&mut current.of_objects(), nodes_now, chosen)
             {
-                image_names::use_in(&mut config.spec.images, kubernetes, &choices);
+                image_names::use_in(&mut config.spec.images, kubernetes, &chosen.choices);
                 let inputs = Inputs {
                     config,
                     disabled: &self.settings.disabled,
@@ -97,7 +96,7 @@ impl Stacks<'_> {
                     has_had_several_controllers: current.has_had_several(),
                     has_konnectivity: self.settings.has_konnectivity,
                 };
-                has_failed = !self.write_addons(&inputs).await;
+                has_failed = !self.write_addons(&inputs, &chosen).await;
             }
             changes.watch(&self.settings.paths.manifests_dir());
             self.add_built_in().await;
@@ -116,8 +115,12 @@ impl Stacks<'_> {
     }
 
     /// Writes the manifests of k0s' own stacks where all manifests are. Returns false if a file could not be written.
-    async fn write_addons(&mut self, inputs: &Inputs<'_>) -> bool {
+    async fn write_addons(&mut self, inputs: &Inputs<'_>, images: &Chosen) -> bool {
         let mut addons = addons::all(inputs);
+        for addon in addons.iter_mut().filter(|addon| images.is_provisional && addon.stack != addons::CALICO)
+        {
+            addon.objects.iter_mut().flatten().for_each(|objects| image_names::hold_back(objects));
+        }
         let mut problems = Vec::new();
         self.owns_calico = inputs.config.spec.network.provider == Provider::Calico;
         if let Some(problem) = self.changed_provider(inputs.config).await {

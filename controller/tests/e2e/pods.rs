@@ -319,6 +319,8 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
     apply(&controller, ACROSS);
     controller.kubectl(&["wait", "--for=condition=Ready", "pods", "--all", "--timeout=240s"]);
     workers[1].wait_until_ready();
+    // Without a way to a registry, each attempt would cost half a minute.
+    assert_eq!(controller.kubectl(&["get", "events", "-A", "--field-selector=reason=Pulling"]), "");
     let node = controller.kubectl_json(&["get", "node", "worker-1"]);
     assert_eq!(node["metadata"]["labels"]["example.com/rack"], "7");
     assert_eq!(node["status"]["capacity"]["pods"], "77");
