@@ -14,6 +14,14 @@ use testkit::wait::until;
 use crate::programs::field;
 use crate::{charts, scheduled};
 
+/// The gate and the metrics that packages register in every program of the executable. `docs/reference/upstream-programs.md` lists them.
+const FOREIGN_GATE: &str = "ControllerManagerReleaseLeaderElectionLockOnExit";
+const FOREIGN_METRICS: [&str; 4] =
+    ["apiserver_cel_", "apiserver_kube_aggregator_x509_", "kubelet_imagemanager_", "node_collector_update_"];
+/// Words in the names of metrics that appear with their first event, which one of two clusters may never have.
+const ACCIDENTS: [&str; 9] =
+    ["abort", "error", "fail", "reject", "releases", "restart", "retries", "terminat", "timeout"];
+
 fn given(variable: &str) -> PathBuf {
     std::env::var_os(variable)
         .unwrap_or_else(|| panic!("{variable} is not set: run make test-long PART=programs"))
@@ -98,7 +106,10 @@ fn programs_that_share_an_executable_have_the_flags_of_their_own() {
                 .collect()
         };
         let (alone, shared) = (flags(file.path()), flags(bin_dir().join(file.file_name())));
-        let different: Vec<_> = alone.symmetric_difference(&shared).collect();
+        let different: Vec<_> = alone
+            .difference(&shared)
+            .chain(shared.difference(&alone).filter(|flag| !flag.contains(FOREIGN_GATE)))
+            .collect();
         assert!(alone.len() > 3 && different.is_empty(), "{:?}: {different:?}", file.file_name());
     }
 }
@@ -120,6 +131,7 @@ fn metrics(cluster: &Cluster) -> BTreeSet<(&'static str, String)> {
             text.lines().filter_map(|line| Some((component, line.strip_prefix("# TYPE ")?.to_owned()))),
         );
     }
+    all.retain(|(_, name)| !ACCIDENTS.iter().any(|word| name.contains(word)));
     all
 }
 
@@ -128,11 +140,15 @@ fn programs_that_share_an_executable_have_the_metrics_of_their_own() {
     if !host::is_possible("programs_that_share_an_executable_have_the_metrics_of_their_own") {
         return;
     }
-    let [alone, shared] = [given("K0S_TEST_ALONE"), bin_dir()].map(|programs| metrics(&node(&programs)));
-    eprintln!(
-        "missing {:#?} extra {:#?}",
-        alone.difference(&shared).map(|m| format!("{m:?}")).collect::<Vec<_>>(),
-        shared.difference(&alone).map(|m| format!("{m:?}")).collect::<Vec<_>>()
-    );
-    assert!(alone == shared);
+    let nodes = [given("K0S_TEST_ALONE"), bin_dir()].map(|programs| node(&programs));
+    // Some appear after the first round of a periodic task.
+    until("both nodes to have the same metrics", || {
+        let [alone, shared] = nodes.each_ref().map(metrics);
+        let more = shared
+            .difference(&alone)
+            .filter(|(_, name)| !FOREIGN_METRICS.iter().any(|known| name.starts_with(known)));
+        let (missing, more) = (Vec::from_iter(alone.difference(&shared)), Vec::from_iter(more));
+        eprintln!("missing {missing:?}, more {more:?}");
+        (missing.is_empty() && more.is_empty()).then_some(())
+    });
 }
