@@ -314,6 +314,7 @@ impl Reconciler {
         let release = optional(self.setup.kubernetes.map(|Kubernetes { minor, .. }| {
             let has_external_etcd =
                 matches!(self.own.spec.datastore(&settings.paths.data_dir), Ok(Datastore::ExternalEtcd(_)));
+            let minor = crate::skew::emulated_minor(&self.own.spec.api).unwrap_or(minor);
             let lease = controllers::lease(&self.identity());
             recorded_release::RecordedRelease { client, settings, lease, minor, has_external_etcd }.run()
         }));

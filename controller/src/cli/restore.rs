@@ -69,6 +69,7 @@ impl Restore {
             bail!("nothing was restored: {reason}");
         }
         let mut next = "k0s controller".to_owned();
+        next.extend(paths.bin_dir.iter().map(|dir| format!(" --bin-dir {}", dir.display())));
         if let Some(configuration) = &restore.configuration {
             let file = self.config_out.unwrap_or_else(|| configuration_file(&archive));
             if file.as_os_str() == STDIN {

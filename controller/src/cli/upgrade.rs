@@ -157,7 +157,6 @@ impl Upgrade {
     }
 }
 
-/// Restarts k0s if it runs, and waits until it answers again.
 /// Refuses to put back a file whose Kubernetes would not start on the data of the controller that runs here.
 async fn check_way_back(paths: &Paths) -> anyhow::Result<()> {
     if paths.bin_dir.is_none()
@@ -173,6 +172,7 @@ async fn check_way_back(paths: &Paths) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Restarts k0s if it runs, and waits until it answers again.
 async fn restart(paths: &Paths, running: Option<Status>) -> anyhow::Result<()> {
     let Some(running) = running else { return Ok(()) };
     upgrade::restart(running.pid).context("cannot restart k0s")?;

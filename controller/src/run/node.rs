@@ -125,7 +125,11 @@ impl Node {
         let setup = Setup { is_sole, kubernetes: server.as_ref().and_then(|server| server.release), ..setup };
         if let Some(server) = &server {
             let (datastore, paths) = (options.datastore.clone(), options.paths.clone());
-            check_skew(&blocking(move || Evidence::before_start(&datastore, &paths)).await?, server)?;
+            check_skew(
+                &blocking(move || Evidence::before_start(&datastore, &paths)).await?,
+                server,
+                options,
+            )?;
             let runs = |name: &str| !options.disabled.iter().any(|disabled| disabled.name() == name);
             for warning in programs::warnings(&options.paths, server, runs).await {
                 tracing::warn!("{warning}");
@@ -233,7 +237,7 @@ impl Node {
             datastore::existing::remember(&options.datastore, &options.paths)?;
             let is_external = matches!(options.datastore, config::Datastore::ExternalEtcd(_));
             if let Some(server) = server.as_ref().filter(|_| !is_external) {
-                check_skew(&stored_release(options).await, server)?;
+                check_skew(&stored_release(options).await, server, options)?;
             }
             let ready = || {
                 starting.resolve();
@@ -284,8 +288,10 @@ impl Node {
     }
 }
 
-fn check_skew(evidence: &Evidence, server: &Program) -> Result<(), DatastoreError> {
-    evidence.refusal(server).map_or(Ok(()), |reason| Err(DatastoreError::skew(reason)))
+fn check_skew(evidence: &Evidence, server: &Program, options: &Options) -> Result<(), DatastoreError> {
+    evidence
+        .refusal_of_start(server, &options.config.spec.api)
+        .map_or(Ok(()), |reason| Err(DatastoreError::skew(reason)))
 }
 
 /// Waits until the datastore answers. Its monitor reports why it does not.

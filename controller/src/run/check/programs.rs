@@ -60,8 +60,8 @@ async fn skew(options: &Options) -> Option<String> {
         (options.paths.bin_dir.is_some() || running.k0s_vars.paths().bin_dir.is_none()).then_some(())?;
         evidence = live;
     }
-    evidence.minor()?;
-    evidence.refusal(&Program::ask(&options.paths, KUBE_APISERVER).await?)
+    evidence.exists().then_some(())?;
+    evidence.refusal_of_start(&Program::ask(&options.paths, KUBE_APISERVER).await?, &options.config.spec.api)
 }
 
 pub async fn worker(options: &role::Options) -> Option<String> {
