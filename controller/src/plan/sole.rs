@@ -4,6 +4,7 @@
 //! Invariant: whatever the user has set stays, and so does what that depends on.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use super::{Disableable, KUBE_APISERVER, external_endpoint, last_value};
 use crate::config::{ClusterConfig, FeatureGate, HostPort, join_host_port};
@@ -53,7 +54,14 @@ pub fn endpoint(config: &ClusterConfig, disabled: &BTreeSet<Disableable>) -> Opt
         [RECONCILER, "advertise-address", "secure-port"].into_iter().all(|name| given(name).is_none())
             && !disabled.contains(&Disableable("endpoint-reconciler"))
             && external_endpoint(config, disabled).is_none();
-    join_host_port(api.address, api.port.get()).parse().ok().filter(|_| is_left_to_us)
+    // With its own reconciler, kube-apiserver refuses an address that cannot be an endpoint, and says why.
+    let is_link_local = match api.address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    let is_usable = !(is_link_local || api.address.is_loopback() || api.address.is_unspecified())
+        && api.address.is_ipv6() == config.spec.service_cidrs()[0].is_ipv6();
+    join_host_port(api.address, api.port.get()).parse().ok().filter(|_| is_left_to_us && is_usable)
 }
 
 #[cfg(test)]
@@ -63,9 +71,19 @@ mod tests {
     /// Whether k0s writes the endpoints, and whether it turns the gates off.
     fn savings(raw: &str, minor: u32) -> (bool, bool) {
         let mut config = ClusterConfig::default();
+        config.spec.api.address = [192, 0, 2, 1].into();
         config.spec.api.raw_args.push(raw.to_owned());
         let spec = configured(&config, &BTreeSet::new(), Kubernetes { minor, patch: 0 }).spec;
         (spec.api.extra_args.contains_key(RECONCILER), !spec.feature_gates.is_empty())
+    }
+
+    #[test]
+    fn an_address_that_cannot_be_an_endpoint_is_left_to_the_server() {
+        let mut config = ClusterConfig::default();
+        for address in ["127.0.0.1", "169.254.0.7", "0.0.0.0", "2001:db8::1"] {
+            config.spec.api.address = address.parse().unwrap();
+            assert_eq!(endpoint(&config, &BTreeSet::new()), None, "{address}");
+        }
     }
 
     #[test]
