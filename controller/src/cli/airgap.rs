@@ -32,6 +32,9 @@ pub struct Airgap {
 enum AirgapCommand {
     /// Print the images that a cluster runs
     ListImages {
+        /// Directory with the Kubernetes executables, whose release kube-proxy follows [default: that of the running k0s]
+        #[arg(long, value_name = "DIR")]
+        bin_dir: Option<PathBuf>,
         /// Include the images of components that the configuration disables
         #[arg(long)]
         all: bool,
@@ -80,9 +83,10 @@ enum Insecure {
 impl Airgap {
     pub fn run(self) -> anyhow::Result<()> {
         self.logs.install();
-        let located = instance::locate(self.paths.choices())?;
+        let mut located = instance::locate(self.paths.choices())?;
         match self.command {
-            AirgapCommand::ListImages { all, config, platform: _ } => {
+            AirgapCommand::ListImages { bin_dir, all, config, platform: _ } => {
+                located.paths.bin_dir = bin_dir.or(located.paths.bin_dir);
                 let mut config = match config {
                     // A file that was named wins over the running k0s.
                     Some(file) => {
