@@ -6,7 +6,6 @@
 
 use std::convert::Infallible;
 use std::fs;
-use std::future::pending;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -46,6 +45,7 @@ const REJECTIONS_MAX: u32 = 12;
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// Time in which a running kubelet renews its Lease twice.
 const RENEWED_WITHIN: Duration = Duration::from_secs(20);
+const RECORD_EVERY: Duration = Duration::from_secs(600);
 
 pub(super) struct NameClaim<'a> {
     connection: &'a Connection,
@@ -154,37 +154,71 @@ impl<'a> NameClaim<'a> {
         }
     }
 
-    /// Waits while another machine runs as this node. A certificate stays valid after its name was given away.
+    /// Waits while another machine runs as this node, and then takes the name. A certificate stays valid after its name was given away.
     pub async fn wait_for_other_holder(&self, problem: &Reporter) {
-        let renewal_by_another = async || {
-            let lease = timeout(ANSWER_WITHIN, self.leases().await?.get(self.name)).await.ok()?.ok()?;
-            lease.annotations().get(MACHINE).filter(|holder| **holder != self.fingerprint())?;
-            Some(lease.spec?.renew_time?.0)
-        };
+        let Some(mut lease) = self.lease().await else { return };
         // A restored cluster has the Lease of the machine that it was saved on.
-        let is_recent = |renewed: &Timestamp| Timestamp::now() < *renewed + START_USUALLY_WITHIN;
-        let Some(mut last) = renewal_by_another().await.filter(is_recent) else { return };
-        loop {
-            sleep(RENEWED_WITHIN).await;
-            let Some(renewed) = renewal_by_another().await.filter(|renewed| *renewed != last) else { return };
-            last = renewed;
-            problem.report(
-                Severity::NotReady,
-                format!("another machine runs as the node {}, so the kubelet is not started", self.name),
-                "stop that machine, or give this one a host name of its own",
-            );
+        let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
+        let mut may_run = renewed.is_some_and(|renewed| Timestamp::now() < renewed.0 + START_USUALLY_WITHIN);
+        while lease.annotations().get(MACHINE).is_some_and(|holder| *holder != self.fingerprint()) {
+            if !may_run && self.sign(&lease).await.is_some() {
+                return;
+            }
+            let (now, is_unbroken) = self.watch().await;
+            let is_renewed = now.spec != lease.spec;
+            (lease, may_run) = (now, is_renewed || !is_unbroken);
+            if is_renewed {
+                problem.report(
+                    Severity::NotReady,
+                    format!("another machine runs as the node {}, so the kubelet is not started", self.name),
+                    "stop that machine, or give this one a host name of its own",
+                );
+            }
         }
     }
 
-    /// Names this machine in the Lease, which the kubelet of a controller, or of a node that registers again, makes without it.
-    pub async fn record(&self) -> Infallible {
-        let patch = Patch::Merge(json!({"metadata": {"annotations": {MACHINE: self.fingerprint()}}}));
-        let write =
-            async || self.leases().await?.patch(self.name, &PatchParams::default(), &patch).await.ok();
-        while write().await.is_none() {
+    /// The Lease after [`RENEWED_WITHIN`], and whether the API has answered all the time. Otherwise no kubelet could have renewed it.
+    async fn watch(&self) -> (Lease, bool) {
+        let (begun, mut is_unbroken) = (Instant::now(), true);
+        loop {
             sleep(RETRY_AFTER).await;
+            match self.lease().await {
+                Some(lease) if begun.elapsed() >= RENEWED_WITHIN => return (lease, is_unbroken),
+                answer => is_unbroken &= answer.is_some(),
+            }
         }
-        pending().await
+    }
+
+    /// Names this machine in a Lease that names none. The kubelet of a controller, or of a node that registers again, makes it so.
+    pub async fn record(&self) -> Infallible {
+        loop {
+            let is_recorded = match self.lease().await {
+                Some(lease) => lease.annotations().contains_key(MACHINE) || self.sign(&lease).await.is_some(),
+                None => false,
+            };
+            sleep(if is_recorded { RECORD_EVERY } else { RETRY_AFTER }).await;
+        }
+    }
+
+    /// Writes this machine's fingerprint, unless the Lease has changed.
+    async fn sign(&self, lease: &Lease) -> Option<Lease> {
+        let metadata = json!({"annotations": {MACHINE: self.fingerprint()}, "resourceVersion": lease.resource_version()?});
+        self.leases()
+            .await?
+            .patch(self.name, &PatchParams::default(), &Patch::Merge(json!({"metadata": metadata})))
+            .await
+            .ok()
+    }
+
+    /// `None` without an answer, and empty if it does not exist.
+    async fn lease(&self) -> Option<Lease> {
+        Some(
+            timeout(ANSWER_WITHIN, self.leases().await?.get_opt(self.name))
+                .await
+                .ok()?
+                .ok()?
+                .unwrap_or_default(),
+        )
     }
 
     async fn leases(&self) -> Option<Api<Lease>> {
