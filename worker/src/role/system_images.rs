@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Options;
 use super::connection::Connection;
@@ -25,16 +25,19 @@ const OWN: &str = "k0s-rs.invalid/";
 const PUBLISHED: &str = "quay.io/k0sproject/";
 const REPORTED_MAX: usize = 64;
 const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// A Node that was deleted comes back without the annotation. The API server stores nothing if it has it.
+const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(600);
 /// First pause after a failed report; it grows by a quarter. The system pods of a new cluster wait for the report, and that for the Node.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// `None` while containerd does not answer.
 pub(super) async fn stored(options: &Options) -> Option<Vec<String>> {
-    if options.own_runtime.is_some() {
-        return Some(Vec::new());
-    }
-    let client = Client::new(&options.paths.containerd_socket());
-    let mut images = client.images(format!("name~=\"^({OWN}|{PUBLISHED})[^@]*$\"")).await.ok()?;
+    let client = Client::new(super::runtime_endpoint(options).trim_start_matches("unix://").as_ref());
+    let mut images = match client.images(format!("name~=\"^({OWN}|{PUBLISHED})[^@]*$\"")).await {
+        // The user's own runtime is not containerd.
+        Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
+        listed => listed.ok()?,
+    };
     images.sort_by_key(|image| std::cmp::Reverse((image.labels.contains_key(PINNED), image.name.clone())));
     Some(images.into_iter().map(|image| image.name).take(REPORTED_MAX).collect())
 }
@@ -58,13 +61,15 @@ fn own_build<'a>(wanted: &str, stored: &'a [String]) -> Option<&'a String> {
     stored.iter().find(|name| name.starts_with(&format!("{OWN}{with_version}-")))
 }
 
-/// Keeps the annotation true. It writes only after a change.
+/// Keeps the annotation true.
 pub(super) async fn report(options: &Options, connection: &Connection, node: &str) -> Infallible {
     let (mut reported, mut pause) = (None, RETRY_AFTER);
+    let mut written = Instant::now();
     loop {
         let round = async {
             let images = stored(options).await?.join(",");
-            if reported.as_ref() != Some(&images) {
+            if reported.as_ref() != Some(&images) || written.elapsed() > WRITE_AGAIN_AFTER {
+                written = Instant::now();
                 let nodes = Api::<Node>::all(connection.client().await.ok()?);
                 let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: images}}}));
                 nodes.patch_metadata(node, &PatchParams::default(), &patch).await.ok()?;
