@@ -87,7 +87,7 @@ fi
 # The pause spares a run that has everything in its cache a second start.
 early_control_plane() {
     sleep 3
-    exec "${cluster[@]}" --bin-dir "$bin_dir" --storage=kine --disable-components=konnectivity-server,helm "$@" >/dev/null 2>&1
+    exec "${cluster[@]}" --bin-dir "$bin_dir" --storage=kine --disable-components=konnectivity-server,helm "$@" >/dev/null
 }
 
 announce_api() {
