@@ -37,7 +37,7 @@ var programs = map[string]func(){
 	"k0s-decode":              decode.Run,
 	"kube-apiserver":          daemon(apiserver.NewAPIServerCommand),
 	"kube-controller-manager": daemon(controllermanager.NewControllerManagerCommand),
-	"kube-proxy":              daemon(proxy.NewProxyCommand),
+	"kube-proxy":              runKubeProxy,
 	"kube-scheduler":          daemon(func() *cobra.Command { return scheduler.NewSchedulerCommand() }),
 	"kubectl":                 runKubectl,
 	"kubelet":                 runKubelet,
@@ -68,6 +68,12 @@ func runKubelet() {
 		}
 	}
 	daemon(func() *cobra.Command { return kubelet.NewKubeletCommand(context.Background()) })()
+}
+
+func runKubeProxy() {
+	// It takes over the common set, to which the kubelet's cAdvisor has added its flags.
+	flag.CommandLine = flag.NewFlagSet(os.Args[0], flag.ExitOnError)
+	daemon(proxy.NewProxyCommand)()
 }
 
 func runKubectl() {

@@ -332,7 +332,7 @@ mod tests {
                 "cni/main.go b0fd1dc79cd5d19b",
                 "containerd/main.go a5c99544230a98d1",
                 "kubernetes/decode/decode.go b4cc79fafdaa6efd",
-                "kubernetes/main.go b45bab292d0710cd",
+                "kubernetes/main.go 18b2dd01441fffc6",
                 "xtables.sh f22bd5b1a3599a30",
                 "edits of cni 792abb7fe7b5f3ba"
             ]

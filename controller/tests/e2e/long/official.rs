@@ -19,8 +19,20 @@ const FOREIGN_GATE: &str = "ControllerManagerReleaseLeaderElectionLockOnExit";
 const FOREIGN_METRICS: [&str; 4] =
     ["apiserver_cel_", "apiserver_kube_aggregator_x509_", "kubelet_imagemanager_", "node_collector_update_"];
 /// Words in the names of metrics that appear with their first event, which one of two clusters may never have.
-const ACCIDENTS: [&str; 9] =
-    ["abort", "error", "fail", "reject", "releases", "restart", "retries", "terminat", "timeout"];
+const ACCIDENTS: [&str; 12] = [
+    "abort",
+    "consistency_checks",
+    "metrics_provider",
+    "stale",
+    "error",
+    "fail",
+    "reject",
+    "releases",
+    "restart",
+    "retries",
+    "terminat",
+    "timeout",
+];
 
 fn given(variable: &str) -> PathBuf {
     std::env::var_os(variable)
