@@ -5,6 +5,7 @@
 # Usage: xtask/node-figures.sh K0S BIN_DIR [FLAG...]   BIN_DIR is what `make upstream` prints; the flags are for k0s.
 #
 # Variables: GOGC (that of a small machine), SETTLE_SECONDS (360) and IDLE_SECONDS (600); MKFS_OPTIONS and MOUNT_OPTIONS, such as "-O ^has_journal" and "lazytime".
+# FILL_WAL=1 is for the writes of --storage=sqlite.
 # With ONLY_WORKER=1 the node is `k0s worker`. Its controller runs on the same host, and is not counted.
 set -euo pipefail
 host=$(dirname "$(realpath "$0")")/host.sh
@@ -36,7 +37,7 @@ run_node() {
 start_and_wait_for_pod() {
     local started=$EPOCHREALTIME deadline=$((SECONDS + POD_WITHIN))
     rm -rf "$disk"/host/var/log/pods/default_first-*
-    GOGC=${GOGC:-50} run_node >"$work/log" 2>&1 &
+    GOGC=${GOGC:-25} run_node >"$work/log" 2>&1 &
     node=$!
     until grep -qs running "$disk"/host/var/log/pods/default_first-*/first/*.log; do
         [ "$SECONDS" -lt "$deadline" ] || { tail -n 50 "$work/log" && echo "No pod runs after $POD_WITHIN s." && exit 1; } >&2
@@ -77,6 +78,13 @@ spec:
 END
 
 start_and_wait_for_pod "first start to the first pod"
+# SQLite's WAL grows for its first 4 MiB, some idle hours, and is overwritten from then on, which costs less. This skips those hours,
+# and adds to the memory of k0s.
+if [ -n "${FILL_WAL:-}" ]; then
+    for key in 1 2 3; do
+        head -c 1000000 /dev/zero | "$host" --enter "$disk" "$programs/etcdctl" --endpoints unix:///run/k0s/kine/kine.sock put "/filler/$key" >/dev/null
+    done
+fi
 sleep "$SETTLE"
 before=$(sectors_written) began=$SECONDS samples=0
 while [ $((SECONDS - began)) -lt "$IDLE" ]; do

@@ -8,7 +8,7 @@ use std::path::Path;
 /// Below this, memory is worth more than the CPU time that a more eager garbage collector takes.
 const SMALL: u64 = 2 << 30;
 /// Percentage by which the heap of a Go program may grow until it is collected; Go's default is 100. `docs/reference/performance.md` has the effect.
-const SMALL_GOGC: &str = "50";
+const SMALL_GOGC: &str = "25";
 
 /// The environment of k0s, which its components inherit. On a small machine it has `GOGC`, unless the user has set it. Variables
 /// that are not UTF-8 are left out.
