@@ -21,6 +21,8 @@ use crate::release::Kubernetes;
 
 /// Beginning of the name of the record, in `kube-system`.
 pub const RECORD: &str = "k0s-kubernetes-1.";
+/// The way out of wrong evidence: a record that was copied from another cluster, or a value in a file that quotes such a key.
+const IGNORE: &str = "K0S_IGNORE_VERSION_SKEW";
 const CONFIG_MAPS: &str = "/registry/configmaps/kube-system/";
 const PROFILE: &str = "worker-config-default-1.";
 const ROLES: &str = "/registry/clusterroles/system:controller:";
@@ -110,6 +112,15 @@ impl Evidence {
 
     /// The reason why this kube-apiserver must not run on the data.
     pub fn refusal(&self, server: &Program) -> Option<String> {
+        let reason = self.conflict(server)?;
+        if std::env::var_os(IGNORE).is_some_and(|value| value == "1") {
+            tracing::warn!("going on because of {IGNORE}, although {reason}");
+            return None;
+        }
+        Some(format!("{reason}; if that is not the data's release, set {IGNORE}=1"))
+    }
+
+    fn conflict(&self, server: &Program) -> Option<String> {
         let (minor, release) = (self.recorded.or(self.of_profiles)?, server.release?);
         if self.recorded.is_none() && minor == 37 && (1..ROLE_SINCE.len()).contains(&self.roles.len()) {
             return (release.minor >= 37 && self.roles.iter().all(|(_, since)| *since < 36)).then(|| {

@@ -101,8 +101,9 @@ fn k0s_follows_the_release_of_its_programs_and_refuses_one_that_does_not_fit_the
     }
     assert!(!restored.data_dir().join("pki").exists());
 
+    run(restore().env("K0S_IGNORE_VERSION_SKEW", "1"));
+
     release("1.36.0");
-    run(&mut restore());
     cluster.arguments.pop();
     cluster.start();
     cluster.wait_until_up();
