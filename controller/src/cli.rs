@@ -98,7 +98,7 @@ enum Command {
         #[command(subcommand)]
         command: config::Config,
     },
-    /// Show the members of the datastore
+    /// Manage the datastore: its members, alarms and space
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Etcd(etcd::Etcd),
     /// Manage the tokens that machines join the cluster with

@@ -11,49 +11,104 @@ Every command prints its help with `--help`. A flag that is listed for a command
 after success, and with 1 after an error. A switch also takes a value, as in `--debug=false`.
 ";
 
+/// Flags that several commands have, and that the page lists once: their subject, a command that has them, and their names.
+const SHARED: [(&str, &str, &str); 6] = [
+    ("directories", "stop", "data-dir run-dir status-socket"),
+    ("logging", "stop", "verbose debug"),
+    (
+        "nodes",
+        "worker",
+        "join-token token-file verbose debug ignore-pre-flight-checks kubelet-root-dir profile labels taints \
+         kubelet-extra-args enable-cloud-provider cri-socket iptables-mode",
+    ),
+    ("targets", "restore", "config identity s3-endpoint s3-region s3-ca-file s3-credentials-file"),
+    ("objects", "history list", "KIND[/NAME] namespace target archive"),
+    ("times", "restore", "at at-revision"),
+];
+
+/// An entry of [`SHARED`] as rows of a table. A command links to it only if it has all of these rows, word for word.
+struct Group {
+    subject: &'static str,
+    rows: Vec<String>,
+}
+
 #[test]
 fn the_reference_of_commands_is_up_to_date() {
+    let k0s = Cli::command();
+    let groups = SHARED.map(|(subject, path, names)| {
+        let command = path.split(' ').fold(&k0s, |parent, name| parent.find_subcommand(name).expect(name));
+        let is_named = |argument: &&Arg| {
+            let own = argument.get_long().map_or_else(|| value_name(argument), str::to_owned);
+            names.split(' ').any(|name| name == own)
+        };
+        let rows: Vec<String> = command.get_arguments().filter(is_named).map(row).collect();
+        assert_eq!(rows.len(), names.split(' ').count(), "k0s {path} lacks one of: {names}");
+        Group { subject, rows }
+    });
     let mut page = INTRODUCTION.to_owned();
-    describe(&Cli::command(), "k0s", &mut page);
-    describe(&kine_rs::flags::kine::Args::command(), "kine", &mut page);
+    describe(&k0s, "k0s", &groups, &mut page);
+    describe(&kine_rs::flags::kine::Args::command(), "kine", &groups, &mut page);
+    page += "\n[Flags of kine and etcd](kine-flags.md) has the subcommands, and the flags without effect.\n";
+    page += "\n## Shared flags\n";
+    for Group { subject, rows } in &groups {
+        page += &format!("\n### Flags for {subject}\n{}", table(rows));
+    }
     generated_page::check("commands.md", &page);
 }
 
 /// Adds the section of a command, and those of its subcommands.
-fn describe(command: &Command, name: &str, page: &mut String) {
+fn describe(command: &Command, name: &str, groups: &[Group], page: &mut String) {
     let level = if name.split(' ').count() > 2 { "###" } else { "##" };
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     *page += &format!("\n{level} {name}\n\n{}.", inline(about.trim_end_matches('.')));
     for alias in command.get_visible_aliases() {
         *page += &format!(" Also called `{alias}`.");
     }
-    page.push('\n');
     // `k0s install` repeats all flags of the role, and its help says so.
     let arguments = command.get_arguments().filter(|_| !name.starts_with("k0s install "));
-    let rows: String = arguments.filter(|argument| !argument.is_hide_set()).map(row).collect();
+    let has_effect =
+        |argument: &&Arg| !argument.get_help_heading().is_some_and(|text| text.contains("without effect"));
+    let mut rows: Vec<String> =
+        arguments.filter(|argument| !argument.is_hide_set()).filter(has_effect).map(row).collect();
+    let mut links = Vec::new();
+    for Group { subject, rows: shared } in groups {
+        if shared.iter().all(|row| rows.contains(row)) {
+            rows.retain(|row| !shared.contains(row));
+            links.push(format!("[{subject}](#flags-for-{subject})"));
+        }
+    }
+    if !links.is_empty() {
+        *page += &format!(" Shared flags: {}.", links.join(", "));
+    }
+    page.push('\n');
     if !rows.is_empty() {
-        *page += &format!("\n| argument | meaning |\n|---|---|\n{rows}");
+        *page += &table(&rows);
     }
     let subcommands: Vec<&Command> = command.get_subcommands().filter(|sub| !sub.is_hide_set()).collect();
     let name_of = |sub: &Command| format!("{name} {}", sub.get_name());
     let link = |sub: &&Command| format!("[{}](#{})", sub.get_name(), name_of(sub).replace(' ', "-"));
-    if !subcommands.is_empty() {
+    if name == "k0s" {
         *page += &format!("\nCommands: {}.\n", subcommands.iter().map(link).collect::<Vec<_>>().join(", "));
     }
-    if let Some(text) = command.get_after_help() {
-        *page += &format!("\n```text\n{}\n```\n", text.to_string().trim_end());
-    }
     for sub in subcommands {
-        describe(sub, &name_of(sub), page);
+        describe(sub, &name_of(sub), groups, page);
+    }
+}
+
+fn table(rows: &[String]) -> String {
+    format!("\n| argument | meaning |\n|---|---|\n{}", rows.concat())
+}
+
+fn value_name(argument: &Arg) -> String {
+    match argument.get_value_names() {
+        Some([name, ..]) => name.to_string(),
+        _ => argument.get_id().as_str().to_uppercase(),
     }
 }
 
 fn row(argument: &Arg) -> String {
     let takes_value = argument.get_action().takes_values();
-    let value = match argument.get_value_names() {
-        Some([name, ..]) => name.to_string(),
-        _ => argument.get_id().as_str().to_uppercase(),
-    };
+    let value = value_name(argument);
     let short = argument.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
     let usage = match argument.get_long() {
         Some(long) if !takes_value => format!("{short}--{long}"),

@@ -22,10 +22,16 @@ spec: {}
 
 An *image* has the fields `image` and `version` (a tag, optionally followed by `@` and a digest).
 `k0s config create --include-images` prints their defaults.
+
+`extraArgs` are flags of a component without their dashes, and replace those that k0s sets. `rawArgs` are appended as they are.
+Each of the `patches` of a [stack](../operating/manifests.md) has a `target` (`kind`, `name`, `namespace`) and a `patch` (`type`, and `content` in JSON or YAML).
+Fields with *no effect* are accepted with a warning, because existing files contain them.
 ";
 
 /// Fields whose default is an address of the machine.
 const OF_THE_HOST: [&str; 2] = ["spec.api.address", "spec.storage.etcd.peerAddress"];
+/// A section with the same fields as the one before it.
+const TRAEFIK: &str = "spec.network.nodeLocalLoadBalancing.traefik";
 
 #[test]
 fn the_reference_of_the_configuration_is_up_to_date() {
@@ -34,7 +40,8 @@ fn the_reference_of_the_configuration_is_up_to_date() {
     let images =
         fields.iter().filter(|field| kind(&field.schema) == "image").map(|field| field.path.as_str());
     let unused = NEED_KEEPALIVED.iter().chain(WITHOUT_EFFECT).map(|(path, _)| *path);
-    let closed: Vec<&str> = images.chain(unused).collect();
+    let patches = fields.iter().map(|field| field.path.as_str()).filter(|path| path.ends_with(".patches"));
+    let closed: Vec<&str> = images.chain(unused).chain(patches).chain([TRAEFIK]).collect();
     let is_below =
         |path: &str, parent: &str| path.strip_prefix(parent).is_some_and(|rest| rest.starts_with(['.', '[']));
 
@@ -50,21 +57,24 @@ fn the_reference_of_the_configuration_is_up_to_date() {
                 &format!("\n## {section}\n\n{doc}| field | type | default | meaning |\n|---|---|---|---|\n");
         }
     }
-    page += "\n## Settings without effect\n\nThese are accepted because existing files contain them. A value other than the default is \
-             logged with a warning.\n\n| field | reason |\n|---|---|\n";
-    for (path, reason) in WITHOUT_EFFECT {
-        page += &format!("| `{path}` | {reason} |\n");
-    }
     generated_page::check("k0s-yaml.md", &page);
 }
 
 /// Empty for a section about which there is nothing to say: its fields have rows.
 fn row(field: &Described, name: &str) -> String {
     let path = field.path.as_str();
+    // The datastore is no component, so its arguments have other rules.
+    let is_in_introduction =
+        [".extraArgs", ".rawArgs", ".patches"].into_iter().any(|end| path.ends_with(end))
+            && !path.starts_with("spec.storage.");
     let meaning = if NEED_KEEPALIVED.iter().any(|(refused, _)| *refused == path) {
         "[Not supported](differences.md#missing-features).".to_owned()
-    } else if WITHOUT_EFFECT.iter().any(|(unused, _)| *unused == path) {
-        "[No effect](#settings-without-effect).".to_owned()
+    } else if let Some((_, reason)) = WITHOUT_EFFECT.iter().find(|(unused, _)| *unused == path) {
+        format!("No effect: {reason}.")
+    } else if path == TRAEFIK {
+        "The same fields as `envoyProxy`.".to_owned()
+    } else if is_in_introduction {
+        String::new()
     } else {
         inline(field.doc)
     };
