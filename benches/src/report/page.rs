@@ -119,12 +119,11 @@ fn grouped(value: f64) -> String {
 }
 
 fn page(runs: &[Run]) -> String {
-    let mut text: String = TABLES.iter().filter_map(|table| section(runs, table)).collect();
-    text += "### Runs\n\n| run | date | members | rounds | machine | servers | note |\n|---|---|---|---|---|---|---|\n";
-    for (number, Run { date, members, rounds, machine, programs, note, .. }) in (1..).zip(runs) {
-        text += &format!("| {number} | {date} | {members} | {rounds} | {machine} | {programs} | {note} |\n");
-    }
-    text
+    let tables: String = TABLES.iter().filter_map(|table| section(runs, table)).collect();
+    let mut processors: Vec<&str> = runs.iter().filter_map(|run| run.machine.split(',').next()).collect();
+    processors.sort_unstable();
+    processors.dedup();
+    format!("{tables}Processors: {}.\n", processors.join("; "))
 }
 
 /// `None` if no row of the table was measured.
@@ -134,16 +133,12 @@ fn section(runs: &[Run], table: &Table) -> Option<String> {
         let figure = Figure::newest(runs, table.members, *metric)?;
         let mut cells = vec![(*name).to_owned()];
         cells.extend(table.columns.iter().map(|(server, _)| figure.text(*server)));
-        cells.extend([figure.factor(table.factor), (figure.run + 1).to_string()]);
+        cells.push(figure.factor(table.factor));
         Some(line(cells))
     };
     let rows: String = table.rows.iter().filter_map(row).collect();
     let servers: Vec<&str> = table.columns.iter().map(|(_, heading)| *heading).collect();
-    let head = format!(
-        "| | {} | factor | [run](#runs) |\n|---|{}",
-        servers.join(" | "),
-        "--:|".repeat(servers.len() + 2)
-    );
+    let head = format!("| | {} | factor |\n|---|{}", servers.join(" | "), "--:|".repeat(servers.len() + 1));
     (!rows.is_empty()).then(|| format!("### {}\n\n{}\n\n{head}\n{rows}\n", table.title, table.intro))
 }
 
@@ -233,9 +228,10 @@ mod tests {
 
         let page = read(&root.join(PAGE)).unwrap();
         for row in [
-            "| creates of 1 KiB | 16,000/s |  | 8,000/s |  | 2.00 | 3 |",
-            "| memory (RSS), empty store | 17.0 MB |  |  |  |  | 1 |",
-            "| creates of 1 KiB | 3.00/s |  |  | 2 |",
+            "| creates of 1 KiB | 16,000/s |  | 8,000/s |  | 2.00 |\n",
+            "| memory (RSS), empty store | 17.0 MB |  |  |  |  |\n",
+            "| creates of 1 KiB | 3.00/s |  |  |\n",
+            "Processors: a machine.\n",
         ] {
             assert!(page.contains(row), "{row} in {page}");
         }
