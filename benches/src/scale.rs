@@ -3,6 +3,14 @@
 //! [`cluster`] runs the processes and [`workload`] changes nodes and pods through [`api`]. Meanwhile [`events`] pages through the events
 //! and [`compactions`] follows kube-apiserver's compactions; the first error of any of them ends the run. At the end [`requests`] finds
 //! failed requests of the other clients. Speed is reported but not judged, so a busy machine passes too.
+//!
+//! Events expire after 90 s, and kube-apiserver compacts every minute. At the end the run waits until all events have expired and one more
+//! compaction has happened. It also fails if a wait makes no progress for five minutes, if k0s does not stop cleanly, or if the pods after
+//! a round are not exactly that round's, all new and running. Errors "not found" in `kwok.log` are harmless: kwok deletes some pods twice.
+//!
+//! The summary's CPU time, memory and bytes are those of the k0s process, which contains the datastore, without the Kubernetes components,
+//! or the sums of the external members. The bytes are `write_bytes` of `/proc/<pid>/io`: they include the log, and are an upper bound of
+//! what the device receives.
 
 mod api;
 mod cluster;

@@ -8,6 +8,23 @@
 //! the timing: which writes a killed server had stored differs from run to run.
 //!
 //! Called by the `soak` binary and by the test of that name. The power is never cut here, and the network never fails.
+//!
+//! A round fills the store, with values of up to 1 MiB, and then takes about 40 steps:
+//!
+//! | steps | content |
+//! |---|---|
+//! | writes | creates and rewrites in runs of thousands, hot keys, guarded transactions of puts, deletions and reads |
+//! | deletions | thousands of neighbours; all keys but a few, followed by regrowth |
+//! | leases | leases with many keys that are revoked, or expire while writes go on |
+//! | compactions | logical and physical, at the newest revision, near it, anywhere, or inside a rewritten run; none in two rounds of six; defragment |
+//! | faults | SIGTERM; SIGKILL, also with writes in flight; a start without the index image; a restore from a snapshot, with or without `--bump-revision` |
+//! | with three members | requests go to all members; the leader, a follower or all are killed; one stays down until it needs the leader's snapshot |
+//!
+//! After each step the test compares three open watchers, and a sample of gets, paged lists and counts at new and old revisions. After each
+//! restart and at the end it compares all keys and values, the leases with their keys, a watch from an old revision, and the errors outside
+//! the history. A write whose reply was lost must be stored completely or not at all. A server that exits by itself, or a request without
+//! an answer in 180 seconds, is a failure; on a machine that is overloaded, the defragmentation of a SQLite file of the full size can take
+//! longer. A database server is never killed.
 
 mod cluster;
 mod commit;

@@ -28,7 +28,19 @@ const OUTPUT_LINES_SHOWN: usize = 60;
 pub const MEMBERS_DEFAULT: usize = 5;
 const EXCLUDED: &str = include_str!("../suites/excluded.txt");
 
-/// All binaries that there are. `docs/internals/testing.md` says what each is about.
+/// All binaries that there are.
+///
+/// | binary | subject |
+/// |---|---|
+/// | `etcd3.test` | kube-apiserver's storage: create, update, list, watch, compaction, transformers, leases |
+/// | `factory.test` | kube-apiserver's connection to it: health checks, TLS, readiness |
+/// | `registry.test` | the generic registry, on that storage |
+/// | `cacher.test` | kube-apiserver's watch cache, on that storage |
+/// | `clientv3.test`, `lease.test`, `watch.test`, `concurrency.test`, `recipes.test`, `naming.test`, `connectivity.test` | etcd's integration tests of its Go client |
+/// | `integration.test` | etcd's integration tests of its server |
+/// | `common.test` | etcd's end-to-end tests by `etcdctl` that work with any way of starting a server |
+/// | `e2e.test` | etcd's other end-to-end tests: flags, logs, certificates, the JSON gateway by `curl`, `etcdctl` |
+/// | `robustness.test` | etcd's robustness scenarios: clients write, read, watch and compact while members are killed, paused, cut off or replaced; every answer and every event is checked against a model |
 pub const SUITES: &[Suite] = &[
     Suite { binary: "etcd3.test", dir: "", tools: false, passing: 70 },
     Suite { binary: "factory.test", dir: "", tools: false, passing: 6 },

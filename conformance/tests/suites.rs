@@ -1,5 +1,5 @@
 //! Kubernetes' own tests of its storage on our server. The other suites, and all of them on a real etcd: `cargo xtask suites`.
-//! `docs/internals/testing.md` lists their tests, and those that are left out with the reasons.
+//! `conformance/suites/excluded.txt` lists the tests that are left out, with the reasons.
 
 use conformance::suite::{Bench, Suite};
 use testkit::server::kine_path;

@@ -1,5 +1,16 @@
 //! The soak test on servers with small thresholds (see `kine_rs::threshold`), which check their invariants after every change. Together
 //! the runs must reach every threshold in the source, so a new threshold is either crossed here or fails this test.
+//!
+//! Other sizes are settings already, or are crossed at their real value:
+//!
+//! | size | test |
+//! |---|---|
+//! | files of the raft log, log kept for followers, size of a message | the simulator and `raftstore/src/log/tests.rs`; small thresholds also shrink the log |
+//! | value cache, replies kept for repeated requests, keys sorted together | unit tests of `store/cache.rs`, `store/driver/answers.rs` and `mvcc/range.rs` |
+//! | memory budgets and limits | `kine-rs/tests/overload` |
+//! | levels and overflow pages of a snapshot file | unit tests of `kine-bbolt`, `kine-rs/tests/bbolt_etcd.rs` |
+//! | revisions and locations across 2^32 and 2^56, negative lease ids | `kine-rs/tests/sizes`; restores of the soak test |
+//! | locations of one row file (32 bits) | `rows_whose_locations_are_more_than_32_bits_apart_never_share_a_file` |
 
 #![cfg(debug_assertions)]
 

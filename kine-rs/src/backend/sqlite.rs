@@ -3,6 +3,17 @@
 //! Durable when the commit returns: WAL with `synchronous=FULL`. The writer connection belongs to the writer thread; readers
 //! have connections of their own and never hold a transaction open between calls, so the WAL can always be checkpointed.
 //! One process owns a file: a lock file beside it names the owner.
+//!
+//! Compacted rows are deleted between batches:
+//!
+//! - They are deleted in the order in which they are stored, so that each page of the file is changed once. The rows that shared an entry
+//!   with them are written again side by side, which keeps the free pages together.
+//! - If 100,000 rows or more were written since the previous compaction, or 10,000 in each of the last two intervals, most of these wait
+//!   for the next one. By then nearly all their neighbours are dead as well, and whole pages are freed.
+//! - They are deleted at once if a client waits for it (`etcdctl compact --physical`, `etcdctl defrag`), or if the file has reached half of
+//!   the quota.
+//! - These deletions are not synced. After a power cut some of the rows exist again; no read returns them, and the next start deletes them.
+//! - A long read, such as a snapshot, holds back only the rows that it may still need.
 
 mod blocks;
 mod checkpoint;

@@ -3,10 +3,28 @@
 //! Invariant: an image is used only if the database names it by its random id. The name is committed after the image is
 //! durable, so a database that has it has every row that the image knows, but for those that compaction dropped; and it
 //! goes away with any row that another program changes (`GUARDS`) and with any start that does not use it. So no copy or
-//! backup of either file, older or newer than the other, can be taken for the right one. `docs/internals/formats/sqlite.md` has the
-//! argument at length.
+//! backup of either file, older or newer than the other, can be taken for the right one.
 //!
 //! An image that can't be used is no error: all rows are read then.
+//!
+//! # Why an image never makes an answer wrong
+//!
+//! - *It is of this database's past.* The id is random, in the header and in every block's checksum. The database got it in a commit after
+//!   all rows that the image knows, so a database that has the id has had all of them. A copy of `state.db` without the file, with an older
+//!   or a newer file, or a restored or taken over database, has another id or none.
+//! - *No row was changed or added behind it.* Rows that another program inserts, updates or deletes (an older release of ours too) remove
+//!   the record, by the triggers, in the same transaction. A start that did not use the image removes the record before it appends a row.
+//!   `VACUUM` and `Defragment` leave locations as they are.
+//! - *What compaction dropped since is not missed.* Let the image end before location L, and R be the compact revision in the records.
+//!   1. Tombstones at or above L are not deleted before a later image is named. If none is named yet, the same holds for those after the
+//!      image being written.
+//!   2. Rows after the image are applied again in their order. The last row of a key is its live version or a tombstone, so it exists, and
+//!      the key is live or deleted as it should be.
+//!   3. A row that is missing between two rows of a key was a put whose successor is at or below R. The version before it gets the wrong
+//!      end, but an end at or below R in both cases. No read at or above R can see it, and compaction takes it again.
+//!   4. Deleting a row that is gone is no error.
+//! - *Mistakes in all this would be found.* 32 live keys are compared with their rows before the first answer, and all rows with the index
+//!   beside the first requests; a difference removes the image and stops the process, and the next start reads all rows.
 
 use super::chunks;
 use super::file::OpenError;
