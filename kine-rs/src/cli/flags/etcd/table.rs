@@ -660,9 +660,9 @@ const GONE: &[Flag] = &[
 mod tests {
     use super::*;
 
-    /// The first column of a table's rows, or the items of the list, that name flags.
-    fn named(text: &str, before: &str, after: &str) -> Vec<String> {
-        let names = text.split(before).skip(1).filter_map(|rest| rest.split_once(after));
+    /// The flags that a text names.
+    fn named(text: &str) -> Vec<String> {
+        let names = text.split("`--").skip(1).filter_map(|rest| rest.split_once('`'));
         names.map(|(name, _)| name.to_owned()).collect()
     }
 
@@ -680,8 +680,9 @@ mod tests {
             names.sort_unstable();
             names
         };
-        let mut rows = named(table, "\n| `--", "` |");
-        let mut listed = named(list, "`--", "`");
+        let first_column = table.lines().filter_map(|row| row.split('|').nth(1));
+        let mut rows: Vec<String> = first_column.flat_map(named).collect();
+        let mut listed = named(list);
         rows.sort_unstable();
         listed.sort_unstable();
         assert_eq!(rows, with(&[Effect::Some, Effect::Refused]));
