@@ -19,6 +19,7 @@ use crate::request::{Question, RequestError};
 use crate::socket::{Accepting, Listener, Socket};
 use crate::state_machine::{Measured, StateMachine};
 use crate::wire;
+use backoff::Backoff;
 use bytes::BytesMut;
 use connection::{
     Channel, ConnectError, Connection, Frames, Greeting, Refusal, accept, explained, may_be_member, put_frame,
@@ -52,9 +53,10 @@ const CALLERS_MAX: usize = 64;
 /// File descriptors that the connections of a member take at most, with some for those that it makes itself.
 pub const FILES_MAX: usize = CONNECTIONS_MAX + CALLERS_MAX + 64;
 
-/// Pause after the first failed attempt to connect. It doubles up to the longest one.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// Pauses between attempts to connect.
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// Pause after a connection could not be accepted.
+const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// Time between two warnings of refused connections. Those between them are logged as debug messages.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -297,7 +299,7 @@ impl Network {
 
 /// Sends the queue's messages, connecting as often as necessary.
 async fn feed(remote: Remote, channel: Channel, mut queue: mpsc::Receiver<wire::Message>) {
-    let mut pause = FIRST_PAUSE;
+    let mut reconnect = RECONNECT;
     // The failure that was logged last.
     let mut logged = None;
     loop {
@@ -314,7 +316,7 @@ async fn feed(remote: Remote, channel: Channel, mut queue: mpsc::Receiver<wire::
             Err(error) => Some(error),
         };
         match refused {
-            None => (pause, logged) = (FIRST_PAUSE, None),
+            None => (reconnect, logged) = (RECONNECT, None),
             Some(error) if channel == Channel::Urgent => {
                 let is_of_network = match &error {
                     ConnectError::Io(error) => {
@@ -336,8 +338,7 @@ async fn feed(remote: Remote, channel: Channel, mut queue: mpsc::Receiver<wire::
         if remote.local.arrivals.send(Arrival::Unreachable(remote.id)).await.is_err() {
             return;
         }
-        tokio::time::timeout(pause, remote.is_back.notified()).await.ok();
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        tokio::time::timeout(reconnect.next_pause(), remote.is_back.notified()).await.ok();
     }
 }
 
@@ -393,7 +394,7 @@ async fn listen(listener: Accepting, local: Arc<Local>) {
                 Err(error) => {
                     // Mostly a lack of file descriptors.
                     tracing::warn!(%error, "cannot accept a connection from another member");
-                    tokio::time::sleep(FIRST_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
                 }
             },
             Some(greeted) = greeting.join_next() => {

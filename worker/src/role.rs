@@ -37,6 +37,7 @@ use std::future::pending;
 use std::path::Path;
 use std::time::Duration;
 
+use backoff::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, sleep};
 
@@ -65,8 +66,9 @@ use runtime::{Runtime, RuntimeError};
 
 /// Time after which the watch of the worker profile begins anew, with the node's newest certificate.
 const PROFILE_EVERY: Duration = Duration::from_secs(10 * 60);
-/// Half of the first pause before a port that was in use is tried again. The pause doubles up to the second value.
-const PORTS_AGAIN_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+/// Pauses before a port that was in use is tried again.
+const PORTS_AGAIN: Backoff = Backoff::new(Duration::from_secs(2), RETRY_AFTER_MAX);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 /// Interval of looking for changes of the machine.
 const MACHINE_LOOK_EVERY: Duration = Duration::from_secs(10);
 /// The kubelet starts after containerd, and stops before it.
@@ -369,7 +371,7 @@ async fn follow_profile(
     mut profile: Profile,
 ) -> Infallible {
     let reporter = Reporter::new("load balancer");
-    let [mut retry_after, retry_after_max] = PORTS_AGAIN_AFTER;
+    let mut retry = PORTS_AGAIN;
     loop {
         let mut pause = PROFILE_EVERY;
         match controllers.follow(&profile).await {
@@ -377,14 +379,13 @@ async fn follow_profile(
             Err(error) => {
                 let remedy = "stop the program that has it, or choose another port in spec.network.nodeLocalLoadBalancing";
                 reporter.report(Severity::Error, with_causes(&error), remedy);
-                retry_after = retry_after_max.min(retry_after * 2);
-                pause = retry_after;
+                pause = retry.next_pause();
             }
         }
         let client = connection.client().await.ok();
         // A token expires, and a client keeps the credentials that it was made with.
         if client.is_none() || !source.paths.kubelet_kubeconfig().exists() {
-            pause = pause.min(retry_after_max);
+            pause = pause.min(RETRY_AFTER_MAX);
         }
         tokio::select! {
             Some(new) = async { source.changed(client?, &profile).await } => profile = new,

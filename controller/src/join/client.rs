@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::http::request::Builder;
@@ -36,9 +37,7 @@ const PORT: u16 = 9443;
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// For all attempts together.
 const JOINED_WITHIN: Duration = Duration::from_secs(5 * 60);
-/// Pause before the second attempt; it doubles up to the longest.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
 
 /// This machine, as the others will know it.
@@ -109,7 +108,7 @@ enum Failure {
 pub async fn join(token: &JoinToken, newcomer: &Newcomer) -> Result<Joined, JoinError> {
     let api = Api::new(token)?;
     let deadline = Instant::now() + JOINED_WITHIN;
-    let mut pause = FIRST_PAUSE;
+    let mut retry = RETRY;
     let mut logged = String::new();
     loop {
         let last = match api.join(newcomer).await {
@@ -117,6 +116,7 @@ pub async fn join(token: &JoinToken, newcomer: &Newcomer) -> Result<Joined, Join
             Err(Failure::Final(error)) => return Err(error),
             Err(Failure::Passing(reason)) => reason,
         };
+        let pause = retry.next_pause();
         if Instant::now() + pause >= deadline {
             return Err(JoinError::Timeout { last });
         }
@@ -125,7 +125,6 @@ pub async fn join(token: &JoinToken, newcomer: &Newcomer) -> Result<Joined, Join
             logged = last;
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }
 

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use tonic::Status;
 
 use self::import::Import;
@@ -32,8 +33,8 @@ pub(super) const PINNED: &str = "io.cri-containerd.pinned";
 const SOURCES: &str = "io.k0sproject.ocibundle-paths";
 /// Interval of looking for new files.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Most looks between two attempts to import a file: ten minutes.
-const LOOKS_MAX: u32 = 64;
+/// Pauses between attempts to import a file: up to ten minutes.
+const RETRY: Backoff = Backoff::new(LOOK_EVERY, LOOK_EVERY.saturating_mul(64));
 /// Endings that programs give to a file while they download it.
 const UNFINISHED: [&str; 4] = ["partial", "part", "crdownload", "filepart"];
 /// Endings of files that are meant as bundles.
@@ -119,10 +120,10 @@ pub struct Progress {
     imported: Files,
     /// All files at the last look.
     seen: Files,
-    /// Looks until the next attempt; `None` if nothing is left to do.
-    next_attempt: Option<u32>,
-    /// Looks between that attempt and the one after it.
-    pause: u32,
+    /// Time until the next attempt, which each look counts down; `None` if nothing is left to do.
+    next_attempt: Option<Duration>,
+    /// `None` before the first attempt of this process, which is repeated at the next look.
+    retry: Option<Backoff>,
     /// Of the entries of the directory, and of the directory itself while it cannot be read.
     reporters: BTreeMap<PathBuf, Arc<Reporter>>,
 }
@@ -150,16 +151,16 @@ impl Bundles {
         if files != self.progress.seen {
             self.progress = Progress {
                 seen: files,
-                next_attempt: Some(0),
-                pause: 1,
+                next_attempt: Some(Duration::ZERO),
+                retry: Some(RETRY),
                 ..std::mem::take(&mut self.progress)
             };
             return;
         }
         match &mut self.progress.next_attempt {
             None => {}
-            Some(0) => self.update_to(files).await,
-            Some(looks) => *looks -= 1,
+            Some(Duration::ZERO) => self.update_to(files).await,
+            Some(left) => *left = left.saturating_sub(LOOK_EVERY),
         }
     }
 
@@ -240,9 +241,9 @@ impl Bundles {
             tracing::error!("cannot unpin images whose files are gone: {error}");
         }
         let is_complete = released.is_ok() && self.progress.imported == files;
-        let pause = self.progress.pause;
+        let pause = self.progress.retry.as_mut().map_or(Duration::ZERO, Backoff::next_pause);
         self.progress.next_attempt = (!is_complete).then_some(pause);
-        self.progress.pause = (pause * 2).clamp(1, LOOKS_MAX);
+        self.progress.retry.get_or_insert(RETRY);
         self.progress.seen = files;
     }
 

@@ -10,6 +10,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use backoff::Backoff;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -36,8 +37,8 @@ const REFUSAL: &str = "k0s.k0sproject.io/refusal";
 const KEY: &str = "machine.key";
 const FIRST_CERTIFICATE: &str = "kubelet-client-first.pem";
 const SECRET: Access = Access::new(0o600);
-/// The first pause between two looks at a request. It doubles up to the second value.
-const LOOK_AFTER: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+/// Pauses between two looks at a request.
+const LOOK_AFTER: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// An API server that has just started rejects every token, until it has read them.
 const REJECTIONS_MAX: u32 = 12;
@@ -108,10 +109,9 @@ impl<'a> NameClaim<'a> {
         problem: &Reporter,
     ) -> kube::Result<Option<ByteString>> {
         let name = requests.create(&PostParams::default(), &self.new_request()).await?.name_any();
-        let ([mut pause, pause_max], begun) = (LOOK_AFTER, Instant::now());
+        let (mut looks, begun) = (LOOK_AFTER, Instant::now());
         loop {
-            sleep(pause).await;
-            pause = pause_max.min(pause * 2);
+            sleep(looks.next_pause()).await;
             let mut request = requests.get(&name).await?;
             let status = request.status.take().unwrap_or_default();
             if status.certificate.is_some() {

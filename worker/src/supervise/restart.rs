@@ -52,8 +52,7 @@ impl Restarts {
         if !self.ever_ready && self.in_a_row >= self.policy.starts_max {
             return Verdict::GiveUp;
         }
-        let doublings = (self.in_a_row - 1).min(31);
-        let delay = self.policy.first.saturating_mul(1 << doublings).min(self.policy.max);
+        let delay = backoff::Backoff::new(self.policy.first, self.policy.max).nth(self.in_a_row - 1);
         Verdict::RestartIn(delay.mul_f64(1.0 - JITTER * dice))
     }
 }

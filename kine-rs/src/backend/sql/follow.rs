@@ -10,6 +10,7 @@ use super::leases::Disturbances;
 use super::{Place, RETRY_AFTER, proof};
 use crate::backend::interface::{Listener, ReadOrder};
 use crate::metrics::database::Database;
+use backoff::Backoff;
 use sqlx::Executor;
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use std::collections::VecDeque;
@@ -196,7 +197,7 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
                 let is_alone = shared.peers.load(Ordering::Relaxed) == 0;
                 let is_told = is_alone || has_notifications.load(Ordering::Relaxed);
                 let longest = if is_told { LOOK_RARELY } else { LOOK_OFTEN };
-                pause = if seq > published { LOOK_SOON } else { (pause * 2).min(longest) };
+                pause = if seq > published { LOOK_SOON } else { Backoff::new(pause, longest).nth(1) };
                 if seq != published || asked > answered {
                     shared.found(seq, published, (asked > answered).then_some(asked));
                 }
