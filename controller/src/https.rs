@@ -1,4 +1,4 @@
-//! Listening, limits and HTTP, shared by the join API and the metrics port; and the trust of clients that leave the cluster.
+//! Listening, limits and HTTP, shared by the join API and the metrics port; and the HTTP client for servers outside of the cluster.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -92,16 +92,13 @@ impl Drop for Counted {
     }
 }
 
-/// Settings of a client that trusts the CAs of this machine, and further ones.
-pub fn client_config(further: Vec<rustls_pki_types::CertificateDer<'static>>) -> rustls::ClientConfig {
+/// The client for downloads and buckets. It trusts the CAs of this machine, and further ones.
+pub fn client(
+    further: Vec<rustls_pki_types::CertificateDer<'static>>,
+    connect_within: Duration,
+) -> reqwest::ClientBuilder {
     let mut roots = rustls::RootCertStore::empty();
-    roots
-        .add_parsable_certificates(rustls_native_certs::load_native_certs().certs.into_iter().chain(further));
-    rustls::ClientConfig::builder_with_provider(std::sync::Arc::new(
-        rustls::crypto::aws_lc_rs::default_provider(),
-    ))
-    .with_safe_default_protocol_versions()
-    .expect("the provider has these versions")
-    .with_root_certificates(roots)
-    .with_no_client_auth()
+    roots.add_parsable_certificates(tls_setup::system_authorities().into_iter().chain(further));
+    let tls = tls_setup::client().with_root_certificates(roots).with_no_client_auth();
+    reqwest::Client::builder().tls_backend_preconfigured(tls).connect_timeout(connect_within)
 }

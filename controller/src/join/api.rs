@@ -17,8 +17,8 @@ use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use rustls::ServerConfig;
+use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use time::OffsetDateTime;
 use tokio::net::{TcpListener, TcpStream};
 use worker::host::accept;
@@ -129,13 +129,9 @@ impl Service {
 
     fn tls(&self) -> Result<ServerConfig, Failure> {
         let file = |extension| self.settings.pki_dir.join(format!("{}.{extension}", leaves::JOIN_API));
-        let certificates = CertificateDer::pem_file_iter(file("crt"))?.collect::<Result<Vec<_>, _>>()?;
+        let certificates = tls_setup::certificates(&file("crt"))?;
         let key = PrivateKeyDer::from_pem_file(file("key"))?;
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        Ok(ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(certificates, key)?)
+        Ok(tls_setup::server().with_no_client_auth().with_single_cert(certificates, key)?)
     }
 
     async fn answer(&self, request: Request<Incoming>, client: SocketAddr) -> Response<Full<Bytes>> {

@@ -14,7 +14,7 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::http::request::Builder;
 use hyper::{Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use rustls::{CertificateError, ClientConfig, RootCertStore};
+use rustls::CertificateError;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 use serde::de::DeserializeOwned;
@@ -141,19 +141,13 @@ impl Api<'_> {
         let url = || JoinError::Url(token.server.clone());
         let uri: Uri = token.server.parse().map_err(|_| url())?;
         let host = uri.host().ok_or_else(url)?.trim_matches(['[', ']']).to_owned();
-        let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(token.ca_certificate.as_bytes()) {
-            roots.add(certificate.map_err(|_| JoinError::Ca)?).map_err(|_| JoinError::Ca)?;
-        }
+        let authorities: Result<_, _> =
+            CertificateDer::pem_slice_iter(token.ca_certificate.as_bytes()).collect();
+        let roots = tls_setup::roots(authorities.map_err(|_| JoinError::Ca)?).map_err(|_| JoinError::Ca)?;
         if roots.is_empty() {
             return Err(JoinError::Ca);
         }
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .expect("the provider has the default versions")
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let config = tls_setup::client().with_root_certificates(roots).with_no_client_auth();
         let tls = TlsConnector::from(Arc::new(config));
         Ok(Api { token, host, port: uri.port_u16().unwrap_or(PORT), tls })
     }

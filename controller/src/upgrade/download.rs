@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use reqwest::{Client, Url};
+use reqwest::Url;
 use sha2::{Digest, Sha256};
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -143,8 +143,8 @@ impl Source {
             let is_final = error.status().is_some_and(|status| status.is_client_error());
             own.failed(with_causes(&error.without_url()), is_final)
         };
-        let client = Client::builder().tls_backend_preconfigured(https::client_config(Vec::new()));
-        let client = client.connect_timeout(SILENT_MAX).read_timeout(SILENT_MAX).build().map_err(&failed)?;
+        let client =
+            https::client(Vec::new(), SILENT_MAX).read_timeout(SILENT_MAX).build().map_err(&failed)?;
         let mut request = client.get(url.clone());
         if let Some(token) = token {
             request = request.bearer_auth(token);

@@ -7,14 +7,11 @@ mod authorities;
 
 pub use authorities::{Authorities, ClientVerifier};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::CryptoProvider;
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, InconsistentKeys, ServerConfig, SignatureScheme,
-};
+use rustls::{CertificateError, ClientConfig, InconsistentKeys, ServerConfig};
 use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use std::path::{Path, PathBuf};
@@ -134,13 +131,10 @@ fn load(files: &TlsFiles) -> Result<Configs, TlsError> {
         None => (certificate.clone(), its_key.clone_key()),
     };
     let config = |error| TlsError::Config { certificate: files.certificate.clone(), error };
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(config)?;
-    let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(config)?;
+    let provider = Arc::new(tls_setup::provider());
+    let versions = [&rustls::version::TLS13];
+    let server = tls_setup::server_with(Arc::clone(&provider), &versions).map_err(config)?;
+    let client = tls_setup::client_with(&versions).map_err(config)?;
     let names = files.names.clone();
     let (server, authorities) = match &files.authority {
         Some(path) => {
@@ -151,8 +145,8 @@ fn load(files: &TlsFiles) -> Result<Configs, TlsError> {
         }
         None => (server.with_no_client_auth(), None),
     };
-    let servers = Servers { authorities, names, provider: Arc::clone(&provider) };
-    let client = client.dangerous().with_custom_certificate_verifier(Arc::new(servers));
+    let servers = tls_setup::verifier(Servers { authorities, names });
+    let client = client.dangerous().with_custom_certificate_verifier(servers);
     let server = server.with_cert_resolver(with_key(certificate, its_key, &provider).map_err(config)?);
     let as_client = with_key(as_client, its_client_key, &provider).map_err(config)?;
     let client = client.with_client_cert_resolver(as_client);
@@ -164,54 +158,26 @@ fn load(files: &TlsFiles) -> Result<Configs, TlsError> {
 struct Servers {
     authorities: Option<Arc<Authorities>>,
     names: AllowedNames,
-    provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Servers {
-    fn verify_server_cert(
+impl tls_setup::ServerCheck for Servers {
+    fn check(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server: &ServerName<'_>,
-        _ocsp: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
+    ) -> Result<(), rustls::Error> {
         if let Some(authorities) = &self.authorities {
             authorities.check_server(certificate, intermediates, server, now)?;
         }
-        self.names.check(certificate)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.names.check(certificate)
     }
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let pem = |error| TlsError::Pem { path: path.to_owned(), error };
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).map_err(pem)?.collect();
-    let certificates = certificates.map_err(pem)?;
+    let certificates = tls_setup::certificates(path).map_err(pem)?;
     if certificates.is_empty() { Err(TlsError::Empty { path: path.to_owned() }) } else { Ok(certificates) }
 }
 

@@ -59,7 +59,7 @@ impl Failure {
         match error {
             kube::Error::Api(status) if status.code == 401 => Failure::Unauthorized,
             kube::Error::Api(status) => Failure::Refused(status.message.clone()),
-            error => match tls_error(error) {
+            error => match tls_setup::cause(error) {
                 Some(rustls::Error::InvalidCertificate(invalid)) => Failure::of_certificate(invalid),
                 _ => Failure::Unreachable(with_causes(error)),
             },
@@ -105,18 +105,5 @@ impl Failure {
                  k0s with a new token"
             }
         }
-    }
-}
-
-/// The TLS error among the causes. `io::Error` leaves the error that it wraps out of its chain of sources.
-fn tls_error<'a>(mut error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
-    loop {
-        if let Some(found) = error.downcast_ref() {
-            return Some(found);
-        }
-        error = match error.downcast_ref::<std::io::Error>() {
-            Some(wrapper) => wrapper.get_ref()?,
-            None => error.source()?,
-        };
     }
 }

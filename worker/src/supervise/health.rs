@@ -12,11 +12,8 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use hyper::StatusCode;
 use hyper_util::rt::TokioIo;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use rustls_pki_types::pem::{self, PemObject};
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -95,20 +92,15 @@ impl HealthProbe {
 impl Trust {
     /// `None` for a component without TLS.
     fn connector(&self) -> Result<Option<TlsConnector>, CredentialsError> {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()?;
+        let builder = tls_setup::client();
         let config = match self {
             Trust::NoTls => return Ok(None),
             Trust::Anyone => builder
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AcceptAny(provider)))
+                .with_custom_certificate_verifier(tls_setup::verifier(tls_setup::AnyServer))
                 .with_no_client_auth(),
             Trust::Files(Credentials { ca, certificate, key }) => {
-                let mut roots = rustls::RootCertStore::empty();
-                for certificate in certificates(ca)? {
-                    roots.add(certificate)?;
-                }
+                let roots = tls_setup::roots(certificates(ca)?)?;
                 let private_key = PrivateKeyDer::from_pem_file(key)
                     .map_err(|source| CredentialsError::Pem { path: key.clone(), source })?;
                 builder
@@ -121,9 +113,7 @@ impl Trust {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
-    CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
-        .map_err(|source| CredentialsError::Pem { path: path.to_owned(), source })
+    tls_setup::certificates(path).map_err(|source| CredentialsError::Pem { path: path.to_owned(), source })
 }
 
 /// Names of the checks that a verbose reply marks as failed: `[-]poststarthook/x failed: reason withheld`.
@@ -134,47 +124,6 @@ fn failed_checks(body: &[u8]) -> String {
     match failed.as_slice() {
         [] => text.lines().next().unwrap_or_default().to_owned(),
         failed => failed.join(", "),
-    }
-}
-
-/// Checks that the server has the key of the certificate it shows, and nothing about the certificate itself.
-#[derive(Debug)]
-struct AcceptAny(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AcceptAny {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
     }
 }
 

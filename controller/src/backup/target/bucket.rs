@@ -51,10 +51,8 @@ impl Bucket {
     pub fn open(name: &str, prefix: &str, s3: &S3) -> io::Result<Bucket> {
         let authorities =
             given(&s3.ca_file, &["AWS_CA_BUNDLE"]).map(|file| authorities(&file)).transpose()?;
-        let client = reqwest::Client::builder()
-            .tls_backend_preconfigured(https::client_config(authorities.unwrap_or_default()));
-        let client =
-            client.connect_timeout(CONNECT_WITHIN).redirect(reqwest::redirect::Policy::none()).build();
+        let client = https::client(authorities.unwrap_or_default(), CONNECT_WITHIN);
+        let client = client.redirect(reqwest::redirect::Policy::none()).build();
         let region =
             given(&s3.region, &["AWS_REGION", "AWS_DEFAULT_REGION"]).unwrap_or("us-east-1".to_owned());
         if !region.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {

@@ -98,15 +98,14 @@ fn stamp(options: &Tls) -> Vec<Option<SystemTime>> {
 
 fn load(options: &Tls) -> Result<Arc<ServerConfig>, TlsError> {
     let versions = versions(options)?;
-    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    let mut provider = tls_setup::provider();
     ciphers::choose(&mut provider.cipher_suites, options)?;
     let provider = Arc::new(provider);
     let chain = certificates(&options.cert_file)?;
     let key = PrivateKeyDer::from_pem_file(&options.key_file)
         .map_err(|error| TlsError::Pem { path: options.key_file.clone(), error })?;
-    let builder = ServerConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&versions)
-        .expect("a suite is left for every version");
+    let builder =
+        tls_setup::server_with(provider.clone(), &versions).expect("a suite is left for every version");
     let builder = match &options.trusted_ca_file {
         None => builder.with_no_client_auth(),
         Some(path) => builder.with_client_cert_verifier(Arc::new(clients(options, path, &provider)?)),
@@ -146,7 +145,6 @@ fn versions(options: &Tls) -> Result<Vec<&'static SupportedProtocolVersion>, Tls
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let failed = |error| TlsError::Pem { path: path.into(), error };
-    let all: Vec<_> =
-        CertificateDer::pem_file_iter(path).map_err(failed)?.collect::<Result<_, _>>().map_err(failed)?;
+    let all = tls_setup::certificates(path).map_err(failed)?;
     if all.is_empty() { Err(TlsError::NoCertificate { path: path.into() }) } else { Ok(all) }
 }

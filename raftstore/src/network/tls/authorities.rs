@@ -298,7 +298,7 @@ mod tests {
     fn check(trusted: &rcgen::Certificate, shown: &rcgen::Certificate) -> [Result<(), Error>; 2] {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), trusted.pem()).unwrap();
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let provider = Arc::new(tls_setup::provider());
         let authorities = Authorities::load(file.path(), None, &provider).unwrap();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
         let name = ServerName::try_from("a.test").unwrap();

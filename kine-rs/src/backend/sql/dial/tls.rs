@@ -6,8 +6,6 @@ use super::wire::Stream;
 use crate::backend::sql::address::settings::{Check, Encryption, Host};
 use crate::backend::sql::failure::Cause;
 use aws_lc_rs::digest::{SHA256, SHA384, SHA512, digest};
-use rustls::ClientConfig;
-use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::sign::SingleCertAndKey;
 use rustls_pki_types::{CertificateDer, ServerName};
 use std::sync::{Arc, LazyLock};
@@ -15,8 +13,7 @@ use tokio_rustls::TlsConnector;
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 
 /// Authorities that this machine trusts.
-static SYSTEM: LazyLock<Vec<CertificateDer<'static>>> =
-    LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
+static SYSTEM: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(tls_setup::system_authorities);
 
 pub struct Connector {
     connector: TlsConnector,
@@ -27,7 +24,7 @@ pub struct Connector {
 
 impl Connector {
     pub fn new(encryption: &Encryption) -> Result<Self, Cause> {
-        let provider = Arc::new(default_provider());
+        let provider = tls_setup::provider();
         let authorities = match (&encryption.authorities, encryption.check) {
             (_, Check::Nothing) => Vec::new(),
             (Some(file), _) => keys::certificates(file)?,
@@ -35,11 +32,7 @@ impl Connector {
         };
         let verifier =
             Verifier::new(encryption.check, authorities, provider.signature_verification_algorithms);
-        let builder = ClientConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()
-            .map_err(Cause::tls)?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier));
+        let builder = tls_setup::client().dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match &encryption.identity {
             Some(identity) => {
                 let key = keys::identity(identity, &provider)?;

@@ -4,6 +4,9 @@
 //! certificates of version 1, and those that are marked as an authority, as a self-signed one usually is. They are accepted as Go accepts
 //! them: if they are trusted themselves, or have a chain of valid authorities to one that is. In every mode the server must prove that it
 //! has the certificate's key.
+//!
+//! `tls_setup::verifier` cannot check that proof for version 1. The check of raft's members stays apart, too: it follows no chain for
+//! these two kinds, and sharing this one would let it accept more certificates.
 
 use crate::backend::sql::address::settings::Check;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -221,7 +224,7 @@ mod tests {
     }
 
     fn accepts(trusted: &Made, chain: &[&Made]) -> bool {
-        let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms;
+        let algorithms = tls_setup::provider().signature_verification_algorithms;
         let verifier = Verifier::new(Check::AuthorityAndName, vec![trusted.der().clone()], algorithms);
         let chain: Vec<_> = chain.iter().map(|made| made.der().clone()).collect();
         verifier

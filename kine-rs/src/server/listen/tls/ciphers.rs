@@ -26,7 +26,7 @@ const NOT_OFFERED: [&str; 16] = [
 
 /// True if Go knows a suite by this name.
 pub fn is_known(name: &str) -> bool {
-    let offered = rustls::crypto::aws_lc_rs::default_provider().cipher_suites;
+    let offered = tls_setup::provider().cipher_suites;
     NOT_OFFERED.contains(&name) || offered.iter().any(|suite| go_name(suite) == full_name(name))
 }
 
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     fn chosen(names: &[&str]) -> Result<Vec<String>, TlsError> {
-        let mut suites = rustls::crypto::aws_lc_rs::default_provider().cipher_suites;
+        let mut suites = tls_setup::provider().cipher_suites;
         let cipher_suites = names.iter().map(|name| (*name).to_owned()).collect();
         choose(&mut suites, &Tls { cipher_suites, ..Tls::new("c", "k") })?;
         Ok(suites.iter().filter(|suite| suite.tls13().is_none()).map(go_name).collect())
