@@ -3,11 +3,12 @@
 //! Invariant: an unpacked file has the checksum that the index states, and appears under its name only when it is complete. The
 //! marker file, which is written last, names the payload that a directory was filled from, so that every release is unpacked once.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::FileExt;
 use std::path::{Component, Path, PathBuf};
 
+use atomic_file::{Draft, partial};
 use rustix::fs::{MemfdFlags, XattrFlags};
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
@@ -127,9 +128,12 @@ impl Payload {
             self.check_name(&file.name)?;
             let parent = path.parent().unwrap_or(dir);
             fs::create_dir_all(parent).map_err(|error| write(parent, error))?;
-            let digest = self.write_file(file, &path, progress).map_err(|error| write(&path, error))?;
+            let mut draft = Draft::create(&partial(&path), 0o755).map_err(|error| write(&path, error))?;
+            let digest =
+                self.write_file(file, draft.file(), progress).map_err(|error| write(&path, error))?;
             self.check_digest(file, &digest)?;
-            fs::rename(partial(&path), &path).map_err(|error| write(&path, error))?;
+            // The directory is synced once, after the last file.
+            draft.publish_unsynced(&path).map_err(|error| write(&path, error))?;
             for link in &file.links {
                 self.check_name(link)?;
                 let link = parent.join(link);
@@ -162,15 +166,13 @@ impl Payload {
         Ok(Some(memory))
     }
 
-    /// Writes a file beside its final path and returns the SHA-256 of what was written.
-    fn write_file(&self, file: &Entry, path: &Path, progress: &dyn Fn(u64)) -> io::Result<String> {
-        let partial = partial(path);
-        let output = OpenOptions::new().write(true).create(true).truncate(true).mode(0o755).open(&partial)?;
+    /// Writes and syncs a file, and returns the SHA-256 of what was written.
+    fn write_file(&self, file: &Entry, output: &File, progress: &dyn Fn(u64)) -> io::Result<String> {
         if RUNTIME.iter().any(|name| file.name == Path::new(name)) && Path::new(SELINUX).exists() {
             // Refused where the policy for containers is not installed.
-            rustix::fs::fsetxattr(&output, "security.selinux", RUNTIME_LABEL, XattrFlags::empty()).ok();
+            rustix::fs::fsetxattr(output, "security.selinux", RUNTIME_LABEL, XattrFlags::empty()).ok();
         }
-        let digest = self.copy(file, &output, progress)?;
+        let digest = self.copy(file, output, progress)?;
         output.sync_data()?;
         Ok(digest)
     }
@@ -214,21 +216,9 @@ fn executable_memory(name: &str) -> io::Result<File> {
     Ok(memory?.into())
 }
 
-fn partial(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".partial");
-    name.into()
-}
-
 /// Makes a symbolic link in one step, also in place of another file.
 pub fn replace_link(target: &Path, link: &Path) -> io::Result<()> {
-    let partial = partial(link);
-    match fs::remove_file(&partial) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    symlink(target, &partial)?;
-    fs::rename(&partial, link)
+    atomic_file::replace_link(target, link)
 }
 
 /// Part of a file, read without moving the file's own position.

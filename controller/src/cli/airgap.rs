@@ -150,17 +150,12 @@ impl Bundle {
             return write(&output);
         }
         // Under another name, so that no node imports a part of it.
-        let mut partial = output.clone().into_os_string();
-        partial.push(".partial");
+        let partial = atomic_file::partial(&output);
+        let failed = || format!("cannot write {}", output.display());
         // Before the download, which may take long.
-        std::fs::File::create(&partial).with_context(|| format!("cannot write {}", output.display()))?;
-        let written = write(Path::new(&partial)).and_then(|()| {
-            std::fs::rename(&partial, &output).with_context(|| format!("cannot write {}", output.display()))
-        });
-        if written.is_err() {
-            std::fs::remove_file(&partial).ok();
-        }
-        written
+        let draft = atomic_file::Draft::create(&partial, 0o666).with_context(failed)?;
+        write(&partial)?;
+        draft.publish_unsynced(&output).with_context(failed)
     }
 }
 

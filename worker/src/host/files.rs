@@ -9,6 +9,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use atomic_file::{Draft, PublishError, directory_of};
 pub use payload::is_trusted;
 
 use crate::host::accounts::User;
@@ -84,15 +85,16 @@ pub fn replace_with<E: From<FileError>>(
     write: impl FnOnce(&mut File) -> Result<(), E>,
 ) -> Result<(), E> {
     let temporary = temporary_beside(path);
-    let result = write_temporary(&temporary, access, write).and_then(|()| {
-        fs::rename(&temporary, path).map_err(FileError::on("write", path))?;
-        Ok(sync_directory_of(path)?)
-    });
-    if result.is_err() && temporary.exists() {
-        // The first error is the one worth reporting; a leftover is overwritten by the next attempt.
-        fs::remove_file(&temporary).ok();
-    }
-    result
+    // Created private; it gets its wider mode only when owner and content are in place.
+    let mut draft =
+        Draft::create(&temporary, atomic_file::PRIVATE).map_err(FileError::on("create", &temporary))?;
+    write(draft.file())?;
+    set_access_of(draft.file(), &temporary, access)?;
+    Ok(draft.publish(path).map_err(|error| match error {
+        PublishError::Sync(source) => FileError::on("sync", &temporary)(source),
+        PublishError::Rename(source) => FileError::on("write", path)(source),
+        PublishError::SyncDirectory(source) => FileError::on("sync directory", directory_of(path))(source),
+    })?)
 }
 
 /// Makes a directory with that mode and owner. Missing parents get the usual mode.
@@ -164,36 +166,11 @@ fn set_access_of(file: &File, path: &Path, access: Access) -> Result<(), FileErr
     Ok(())
 }
 
-fn write_temporary<E: From<FileError>>(
-    temporary: &Path,
-    access: Access,
-    write: impl FnOnce(&mut File) -> Result<(), E>,
-) -> Result<(), E> {
-    let failed = |action| FileError::on(action, temporary);
-    // A file that has this name may belong to another user, who could read it. If it cannot be removed, creating it fails.
-    fs::remove_file(temporary).ok();
-    // Created private; it gets its wider mode only when owner and content are in place.
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .custom_flags(libc::O_NOFOLLOW)
-        .open(temporary)
-        .map_err(failed("create"))?;
-    write(&mut file)?;
-    set_access_of(&file, temporary, access)?;
-    Ok(file.sync_all().map_err(failed("sync"))?)
-}
-
 /// Makes a file that another program has written durable, and its name.
 pub fn sync(path: &Path) -> Result<(), FileError> {
     File::open(path).and_then(|file| file.sync_all()).map_err(FileError::on("sync", path))?;
-    sync_directory_of(path)
-}
-
-fn sync_directory_of(path: &Path) -> Result<(), FileError> {
-    let directory = path.parent().expect("a file that was just renamed into place has a parent directory");
-    File::open(directory).and_then(|d| d.sync_all()).map_err(FileError::on("sync directory", directory))
+    let directory = directory_of(path);
+    atomic_file::sync_directory(directory).map_err(FileError::on("sync directory", directory))
 }
 
 fn temporary_beside(path: &Path) -> PathBuf {

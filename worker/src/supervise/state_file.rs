@@ -3,11 +3,12 @@
 //! One JSON file per component, mode 0600, in a directory of mode 0700, replaced by rename and removed only once the
 //! process has been reaped. It is valid during one boot, so it is not synced. `orphan` reads it and decides what to do.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use atomic_file::Draft;
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
@@ -79,12 +80,9 @@ impl StateFile {
 
     pub fn write(&self, identity: &Identity) -> io::Result<()> {
         let text = serde_json::to_vec(identity)?;
-        let new = self.path.with_extension("json.new");
-        // An existing file of that name was left by an interrupted write, and its mode may be wider.
-        remove(&new)?;
-        let mut file: File = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-        file.write_all(&text)?;
-        fs::rename(&new, &self.path)
+        let mut draft = Draft::create(&self.path.with_extension("json.new"), atomic_file::PRIVATE)?;
+        draft.file().write_all(&text)?;
+        draft.publish_unsynced(&self.path)
     }
 
     /// Returns `None` if the file does not exist, and `InvalidData` if it cannot be parsed.

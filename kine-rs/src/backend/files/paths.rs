@@ -1,5 +1,6 @@
 //! Names of a store's files, and their directories. The SQLite backend and the row files share them.
 
+pub use atomic_file::{directory_of, sync_directory};
 use std::path::{Path, PathBuf};
 
 /// The path that has the name of another one and a suffix.
@@ -12,13 +13,4 @@ pub fn beside(path: &Path, suffix: &str) -> PathBuf {
 /// The directory of the rows that belongs to the name of a database.
 pub fn rows_directory(database: &Path) -> PathBuf {
     database.with_extension("rows")
-}
-
-/// The directory a path lies in; the working directory for a bare name.
-pub fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-pub fn sync_directory(directory: &Path) -> std::io::Result<()> {
-    std::fs::File::open(directory)?.sync_all()
 }

@@ -3,10 +3,9 @@
 //! A release without row files would begin an empty store if it found no database. The stub is a database without tables, in a format
 //! that no release knows, so such a release refuses to start.
 
-use super::{APPLICATION_ID, beside, directory_of, remove_companions, sync_directory};
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use super::{APPLICATION_ID, beside, remove_companions};
+use std::fs;
+use std::io;
 use std::path::Path;
 
 /// One page of the smallest size.
@@ -22,12 +21,7 @@ pub fn is_at(database: &Path) -> bool {
 
 /// Replaces the database with the stub in one step, then removes the files that went with it.
 pub fn write(database: &Path) -> io::Result<()> {
-    let new = beside(database, ".stub");
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(&content())?;
-    file.sync_all()?;
-    fs::rename(&new, database)?;
-    sync_directory(directory_of(database))?;
+    atomic_file::replace(database, &content(), &beside(database, ".stub"))?;
     remove_companions(database)
 }
 

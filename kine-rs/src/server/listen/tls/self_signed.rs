@@ -4,8 +4,7 @@ use super::TlsError;
 use crate::config::Tls;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
 use std::fs;
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -44,11 +43,7 @@ fn make(hosts: Vec<String>, validity: Duration) -> Result<(String, String), rcge
 }
 
 fn replace(path: &Path, content: &str) -> std::io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(content.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&new, path)
+    atomic_file::replace(path, content.as_bytes(), &path.with_extension("new"))
 }
 
 #[cfg(test)]
