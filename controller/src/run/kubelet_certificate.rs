@@ -4,22 +4,17 @@
 //! The kubelet replaces this one in the usual way.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::time::Duration;
 
 use time::OffsetDateTime;
-use worker::host::files::{self, Access};
-use worker::role::bootstrap::{certificate_dir, client_file};
+use worker::role::bootstrap::{certificate_dir, store_first_certificate};
 
 use super::Options;
 use crate::pki::certificate::{Authority, LeafSpec, Subject};
 
 /// The default of kube-controller-manager.
 const LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
-const FIRST: &str = "kubelet-client-first.pem";
-const DIRECTORY_MODE: u32 = 0o755;
-const SECRET_MODE: u32 = 0o600;
 
 /// Does nothing if the kubelet has run before, or the user has configured the signer. The kubelet then requests a certificate that it lacks.
 pub(super) fn provide(options: &Options, ca: &Authority) {
@@ -43,13 +38,5 @@ fn issue(kubelet_dir: &Path, node: &str, ca: &Authority) -> Result<(), Box<dyn s
         Subject { common_name: format!("system:node:{node}"), organization: Some("system:nodes".to_owned()) };
     let spec = LeafSpec { subject, names: Default::default(), lifetime: LIFETIME };
     let pair = ca.issue(&spec, rcgen::KeyPair::generate()?.serialize_pem(), OffsetDateTime::now_utc())?;
-    let directory = certificate_dir(kubelet_dir);
-    files::ensure_directory(&directory, Access::new(DIRECTORY_MODE))?;
-    files::replace(
-        &directory.join(FIRST),
-        (pair.certificate + &pair.key).as_bytes(),
-        Access::new(SECRET_MODE),
-    )?;
-    // The kubelet renews its certificate only if this is a link.
-    Ok(symlink(FIRST, client_file(kubelet_dir))?)
+    Ok(store_first_certificate(kubelet_dir, pair.certificate.as_bytes(), &pair.key)?)
 }

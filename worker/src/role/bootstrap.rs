@@ -22,6 +22,8 @@ use rustls_pki_types::pem::PemObject;
 
 use super::api_client;
 pub use super::certificates::client_file;
+#[doc(hidden)]
+pub use super::certificates::store_first_certificate;
 use super::certificates::{self, Certificate};
 use crate::host::files::{self, Access, FileError};
 use crate::host::join_token::JoinToken;

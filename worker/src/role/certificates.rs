@@ -11,7 +11,9 @@ use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::bootstrap::certificate_dir;
+use crate::host::files::{self, Access, FileError};
 
+const FIRST: &str = "kubelet-client-first.pem";
 /// The kubelet renews a certificate when a tenth of its life is left, at the latest. With less than this part, renewing fails.
 const OVERDUE_PART: u32 = 12;
 
@@ -25,6 +27,16 @@ pub(super) struct Certificate {
 /// The kubelet keeps the newest certificate under this name, with the key.
 pub fn client_file(kubelet_dir: &Path) -> PathBuf {
     certificate_dir(kubelet_dir).join("kubelet-client-current.pem")
+}
+
+/// Gives the kubelet its first certificate for the API server. Certificate and key are PEM.
+pub fn store_first_certificate(kubelet_dir: &Path, certificate: &[u8], key: &str) -> Result<(), FileError> {
+    let (directory, current) = (certificate_dir(kubelet_dir), client_file(kubelet_dir));
+    let pair = [certificate.trim_ascii_end(), b"\n", key.as_bytes()].concat();
+    files::ensure_directory(&directory, Access::new(0o755))?;
+    files::replace(&directory.join(FIRST), &pair, Access::new(0o600))?;
+    // The kubelet renews its certificate only if this is a link.
+    atomic_file::replace_link(FIRST.as_ref(), &current).map_err(FileError::on("write", &current))
 }
 
 pub(super) fn serving_file(kubelet_dir: &Path) -> PathBuf {

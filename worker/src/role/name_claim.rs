@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::WorkerError;
 use super::api_client::Failure;
-use super::bootstrap::{AccessError, certificate_dir, client_file};
+use super::bootstrap::{AccessError, certificate_dir, store_first_certificate};
 use super::connection::Connection;
 use super::readiness::START_USUALLY_WITHIN;
 use crate::host::files::{self, Access, FileError};
@@ -35,7 +35,6 @@ const MACHINE: &str = "k0s.k0sproject.io/machine";
 /// Annotation of a certificate request: why the leader has not approved it, and the remedy.
 const REFUSAL: &str = "k0s.k0sproject.io/refusal";
 const KEY: &str = "machine.key";
-const FIRST_CERTIFICATE: &str = "kubelet-client-first.pem";
 const SECRET: Access = Access::new(0o600);
 /// Pauses between two looks at a request.
 const LOOK_AFTER: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
@@ -92,12 +91,7 @@ impl<'a> NameClaim<'a> {
             }
             sleep(RETRY_AFTER).await;
         };
-        let (current, key) = (client_file(self.kubelet_dir), self.key.serialize_pem());
-        let pair = [certificate.0.trim_ascii_end(), b"\n", key.as_bytes()].concat();
-        files::replace(&current.with_file_name(FIRST_CERTIFICATE), &pair, SECRET)?;
-        // The kubelet renews its certificate only if this is a link.
-        payload::replace_link(FIRST_CERTIFICATE.as_ref(), &current)
-            .map_err(FileError::on("write", &current))?;
+        store_first_certificate(self.kubelet_dir, &certificate.0, &self.key.serialize_pem())?;
         tracing::info!("this node has joined the cluster");
         Ok(())
     }
