@@ -12,6 +12,8 @@ pub mod files;
 pub mod http;
 pub mod instance;
 pub mod join_token;
+#[doc(hidden)]
+pub mod kube_client;
 pub mod kubeconfig;
 pub mod logs;
 pub mod memory;

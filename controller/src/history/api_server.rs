@@ -23,13 +23,13 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use worker::host::files::{self, Access};
+use worker::host::kube_client::{self, Usage};
 
 use super::Name;
 use crate::datastore::client;
 use crate::secrets::Keyring;
 
 const READY_WITHIN: Duration = Duration::from_secs(120);
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 const ASK_EVERY: Duration = Duration::from_millis(100);
 /// Every value is stored under this name, which the server's own controllers leave alone. The reply has the name in the value.
 const PLACE: &str = "k0s-history";
@@ -96,10 +96,12 @@ impl ApiServer {
         let mut config = kube::Config::new(format!("https://127.0.0.1:{port}").parse()?);
         (config.root_cert, config.auth_info.token) =
             (Some(vec![tls.cert.der().to_vec()]), Some(token.into()));
-        config.read_timeout = Some(ANSWER_WITHIN);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (client, values) = runtime.block_on(async {
-            anyhow::Ok((Client::try_from(config)?, client::Client::of(&at("socket"))?))
+            anyhow::Ok((
+                kube_client::build(config, Usage::TemporaryServer)?,
+                client::Client::of(&at("socket"))?,
+            ))
         })?;
         let store = Config {
             endpoint: Endpoint::sqlite(at("state.db")),

@@ -3,19 +3,12 @@
 //! Invariant: no proxy is used, because the server is always on this machine, and every request has a time limit and is sent once.
 
 use std::path::Path;
-use std::time::Duration;
 
-use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::{Client, Config};
-use tower::timeout::TimeoutLayer;
 
 use crate::host::causes::with_causes;
-
-/// Time for the beginning of a reply.
-const ANSWER_WITHIN: Duration = Duration::from_secs(15);
-/// Time without a byte on a connection. The server ends a watch after 290 s.
-const SILENT_MAX: Duration = Duration::from_secs(300);
+use crate::host::kube_client::{self, Usage};
 
 pub(super) const NEW_TOKEN: &str =
     "make a token with `k0s token create --role=worker` on a controller, and restart k0s with it";
@@ -32,13 +25,11 @@ pub(crate) async fn config(mut kubeconfig: Kubeconfig) -> Result<Config, Kubecon
     }
     let mut config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
     config.proxy_url = None;
-    config.default_retry = false;
-    config.read_timeout = Some(SILENT_MAX);
     Ok(config)
 }
 
 pub(crate) fn client(config: Config) -> kube::Result<Client> {
-    Ok(ClientBuilder::try_from(config)?.with_layer(&TimeoutLayer::new(ANSWER_WITHIN)).build())
+    kube_client::build(config, Usage::Node)
 }
 
 /// Reason why a request failed.

@@ -1,0 +1,135 @@
+//! Makes every client of a Kubernetes API, and has their time limits.
+//!
+//! Invariant: no request waits for ever. Callers bring the address and the credentials.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Body, Frame};
+use hyper::{Request, Response};
+use kube::client::ClientBuilder;
+use kube::{Client, Config};
+use tokio::time::{Instant, timeout_at};
+use tower::layer::layer_fn;
+use tower::timeout::TimeoutLayer;
+use tower::{BoxError, Service};
+
+/// Time for a connection to this machine.
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+/// Time for a request and its whole reply. The API server gives up on a write after 34 s, and its reason names the slow webhook.
+const REQUEST_WITHIN: Duration = Duration::from_secs(36);
+/// Time for a watch. The API server is asked to end it within five minutes.
+const WATCH_WITHIN: Duration = Duration::from_secs(330);
+/// Time for the beginning of a reply to a node.
+const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+/// Time without a byte on a node's connection. The server ends a watch after 290 s.
+const SILENT_MAX: Duration = Duration::from_secs(300);
+/// Time without a byte from a temporary server.
+const TEMPORARY_SILENT_MAX: Duration = Duration::from_secs(30);
+
+/// The use of a client, which decides its time limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Usage {
+    /// A controller asks its components. The whole reply has a limit, which outlasts slow webhooks.
+    Controller,
+    /// A node asks a controller. The reply must begin soon, and may then take long on a slow network.
+    Node,
+    /// A command asks an API server that it has just started. Requests are repeated while that server is busy.
+    TemporaryServer,
+}
+
+/// Must be called inside of a runtime, which the client's connections need.
+pub fn build(mut config: Config, usage: Usage) -> kube::Result<Client> {
+    // kube would repeat a request for minutes while the API server cannot serve its kind.
+    config.default_retry = usage == Usage::TemporaryServer;
+    Ok(match usage {
+        Usage::Controller => {
+            config.connect_timeout = Some(CONNECT_WITHIN);
+            let limit = layer_fn(|inner| TimeLimit { inner, request: REQUEST_WITHIN, watch: WATCH_WITHIN });
+            ClientBuilder::try_from(config)?.with_layer(&limit).build()
+        }
+        Usage::Node => {
+            config.read_timeout = Some(SILENT_MAX);
+            ClientBuilder::try_from(config)?.with_layer(&TimeoutLayer::new(ANSWER_WITHIN)).build()
+        }
+        Usage::TemporaryServer => {
+            config.read_timeout = Some(TEMPORARY_SILENT_MAX);
+            ClientBuilder::try_from(config)?.build()
+        }
+    })
+}
+
+/// Ends a request whose reply is not complete in time.
+struct TimeLimit<S> {
+    inner: S,
+    request: Duration,
+    watch: Duration,
+}
+
+impl<S, Sent, Received> Service<Request<Sent>> for TimeLimit<S>
+where
+    S: Service<Request<Sent>, Response = Response<Received>, Error = BoxError, Future: Send + 'static>,
+    Received: Body<Data = Bytes, Error = BoxError> + Send + Unpin + 'static,
+{
+    type Response = Response<StreamBody<BoxStream<'static, Result<Frame<Bytes>, BoxError>>>>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Sent>) -> Self::Future {
+        let is_watch = request.uri().query().unwrap_or_default().split('&').any(|pair| pair == "watch=true");
+        let (begun, limit) = (Instant::now(), if is_watch { self.watch } else { self.request });
+        let head_limit = self.request;
+        let late =
+            |limit: Duration| BoxError::from(format!("the API server has not answered within {limit:?}"));
+        let response = timeout_at(begun + head_limit, self.inner.call(request));
+        Box::pin(async move {
+            let (head, body) = response.await.map_err(|_| late(head_limit))??.into_parts();
+            let frames = stream::try_unfold(body, move |mut body| async move {
+                let frame = timeout_at(begun + limit, body.frame()).await.map_err(|_| late(limit))?;
+                Ok::<_, BoxError>(frame.transpose()?.map(|frame| (frame, body)))
+            });
+            Ok(Response::from_parts(head, StreamBody::new(frames.fuse().boxed())))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tower::{ServiceExt, service_fn};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn replies_that_stall_end_in_time() {
+        let [request, watch] = [10, 20].map(Duration::from_millis);
+        for (uri, limit) in [("/silent", "10ms"), ("/a", "10ms"), ("/a?&watch=true", "20ms")] {
+            let server = service_fn(|request: Request<()>| async move {
+                if request.uri() == "/silent" {
+                    pending::<()>().await;
+                }
+                Ok::<_, BoxError>(Response::new(StreamBody::new(stream::pending::<
+                    Result<Frame<Bytes>, BoxError>,
+                >())))
+            });
+            let reply = async {
+                let response = TimeLimit { inner: server, request, watch }
+                    .oneshot(Request::get(uri).body(()).unwrap())
+                    .await?;
+                BodyExt::collect(response.into_body()).await
+            };
+            let error = timeout_at(Instant::now() + REQUEST_WITHIN, reply).await.unwrap().unwrap_err();
+            assert!(error.to_string().ends_with(limit), "{uri}: {error}");
+        }
+    }
+}
