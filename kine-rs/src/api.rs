@@ -7,6 +7,8 @@ mod blocking;
 pub mod caller;
 pub mod cluster;
 pub mod contest;
+#[doc(hidden)]
+pub mod details;
 pub mod election;
 pub mod error;
 pub mod kv;

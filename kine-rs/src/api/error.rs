@@ -64,3 +64,26 @@ impl From<Exhausted> for Status {
         Status::resource_exhausted(TOO_MANY_REQUESTS)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::details::is_refusal;
+    use raftstore::ProposeChangeError;
+
+    #[test]
+    fn a_client_can_tell_a_refused_change_from_a_lost_answer() {
+        for (error, is_refused) in [
+            (ProposeError::Change(ProposeChangeError::Unhealthy), true),
+            (ProposeError::Change(ProposeChangeError::Pending), true),
+            (ProposeError::Change(ProposeChangeError::NotStarted), true),
+            (ProposeError::Change(ProposeChangeError::Lost), false),
+            (ProposeError::Change(ProposeChangeError::Unknown), false),
+            (ProposeError::Unanswered, false),
+            (ProposeError::Stopped, false),
+        ] {
+            let received = Status::from_header_map(Status::from(error).into_http::<()>().headers()).unwrap();
+            assert_eq!(is_refusal(&received), is_refused, "{received}");
+        }
+    }
+}

@@ -2,6 +2,7 @@
 
 use super::Api;
 use super::blocking::blocking;
+use super::details;
 use super::error::{
     BAD_LEADER_TRANSFEREE, INVALID_DOWNGRADE_VERSION, NO_LEADER_IN_CLUSTER, NOT_LEADER_MEMBER,
     UNKNOWN_METHOD, WRONG_DOWNGRADE_VERSION,
@@ -29,6 +30,7 @@ use proto::etcdserverpb::{
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 /// Size of a snapshot's messages. etcd's have 32 KiB, and cost its clients a third more time.
@@ -109,13 +111,15 @@ impl Maintenance for Api {
         let size = self.store.size().await?;
         let view = self.store.view();
         let identity = self.store.identity();
-        let raised = self.store.alarms(&view).into_iter().map(|(member, alarm)| {
-            let alarm = AlarmType::try_from(alarm).map_or("NONE", |alarm| alarm.as_str_name());
-            format!("memberID:{member} alarm:{alarm}")
-        });
+        let (mut raised, mut metadata) = (Vec::new(), MetadataMap::new());
+        for (member, alarm) in self.store.alarms(&view) {
+            let alarm = AlarmType::try_from(alarm).unwrap_or(AlarmType::None);
+            raised.push(format!("memberID:{member} alarm:{}", alarm.as_str_name()));
+            details::add_alarm(&mut metadata, alarm);
+        }
         let place = Place::of(&self.store, &view);
         let no_leader = (place.leader == 0).then(|| NO_LEADER_IN_CLUSTER.to_owned());
-        Ok(Response::new(StatusResponse {
+        let status = StatusResponse {
             header: Some(identity.header(view.revision)),
             version: self.about.version.clone(),
             db_size: size.allocated as i64,
@@ -133,7 +137,8 @@ impl Maintenance for Api {
             downgrade_info: Some(view.downgrade.map_or_else(DowngradeInfo::default, |target| {
                 DowngradeInfo { enabled: true, target_version: format!("{target}.0") }
             })),
-        }))
+        };
+        Ok(Response::from_parts(metadata, status, Default::default()))
     }
 
     async fn defragment(

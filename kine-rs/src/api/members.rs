@@ -1,6 +1,7 @@
 //! Members of a raft group, as etcd's clients see them: their list, and the errors of its changes.
 
 use super::Api;
+use super::details::refused_for_now;
 use super::error::{
     ID_NOT_FOUND, LEADER_CHANGED, LEARNER_NOT_READY, MEMBER_EXISTS, MEMBER_NOT_FOUND, MEMBER_URL_EXISTS,
     NO_LEARNER, NOT_ENOUGH_STARTED, TIMEOUT_LEADER_FAIL, TOO_MANY_LEARNERS, UNHEALTHY_CLUSTER,
@@ -55,7 +56,9 @@ pub fn refusal(error: &ProposeChangeError) -> Status {
         ProposeChangeError::NotLeader => (Code::Unavailable, LEADER_CHANGED),
         ProposeChangeError::Lost => (Code::Unavailable, LEADER_CHANGED),
         ProposeChangeError::Unknown => (Code::Unavailable, TIMEOUT_LEADER_FAIL),
-        ProposeChangeError::Pending | ProposeChangeError::Unhealthy => (Code::Unavailable, UNHEALTHY_CLUSTER),
+        ProposeChangeError::Pending | ProposeChangeError::Unhealthy => {
+            return refused_for_now(UNHEALTHY_CLUSTER);
+        }
         ProposeChangeError::NotStarted => (Code::Unknown, NOT_ENOUGH_STARTED),
         ProposeChangeError::TooManyLearners => (Code::FailedPrecondition, TOO_MANY_LEARNERS),
         ProposeChangeError::NotCaughtUp => (Code::FailedPrecondition, LEARNER_NOT_READY),

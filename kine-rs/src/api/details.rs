@@ -1,0 +1,32 @@
+//! Facts that etcd's protocol has only inside of texts, as gRPC metadata. k0s decides by them, and etcd's clients ignore them.
+
+use proto::etcdserverpb::AlarmType;
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Code, Status};
+
+/// On an error with the code `Unavailable`, which etcd uses both for refusals and for lost answers.
+const REFUSED: &str = "kine-refused";
+/// On the reply to `Status`, once for each raised alarm. The call `Alarm` lists them, too, but needs a leader.
+const ALARM: &str = "kine-alarm";
+
+/// An error with the code `Unavailable` for a change of members that was not proposed.
+pub(super) fn refused_for_now(text: &str) -> Status {
+    let mut status = Status::unavailable(text);
+    status.metadata_mut().insert(REFUSED, MetadataValue::from_static("true"));
+    status
+}
+
+/// Returns true if the change of members that the datastore answered with this error has no effect, now or later.
+pub fn is_refusal(status: &Status) -> bool {
+    !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
+        || status.metadata().contains_key(REFUSED)
+}
+
+pub(super) fn add_alarm(metadata: &mut MetadataMap, alarm: AlarmType) {
+    metadata.append(ALARM, MetadataValue::from_static(alarm.as_str_name()));
+}
+
+/// The alarms of all members, from the reply to `Status`.
+pub fn alarms(metadata: &MetadataMap) -> Vec<AlarmType> {
+    metadata.get_all(ALARM).iter().filter_map(|name| AlarmType::from_str_name(name.to_str().ok()?)).collect()
+}
