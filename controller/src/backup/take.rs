@@ -12,7 +12,7 @@ use std::time::Duration;
 use flate2::{Compression, write::GzEncoder};
 use jiff::Timestamp;
 use kine_rs::snapshot::Arriving;
-use serde_json::{Value, json};
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tar::{Builder, Header};
 use time::OffsetDateTime;
@@ -22,7 +22,7 @@ use worker::host::progress;
 
 use super::{CONFIGURATION, ETCD_SNAPSHOT, KEYS, SHARED};
 use crate::config::{ClusterConfig, Datastore, HostAddresses};
-use crate::datastore::gateway;
+use crate::datastore::client::call::{CallError, current_revision};
 use crate::datastore::members::MembersError;
 use crate::pki::authorities;
 
@@ -52,11 +52,10 @@ pub enum BackupError {
 
 /// Waits until this controller has every write that was acknowledged so far, so that a snapshot after this has them, too.
 pub async fn check_current(paths: &Paths) -> Result<(), BackupError> {
-    let read = json!({"key": "AA==", "count_only": true});
-    match gateway::call(&paths.datastore_socket(), "kv/range", read, CURRENT_WITHIN).await {
+    match current_revision(&paths.datastore_socket(), CURRENT_WITHIN).await {
         Ok(_) => Ok(()),
-        Err(MembersError::Ask(error)) => Err(BackupError::Datastore(io::Error::other(error))),
-        Err(error) => Err(BackupError::NotCurrent(error)),
+        Err(CallError::Connection(error)) => Err(BackupError::Datastore(io::Error::other(error))),
+        Err(error) => Err(BackupError::NotCurrent(error.into())),
     }
 }
 
@@ -298,6 +297,8 @@ fn existing<T>(result: io::Result<T>, path: &Path) -> Result<Option<T>, FileErro
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use worker::host::paths::PathChoices;
 
     use super::super::unpack::unpack;

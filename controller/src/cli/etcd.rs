@@ -245,8 +245,9 @@ async fn leave(members: &Members, address: &str, datastore: &Datastore, paths: &
     if member.id == own {
         members.hand_over(&group).await?;
     }
-    if let Err(error) = members.remove(member.id).await {
-        if member.id != own || error.is_refusal() {
+    if let Err(error) = members.try_remove(member.id).await {
+        let (is_refusal, error) = (error.is_refusal(), MembersError::from(error));
+        if member.id != own || is_refusal {
             return Err(error.into());
         }
         // The others may cut this member off before the answer has arrived.
@@ -366,6 +367,8 @@ mod tests {
         for kind in ["NOSPACE", "CORRUPT"] {
             let request = |action| json!({"action": action, "memberID": id.to_string(), "alarm": kind});
             running.call("maintenance/alarm", request("ACTIVATE")).await;
+            let raised = members.status().await.unwrap().alarms;
+            assert_eq!(raised.iter().map(|alarm| alarm.as_str_name()).collect::<Vec<_>>(), [kind]);
             let error = health(&members).await.unwrap_err().to_string();
             assert_eq!(error, format!("member {id:x} has raised the alarm {kind}"));
             let (group, progress) = (members.list().await.unwrap(), members.progress().await.unwrap());

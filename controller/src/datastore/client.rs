@@ -1,5 +1,7 @@
 //! A gRPC client of this controller's datastore, for keys that k0s reads and writes without the API server.
 
+pub mod call;
+
 use std::io;
 use std::path::Path;
 use std::time::Duration;

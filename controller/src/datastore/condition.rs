@@ -67,8 +67,7 @@ impl Condition {
         // It has not started yet.
         let Ok(status) = self.members.status().await else { return };
         found.size_bytes = Some(status.db_size);
-        let alarms = status.errors.iter().filter_map(|error| error.split_once("alarm:"));
-        found.alarms = alarms.map(|(_, alarm)| alarm.trim().to_owned()).collect();
+        found.alarms = status.alarms.iter().map(|alarm| alarm.as_str_name().to_owned()).collect();
         let is_raft = self.kind == DatastoreKind::Raft;
         if is_raft {
             let role = if status.leader == status.member_id() { "leader" } else { "follower" };

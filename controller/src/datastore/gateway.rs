@@ -1,4 +1,4 @@
-//! Calls to the running datastore through its JSON gateway, for requests that may take longer than those about members.
+//! Calls to the running datastore through its JSON gateway. Kept for users of this library: k0s itself makes typed calls.
 
 use std::path::Path;
 use std::time::Duration;

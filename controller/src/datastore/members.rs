@@ -7,13 +7,20 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use serde::de::DeserializeOwned;
+use kine_rs::api::details;
+use proto::etcdserverpb::cluster_client::ClusterClient;
+use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use proto::etcdserverpb::{self as wire, AlarmType};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::json;
+use tonic::Code;
+use tonic::transport::Channel;
 use worker::host::progress;
 use worker::status::client::{self, AskError};
 
+use super::client::call::{CallError, call};
+
+/// Time for one call. The message of [`AskError::Timeout`] names it.
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// Pause before a member that has just joined asks again whether it may vote.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// Time for another member to take over the leadership.
@@ -53,6 +60,9 @@ pub struct Group {
 #[serde(rename_all = "camelCase")]
 pub struct Status {
     header: Header,
+    /// Of all members.
+    #[serde(skip)]
+    pub(crate) alarms: Vec<AlarmType>,
     pub version: String,
     #[serde(default, deserialize_with = "number")]
     pub db_size: u64,
@@ -73,8 +83,6 @@ pub struct Status {
 
 #[derive(Debug, Deserialize)]
 struct Header {
-    #[serde(deserialize_with = "number")]
-    cluster_id: u64,
     #[serde(deserialize_with = "number")]
     member_id: u64,
 }
@@ -107,20 +115,6 @@ pub struct Alarm {
     pub kind: String,
 }
 
-#[derive(Deserialize)]
-struct Alarms {
-    #[serde(default)]
-    alarms: Vec<Alarm>,
-}
-
-/// The answer to an addition.
-#[derive(Deserialize)]
-struct Added {
-    header: Header,
-    member: Member,
-    members: Vec<Member>,
-}
-
 /// Place of a new member in the group: everything that it must know to start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -142,16 +136,38 @@ pub enum MembersError {
     Reply(#[source] serde_json::Error),
 }
 
-/// An error of the JSON gateway.
-#[derive(Deserialize)]
-struct GatewayError {
-    message: String,
+impl From<CallError> for MembersError {
+    fn from(error: CallError) -> MembersError {
+        match error {
+            CallError::Connection(error) => MembersError::Ask(error),
+            CallError::TimedOut(limit) => MembersError::Refused(format!(
+                "request timed out after {} s, and may still take effect",
+                limit.as_secs()
+            )),
+            CallError::Answered(status) => {
+                MembersError::Refused(status.message().trim_start_matches("etcdserver: ").to_owned())
+            }
+        }
+    }
 }
 
 impl MembersError {
     /// True if nothing was changed, and nothing will be. Otherwise the answer may have been lost.
+    ///
+    /// This error has only the text to go by. k0s itself decides by the gRPC status, before it becomes this error.
     pub fn is_refusal(&self) -> bool {
         matches!(self, MembersError::Refused(text) if !text.starts_with("request timed out") && text != "leader changed")
+    }
+}
+
+impl Member {
+    fn of(member: wire::Member) -> Member {
+        Member {
+            id: member.id,
+            name: member.name,
+            peer_urls: member.peer_ur_ls,
+            is_learner: member.is_learner,
+        }
     }
 }
 
@@ -179,48 +195,99 @@ impl Members {
     }
 
     pub async fn status(&self) -> Result<Status, MembersError> {
-        self.call("maintenance/status", json!({})).await
+        let request = wire::StatusRequest {};
+        let reply =
+            self.call(|channel| async move { MaintenanceClient::new(channel).status(request).await }).await?;
+        let (alarms, status) = (details::alarms(reply.metadata()), reply.into_inner());
+        Ok(Status {
+            header: Header { member_id: status.header.unwrap_or_default().member_id },
+            alarms,
+            version: status.version,
+            db_size: status.db_size as u64,
+            leader: status.leader,
+            raft_term: status.raft_term,
+            raft_index: status.raft_index,
+            raft_applied_index: status.raft_applied_index,
+            is_learner: status.is_learner,
+            errors: status.errors,
+        })
     }
 
     /// Fails while there is no leader.
     pub async fn progress(&self) -> Result<Progress, MembersError> {
+        // etcd's API has no call for this.
         let reply = client::get(&self.socket, "/members/progress").await?;
         serde_json::from_slice(&reply).map_err(MembersError::Reply)
     }
 
     pub async fn list(&self) -> Result<Group, MembersError> {
-        self.call("cluster/member/list", json!({"linearizable": true})).await
+        self.group(wire::MemberListRequest { linearizable: true }).await
     }
 
     /// The alarms of all members.
     pub async fn alarms(&self) -> Result<Vec<Alarm>, MembersError> {
-        Ok(self.call::<Alarms>("maintenance/alarm", json!({"action": "GET"})).await?.alarms)
+        let request =
+            wire::AlarmRequest { action: wire::alarm_request::AlarmAction::Get.into(), ..Default::default() };
+        let reply =
+            self.call(|channel| async move { MaintenanceClient::new(channel).alarm(request).await }).await?;
+        let raised = reply.get_ref().alarms.iter();
+        Ok(raised
+            .map(|one| Alarm { member_id: one.member_id, kind: one.alarm().as_str_name().to_owned() })
+            .collect())
     }
 
     /// The members that this one knows, whether there is a leader or not.
     pub async fn known(&self) -> Result<Group, MembersError> {
-        self.call("cluster/member/list", json!({})).await
+        self.group(wire::MemberListRequest { linearizable: false }).await
+    }
+
+    async fn group(&self, request: wire::MemberListRequest) -> Result<Group, MembersError> {
+        let reply = self
+            .call(|channel| async move { ClusterClient::new(channel).member_list(request).await })
+            .await?;
+        Ok(Group { members: reply.into_inner().members.into_iter().map(Member::of).collect() })
     }
 
     /// The new member receives the store and does not vote yet.
     pub async fn add_learner(&self, peer_url: &str) -> Result<Place, MembersError> {
-        let member = json!({"peerURLs": [peer_url], "isLearner": true});
-        let Added { header, member, members } = self.call("cluster/member/add", member).await?;
+        let request = wire::MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: true };
+        let reply =
+            self.call(|channel| async move { ClusterClient::new(channel).member_add(request).await }).await?;
+        let wire::MemberAddResponse { header: Some(header), member: Some(member), members } =
+            reply.into_inner()
+        else {
+            return Err(MembersError::Reply(serde::de::Error::custom(
+                "it lacks its header or the new member",
+            )));
+        };
+        let members = members.into_iter().map(Member::of).collect();
         Ok(Place { cluster_id: header.cluster_id, member_id: member.id, members })
     }
 
     /// Removes a member that exists, or did when the caller looked: a leader that removes itself can't answer any more, and the next
     /// one doesn't know the member.
     pub async fn remove(&self, id: u64) -> Result<(), MembersError> {
-        match self.change("cluster/member/remove", json!({"ID": id.to_string()})).await {
-            Err(MembersError::Refused(text)) if text == "member not found" => Ok(()),
-            removed => removed,
+        Ok(self.try_remove(id).await?)
+    }
+
+    /// [`Self::remove`] with an error that tells a refusal from a lost answer.
+    pub(crate) async fn try_remove(&self, id: u64) -> Result<(), CallError> {
+        let request = wire::MemberRemoveRequest { id };
+        match self
+            .call(|channel| async move { ClusterClient::new(channel).member_remove(request).await })
+            .await
+        {
+            Err(error) if error.has_code(Code::NotFound) => Ok(()),
+            removed => removed.map(drop),
         }
     }
 
     /// Hands the leadership to another member. Only the leader can.
     pub async fn move_leader(&self, to: u64) -> Result<(), MembersError> {
-        self.change("maintenance/transfer-leadership", json!({"targetID": to.to_string()})).await
+        let request = wire::MoveLeaderRequest { target_id: to };
+        self.call(|channel| async move { MaintenanceClient::new(channel).move_leader(request).await })
+            .await?;
+        Ok(())
     }
 
     /// Makes another member lead if this one does, so that the cluster need not wait for an election when it leaves.
@@ -281,7 +348,9 @@ impl Members {
         let group = self.list().await?;
         let own = group.member(id).ok_or_else(|| MembersError::Refused("member not found".to_owned()))?;
         if own.is_learner {
-            self.change("cluster/member/promote", json!({"ID": own.id.to_string()})).await?;
+            let request = wire::MemberPromoteRequest { id };
+            self.call(|channel| async move { ClusterClient::new(channel).member_promote(request).await })
+                .await?;
             tracing::info!("this controller's member of the datastore has caught up and is now a voter");
         }
         if own.peer_urls == [peer_url] {
@@ -307,29 +376,21 @@ impl Members {
     }
 
     async fn readdress(&self, id: u64, peer_url: &str) -> Result<(), MembersError> {
-        self.change("cluster/member/update", json!({"ID": id.to_string(), "peerURLs": [peer_url]})).await
+        let request = wire::MemberUpdateRequest { id, peer_ur_ls: vec![peer_url.to_owned()] };
+        self.call(|channel| async move { ClusterClient::new(channel).member_update(request).await }).await?;
+        Ok(())
     }
 
-    async fn change(&self, path: &str, document: serde_json::Value) -> Result<(), MembersError> {
-        self.call::<serde_json::Value>(path, document).await.map(drop)
-    }
-
-    async fn call<T: DeserializeOwned>(
+    async fn call<T, Reply: Future<Output = Result<T, tonic::Status>>>(
         &self,
-        path: &str,
-        document: serde_json::Value,
-    ) -> Result<T, MembersError> {
-        let document = Bytes::from(document.to_string());
-        match client::post(&self.socket, &format!("/v3/{path}"), document).await {
-            Ok(reply) => serde_json::from_slice(&reply).map_err(MembersError::Reply),
-            Err(AskError::Refused { path, status, text }) => Err(match serde_json::from_str(&text) {
-                Ok(GatewayError { message }) => {
-                    MembersError::Refused(message.trim_start_matches("etcdserver: ").to_owned())
-                }
-                Err(_) => AskError::Refused { path, status, text }.into(),
-            }),
-            Err(error) => Err(error.into()),
-        }
+        send: impl FnOnce(Channel) -> Reply,
+    ) -> Result<T, CallError> {
+        call(&self.socket, ANSWER_WITHIN, send).await.map_err(|error| match error {
+            CallError::TimedOut(_) => {
+                CallError::Connection(AskError::Timeout { socket: self.socket.clone() })
+            }
+            error => error,
+        })
     }
 }
 
@@ -337,7 +398,7 @@ fn text<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(number)
 }
 
-/// The gateway writes 64-bit numbers as strings.
+/// The join API has 64-bit numbers as strings, like etcd's JSON.
 fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     let text = String::deserialize(deserializer)?;
     text.parse().map_err(serde::de::Error::custom)
@@ -349,9 +410,11 @@ mod tests {
 
     #[test]
     fn an_answer_that_was_lost_is_no_refusal() {
-        let is_refusal = |text: &str| MembersError::Refused(text.to_owned()).is_refusal();
-        assert!(is_refusal("unhealthy cluster"));
-        assert!(!is_refusal("leader changed"));
-        assert!(!is_refusal("request timed out, possibly due to previous leader failure"));
+        use kine_rs::api::error::{LEADER_CHANGED, TIMEOUT_LEADER_FAIL, UNHEALTHY_CLUSTER};
+        let shown = |text| MembersError::from(CallError::Answered(tonic::Status::unavailable(text)));
+        assert!(shown(UNHEALTHY_CLUSTER).is_refusal());
+        assert!(!shown(LEADER_CHANGED).is_refusal());
+        assert!(!shown(TIMEOUT_LEADER_FAIL).is_refusal());
+        assert!(!MembersError::from(CallError::TimedOut(ANSWER_WITHIN)).is_refusal());
     }
 }

@@ -8,15 +8,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use kine_rs::backend::{SqlAddress, SqlContents, SqlFailure, SqlHealth, SqlOptions};
-use serde_json::json;
+use proto::etcdserverpb::RangeRequest;
 use worker::host::files::FileError;
 use worker::host::paths::Paths;
 
+use super::client::call::range;
 use super::existing::{self, Remembered};
-use super::gateway::{call, number};
 use super::members::MembersError;
 use crate::blocking::blocking;
 use crate::config::Datastore;
@@ -96,16 +94,18 @@ impl Expected {
 
     /// Checks the store that the datastore on this socket has opened, and records its id.
     pub async fn confirm(&self, socket: &Path) -> Result<(), SharedDatabaseError> {
-        let request = json!({"key": STANDARD.encode(AUTHORITIES_KEY), "serializable": true});
-        let reply = call(socket, "kv/range", request, ANSWER_WITHIN).await?;
-        let cluster_id = number(&reply["header"]["cluster_id"]);
+        let request =
+            RangeRequest { key: AUTHORITIES_KEY.into(), serializable: true, ..RangeRequest::default() };
+        let reply = range(socket, request, ANSWER_WITHIN).await.map_err(MembersError::from)?;
+        let header = reply.header.unwrap_or_default();
+        let cluster_id = header.cluster_id;
         let is_own = match self.cluster_id() {
             Some(known) => known == cluster_id,
             None if self.is_new() => true,
-            None => match reply["kvs"][0]["value"].as_str().and_then(|value| STANDARD.decode(value).ok()) {
-                Some(published) => published.starts_with(ENCRYPTED) || self.has_own_ca(&published)?,
+            None => match reply.kvs.first().map(|found| &found.value).filter(|value| !value.is_empty()) {
+                Some(published) => published.starts_with(ENCRYPTED) || self.has_own_ca(published)?,
                 // kube-apiserver may have been given another prefix for its keys.
-                None => self.is_same_place() && number(&reply["header"]["revision"]) > 1,
+                None => self.is_same_place() && header.revision > 1,
             },
         };
         if !is_own {

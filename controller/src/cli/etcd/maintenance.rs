@@ -5,10 +5,14 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use proto::etcdserverpb::alarm_request::AlarmAction;
+use proto::etcdserverpb::kv_client::KvClient;
+use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, StatusRequest};
+use tonic::Code;
 
 use crate::cli::print;
-use crate::datastore::gateway::{call, number};
+use crate::datastore::client::call::{call, current_revision};
 use crate::datastore::members::{Alarm, Members, MembersError};
 
 /// Time for a request whose work does not depend on the size of the store.
@@ -61,8 +65,10 @@ async fn disarm(socket: &Path) -> anyhow::Result<String> {
     let members = Members::of(socket);
     let raised = members.alarms().await?;
     for Alarm { member_id, kind } in &raised {
-        let request = json!({"action": "DEACTIVATE", "memberID": member_id.to_string(), "alarm": kind});
-        call(socket, "maintenance/alarm", request, ANSWER_WITHIN).await?;
+        let alarm = AlarmType::from_str_name(kind).unwrap_or_default().into();
+        let request = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id: *member_id, alarm };
+        let send = |channel| async move { MaintenanceClient::new(channel).alarm(request).await };
+        call(socket, ANSWER_WITHIN, send).await.map_err(MembersError::from)?;
     }
     if let Some(Alarm { member_id, kind }) = members.alarms().await?.first() {
         let advice = if kind == "NOSPACE" { "free space on its disk" } else { "replace that member" };
@@ -72,30 +78,31 @@ async fn disarm(socket: &Path) -> anyhow::Result<String> {
 }
 
 async fn compact(socket: &Path, wanted: Option<i64>) -> anyhow::Result<String> {
-    // A linearizable read: this member may be behind.
-    let read = call(socket, "kv/range", json!({"key": "AA==", "count_only": true}), ANSWER_WITHIN).await?;
-    let current = number(&read["header"]["revision"]) as i64;
+    let current = current_revision(socket, ANSWER_WITHIN).await.map_err(MembersError::from)?;
     let revision = wanted.unwrap_or(current);
     if revision > current {
         bail!("revision {revision} does not exist yet: the datastore is at revision {current}");
     }
-    let request = json!({"revision": revision.to_string(), "physical": true});
-    match call(socket, "kv/compaction", request, DONE_WITHIN).await {
+    let request = CompactionRequest { revision, physical: true };
+    let send = |channel| async move { KvClient::new(channel).compact(request).await };
+    match call(socket, DONE_WITHIN, send).await {
         Ok(_) => Ok(format!("compacted revision {revision}\n")),
-        Err(MembersError::Refused(text)) if text.ends_with("required revision has been compacted") => {
+        // A future revision has this code, too, but was ruled out above.
+        Err(error) if error.has_code(Code::OutOfRange) => {
             Ok(format!("revision {revision} was compacted already\n"))
         }
-        Err(error) => Err(error.into()),
+        Err(error) => Err(MembersError::from(error).into()),
     }
 }
 
-async fn defragment(socket: &Path) -> anyhow::Result<String> {
+async fn defragment(socket: &Path) -> Result<String, MembersError> {
     let bytes = async || {
-        let status: Value = call(socket, "maintenance/status", json!({}), ANSWER_WITHIN).await?;
-        Ok::<_, MembersError>(number(&status["dbSize"]))
+        let send = |channel| async { MaintenanceClient::new(channel).status(StatusRequest {}).await };
+        call(socket, ANSWER_WITHIN, send).await.map(|status| status.get_ref().db_size)
     };
     let before = bytes().await?;
-    call(socket, "maintenance/defragment", json!({}), DONE_WITHIN).await?;
+    let send = |channel| async { MaintenanceClient::new(channel).defragment(DefragmentRequest {}).await };
+    call(socket, DONE_WITHIN, send).await?;
     Ok(format!("defragmented the datastore: {before} bytes before, {} bytes now\n", bytes().await?))
 }
 
@@ -103,8 +110,10 @@ async fn defragment(socket: &Path) -> anyhow::Result<String> {
 mod tests {
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;
+    use serde_json::json;
 
     use super::*;
+    use crate::datastore::gateway::{call, number};
     use crate::datastore::tests::{GROUP, Machine, postgres, raft};
 
     #[tokio::test(flavor = "multi_thread")]
