@@ -79,6 +79,7 @@ impl ImportError {
 
     fn remedy(&self) -> &'static str {
         match self {
+            // The zstd crate turns its error codes into text.
             ImportError::Read { source, .. } if source.to_string().contains("memory") => {
                 "decompressing may take at most 1 GiB of memory: compress the archive with a smaller window"
             }

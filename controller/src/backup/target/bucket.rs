@@ -9,6 +9,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::path::Path;
 use object_store::{ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use rustls::{CertificateError, InvalidMessage};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use tokio::time::timeout;
@@ -181,7 +182,8 @@ async fn within<T>(bytes: usize, request: impl Future<Output = object_store::Res
         .map_err(explained)
 }
 
-/// The library's messages have the whole reply, and times that differ at each attempt.
+/// The library's messages have the whole reply, and times that differ at each attempt. Its type for a reply is private, so
+/// the status and S3's code are taken from the text. They only choose the words of the message.
 fn explained(error: object_store::Error) -> io::Error {
     let cause = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source()).last();
     let cause = cause.map(ToString::to_string).unwrap_or_default();
@@ -195,18 +197,19 @@ fn explained(error: object_store::Error) -> io::Error {
         Some("RequestTimeTooSkewed") => ": correct this machine's clock",
         _ => "",
     };
+    let is_tls = |expected: rustls::Error| tls_setup::cause(&error) == Some(&expected);
     let message = match (code, cause.split_once("status code: ")) {
         (Some(code), _) => format!("the server answers {code}{remedy}"),
         (None, _) if cause.contains("HTTPS server") || cause.contains("HTTPS port") => {
             "the server expects TLS: begin s3.endpoint with https://".to_owned()
         }
-        (None, None) if cause.contains("InvalidContentType") => {
+        (None, None) if is_tls(InvalidMessage::InvalidContentType.into()) => {
             "the server does not speak TLS: correct the port, or begin s3.endpoint with http://".to_owned()
         }
         (None, Some((_, rest))) => {
             format!("the server answers {}", rest.split(':').next().unwrap_or_default())
         }
-        (None, None) if cause.contains("UnknownIssuer") => {
+        (None, None) if is_tls(CertificateError::UnknownIssuer.into()) => {
             format!("{cause}: name the server's CA in s3.caFile")
         }
         (None, None) => cause.clone(),

@@ -6,7 +6,14 @@ use crate::cli::flags::{parse_bool, parse_duration};
 
 /// The error text of Go's flag package for an invalid number, duration or boolean.
 const PARSE_ERROR: &str = "parse error";
-const OUT_OF_RANGE: &str = "value out of range";
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NumberError {
+    #[error("{PARSE_ERROR}")]
+    Syntax,
+    #[error("value out of range")]
+    Range,
+}
 
 /// # Errors
 /// Reason for which a value is refused.
@@ -14,10 +21,10 @@ pub fn check(kind: Kind, value: &str) -> Result<(), String> {
     match kind {
         Kind::Text | Kind::Anything => Ok(()),
         Kind::Bool => parse_bool(value).map(drop).map_err(|_| PARSE_ERROR.to_owned()),
-        Kind::Int => number(value).and_then(fits::<i64>).map(drop),
-        Kind::Uint => number(value).and_then(fits::<u64>).map(drop),
+        Kind::Int => number(value).and_then(fits::<i64>).map(drop).map_err(|error| error.to_string()),
+        Kind::Uint => number(value).and_then(fits::<u64>).map(drop).map_err(|error| error.to_string()),
         Kind::Uint32 => number(value).and_then(fits::<u32>).map(drop).map_err(|error| {
-            let error = if error == PARSE_ERROR { "invalid syntax" } else { error.as_str() };
+            let error = if error == NumberError::Syntax { "invalid syntax" } else { &error.to_string() };
             format!("strconv.ParseUint: parsing {value:?}: {error}")
         }),
         Kind::Duration => parse_duration(value.strip_prefix('-').unwrap_or(value))
@@ -40,13 +47,13 @@ pub fn check(kind: Kind, value: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// When it is none, or far too large.
-pub fn number(text: &str) -> Result<i128, String> {
+pub fn number(text: &str) -> Result<i128, NumberError> {
     let (negative, digits) = match text.strip_prefix(['-', '+']) {
         Some(digits) => (text.starts_with('-'), digits),
         None => (false, text),
     };
     if digits.split('_').any(str::is_empty) {
-        return Err(PARSE_ERROR.to_owned());
+        return Err(NumberError::Syntax);
     }
     let lower = digits.replace('_', "").to_ascii_lowercase();
     let (radix, digits) = match lower.as_bytes() {
@@ -57,16 +64,17 @@ pub fn number(text: &str) -> Result<i128, String> {
         _ => (10, lower.as_str()),
     };
     if digits.is_empty() || !digits.chars().all(|digit| digit.is_digit(radix)) {
-        return Err(PARSE_ERROR.to_owned());
+        return Err(NumberError::Syntax);
     }
-    let number = i128::from_str_radix(digits, radix).map_err(|_| OUT_OF_RANGE.to_owned())?;
+    let number = i128::from_str_radix(digits, radix).map_err(|_| NumberError::Range)?;
     Ok(if negative { -number } else { number })
 }
 
-fn fits<T: TryFrom<i128>>(number: i128) -> Result<T, String> {
+fn fits<T: TryFrom<i128>>(number: i128) -> Result<T, NumberError> {
     // Go's unsigned numbers have no sign to read.
-    let problem = if number < 0 && T::try_from(-1).is_err() { PARSE_ERROR } else { OUT_OF_RANGE };
-    T::try_from(number).map_err(|_| problem.to_owned())
+    let problem =
+        if number < 0 && T::try_from(-1).is_err() { NumberError::Syntax } else { NumberError::Range };
+    T::try_from(number).map_err(|_| problem)
 }
 
 fn check_url(url: &str) -> Result<(), String> {
@@ -109,7 +117,7 @@ mod tests {
         let error = |kind, value| check(kind, value).unwrap_err();
         let bad = [(Kind::Uint, "x"), (Kind::Uint, "-1"), (Kind::Int, ""), (Kind::Int, "1__0")];
         assert_eq!(bad.map(|(kind, text)| error(kind, text)), [PARSE_ERROR; 4]);
-        assert_eq!(error(Kind::Uint, "99999999999999999999"), OUT_OF_RANGE);
+        assert_eq!(error(Kind::Uint, "99999999999999999999"), "value out of range");
         assert_eq!(error(Kind::Uint32, "-1"), "strconv.ParseUint: parsing \"-1\": invalid syntax");
         let text = "strconv.ParseUint: parsing \"4294967296\": value out of range";
         assert_eq!(error(Kind::Uint32, "4294967296"), text);
