@@ -1,0 +1,115 @@
+//! Checks that the product does each of a few jobs in one place, by the calls and expressions that the job needs.
+//!
+//! Tests may do these jobs in their own way, which is why this is not a list of clippy's disallowed methods.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const PRODUCT: [&str; 9] = [
+    "console/src",
+    "controller/src",
+    "internal",
+    "kine-rs/bbolt/src",
+    "kine-rs/src",
+    "kine-rs/state/src",
+    "payload/src",
+    "raftstore/src",
+    "worker/src",
+];
+
+#[test]
+fn one_place_sets_up_tls() {
+    let home = "internal/tls-setup/";
+    check(
+        &["default_provider", "ClientConfig::builder", "ServerConfig::builder", "load_native_certs"],
+        home,
+        &["controller/src/monitoring.rs"],
+    );
+    // Database servers show certificates of version 1, whose keys rustls cannot read.
+    check(&["ServerCertVerifier for"], home, &["kine-rs/src/backend/sql/dial/trust.rs"]);
+}
+
+#[test]
+fn one_place_replaces_a_file() {
+    let exceptions = [
+        // The real disks behind the traits that simulations replace.
+        "raftstore/src/vfs.rs",
+        "kine-rs/src/backend/raft/rowfiles/disk.rs",
+        // After a crash, the next start needs the file under either name. A draft would remove it at an error.
+        "kine-rs/src/backend/files/image_files.rs",
+        "kine-rs/src/snapshot/conversion.rs",
+        // SQLite writes these files and their companions. Closing a second descriptor would end its locks.
+        "kine-rs/src/backend/sqlite.rs",
+        "kine-rs/src/backend/sqlite/fill.rs",
+        // These move files or directories that exist already.
+        "controller/src/backup/restore.rs",
+        "controller/src/cli/fetch.rs",
+        "controller/src/upgrade.rs",
+        "kine-rs/src/backend/raft/rowfiles/import.rs",
+        "kine-rs/src/cli/logs/rotation.rs",
+        "worker/src/host/logs/files.rs",
+    ];
+    check(&["fs::rename", ".persist("], "internal/atomic-file/", &exceptions);
+}
+
+#[test]
+fn one_place_backs_off() {
+    let exceptions = [
+        // A timetable that all members share, not pauses after failures.
+        "raftstore/src/machine/elections.rs",
+        "controller/src/backup/scheduler.rs",
+        "controller/src/cluster/",
+    ];
+    let doublings = ["pause * 2", "2 * pause", "pause *= 2", "delay * 2", "after * 2", "saturating_pow("];
+    check(&doublings, "internal/backoff/", &exceptions);
+}
+
+#[test]
+fn one_place_downloads() {
+    let download = "controller/src/upgrade/download.rs";
+    // The S3 library makes the requests to a bucket.
+    let bucket = "controller/src/backup/target/bucket.rs";
+    check(&["https::client("], download, &[bucket]);
+    check(&["reqwest::Client", "reqwest::get", "Client::builder"], "controller/src/https.rs", &[bucket]);
+    check(&["client::conn::"], "worker/src/host/http.rs", &["controller/src/monitoring/sources.rs"]);
+}
+
+#[test]
+fn one_place_makes_a_kubernetes_client() {
+    check(&["ClientBuilder::", "Client::try_", "kube::Client::new"], "worker/src/host/kube_client.rs", &[]);
+}
+
+#[test]
+fn the_controller_does_not_call_the_json_gateway() {
+    check(&["\"/v3/", "gateway::"], "controller/src/datastore/gateway.rs", &["kine-rs/"]);
+}
+
+/// Fails if one of `signs` is outside of `home` and `exceptions`, which are beginnings of paths, or if `home` has none.
+fn check(signs: &[&str], home: &str, exceptions: &[&str]) {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let mut found = Vec::new();
+    for file in PRODUCT.iter().flat_map(|directory| sources(&root.join(directory))) {
+        let text = fs::read_to_string(&file).unwrap();
+        let lines = text.lines().take_while(|line| !line.ends_with("mod tests {")).map(str::trim);
+        for (number, line) in (1..).zip(lines) {
+            if !line.starts_with("//") && signs.iter().any(|sign| line.contains(sign)) {
+                found.push(format!("{}:{number}: {line}", file.strip_prefix(root).unwrap().display()));
+            }
+        }
+    }
+    assert!(found.iter().any(|line| line.starts_with(home)), "{home} has none of {signs:?}");
+    found.retain(|line| !exceptions.iter().chain([&home]).any(|allowed| line.starts_with(allowed)));
+    assert!(found.is_empty(), "only {home} may do this:\n{}", found.join("\n"));
+}
+
+fn sources(path: &Path) -> Vec<PathBuf> {
+    if path.file_stem().is_some_and(|name| name == "tests") {
+        Vec::new()
+    } else if path.extension().is_some_and(|extension| extension == "rs") {
+        vec![path.to_owned()]
+    } else if path.is_file() {
+        Vec::new()
+    } else {
+        fs::read_dir(path).unwrap().flat_map(|entry| sources(&entry.unwrap().path())).collect()
+    }
+}
