@@ -1,104 +1,120 @@
 #!/usr/bin/env bash
-# The check before a release: what takes too long for `make test`. Runs the named parts, or all, and goes on after one has failed.
+# The check before a release. Runs the named parts or groups of xtask/test/long-parts.sh, or all, and goes on after one has failed.
 #
-# Usage, as root: make test-long [PART='PART...']
+# Usage, as root: make test-long [PART='[--list | --again] [PART | GROUP]...']
 #
-#   full         all tests on the release programs, with the full numbers of kills and seeds, and the clusters of e2e/long
-#   programs     nodes on programs that are linked alone, on conda-forge's and on each earlier minor release; make run with pulls
-#   fuzz         every fuzz target with coverage instrumentation, FUZZ_SECONDS each (600)
-#   soak         the soak test on every storage and on three members, SOAK_DURATION each (10m)
-#   upgrade      a group of three under load, from the last release to this one; K0S_TEST_OLD_KINE names its kine, or it is built
-#   suites       the test suites of etcd and of Kubernetes' storage
-#   scale        a control plane with 500 simulated nodes and 5,000 pods
-#   conformance  Kubernetes' conformance tests
-#   vm           the bundle in virtual machines: with systemd, with OpenRC, and with little memory
+#   --list   print the state of the parts on this commit, and run none
+#   --again  also run the parts that have passed on this commit
 #
-# Each run has a new seed, which it prints. K0S_TEST_SEED repeats it.
+# Results are kept in $K0S_CACHE_DIR/test-long/COMMIT, so the same command continues an interrupted run. They are neither read nor
+# written while the checkout differs from its commit, or one of the variables in CHANGES_PARTS is set.
+#
+# Each run has a new seed, which it prints. K0S_TEST_SEED repeats it, and implies --again.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+: "${K0S_CACHE_DIR:?run this through make}"
 
-readonly ALL_PARTS=(full programs fuzz soak upgrade suites scale conformance vm)
-# The commit of the last release.
-readonly RELEASED=df62ae4
-readonly OF_PROGRAMS='test(/^long::(official|first_run)::/)'
-# The release of Kubernetes that is taken from conda-forge.
-readonly OFFICIAL=1.34.3
-export K0S_TEST_SEED=${K0S_TEST_SEED:-$((RANDOM * 32768 + RANDOM))}
+readonly PARTS=xtask/test/long-parts.sh
+readonly CHANGES_PARTS=(FUZZ_SECONDS SOAK_DURATION K0S_KUBERNETES K0S_TEST_OLD_KINE K0S_TEST_K0S K0S_TEST_KINE)
+# A part that takes longer is marked, but does not fail: the machine may be slow, or its caches empty.
+readonly PART_SECONDS_MAX=3600
+
+# Prints why a result would say nothing about the commit, or nothing.
+obstacle() {
+    local variable changes
+    for variable in "${CHANGES_PARTS[@]}"; do
+        [ -z "${!variable:-}" ] || { echo "$variable is set" && return; }
+    done
+    if [ -z "$commit" ] || ! changes=$(git --no-optional-locks status --porcelain --untracked-files=normal); then
+        echo "git cannot read the checkout"
+    elif [ -n "$changes" ]; then
+        echo "the checkout has uncommitted changes"
+    elif [ "$(git rev-parse HEAD)" != "$commit" ]; then
+        echo "the checkout has moved to another commit"
+    fi
+}
+
+# Succeeds if results belong to the commit. After one failure it fails for the rest of the run.
+is_remembering() {
+    [ -z "$reason" ] || return 1
+    reason=$(obstacle)
+    [ -z "$reason" ] || { echo "Results are not remembered: $reason." && return 1; }
+}
 
 run_part() {
-    local release=$CARGO_TARGET_DIR/release bundle old files
-    case $1 in
-        full)
-            xtask/prerequisites.sh --install docker-registry keepalived minio &&
-                cargo build --locked --release --package controller --package kine-rs &&
-                files=$(cargo xtask release --arches "$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')") &&
-                K0S_TEST_RELEASE=$files K0S_TEST_LONG=1 K0S_TEST_ALL=1 K0S_TEST_K0S=$release/k0s K0S_TEST_KINE=$release/kine \
-                    xtask/test.sh build upstream tests -- --profile long -E "not $OF_PROGRAMS"
-            ;;
-        programs) programs ;;
-        fuzz) fuzz/run.sh "${FUZZ_SECONDS:-600}" ;;
-        soak) soak ;;
-        upgrade)
-            old=${K0S_TEST_OLD_KINE:-$(released_kine)} &&
-                K0S_TEST_LONG=1 K0S_TEST_OLD_KINE=$old xtask/test.sh build upstream tests -- --profile long upgrade::a_group_under_load forwarding::
-            ;;
-        suites | scale | conformance) cargo xtask "$1" ;;
-        vm) bundle=$(cargo xtask bundle) && machines "$bundle" ;;
-    esac
-}
-
-# Prints the path of the last release's kine, which is built from git at its first use.
-released_kine() {
-    local dir=$K0S_CACHE_DIR/released/$RELEASED
-    if [ ! -x "$dir/kine" ]; then
-        rm -rf "$dir" && mkdir -p "$dir/source" && git archive "$RELEASED" | tar -x -C "$dir/source" &&
-            (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --locked --release --package kine-rs --bin kine >&2) &&
-            mv "$dir/target/release/kine" "$dir/kine" && rm -rf "$dir/source" "$dir/target" || return 1
-    fi
-    echo "$dir/kine"
-}
-
-programs() {
-    local official=$K0S_CACHE_DIR/tools/kubernetes-$OFFICIAL alone images minor
-    [ -x "$official/bin/kubelet" ] ||
-        micromamba create --quiet --yes --prefix "$official" --channel conda-forge kubernetes-{server,node,client}=$OFFICIAL || return
-    alone=$(cargo xtask groups kubernetes-alone containerd-alone) && images=$(cargo xtask images --from "$official/bin") &&
-        K0S_TEST_ALL=1 K0S_TEST_ALONE=$alone K0S_TEST_OFFICIAL=$official/bin K0S_TEST_OFFICIAL_IMAGES=$images \
-            xtask/test.sh build upstream tests -- --profile long -E "$OF_PROGRAMS" || return
-    for minor in upstream/kubernetes/1.*.mod; do
-        K0S_KUBERNETES=$(basename "$minor" .mod) cargo xtask conformance 'sig-network. (DNS|Services)' || return
-    done
-}
-
-machines() {
-    local kind status=0
-    for kind in systemd openrc worker single; do
-        xtask/vm.sh "$kind" "$1" || status=1
-    done
-    return "$status"
-}
-
-soak() {
-    local run status=0
-    for run in sqlite/1 raft/1 raft/3 postgres/1 mysql/1; do
-        cargo xtask soak --storage "${run%/*}" --members "${run#*/}" --seed "$K0S_TEST_SEED" --duration "${SOAK_DURATION:-10m}" ||
-            status=1
-    done
-    return "$status"
-}
-
-[ $# -gt 0 ] || set -- "${ALL_PARTS[@]}"
-for part in "$@"; do
-    [[ " ${ALL_PARTS[*]} " == *" $part "* ]] || { echo "No part is called $part. The parts: ${ALL_PARTS[*]}" >&2 && exit 2; }
-done
-
-status=0 summary=()
-for part in "$@"; do
+    local part=$1 started=$SECONDS result=ok
     echo "== $part (K0S_TEST_SEED=$K0S_TEST_SEED)"
-    started=$SECONDS result=ok
-    run_part "$part" || result=FAILED status=1
-    summary+=("$(printf '%8d  %-12s %s' $((SECONDS - started)) "$part" "$result")")
+    "$PARTS" "$part" || result=FAILED status=1
+    results[$part]="$result $((SECONDS - started)) $K0S_TEST_SEED"
+    if is_remembering; then
+        mkdir -p "$records"
+        echo "${results[$part]}" >"$records/$part"
+    fi
+}
+
+has_passed() { [[ ${results[$1]:-} == ok\ * ]]; }
+
+print_row() { printf '%-20s %-8s %7s  %s\n' "$@"; }
+
+print_results() {
+    local part result seconds seed remark passed=0
+    echo
+    print_row PART RESULT SECONDS K0S_TEST_SEED
+    for part in "${chosen[@]}"; do
+        read -r result seconds seed <<<"${results[$part]:-pending}"
+        remark=
+        [ "${seconds:-0}" -le "$PART_SECONDS_MAX" ] || remark=' (took more than an hour)'
+        print_row "$part" "$result" "${seconds:--}" "${seed:--}$remark"
+    done
+    for part in "${all[@]}"; do
+        if has_passed "$part"; then passed=$((passed + 1)); fi
+    done
+    [ -n "$reason" ] || echo "$passed of ${#all[@]} parts have passed on $commit."
+}
+
+choose() {
+    local part found=
+    for part in "${all[@]}"; do
+        [ "$1" = "$part" ] || [ "$1" = "${part%%-*}" ] || continue
+        found=yes
+        [[ " ${chosen[*]} " == *" $part "* ]] || chosen+=("$part")
+    done
+    [ -n "$found" ] || { echo "No part is called $1. The parts: ${all[*]}" >&2 && exit 2; }
+}
+
+names=$("$PARTS")
+mapfile -t all <<<"$names"
+chosen=() only_list='' again=${K0S_TEST_SEED:+yes}
+for argument in "$@"; do
+    case $argument in
+        --list) only_list=yes ;;
+        --again) again=yes ;;
+        *) choose "$argument" ;;
+    esac
 done
-printf '\nSeconds of each part, with K0S_TEST_SEED=%s:\n' "$K0S_TEST_SEED"
-printf '%s\n' "${summary[@]}"
+[ ${#chosen[@]} -gt 0 ] || chosen=("${all[@]}")
+export K0S_TEST_SEED=${K0S_TEST_SEED:-$((RANDOM * 32768 + RANDOM))}
+
+commit=$(git rev-parse --verify HEAD) || commit=
+records=$K0S_CACHE_DIR/test-long/$commit reason='' status=0
+# "RESULT SECONDS SEED" by part.
+declare -A results
+if is_remembering; then
+    for part in "${all[@]}"; do
+        [ ! -f "$records/$part" ] || results[$part]=$(<"$records/$part")
+    done
+fi
+
+# Without this, Ctrl-C would end only a part that handles the signal, and the next part would begin.
+trap 'exit 130' INT
+if [ -z "$only_list" ]; then
+    for part in "${chosen[@]}"; do
+        if [ -z "$again" ] && has_passed "$part"; then
+            echo "== $part has passed on this commit; PART='--again $part' repeats it"
+        else
+            run_part "$part"
+        fi
+    done
+fi
+print_results
 exit "$status"

@@ -1,0 +1,117 @@
+#!/usr/bin/env bash
+# The parts of `make test-long`. Without an argument this prints their names; with a name it runs that part. xtask/test-long.sh calls it.
+#
+# A part must fit into an hour on two cores. Each builds the programs that it lacks, but the hour does not include the work of `build`.
+# A name up to its first dash is the part's group:
+#
+#   build        the programs that the other parts share
+#   full         all tests on the release programs, with all variants, kills and seeds, and the clusters of e2e/long
+#   fuzz         every fuzz target with coverage instrumentation, FUZZ_SECONDS each (600)
+#   soak         the soak test on every storage and on three members, SOAK_DURATION each (10m)
+#   upgrade      a group of three under load, from each earlier release to this one, or from the kine in K0S_TEST_OLD_KINE
+#   suites       the test suites of etcd and of Kubernetes' storage
+#   scale        a control plane with 500 simulated nodes and 5,000 pods
+#   conformance  Kubernetes' conformance tests
+#   programs     nodes on programs that are linked alone, on conda-forge's and on each earlier minor release; make run with pulls
+#   vm           the bundle in virtual machines: with systemd, with OpenRC, and with little memory
+set -euo pipefail
+shopt -s inherit_errexit
+cd "$(dirname "$0")/../.."
+
+# Commits of the releases, the last one first. Only df62ae4 forwards calls to the leader in the earlier way.
+readonly RELEASED=(58b1806 df62ae4)
+# The release of Kubernetes that is taken from conda-forge.
+readonly OFFICIAL=1.34.3
+# Two targets run at a time, so these take 40 minutes.
+readonly FUZZ_TARGETS_PER_PART=8
+readonly OF_CLUSTERS='binary_id(controller::e2e)'
+readonly OF_PROGRAMS='test(/^long::(official|first_run)::/)'
+mapfile -t fuzz_targets < <(basename -s .rs fuzz/targets/*.rs)
+
+list_parts() {
+    printf '%s\n' build-{tests,release,files,suites} full-{crates,conformance,clusters,long}
+    seq -f fuzz-%g $(((${#fuzz_targets[@]} - 1) / FUZZ_TARGETS_PER_PART + 1))
+    printf '%s\n' soak-{sqlite,raft,group,postgres,mysql}
+    if [ -n "${K0S_TEST_OLD_KINE:-}" ]; then echo upgrade-given; else printf 'upgrade-%s\n' "${RELEASED[@]}"; fi
+    printf '%s\n' suites scale conformance programs-official
+    basename -s .mod upstream/kubernetes/1.*.mod | sed 's/^/programs-/'
+    printf '%s\n' vm-{systemd,openrc,worker,single}
+}
+
+run_part() {
+    local variant=${1#*-} path group
+    case $1 in
+        build-tests) xtask/test.sh build upstream ;;
+        build-release) build_release ;;
+        build-files) release_files ;;
+        build-suites)
+            for group in kubernetes-suites-more etcd-suites conformance conformance-programs kwok; do
+                cargo xtask groups "$group"
+            done
+            cargo build --locked --release --package conformance --package kine-rs
+            ;;
+        full-crates) full "not (package(conformance) | $OF_CLUSTERS)" ;;
+        full-conformance) full 'package(conformance)' ;;
+        full-clusters) full "$OF_CLUSTERS & not test(/^long::/)" ;;
+        full-long)
+            path=$(release_files)
+            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not $OF_PROGRAMS"
+            ;;
+        fuzz-*) fuzz/run.sh "${FUZZ_SECONDS:-600}" "${fuzz_targets[@]:(variant - 1) * FUZZ_TARGETS_PER_PART:FUZZ_TARGETS_PER_PART}" ;;
+        soak-group) soak --storage raft --members 3 ;;
+        soak-*) soak --storage "$variant" ;;
+        upgrade-*)
+            path=${K0S_TEST_OLD_KINE:-$(released_kine "$variant")}
+            K0S_TEST_LONG=1 K0S_TEST_OLD_KINE=$path tests 'test(upgrade::a_group_under_load) | test(forwarding::)'
+            ;;
+        suites | scale) cargo xtask "$1" ;;
+        # The tests mostly wait. Ten at a time take 40 minutes.
+        conformance) cargo xtask conformance --parallel 10 ;;
+        programs-official) official_programs ;;
+        programs-*) K0S_KUBERNETES=$variant cargo xtask conformance 'sig-network. (DNS|Services)' ;;
+        vm-*)
+            path=$(cargo xtask bundle)
+            xtask/vm.sh "$variant" "$path"
+            ;;
+        *) echo "No part is called $1." >&2 && exit 2 ;;
+    esac
+}
+
+tests() { K0S_TEST_ALL=1 xtask/test.sh build upstream tests -- --profile long -E "$1"; }
+
+build_release() { cargo build --locked --release --package controller --package kine-rs; }
+
+release_files() { cargo xtask release --arches "$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')"; }
+
+soak() { cargo xtask soak "$@" --seed "$K0S_TEST_SEED" --duration "${SOAK_DURATION:-10m}"; }
+
+full() {
+    xtask/prerequisites.sh --install docker-registry keepalived minio
+    build_release
+    K0S_TEST_LONG=1 K0S_TEST_K0S=$CARGO_TARGET_DIR/release/k0s K0S_TEST_KINE=$CARGO_TARGET_DIR/release/kine tests "$1"
+}
+
+# Prints the path of a commit's kine, which is built from git at its first use.
+released_kine() {
+    local dir=$K0S_CACHE_DIR/released/$1
+    if [ ! -x "$dir/kine" ]; then
+        rm -rf "$dir"
+        mkdir -p "$dir/source"
+        git archive "$1" | tar -x -C "$dir/source"
+        (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --locked --release --package kine-rs --bin kine >&2)
+        mv "$dir/target/release/kine" "$dir/kine"
+        rm -rf "$dir/source" "$dir/target"
+    fi
+    echo "$dir/kine"
+}
+
+official_programs() {
+    local official=$K0S_CACHE_DIR/tools/kubernetes-$OFFICIAL alone images
+    [ -x "$official/bin/kubelet" ] ||
+        micromamba create --quiet --yes --prefix "$official" --channel conda-forge kubernetes-{server,node,client}=$OFFICIAL
+    alone=$(cargo xtask groups kubernetes-alone containerd-alone)
+    images=$(cargo xtask images --from "$official/bin")
+    K0S_TEST_ALONE=$alone K0S_TEST_OFFICIAL=$official/bin K0S_TEST_OFFICIAL_IMAGES=$images tests "$OF_PROGRAMS"
+}
+
+if [ $# -eq 0 ]; then list_parts; else run_part "$1"; fi
