@@ -2,7 +2,12 @@
 
 /// `long` if `K0S_TEST_LONG` is set, otherwise `short`.
 pub fn choose<T>(short: T, long: T) -> T {
-    if std::env::var_os("K0S_TEST_LONG").is_some() { long } else { short }
+    if is_long() { long } else { short }
+}
+
+/// True if `K0S_TEST_LONG` is set: a test then also runs its further variants.
+pub fn is_long() -> bool {
+    std::env::var_os("K0S_TEST_LONG").is_some()
 }
 
 /// The number in `K0S_TEST_SEED`, otherwise `default`. It is printed, so the output of a failed test has it.

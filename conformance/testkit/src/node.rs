@@ -164,6 +164,13 @@ impl Cluster {
         self.arguments.push("--disable-components=kube-controller-manager,kube-scheduler".to_owned());
     }
 
+    /// [`Self::run_api_alone`] in `make test`, and the whole control plane in `make test-long`.
+    pub fn run_api_alone_unless_long(&mut self) {
+        if !crate::effort::is_long() {
+            self.run_api_alone();
+        }
+    }
+
     /// Runs k0s from a copy in the test's directory, which an upgrade may replace. Returns its path.
     pub fn install_copy(&mut self) -> PathBuf {
         let installed = self.dir().join("k0s");

@@ -45,6 +45,7 @@ impl Backup {
             true => Cluster::through(&ELSEWHERE),
             false => Cluster::new(),
         };
+        cluster.run_api_alone_unless_long();
         cluster.use_storage_of_config("etcd");
         let configuration = cluster.dir().join("restored.yaml");
         let config_out = format!("--config-out={}", configuration.display());

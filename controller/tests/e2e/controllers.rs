@@ -56,9 +56,7 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     let mut machines: BTreeMap<usize, Cluster> =
         (1..=MACHINES).map(|machine| (machine, on(&network, machine))).collect();
     machines.values_mut().for_each(Cluster::use_own_disk);
-    if effort::choose(true, false) {
-        machines.values_mut().for_each(Cluster::run_api_alone);
-    }
+    machines.values_mut().for_each(Cluster::run_api_alone_unless_long);
     start(&mut machines, 1);
     // Certificates and other files of the first start must be synced by the time the cluster is up.
     let first = machines.get_mut(&1).unwrap();
@@ -83,14 +81,16 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
 
     a_leader_without_the_others_acknowledges_nothing(&network, &mut machines);
     controllers_restart_one_after_the_other(&network, &mut machines);
-    if effort::choose(false, true) {
+    if effort::is_long() {
         they_join(&network, &mut machines, 4..=5);
         assert_eq!(members(&machines[&1]).len(), 5);
         they_leave(&network, &mut machines, 1, &[4, 5]);
         assert_eq!(members(&machines[&1]).len(), 3);
     }
     the_power_fails_everywhere(&network, &mut machines);
-    the_leader_loses_power(&network, &mut machines);
+    if effort::is_long() {
+        the_leader_loses_power(&network, &mut machines);
+    }
     let lost = leaders_are_killed(&network, &mut machines);
 
     let survivor = if lost == 1 { 2 } else { 1 };
@@ -249,7 +249,9 @@ fn a_leader_without_the_others_acknowledges_nothing(
     until_healthy(&machines[&isolated]);
 }
 
+/// `make test` restarts only the leader.
 fn controllers_restart_one_after_the_other(network: &Network, machines: &mut BTreeMap<usize, Cluster>) {
+    let restarted = effort::choose(vec![leader(&machines[&1])], vec![1, 2, 3]);
     let restart = |machine| {
         let gap = no_acknowledged_write_is_lost(
             network,
@@ -266,7 +268,7 @@ fn controllers_restart_one_after_the_other(network: &Network, machines: &mut BTr
         );
         eprintln!("time without a write while controller {machine} was restarted: {gap:?}");
     };
-    (1..=3).for_each(restart);
+    restarted.into_iter().for_each(restart);
 }
 
 /// Two machines join at once, under load: one of them waits for the other.

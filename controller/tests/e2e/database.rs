@@ -6,8 +6,8 @@ use serde_json::Value;
 use testkit::database::{Database, Durable, Engine};
 use testkit::node::Cluster;
 use testkit::node::network::Network;
-use testkit::requirement;
 use testkit::wait::until;
+use testkit::{effort, requirement};
 
 use crate::controllers::{join, no_acknowledged_write_is_lost, start};
 use crate::refusals::error_of;
@@ -26,6 +26,7 @@ fn controllers_on_one_database_survive_each_other_and_its_crash() {
     let mut machines: BTreeMap<usize, Cluster> =
         (1..=3).map(|machine| (machine, with_common_name(&network, machine))).collect();
     machines.values_mut().for_each(|machine| machine.use_data_source(&data_source));
+    machines.values_mut().for_each(Cluster::run_api_alone_unless_long);
     start(&mut machines, 1);
     machines.get_mut(&1).unwrap().wait_until_up();
     let token = machines[&1].k0s(&["token", "create", "--role=controller"]);
@@ -39,19 +40,23 @@ fn controllers_on_one_database_survive_each_other_and_its_crash() {
     let mut gaps = vec![no_acknowledged_write_is_lost(&network, &mut machines, 2, 1, |machines| {
         machines.get_mut(&1).unwrap().kill();
     })];
-    start(&mut machines, 1);
-    join(&mut machines, 3, &token);
-    for machine in [1, 3] {
-        machines.get_mut(&machine).unwrap().wait_until_up();
+    let mut survivor = 2;
+    if effort::is_long() {
+        start(&mut machines, 1);
+        join(&mut machines, 3, &token);
+        for machine in [1, 3] {
+            machines.get_mut(&machine).unwrap().wait_until_up();
+        }
+        gaps.push(no_acknowledged_write_is_lost(&network, &mut machines, 3, 2, |machines| {
+            machines.get_mut(&2).unwrap().kill();
+        }));
+        survivor = 1;
     }
-    gaps.push(no_acknowledged_write_is_lost(&network, &mut machines, 3, 2, |machines| {
-        machines.get_mut(&2).unwrap().kill();
-    }));
-    gaps.push(no_acknowledged_write_is_lost(&network, &mut machines, 1, 3, |_| {
+    gaps.push(no_acknowledged_write_is_lost(&network, &mut machines, survivor, 3, |_| {
         database.command("crash").unwrap();
         database.command("start").unwrap();
     }));
-    eprintln!("time without a write when a controller, another one, and the database were killed: {gaps:?}");
+    eprintln!("time without a write when controllers and then the database were killed: {gaps:?}");
 }
 
 /// A machine with the host name that all others have, as clones of one image do.

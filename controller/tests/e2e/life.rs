@@ -1,4 +1,4 @@
-//! The life of one cluster: start, work, accidents, restart, stop.
+//! The life of one cluster: start, work, accidents, restart, stop, and changes of its storage.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -8,6 +8,7 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use testkit::effort;
 use testkit::node::{Cluster, send};
 use testkit::programs::bin_dir;
 use testkit::wait::{PATIENCE, until};
@@ -29,10 +30,11 @@ fn a_cluster_serves_kubectl_survives_kills_and_stops_in_order() {
 
     crate::programs::the_server_names_its_build(&cluster);
     crate::programs::a_sole_server_holds_no_leases_and_k0s_keeps_its_endpoints(&cluster);
-    three_hundred_objects_are_applied(&cluster);
+    many_objects_are_applied(&cluster);
     a_watch_delivers_changes(&cluster);
     a_deployment_gets_its_pods(&cluster);
     kubeconfigs_work_from_outside(&cluster);
+    crate::storage::a_store_on_sqlite_takes_an_object_and_has_no_members(&cluster);
 
     a_killed_api_server_is_started_again(&cluster);
     let before = everything(&cluster);
@@ -46,17 +48,23 @@ fn a_cluster_serves_kubectl_survives_kills_and_stops_in_order() {
     assert_eq!(cluster.process_names(), COMPONENTS);
     a_watch_delivers_changes(&cluster);
 
+    assert_eq!(service_manager.recv_timeout(PATIENCE).unwrap(), "WATCHDOG=1");
     cluster.signal("TERM");
     let (status, took) = cluster.wait_until_ended();
     assert!(status.success(), "{status}\n{}", cluster.log());
     assert!(took < Duration::from_secs(30), "{took:?}");
-    assert_eq!(notification(&service_manager), "STOPPING=1");
+    let last = until("a notification", || service_manager.try_iter().find(|text| text != "WATCHDOG=1"));
+    assert_eq!(last, "STOPPING=1");
     assert_eq!(cluster.process_names(), [""; 0]);
     for gone in ["k0s.yaml", "status.sock"] {
         assert!(!cluster.run_dir().join(gone).exists(), "{gone}");
     }
     components_stop_in_reverse_order(&cluster.log());
     eprintln!("stopped in {took:?}; {}", ready_line(&cluster));
+
+    crate::storage::a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_comes_back(
+        &mut cluster,
+    );
 }
 
 /// Listens for notifications, as systemd does, and passes them on.
@@ -173,10 +181,15 @@ fn of_any_machine(object: String) -> String {
     }
 }
 
-fn three_hundred_objects_are_applied(cluster: &Cluster) {
+/// kubectl is slow with each object that it applies.
+fn object_count() -> usize {
+    effort::choose(18, 300)
+}
+
+fn many_objects_are_applied(cluster: &Cluster) {
     cluster.kubectl(&["create", "namespace", NAMESPACE]);
     let mut items = Vec::new();
-    for n in 0..50 {
+    for n in 0..object_count() / 6 {
         items.push(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": name("c", n), "data": {"n": n.to_string()}}));
         items.push(json!({"apiVersion": "v1", "kind": "Secret", "metadata": name("s", n), "data": {"n": "eHh4".repeat(100)}}));
         items.push(json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": name("a", n)}));
@@ -189,17 +202,21 @@ fn three_hundred_objects_are_applied(cluster: &Cluster) {
             "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": format!("r{n}")},
             "subjects": [{"kind": "ServiceAccount", "name": format!("a{n}"), "namespace": NAMESPACE}]}));
     }
-    assert_eq!(items.len(), 300);
+    assert_eq!(items.len(), object_count());
     let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
     let file = cluster.dir().join("objects.json");
     std::fs::write(&file, list.to_string()).unwrap();
     let applied = cluster.kubectl(&["apply", "-f", file.to_str().unwrap()]);
-    assert_eq!(applied.lines().filter(|line| line.ends_with(" created")).count(), 300, "{applied}");
+    assert_eq!(
+        applied.lines().filter(|line| line.ends_with(" created")).count(),
+        object_count(),
+        "{applied}"
+    );
     let again = cluster.kubectl(&["apply", "-f", file.to_str().unwrap()]);
-    assert_eq!(again.lines().filter(|line| line.ends_with(" unchanged")).count(), 300, "{again}");
+    assert_eq!(again.lines().filter(|line| line.ends_with(" unchanged")).count(), object_count(), "{again}");
 }
 
-fn name(prefix: &str, n: u32) -> Value {
+fn name(prefix: &str, n: usize) -> Value {
     json!({"name": format!("{prefix}{n}"), "namespace": NAMESPACE})
 }
 
@@ -210,7 +227,7 @@ fn everything(cluster: &Cluster) -> Vec<String> {
     let listed = cluster.kubectl(&["get", kinds, "-n", NAMESPACE, "--no-headers", "-o", columns]);
     let mut lines: Vec<String> = listed.lines().map(str::to_owned).collect();
     lines.sort();
-    assert!(lines.len() > 300, "{}", lines.len());
+    assert!(lines.len() > object_count(), "{}", lines.len());
     lines
 }
 

@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use serde_json::Value;
+use testkit::effort;
 use testkit::node::Cluster;
 use testkit::node::host::{self, Host};
 use testkit::node::network::Network;
@@ -357,22 +358,24 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
 
     crate::upgrade::only_a_plan_gives_a_node_a_file(&controller, "worker-2");
 
-    // Whichever k0s is killed, the pods stay.
-    let running = until("all containers to be ready", || {
-        Some(containers(&controller, "")).filter(|found| found.iter().all(|container| container.is_ready))
-    });
-    controller.kill();
-    workers[0].kill();
-    assert_eq!(workers[1].host().page(&node_port).as_deref(), Some("hello\n"));
-    controller.start();
     // It has joined, so it needs no token any more.
     workers[0].arguments = own_flags.into();
-    workers[0].start();
-    controller.wait_until_up();
-    workers[0].wait_until_up();
-    until("a pod to reach one on another node again", || reaches(&controller, "stranger").then_some(()));
-    // Agents of konnectivity are not ready while they look for their server.
-    until("the same containers to be ready", || (containers(&controller, "") == running).then_some(()));
+    // Whichever k0s is killed, the pods stay. `make test` checks this on one machine.
+    if effort::is_long() {
+        let running = until("all containers to be ready", || {
+            Some(containers(&controller, "")).filter(|found| found.iter().all(|container| container.is_ready))
+        });
+        controller.kill();
+        workers[0].kill();
+        assert_eq!(workers[1].host().page(&node_port).as_deref(), Some("hello\n"));
+        controller.start();
+        workers[0].start();
+        controller.wait_until_up();
+        workers[0].wait_until_up();
+        until("a pod to reach one on another node again", || reaches(&controller, "stranger").then_some(()));
+        // Agents of konnectivity are not ready while they look for their server.
+        until("the same containers to be ready", || (containers(&controller, "") == running).then_some(()));
+    }
     let survivors =
         workers_survive_the_controller_that_they_joined_through(&network, controller, &mut workers);
     a_renamed_worker_joins_again(&survivors[1], &mut workers[1]);
@@ -400,7 +403,8 @@ fn a_renamed_worker_joins_again(controller: &Cluster, worker: &mut Cluster) {
     });
 }
 
-/// Two more controllers join, one of them with pods, and the first one is killed. The configuration says nothing about load balancing.
+/// Two more controllers join, in `make test-long` one of them with pods, and the first one is killed. The configuration says nothing about
+/// load balancing.
 fn workers_survive_the_controller_that_they_joined_through(
     network: &Network,
     mut first: Cluster,
@@ -416,7 +420,9 @@ fn workers_survive_the_controller_that_they_joined_through(
         fs::copy(first.config(), other.config()).unwrap();
         other
     });
-    others[0].arguments.push("--enable-worker".to_owned());
+    if effort::is_long() {
+        others[0].arguments.push("--enable-worker".to_owned());
+    }
     others.iter_mut().for_each(Cluster::start);
     others.iter_mut().for_each(Cluster::wait_until_up);
     let logs_are_shown = |controller: &Cluster| {
@@ -426,16 +432,18 @@ fn workers_survive_the_controller_that_they_joined_through(
         })
     };
     others.iter().for_each(logs_are_shown);
-    until("the controller with pods to be a node that is ready", || {
-        let node = first.try_kubectl(&["get", "node", "controller-2", "--no-headers"]).stdout;
-        String::from_utf8(node)
-            .unwrap()
-            .split_whitespace()
-            .skip(1)
-            .take(2)
-            .eq(["Ready", "control-plane"])
-            .then_some(())
-    });
+    if effort::is_long() {
+        until("the controller with pods to be a node that is ready", || {
+            let node = first.try_kubectl(&["get", "node", "controller-2", "--no-headers"]).stdout;
+            String::from_utf8(node)
+                .unwrap()
+                .split_whitespace()
+                .skip(1)
+                .take(2)
+                .eq(["Ready", "control-plane"])
+                .then_some(())
+        });
+    }
     first.kubectl(&["rollout", "status", "-n", "kube-system", "daemonset/kube-proxy", "--timeout=240s"]);
 
     // It still accepts connections.

@@ -10,16 +10,16 @@ use testkit::process::Process;
 use testkit::programs::bin_dir;
 use testkit::wait::until;
 
-#[test]
-fn a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_comes_back() {
-    let mut cluster = Cluster::new();
-    cluster.start();
-    cluster.wait_until_up();
+pub fn a_store_on_sqlite_takes_an_object_and_has_no_members(cluster: &Cluster) {
     cluster.kubectl(&["create", "configmap", "before", "--from-literal=a=b"]);
     assert!(error_of(cluster.command(&["etcd", "member-list"])).contains("SQLite, which has no members"));
-    cluster.signal("TERM");
-    assert!(cluster.wait_until_ended().0.success(), "{}", cluster.log());
+}
 
+/// Goes on with the cluster of [`a_store_on_sqlite_takes_an_object_and_has_no_members`], after it was stopped.
+pub fn a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_comes_back(
+    cluster: &mut Cluster,
+) {
+    cluster.run_api_alone_unless_long();
     // The storage of upstream's default configuration.
     cluster.use_storage_of_config("etcd");
     cluster.start();
@@ -32,7 +32,7 @@ fn a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_comes_
     let name = rustix::system::uname().nodename().to_str().unwrap().to_owned();
     let url = members[&name].as_str().unwrap();
     assert!(members.len() == 1 && url.starts_with("https://") && url.ends_with(":2380"), "{list}");
-    let backup = Backup::of(&cluster);
+    let backup = Backup::of(cluster);
     cluster.kill();
     backup.restore_elsewhere();
     let (library, fault) = (cluster.dir().join("fault.so"), cluster.dir().join("fault"));
@@ -63,6 +63,7 @@ fn a_store_on_sqlite_becomes_a_member_of_a_raft_group_survives_a_kill_and_comes_
 #[test]
 fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
     let mut cluster = Cluster::new();
+    cluster.run_api_alone_unless_long();
     let (client, peer) = (free_address().port(), free_address().port());
     let url = |port: u16| format!("http://127.0.0.1:{port}");
     let etcd = |cluster: &Cluster| {

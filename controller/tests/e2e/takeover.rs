@@ -11,9 +11,9 @@ use std::process::Command;
 use serde_json::Value;
 use testkit::node::Cluster;
 use testkit::process::Process;
-use testkit::programs;
 use testkit::programs::bin_dir;
 use testkit::wait::until;
+use testkit::{effort, programs};
 
 /// Kinds of everything that the test makes.
 const KINDS: &str = "configmaps,secrets,leases,widgets,events";
@@ -87,7 +87,7 @@ fn apply(cluster: &Cluster, manifest: &str) {
 
 fn objects() -> String {
     let mut manifest = String::new();
-    for number in 0..20 {
+    for number in 0..effort::choose(5, 20) {
         manifest += &format!(
             "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: c{number}}}\ndata: {{n: \"{number}\"}}\n---\n\
              apiVersion: v1\nkind: Secret\nmetadata: {{name: s{number}}}\nstringData: {{n: \"{number}\"}}\n---\n\
@@ -235,6 +235,7 @@ fn a_data_directory_of_upstream_is_taken_over(cluster: &mut Cluster, database: &
         chown(&directory, Some(NOBODY), Some(0)).unwrap();
         chown(&file, Some(NOBODY), Some(0)).unwrap();
     }
+    cluster.run_api_alone_unless_long();
     cluster.use_storage_of_config("kine");
     cluster.start();
     cluster.wait_until_up();
