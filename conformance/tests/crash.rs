@@ -183,24 +183,24 @@ async fn kills_on_sqlite_lose_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_alone_loses_nothing() {
-    kills_lose_nothing(Flavor::KineAsEtcd, effort::choose(10, 50)).await;
+    kills_lose_nothing(Flavor::KineAsEtcd, effort::choose(5, 50)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_three_members_loses_nothing() {
-    kills_lose_nothing(Flavor::KineGroup, effort::choose(6, 25)).await;
+    kills_lose_nothing(Flavor::KineGroup, effort::choose(3, 25)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_on_postgres_loses_nothing() {
     for engine in Engine::each_postgres() {
-        kills_lose_nothing(engine.into(), effort::choose(6, 25)).await;
+        kills_lose_nothing(engine.into(), effort::choose(3, 25)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_on_mariadb_loses_nothing() {
-    kills_lose_nothing(Flavor::KineMariadb, effort::choose(6, 25)).await;
+    kills_lose_nothing(Flavor::KineMariadb, effort::choose(3, 25)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -217,10 +217,12 @@ async fn a_loss_of_power_loses_nothing() {
     if !disk::is_possible(test) {
         return;
     }
-    for flavor in [Flavor::KineSqlite, Flavor::KineAsEtcd, Flavor::KineGroup] {
+    for (flavor, cuts) in [(Flavor::KineSqlite, 5), (Flavor::KineAsEtcd, 2), (Flavor::KineGroup, 2)] {
         let options = Options { own_disk: true, ..Options::default() };
-        accidents_lose_nothing(flavor, effort::choose(5, 10), options, |server| server.cut_power().unwrap())
-            .await;
+        accidents_lose_nothing(flavor, effort::choose(cuts, 10), options, |server| {
+            server.cut_power().unwrap()
+        })
+        .await;
     }
 }
 

@@ -68,7 +68,7 @@ async fn kills_on_sqlite_while_compacting_leave_what_was_watched() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_of_a_member_while_compacting_leave_what_was_watched() {
-    kills_leave_what_was_watched(Flavor::KineAsEtcd, effort::choose(10, 50)).await;
+    kills_leave_what_was_watched(Flavor::KineAsEtcd, effort::choose(5, 50)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

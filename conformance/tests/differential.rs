@@ -25,7 +25,13 @@ fn check(flavor: Flavor, name: &str, seeds: std::ops::Range<u64>, length: usize,
 
 #[test]
 fn long_programs_on_sqlite_are_answered_as_by_etcd() {
-    check(Flavor::KineSqlite, "sqlite", effort::choose(1..2, 1..11), 5_000, &Weights::default());
+    check(
+        Flavor::KineSqlite,
+        "sqlite",
+        effort::choose(1..2, 1..11),
+        effort::choose(1_500, 5_000),
+        &Weights::default(),
+    );
 }
 
 #[test]
@@ -34,7 +40,7 @@ fn a_group_of_three_answers_as_etcd() {
         Flavor::KineGroup,
         "group",
         effort::choose(3000..3001, 3000..3002),
-        effort::choose(1_000, 2_000),
+        effort::choose(500, 2_000),
         &Weights { restart: 3, ..Weights::default() },
     );
 }
@@ -56,12 +62,19 @@ fn a_database_answers_as_etcd() {
 #[test]
 fn alarms_auth_and_streams_are_answered_as_by_etcd() {
     let everything = Weights { range_stream: 50, alarm: 3, auth: 30, ..Weights::default() };
-    check(Flavor::KineMemory, "memory", effort::choose(1000..1001, 1000..1003), 2_000, &everything);
+    check(
+        Flavor::KineMemory,
+        "memory",
+        effort::choose(1000..1001, 1000..1003),
+        effort::choose(1_000, 2_000),
+        &everything,
+    );
 }
 
 #[test]
 fn after_a_stop_or_a_kill_answers_are_those_of_etcd() {
     let restarts = Weights { restart: 6, ..Weights::default() };
-    check(Flavor::KineSqlite, "sqlite", effort::choose(2000..2001, 2000..2002), 1_000, &restarts);
-    check(Flavor::KineAsEtcd, "raft", effort::choose(2002..2003, 2002..2005), 1_000, &restarts);
+    let length = effort::choose(400, 1_000);
+    check(Flavor::KineSqlite, "sqlite", effort::choose(2000..2001, 2000..2002), length, &restarts);
+    check(Flavor::KineAsEtcd, "raft", effort::choose(2002..2003, 2002..2005), length, &restarts);
 }

@@ -6,6 +6,7 @@ use futures::future::join_all;
 use proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use rustix::process::Signal;
 use testkit::database::{Database, Durable, Engine};
+use testkit::effort;
 use testkit::server::Server;
 use testkit::wait::until_async;
 use tokio::time::sleep;
@@ -45,7 +46,7 @@ async fn a_crash_of_mariadb_costs_time_but_no_write() {
 async fn crashes(engine: Engine) {
     let database = Database::start(engine, Durable::Yes).unwrap();
     writers_on_all(engine, &database.endpoint(), async |servers| {
-        for end in ["crash", "stop", "crash"] {
+        for end in ["crash", "stop", "crash"].into_iter().take(effort::choose(2, 3)) {
             more_writes(servers, 200).await;
             // A MariaDB that gets the signal to stop while it starts neither stops nor starts.
             database.wait_until_ready().unwrap();

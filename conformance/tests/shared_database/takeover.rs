@@ -97,7 +97,10 @@ async fn takes_over(engine: Engine) {
     let is_storable =
         |line: &&str| !["odd/\\x00", "odd/\\xff", "odd/\\xc3"].iter().any(|odd| line.contains(odd));
     let expected: Vec<&str> = expected.lines().filter(is_storable).collect();
-    for (name, types) in ["oldkine", "newkine"].into_iter().zip(types(engine)) {
+    // In `make test`, the table of many pages has the newer types.
+    for (name, types) in
+        ["oldkine", "newkine"].into_iter().zip(types(engine)).take(testkit::effort::choose(1, 2))
+    {
         // The server creates the database, whose tables are then replaced by those of kine.
         let start = async || Server::start(flavor(engine), on(&database.endpoint_of(name))).await.unwrap();
         drop(start().await);

@@ -249,14 +249,17 @@ fn is_kines(database: &Path, rows: i64) -> bool {
     kines
 }
 
-/// The newest recorded database, in each of SQLite's journal modes.
-fn journal_modes(dir: &Dir) -> [PathBuf; 2] {
+/// The newest recorded database, with a WAL, and in `make test-long` also with a rollback journal.
+fn journal_modes(dir: &Dir) -> Vec<PathBuf> {
     let (with_wal, with_journal) = (dir.join("wal.db"), dir.join("journal.db"));
     unpack(NEWEST, &with_wal);
+    if !testkit::effort::is_long() {
+        return vec![with_wal];
+    }
     unpack(NEWEST, &with_journal);
     let connection = Connection::open(&with_journal).expect("a database");
     connection.pragma_update_and_check(None, "journal_mode", "DELETE", |_| Ok(())).expect("alone");
-    [with_wal, with_journal]
+    vec![with_wal, with_journal]
 }
 
 /// A look at a copy rolls nothing back in the file itself.

@@ -1,7 +1,7 @@
 //! A running group of three is upgraded member by member, under load through every member.
 //!
-//! `K0S_TEST_OLD_KINE` names the `kine` of the earlier release; `make test-long PART=upgrade` builds it. Without the variable both programs
-//! are this release, and the test is one of restarts.
+//! `K0S_TEST_OLD_KINE` names the `kine` of an earlier release; `make test-long PART=upgrade` builds each. Without the variable both programs
+//! are this release, and the test is one of restarts. `make test` ends it after the first member.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -52,7 +52,7 @@ async fn a_group_under_load_is_upgraded_member_by_member() {
     let load = Load::start(&group).await;
     load.exercise(&group).await;
 
-    for member in 0..MEMBERS {
+    for member in 0..effort::choose(1, MEMBERS) {
         // The first one is upgraded as a follower, the others as the leader.
         group.let_lead(member.max(1)).await;
         group.stop(member).await;

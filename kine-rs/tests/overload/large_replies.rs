@@ -33,11 +33,24 @@ fn put(key: usize, round: u8) -> PutRequest {
 
 /// Puts all keys; the key-values as they are then.
 async fn fill(kv: &mut KvClient<Channel>, round: u8, before: &[KeyValue]) -> Vec<KeyValue> {
-    let mut all = Vec::new();
+    fill_in_steps(kv, round, before, testkit::effort::choose(100, 1)).await
+}
+
+/// [`fill`] with `step` keys in each revision.
+async fn fill_in_steps(
+    kv: &mut KvClient<Channel>,
+    round: u8,
+    before: &[KeyValue],
+    step: usize,
+) -> Vec<KeyValue> {
+    let (mut all, mut revision) = (Vec::new(), 0);
     for key in 0..KEYS {
+        if key % step == 0 {
+            let op = |key| RequestOp { request: Some(Op::RequestPut(put(key, round))) };
+            let txn = TxnRequest { success: (key..KEYS).take(step).map(op).collect(), ..Default::default() };
+            revision = kv.txn(txn).await.expect("put").into_inner().header.expect("a header").revision;
+        }
         let PutRequest { key: name, value, .. } = put(key, round);
-        let revision =
-            kv.put(put(key, round)).await.expect("put").into_inner().header.expect("a header").revision;
         let old = before.get(key);
         all.push(KeyValue {
             key: name,
@@ -63,7 +76,8 @@ async fn range(kv: &mut KvClient<Channel>, request: RangeRequest) -> RangeRespon
 async fn replies_are_whole(server: &Inside) {
     let mut kv = connect(server).await;
     let old = fill(&mut kv, 1, &[]).await;
-    let new = fill(&mut kv, 2, &old).await;
+    // Sorting by revision needs a revision for each key.
+    let new = fill_in_steps(&mut kv, 2, &old, 1).await;
     let newest = new[KEYS - 1].mod_revision;
     let count = KEYS as i64;
 

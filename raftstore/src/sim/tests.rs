@@ -5,7 +5,7 @@ use super::*;
 mod scenarios;
 
 /// Number of seeds in `make test`, and in `make test-long`.
-const SEEDS: u64 = 500;
+const SEEDS: u64 = 200;
 const SEEDS_LONG: u64 = 2_000;
 
 fn fail(plan: &Plan, broken: Option<Rule>, violation: &Violation) -> ! {

@@ -20,7 +20,7 @@ pub enum Engine {
 impl Engine {
     pub const ALL: [Engine; 4] = [Engine::Postgres, Engine::Postgres18, Engine::Mariadb, Engine::Mysql];
 
-    /// The servers on which a test of all databases runs: the newest PostgreSQL, MariaDB and MySQL, and in `make test-long` Debian's
+    /// The servers on which a test of all databases runs: the newest PostgreSQL and MariaDB, and in `make test-long` MySQL and Debian's
     /// PostgreSQL too. If one is missing, the test runs on the others and is counted as not run.
     ///
     /// # Panics
@@ -28,7 +28,7 @@ impl Engine {
     pub fn each() -> Vec<Engine> {
         let mut engines = Engine::each_postgres();
         engines.push(Engine::Mariadb);
-        engines.extend(Engine::Mysql.is_available().then_some(Engine::Mysql));
+        engines.extend((effort::is_long() && Engine::Mysql.is_available()).then_some(Engine::Mysql));
         engines
     }
 
