@@ -1,4 +1,4 @@
-//! Nodes with programs that were linked alone. `xtask/test-long.sh` names their directories.
+//! Nodes with programs that were linked alone. `xtask/test/long-parts.sh` names their directories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
