@@ -10,6 +10,7 @@
 //! The crate `testkit` starts the servers. Nothing in here links the datastore: servers are reached by address.
 
 pub mod command;
+mod compat;
 pub mod contents;
 pub mod differential;
 pub mod generate;
@@ -26,7 +27,7 @@ pub mod suite;
 pub mod symbol;
 pub mod transcript;
 
-pub use testkit::{database, disk, ports, server};
+pub use compat::*;
 
 use std::collections::BTreeSet;
 use std::fs;

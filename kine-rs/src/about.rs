@@ -12,6 +12,8 @@ pub const MAX_REQUEST_BYTES: usize = 1_572_864;
 pub const MAX_TXN_OPS: usize = 128;
 /// etcd's time limit for a request: it bounds the wait for a leader, for a quorum's answer to a read, and for an unreachable database.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+/// Shortest lease, as in etcd: 1.5 default election timeouts, rounded up.
+pub const TTL_MIN_SECONDS: i64 = 2;
 /// Bytes that gRPC may add to a request of the largest size.
 const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 

@@ -3,14 +3,13 @@
 //! `sqlite`, `sql` (PostgreSQL and MySQL), `raft` and `memory` implement the traits of `interface`, through which the store's driver and
 //! its readers use them. `files` has what the backends on a local disk share.
 
-pub(crate) mod data_dir;
 mod files;
-pub(crate) mod founding;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gaps;
 pub mod interface;
 pub(crate) mod kept;
+pub(crate) mod key_hash;
 pub(crate) mod memory;
 pub(crate) mod pin;
 mod raft;
@@ -18,14 +17,15 @@ mod sql;
 mod sqlite;
 pub(crate) mod summary;
 
-pub use data_dir::{DataDirError, DataDirState};
 pub use files::paths::rows_directory;
 pub(crate) use files::paths::{beside, directory_of, sync_directory};
 pub use interface::{ImageStore, Images};
+pub use raft::data_dir::{DataDirError, DataDirState};
 pub use raft::{
     Options as RaftOptions, Removal, Suggestions, found_alone, identity as raft_identity, mark_joining,
     received_bytes as raft_received_bytes,
 };
+pub(crate) use raft::{continuation::Past, continuation::continue_from, data_dir::unfinished_log};
 /// Types with which an embedding program describes a member.
 pub use raftstore::identity::Identity as RaftIdentity;
 pub use raftstore::membership::Member as RaftMember;
@@ -39,14 +39,7 @@ pub use sqlite::has_data as sqlite_has_data;
 pub use sqlite::{Durable, OpenError as SqliteError, Options as SqliteOptions};
 pub(crate) use sqlite::{inspect as inspect_sqlite, set_aside as set_sqlite_aside};
 
-// Not part of a backend, and not used through these paths here. They stay for programs that name them.
-pub use crate::os::park::block_on;
-pub use crate::store::driver::answers::Forwarded;
-pub use crate::store::driver::hashes::{Compacted, HashError, Hashes, Hashing, hash};
-pub use crate::store::driver::indexer::Indexer;
-pub use crate::store::driver::{
-    AnswerAt, Driver, Gauges, Proposal, QueuedBytes, Request, Signals, Waiting, Work, WriteReply,
-};
+pub use crate::compat::backend::*;
 
 use crate::apply::{Identity, Term};
 use crate::batch::{Record, RowRef};

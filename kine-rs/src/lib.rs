@@ -19,14 +19,10 @@ pub mod server;
 pub mod snapshot;
 pub mod store;
 
+mod compat;
 mod os;
 
+pub use compat::root::*;
 pub use kine_bbolt as bbolt;
 use kine_state::permit;
 pub use kine_state::{apply, batch, invariant, threshold, txn};
-
-// Short paths of modules that are in folders.
-pub use backend::interface as rows;
-pub use cli::{flags, logs};
-pub use snapshot::conversion;
-pub use store::{auto_compaction, budget, lease, watch};

@@ -1,5 +1,4 @@
-//! The index of all keys and their versions, from `kine_state`, and the checksum of it that etcd's HashKV returns.
+//! The index of all keys and their versions, from `kine_state`.
 
-pub mod hash;
-
+pub use crate::compat::mvcc::*;
 pub use kine_state::mvcc::*;

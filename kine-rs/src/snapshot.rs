@@ -19,6 +19,7 @@ use crate::about::{About, minor_release};
 use crate::apply::Identity;
 use crate::backend::interface::{ReadError, RowReader};
 use crate::backend::kept::KeptRows;
+use crate::backend::key_hash::{encode, record, record_key};
 use crate::backend::pin::{Pin, PinLost};
 use crate::batch::Location;
 use crate::bbolt::WriteError;
@@ -26,7 +27,6 @@ use crate::bbolt::etcd::{
     Auth, ClusterSettings, ConfState, Image, LeaseRecord, Member, Meta, RecordKey, SnapshotPlan,
     SnapshotPlanner, SnapshotWriter,
 };
-use crate::mvcc::hash::{encode, record, record_key};
 use crate::mvcc::{Granted, ReadView, State};
 use crate::threshold::Threshold;
 use proto::etcdserverpb::AlarmMember;

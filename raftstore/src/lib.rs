@@ -28,6 +28,7 @@
 //!
 //! Only the leader takes membership changes; a follower's state machine passes them on with [`Handle::request`].
 
+mod compat;
 pub mod event;
 #[doc(hidden)]
 pub mod fuzzing;

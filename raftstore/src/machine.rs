@@ -28,8 +28,7 @@ mod terms;
 mod writes;
 
 pub use changes::ProposeChangeError;
-pub use entries::Position;
-pub use history::History;
+pub use history::{History, Position};
 pub use lineage::Divergence;
 pub use progress::Stall;
 pub use status::{Follower, Status};

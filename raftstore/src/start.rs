@@ -2,6 +2,8 @@
 //!
 //! The steps are ordered so that a crash between any two of them leaves a directory from which the same start succeeds.
 
+pub use crate::compat::start::*;
+
 use crate::identity::{Identity, cluster_id};
 use crate::log::{self, Condition, Contents, Damage, Kind, Log, OpenError, Owner, Record, Vote};
 use crate::machine::{
@@ -35,9 +37,6 @@ pub enum Start {
 
 /// Time for another founder to say whom it knows, besides the election timeout, which is longer where connections are slow.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-
-/// Earlier name of [`PeerNetwork`].
-pub type Surroundings<'a> = PeerNetwork<'a>;
 
 /// The members' network as a member needs it before it has started.
 pub struct PeerNetwork<'a> {

@@ -5,6 +5,7 @@
 
 pub use crate::apply::NotNow;
 pub use crate::batch::{Changeset, KeyChange, Row, RowRef};
+pub use crate::compat::backend_interface::*;
 pub use kine_state::values::{ReadError, Recent, load_before};
 
 use super::pin::Pin;
@@ -57,8 +58,6 @@ pub trait ReadOrder: Send + Sync {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the database cannot be reached")]
 pub struct Unreachable;
-
-pub use Unreachable as Away;
 
 /// Deadlines of leases that clients renew through several processes, by a clock that these share.
 pub trait Deadlines: Send + Sync {

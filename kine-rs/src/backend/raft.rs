@@ -9,6 +9,8 @@
 //! refuses new values while the batches on their way still fit. A batch that doesn't fit nevertheless waits in the log, and the driver goes
 //! on without it.
 
+pub(super) mod continuation;
+pub(super) mod data_dir;
 mod founding;
 mod mailbox;
 mod open;
@@ -19,7 +21,8 @@ pub(super) mod rowfiles;
 mod simulated;
 mod transfer;
 
-pub use open::{OpenError, create, identity, mark_joining, open};
+pub use data_dir::identity;
+pub use open::{OpenError, create, mark_joining, open};
 pub use options::{Options, Removal, Suggestions, found_alone};
 pub use transfer::received_bytes;
 

@@ -2,8 +2,7 @@
 //!
 //! Values are left out, because they can be secret or long. Called only after a slow request, not while one is served.
 
-use crate::apply::Command;
-use crate::store::lease::Checkpoint;
+use crate::apply::{Checkpoint, Command};
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::etcdserverpb::{

@@ -6,6 +6,4 @@ pub mod health;
 pub mod kv;
 pub mod length;
 pub mod measured;
-pub mod requests;
-pub mod router;
 pub mod services;

@@ -4,4 +4,5 @@ pub mod accept;
 pub mod bind;
 pub mod connection;
 pub mod descriptors;
+pub mod slots;
 pub mod tls;

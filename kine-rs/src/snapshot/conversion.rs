@@ -6,11 +6,11 @@
 //! `backend::rowfiles::import`, which the first start of a member does by itself. Nothing is removed before its copy was compared with it.
 
 use crate::auth::sessions;
-use crate::backend::data_dir::unfinished_log;
 use crate::backend::interface::ReadError;
 use crate::backend::kept::{KeptRows, PIECE_BYTES_MAX};
 use crate::backend::pin::PinLost;
 use crate::backend::summary::{CopyDiffers, Summary};
+use crate::backend::unfinished_log;
 use crate::backend::{
     Endpoint, Filler, OpenError, RaftOptions, SqlOptions, SqliteError, beside, directory_of, rows_directory,
     set_sqlite_aside, sqlite_has_data, sync_directory,

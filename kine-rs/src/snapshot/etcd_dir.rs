@@ -7,7 +7,7 @@
 use super::fields::{Field, Fields};
 use super::{Restore, RestoreError, Restored, restore};
 use crate::backend::Endpoint;
-use crate::backend::founding::Past;
+use crate::backend::Past;
 use crate::bbolt::etcd::{Image, Member, SnapshotReadError, SnapshotReader, TrailerPolicy};
 use std::fs::{self, File};
 use std::io::{self, Read};

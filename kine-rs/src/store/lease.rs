@@ -8,6 +8,7 @@
 //! No lease expires while renewals can't be answered. A renewal waits until a quorum confirms this leader, so an expiry does, too. After an
 //! outage, in which that took long or the whole process stood still, clients get time to renew.
 
+pub use crate::about::TTL_MIN_SECONDS;
 pub use crate::apply::Checkpoint;
 
 use crate::invariant::{Broken, enforce_in_tests, ensure};
@@ -16,9 +17,6 @@ use crate::threshold::Threshold;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
-
-/// Shortest lease, as in etcd: 1.5 default election timeouts, rounded up.
-pub const TTL_MIN_SECONDS: i64 = 2;
 
 /// Most leases named by one `due`, so that a pile of expiries does not hold up other commands.
 const DUE_MAX: Threshold = Threshold::new(512, 2);

@@ -3,7 +3,7 @@
 //! Invariant: entries are contiguous from `start.index + 1`, and an entry stays in memory at least until it has a place.
 //! [`super::Machine`] adds entries as raft-rs hands them out, before they are written; this file never writes.
 
-use super::history::History;
+use super::history::{History, Position};
 use crate::log::{Contents, Kind, Place};
 use crate::membership::Membership;
 use crate::rules::{Rule, broken};
@@ -42,14 +42,6 @@ impl<F> Stored<F> {
     fn unwritten_bytes(&self) -> usize {
         if self.place.is_some() { 0 } else { self.payload.as_ref().map_or(0, Bytes::len) }
     }
-}
-
-/// A point of the log, with the members in force there.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Position {
-    pub index: u64,
-    pub term: u64,
-    pub membership: Arc<Membership>,
 }
 
 pub struct Entries<F> {

@@ -3,7 +3,6 @@
 //! The log alone determines them: the record at its start holds one, and each change entry that was applied leads to the next.
 //! So nothing has to be kept in step with the state machine's own file.
 
-use super::Position;
 use crate::log::{Checkpoint, Contents, Kind, Slot};
 use crate::membership::{Change, Membership};
 use crate::rules::{Rule, broken};
@@ -13,6 +12,14 @@ use prost::Message;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+
+/// A point of the log, with the members in force there.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Position {
+    pub index: u64,
+    pub term: u64,
+    pub membership: Arc<Membership>,
+}
 
 pub struct History {
     start: Position,

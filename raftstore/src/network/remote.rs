@@ -64,7 +64,7 @@ impl Remote {
         match &connected {
             Ok(_) => self.addresses().reached = Some(url),
             Err(ConnectError::Refused(Refusal::Removed)) => {
-                if let Some(roster) = roster::confirming_removal(self, &url).await {
+                if let Some(roster) = roster::confirming_removal(&self.local, self.id, &url).await {
                     let is_certain = self.proves_itself_at(&url) || self.goes_on_alone(&roster);
                     let _ = self.local.arrivals.send(Arrival::Removed { by: self.id, is_certain }).await;
                 }

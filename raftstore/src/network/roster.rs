@@ -6,7 +6,7 @@ use super::connection::{
     put_frame,
 };
 use super::tls::Tls;
-use super::{Local, Remote, race};
+use super::{Local, race};
 use crate::membership::{Member, Membership};
 use crate::socket::{Accepting, Listener};
 use bytes::BytesMut;
@@ -52,10 +52,9 @@ async fn ask_at(url: &str, greeting: &Greeting, tls: Option<&Tls>) -> Result<Ros
 
 /// The roster of the member at this URL, which has refused a connection because this member was removed, if it repeats that. With TLS the
 /// roster comes from the member itself; the refusal could come from any machine.
-pub async fn confirming_removal(remote: &Remote, url: &str) -> Option<Roster> {
-    let Local { cluster, member, tls, .. } = &*remote.local;
-    let greeting =
-        Greeting { channel: Channel::Roster, cluster: *cluster, from: 0, to: remote.id, url: String::new() };
+pub async fn confirming_removal(local: &Local, to: u64, url: &str) -> Option<Roster> {
+    let Local { cluster, member, tls, .. } = local;
+    let greeting = Greeting { channel: Channel::Roster, cluster: *cluster, from: 0, to, url: String::new() };
     let roster = ask_at(url, &greeting, tls.as_ref()).await.ok();
     roster.filter(|roster| roster.cluster == *cluster && roster.membership.removed.contains(member))
 }

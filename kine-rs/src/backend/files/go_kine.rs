@@ -4,9 +4,9 @@
 //! watches. kine does not store versions, so they are counted from what is left of a key's history. A lease of kine is only a number of
 //! seconds beside a key: this number becomes the time to live and the id of a lease.
 
+use crate::about::TTL_MIN_SECONDS;
 use crate::batch::{Record, Row, TTL_MAX_SECONDS, Version};
 use crate::mvcc::FOREIGN_REVISION_MAX;
-use crate::store::lease::TTL_MIN_SECONDS;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap};
 

@@ -5,12 +5,12 @@ mod first_start;
 use super::mailbox::Mailbox;
 use super::rowfiles;
 use super::rowfiles::{Applied, Receiver, RowFiles, WriteSpeed};
-use super::{Options, Replicated};
+use super::{Options, Replicated, continuation, data_dir};
 use crate::apply::{Identity, Term};
 use crate::backend::files::lock::LockFile;
 use crate::backend::files::paths::directory_of;
 use crate::backend::interface::ReadOrder;
-use crate::backend::{DataDirError, DataDirState, Group, Opened, data_dir, founding};
+use crate::backend::{DataDirError, DataDirState, Group, Opened};
 use crate::metrics::members::Members;
 use crate::mvcc::State;
 use crate::os::probe::DiskProbe;
@@ -27,14 +27,6 @@ use tokio::sync::{mpsc, watch};
 
 /// Connections from callers that are not members, to the addresses for members, which may wait for the server. Further ones are closed.
 const STRANGERS_MAX: usize = 64;
-
-/// The member that a log directory belongs to; `None`: it never belonged to a group.
-pub fn identity(log_dir: &Path) -> io::Result<Option<raftstore::identity::Identity>> {
-    if !log_dir.exists() {
-        return Ok(None);
-    }
-    raftstore::identity::Identity::read(&Disk::open(log_dir)?)
-}
 
 /// Marks the directory as one that joins a group. From now on it can't found one, not even after a crash.
 pub fn mark_joining(log_dir: &Path) -> io::Result<()> {
@@ -105,7 +97,7 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
     };
     rowfiles::import::unmark(&rows.dir)?;
     // A member starts on a full disk, too.
-    if let Err(error) = founding::mark(&options.log_dir, &opened.state) {
+    if let Err(error) = continuation::mark(&options.log_dir, &opened.state) {
         tracing::warn!(dir = %options.log_dir.display(), %error, "cannot note that this member began with data");
     }
     let rowfiles::Opened { writer, state, link, images } = opened;
@@ -182,12 +174,12 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
 }
 
 fn open_log(config: raftstore::Config) -> Result<raftstore::Stopped, raftstore::OpenStoreError> {
-    raftstore::open_with_segments(config, founding::segment_bytes())
+    raftstore::open_with_segments(config, continuation::segment_bytes())
 }
 
 /// Writes the identity of a member again if its file is lost, so that the settings of a first start have no effect.
 fn restore_identity(log_dir: &Path) -> io::Result<()> {
-    if identity(log_dir)?.is_none()
+    if data_dir::identity(log_dir)?.is_none()
         && let Some(owner) = data_dir::log_owner(log_dir)?
     {
         tracing::warn!(dir = %log_dir.display(), "the identity of this member was missing; writing it again from the raft log");
@@ -244,7 +236,7 @@ fn open_rows(
     log: &raftstore::Stopped,
 ) -> Result<(rowfiles::Opened, Option<raftstore::Applied>), OpenError> {
     let open = |lock| rowfiles::open(rows, &options.database, files.clone(), lock, log.forgotten());
-    let is_lost = founding::has_lost_rows(&options.log_dir, &rows.dir);
+    let is_lost = continuation::has_lost_rows(&options.log_dir, &rows.dir);
     if is_lost && !log.has_others() {
         return Err(OpenError::RowsMissing(rows.dir.clone()));
     }

@@ -2,11 +2,11 @@
 
 use super::gzip::Compressed;
 use super::measured::{Arrivals, Received, Sent};
-use super::requests::Admitted;
 use super::services::{Attached, Client, ResponseFuture, Services, attach};
 use crate::api::Api;
 use crate::api::error::{NO_LEADER_IN_CLUSTER, NOT_ON_LEARNER};
 use crate::metrics::grpc::{Call, Method};
+use crate::server::requests::Admitted;
 use ::http::{HeaderMap, HeaderName, Request, Response};
 use futures::future::BoxFuture;
 use std::future::Future;

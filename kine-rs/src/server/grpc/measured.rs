@@ -5,11 +5,11 @@
 
 use super::gzip::Compressed;
 use super::length::{HEADER_BYTES, check_length};
-use super::requests::Admitted;
 use crate::api::error::NO_LEADER_IN_CLUSTER;
 use crate::api::reply::{self, HeldReply, Long, PIECE_BYTES};
 use crate::metrics::grpc::{Call, Grpc, MessageCounter, Method};
 use crate::server::http2::stalls;
+use crate::server::requests::Admitted;
 use crate::store::budget::{Exhausted, GrowingReserve, Share, UNCOUNTED_BYTES_MAX};
 use bytes::Bytes;
 use futures::future::BoxFuture;

@@ -3,7 +3,6 @@
 use super::health::{self, Serving};
 use super::kv;
 use super::measured::{Received, Sent};
-use super::requests::{Admitted, Connection};
 use crate::api::caller::CertificateName;
 use crate::api::reply::{self, Encoded, HeldReply};
 use crate::api::slow::SlowLog;
@@ -11,6 +10,7 @@ use crate::api::watch::WatchServer;
 use crate::api::{Api, Authority};
 use crate::metrics::grpc::{Call, OfVersion};
 use crate::server::http2::authority::is_masked;
+use crate::server::requests::{Admitted, Connection};
 use crate::store::budget::UNCOUNTED_BYTES_MAX;
 use ::http::{HeaderValue, Request, Response, header::CONTENT_TYPE};
 use prometheus::IntCounter;

@@ -10,7 +10,7 @@
 //! Bytes that a client does not read stay in the buffer. The budget for replies does not count them, so `KEPT_BYTES_MAX` bounds them.
 
 use crate::api::reply::PIECE_BYTES;
-use crate::server::grpc::requests::Connection;
+use crate::server::requests::Connection;
 use std::cell::Cell;
 use std::io;
 use std::pin::Pin;

@@ -11,7 +11,7 @@
 //! get to read why.
 
 use super::frames::{ACK, DATA, Frames, HEADERS, Head, PING, PREFACE};
-use crate::server::grpc::requests::Connection;
+use crate::server::requests::Connection;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;

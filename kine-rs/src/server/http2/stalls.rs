@@ -5,7 +5,7 @@
 //! of the budget only; watches and other streams have bounded queues of their own, and may be read as slowly as the client likes.
 
 use crate::api::reply::{HeldReply, Progress};
-use crate::server::grpc::requests::Connection;
+use crate::server::requests::Connection;
 use std::cell::Cell;
 use std::io;
 use std::pin::{Pin, pin};

@@ -5,55 +5,17 @@
 //! long. An error of the listener itself is followed by a pause, never by an endless loop.
 
 use super::bind::Bound;
-use super::connection::ConnectionServer;
+use super::connection::{Accepted, ConnectionServer, is_true};
+use super::slots::Slots;
 use raftstore::Socket;
 use std::io;
-use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 /// Pause of a listener after an error, such as too few file descriptors in the whole system.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
-
-/// The slots for client connections, shared by all listeners.
-pub struct Slots {
-    free: Arc<Semaphore>,
-    total: usize,
-    /// Wakes every connection, to ask whether it is idle.
-    pub wanted: Notify,
-    /// When that was done last, and the least time between two such wake-ups.
-    asked: Mutex<Option<Instant>>,
-    idle_max: Duration,
-}
-
-impl Slots {
-    pub fn new(total: usize, idle_max: Duration) -> Arc<Self> {
-        let free = Arc::new(Semaphore::new(total));
-        Arc::new(Slots { free, total, wanted: Notify::new(), asked: Mutex::default(), idle_max })
-    }
-
-    /// A slot; `None`: there is none, and idle connections have been asked to go.
-    fn take(&self) -> Option<OwnedSemaphorePermit> {
-        let slot = self.free.clone().try_acquire_owned().ok();
-        if slot.is_none() {
-            self.ask_for_room();
-        }
-        slot
-    }
-
-    fn ask_for_room(&self) {
-        let mut asked = self.asked.lock().expect("no holder of an instant panics");
-        if asked.is_none_or(|asked| asked.elapsed() >= self.idle_max) {
-            *asked = Some(Instant::now());
-            let total = self.total;
-            tracing::warn!(total, "too many connections: new ones are refused, idle ones are closed");
-            self.wanted.notify_waiters();
-        }
-    }
-}
 
 /// Accepts connections of one listener until the server closes, and waits for those it has.
 pub struct Accept {
@@ -93,21 +55,9 @@ impl Accept {
     }
 }
 
-/// Waits for the flag; its sender outlives all who wait.
-pub async fn is_true(flag: &mut watch::Receiver<bool>) {
-    if flag.wait_for(|set| *set).await.is_err() {
-        std::future::pending().await
-    }
-}
-
 fn is_of_one_client(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, NotConnected};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | NotConnected)
-}
-
-pub enum Accepted {
-    Tcp(TcpStream, SocketAddr),
-    Unix(UnixStream),
 }
 
 async fn accept(listener: &Bound) -> io::Result<Accepted> {

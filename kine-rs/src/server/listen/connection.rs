@@ -1,25 +1,25 @@
 //! Serving one connection: its TLS handshake, the limits of HTTP/2, and its end.
 
-use super::accept::{Accepted, Slots, is_true};
 use super::bind::Security;
+use super::slots::Slots;
 use super::tls;
 use super::tls::Acceptor;
 use crate::api::reply::SEND_BUFFER_BYTES;
 use crate::config::Connections;
-use crate::server::grpc::requests;
-use crate::server::grpc::router::Router;
 use crate::server::grpc::services::Client;
 use crate::server::http2::authority::AnyAuthority;
 use crate::server::http2::coalesce;
 use crate::server::http2::pings::Policed;
 use crate::server::http2::stalls::{Draining, Tasks};
+use crate::server::requests;
+use crate::server::router::Router;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 
 /// Address of a client on a Unix socket, as Go writes it.
@@ -38,6 +38,11 @@ const RESETS_PENDING_MAX: usize = 1024;
 const RESETS_FOR_ERRORS_MAX: usize = 1024;
 /// Headers of one request, as they are decoded; also bounds how many CONTINUATION frames they may come in.
 const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
+
+pub enum Accepted {
+    Tcp(TcpStream, SocketAddr),
+    Unix(UnixStream),
+}
 
 /// Settings for the connections of one listener.
 #[derive(Clone)]
@@ -185,4 +190,11 @@ async fn begins_with_tls(stream: &TcpStream) -> Option<bool> {
     let mut first = [0];
     let peeked = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await;
     matches!(peeked, Ok(Ok(1))).then_some(first[0] == HANDSHAKE)
+}
+
+/// Waits for the flag; its sender outlives all who wait.
+pub async fn is_true(flag: &mut watch::Receiver<bool>) {
+    if flag.wait_for(|set| *set).await.is_err() {
+        std::future::pending().await
+    }
 }

@@ -9,9 +9,9 @@
 
 use crate::backend::interface::{ReadError, RowReader, ScanFrom};
 use crate::backend::kept::{PIECE_BYTES_MAX, PIECE_ROWS_MAX};
+use crate::backend::key_hash::Hasher;
 use crate::backend::pin::{Pin, PinLost, Pins};
 use crate::mvcc::State;
-use crate::mvcc::hash::Hasher;
 use crate::os::priority::yield_to_others;
 use crate::threshold::Threshold;
 use futures::FutureExt;

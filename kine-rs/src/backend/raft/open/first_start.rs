@@ -3,12 +3,13 @@
 //! Invariant: a start that fails leaves the data as it was, and only a directory without data joins a group.
 
 use super::{OpenError, open_log};
+use crate::backend::DataDirState;
 use crate::backend::files::lock::LockFile;
 use crate::backend::files::paths::directory_of;
 use crate::backend::raft::Options;
+use crate::backend::raft::continuation;
 use crate::backend::raft::rowfiles::import::{self, Import};
 use crate::backend::raft::rowfiles::{self, Opened, RowFiles};
-use crate::backend::{DataDirState, founding};
 use raftstore::membership::Member;
 use raftstore::{Config, Start, Stopped};
 use std::io;
@@ -58,7 +59,7 @@ impl FirstStart<'_> {
         {
             let peer_urls = import.peer_urls.clone().unwrap_or_else(|| member.peer_urls.clone());
             let member = Member { peer_urls, ..member.clone() };
-            founding::continue_from(past, member, &self.options.log_dir)
+            continuation::continue_from(past, member, &self.options.log_dir)
                 .map_err(|error| self.failed(error))?;
         }
         Ok((opened, open_log(config)?))
@@ -71,7 +72,7 @@ impl FirstStart<'_> {
     /// Removes what a conversion has made beside the database. The rows go last: their mark shows that the log has never served.
     fn abandon(&self) -> Result<(), OpenError> {
         if import::is_marked(&self.rows.dir) {
-            founding::abandon(&self.options.log_dir).map_err(|error| self.failed(error))?;
+            continuation::abandon(&self.options.log_dir).map_err(|error| self.failed(error))?;
         }
         Ok(import::discard(&self.rows.dir)?)
     }

@@ -14,7 +14,6 @@ use super::{Options, RowFiles};
 use crate::backend::files::lock::LockFile;
 use crate::backend::files::paths::{beside, directory_of, sync_directory};
 use crate::backend::files::row_format::Applied;
-use crate::backend::founding::Past;
 use crate::backend::kept::{KeptRows, PIECE_BYTES_MAX};
 use crate::backend::sqlite::{self, stub};
 use crate::backend::summary::Summary;
@@ -26,6 +25,15 @@ use std::path::{Path, PathBuf};
 
 /// File among the rows that marks them as the copy of a database.
 const MARK: &str = "imported";
+
+/// The ids of a store, and the last term and index that its clients have seen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Past {
+    pub cluster_id: u64,
+    pub member_id: u64,
+    pub term: u64,
+    pub index: u64,
+}
 
 /// A database whose copy is in the row files.
 pub struct Import {

@@ -8,7 +8,9 @@
 
 use super::VerifyError;
 use super::first_start::FirstStart;
-use crate::backend::{DataDirState, Endpoint, RaftMember, RaftOptions, RaftStart, founding, inspect_sqlite};
+use crate::backend::{
+    DataDirState, Endpoint, RaftMember, RaftOptions, RaftStart, continue_from, inspect_sqlite,
+};
 use crate::bbolt::etcd::Member;
 use crate::snapshot::{EtcdDir, EtcdDirError};
 use std::os::unix::fs::{DirBuilderExt, symlink};
@@ -99,8 +101,9 @@ fn take_over(etcd: &EtcdDir, found: DataDirState, options: &mut RaftOptions) -> 
         ..RaftMember::default()
     };
     if let ([member], Some(past)) = (etcd.members(), etcd.past()) {
-        founding::continue_from(past, founder(member), &options.log_dir).map_err(|error| {
-            VerifyError::DataDir { path: options.log_dir.clone(), error: error.to_string() }
+        continue_from(past, founder(member), &options.log_dir).map_err(|error| VerifyError::DataDir {
+            path: options.log_dir.clone(),
+            error: error.to_string(),
         })?;
     }
     options.start =

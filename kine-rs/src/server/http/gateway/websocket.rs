@@ -15,8 +15,8 @@ use super::gateway;
 use crate::api::reply::HeldReply;
 use crate::config::Http;
 use crate::server::grpc::calls::Calls;
-use crate::server::grpc::requests::Admitted;
 use crate::server::http::text;
+use crate::server::requests::Admitted;
 use ::http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, HOST, ORIGIN, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,

@@ -1,9 +1,11 @@
 //! Building a tree from sorted entries, or leaves, in one pass.
 
-use super::bulk::Level;
 use super::leaf::{Leaf, common};
 use super::{BRANCH_CHILDREN_MAX, Branch, Child, LEAF_BYTES_MAX, LEAF_ENTRIES_MAX, LeafValue, Node, Tree};
 use crate::invariant::{enforce, ensure};
+
+/// Nodes of one level in key order, each with the separator before it. That of the first has no meaning.
+pub(super) type Level<R> = Vec<(Vec<u8>, Child<R>)>;
 
 /// Builds the packed leaves left to right, then the levels above them.
 pub struct Builder<R: LeafValue> {

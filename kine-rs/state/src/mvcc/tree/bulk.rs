@@ -1,12 +1,9 @@
 //! Changes of many keys at once. Each node on their paths is rebuilt and measured once, instead of once for each key.
 
-use super::build::level_above;
+use super::build::{Level, level_above};
 use super::{BRANCH_CHILDREN_MAX, Branch, Builder, Child, LeafValue, Node, Tree};
 use crate::invariant::enforce;
 use std::sync::Arc;
-
-/// Nodes of one level in key order, each with the separator before it. That of the first has no meaning.
-pub(super) type Level<R> = Vec<(Vec<u8>, Child<R>)>;
 
 impl<R: LeafValue> Tree<R> {
     /// Removes keys, which strictly ascend. Returns the record that each had.

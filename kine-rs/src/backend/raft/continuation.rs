@@ -3,8 +3,9 @@
 //! Invariant: clients see the same cluster and member as before, and neither the term nor the index goes back. Other groups are founded by
 //! `raftstore` itself. Called before the member's first start. The log of any member that began with data also gets a mark.
 
-use super::raft::rowfiles::{self, Content};
-use super::{RaftIdentity, RaftMember, sync_directory};
+pub use super::rowfiles::import::Past;
+use super::rowfiles::{self, Content};
+use crate::backend::{RaftIdentity, RaftMember, sync_directory};
 use crate::mvcc::State;
 use crate::threshold;
 use raftstore::log::{self, Condition, Kind, Log, Owner, Vote};
@@ -17,15 +18,6 @@ use std::sync::Arc;
 
 /// File beside the log of a member that began with data. That data is in no entry, so the log cannot replace lost rows.
 const BEGAN_WITH_DATA: &str = "began-with-data";
-
-/// The ids of a store, and the last term and index that its clients have seen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Past {
-    pub cluster_id: u64,
-    pub member_id: u64,
-    pub term: u64,
-    pub index: u64,
-}
 
 /// Makes `member`, with the id from `past`, the only one of a new log. Can be repeated after a crash: the identity is written last.
 pub fn continue_from(past: Past, member: RaftMember, log_dir: &Path) -> io::Result<()> {

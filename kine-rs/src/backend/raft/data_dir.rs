@@ -4,8 +4,8 @@
 //! contradict each other are an error, because any choice between them would lose data. Called by every start of a member, by etcd's
 //! flags, by restores and by k0s. Nothing here removes or creates a store.
 
-use super::raft::rowfiles::{self, Content};
-use super::{RaftIdentity, RaftOptions, beside, raft_identity, rows_directory, sqlite};
+use super::rowfiles::{self, Content};
+use crate::backend::{RaftIdentity, RaftOptions, beside, rows_directory, sqlite};
 use raftstore::vfs::Disk;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -58,7 +58,7 @@ impl DataDirState {
             return Ok(DataDirState::Database);
         }
         let unreadable = |error| DataDirError::Read { path: member.log_dir.clone(), error };
-        let identity = raft_identity(&log).map_err(unreadable)?;
+        let identity = identity(&log).map_err(unreadable)?;
         let is_member = matches!(identity, Some(RaftIdentity::Member(_)));
         let has_database = sqlite::has_data(&database);
         if is_member && !has_database {
@@ -99,4 +99,12 @@ pub(crate) fn unfinished_log(member: &RaftOptions) -> PathBuf {
 /// The member that the files of a log name.
 pub(super) fn log_owner(log_dir: &Path) -> io::Result<Option<raftstore::log::Owner>> {
     if log_dir.exists() { raftstore::log::owner(&Disk::open(log_dir)?) } else { Ok(None) }
+}
+
+/// The member that a log directory belongs to; `None`: it never belonged to a group.
+pub fn identity(log_dir: &Path) -> io::Result<Option<RaftIdentity>> {
+    if !log_dir.exists() {
+        return Ok(None);
+    }
+    RaftIdentity::read(&Disk::open(log_dir)?)
 }

@@ -1,16 +1,16 @@
 //! The service of a client port: gRPC calls by service name, everything else by path.
 
-use super::calls::{Calls, TakenOver};
-use super::measured::{Arrivals, Received, Sent};
+use super::grpc::calls::{Calls, TakenOver};
+use super::grpc::measured::{Arrivals, Received, Sent};
+use super::grpc::services::{Attached, Client, ResponseFuture, Services, attach};
+use super::http::gateway::{gateway, is_gateway, websocket};
+use super::http::unread;
+use super::http::{self, allow_origin, metrics, peers, plain, preflight, redirect, refuse_host};
 use super::requests::Admitted;
-use super::services::{Attached, Client, ResponseFuture, Services, attach};
 use crate::api::Api;
 use crate::api::caller::CertificateName;
 use crate::api::error::TOO_MANY_REQUESTS;
 use crate::config::{Http, Serves};
-use crate::server::http::gateway::{gateway, is_gateway, websocket};
-use crate::server::http::unread;
-use crate::server::http::{self, allow_origin, metrics, peers, plain, preflight, redirect, refuse_host};
 use ::http::{Request, Response, StatusCode, Version, header::CONTENT_TYPE};
 use hyper::body::Incoming;
 use std::convert::Infallible;

@@ -3,12 +3,12 @@
 //! CRC-32C over the bucket's name and then every row up to a revision, as etcd would store it: a revision key and the record
 //! in protobuf. Rows that compaction has made invisible do not count, whether they are still there or not.
 
-use super::tree::Span;
-use super::{State, Version};
-use crate::backend::interface::ReadError;
-use crate::backend::kept::Tally;
+use super::interface::ReadError;
+use super::kept::Tally;
 use crate::batch::RowRef;
 use crate::bbolt::etcd::{KeyValueLen, RECORD_KEY_BYTES_MAX, RecordKey};
+use crate::mvcc::tree::Span;
+use crate::mvcc::{State, Version};
 use bytes::BufMut;
 
 /// etcd's bucket of revisions.

@@ -1,0 +1,42 @@
+//! The limit on client connections. `accept` takes a slot for each, and `connection` ends an idle one when slots are wanted.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+/// The slots for client connections, shared by all listeners.
+pub struct Slots {
+    free: Arc<Semaphore>,
+    total: usize,
+    /// Wakes every connection, to ask whether it is idle.
+    pub wanted: Notify,
+    /// When that was done last, and the least time between two such wake-ups.
+    asked: Mutex<Option<Instant>>,
+    idle_max: Duration,
+}
+
+impl Slots {
+    pub fn new(total: usize, idle_max: Duration) -> Arc<Self> {
+        let free = Arc::new(Semaphore::new(total));
+        Arc::new(Slots { free, total, wanted: Notify::new(), asked: Mutex::default(), idle_max })
+    }
+
+    /// A slot; `None`: there is none, and idle connections have been asked to go.
+    pub fn take(&self) -> Option<OwnedSemaphorePermit> {
+        let slot = self.free.clone().try_acquire_owned().ok();
+        if slot.is_none() {
+            self.ask_for_room();
+        }
+        slot
+    }
+
+    fn ask_for_room(&self) {
+        let mut asked = self.asked.lock().expect("no holder of an instant panics");
+        if asked.is_none_or(|asked| asked.elapsed() >= self.idle_max) {
+            *asked = Some(Instant::now());
+            let total = self.total;
+            tracing::warn!(total, "too many connections: new ones are refused, idle ones are closed");
+            self.wanted.notify_waiters();
+        }
+    }
+}
