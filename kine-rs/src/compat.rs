@@ -1,6 +1,14 @@
-//! Earlier names of public items, kept for programs that use them.
+//! Earlier public names and methods, kept for programs that use them.
 //!
 //! Each module below has the names of one public module, which re-exports them.
+
+use crate::api::Api;
+use crate::api::kv::checked_txn;
+use crate::store::Store;
+use crate::txn::{check_delete, check_put};
+use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+use std::future::pending;
+use tonic::{Request, Status};
 
 pub mod root {
     pub use crate::backend::interface as rows;
@@ -31,5 +39,40 @@ pub mod mvcc {
     /// HashKV: etcd's checksum of the key space.
     pub mod hash {
         pub use crate::backend::key_hash::{Hasher, encode, record, record_key};
+    }
+}
+
+impl Api {
+    /// Checks the form and the size of a request, as [`Api::put`] does.
+    pub fn check_put(&self, request: &PutRequest) -> Result<(), Status> {
+        check_put(request)?;
+        self.check_size(request)
+    }
+
+    /// Checks the form and the size of a request, as [`Api::delete_range`] does.
+    pub fn check_delete(&self, request: &DeleteRangeRequest) -> Result<(), Status> {
+        check_delete(request)?;
+        self.check_size(request)
+    }
+
+    /// Checks the form and the size of a request, as [`Api::txn`] does for one that writes.
+    pub async fn check_txn(&self, request: TxnRequest) -> Result<(), Status> {
+        let request = checked_txn(Request::new(request), self.limits.txn_operations_max).await?;
+        self.check_size(request.get_ref())
+    }
+
+    /// Bytes that this member may still store; `None`: it has no quota.
+    pub fn room(&self) -> Option<u64> {
+        let quota = self.limits.quota_bytes;
+        (quota != 0).then(|| quota.saturating_sub(self.store.allocated()))
+    }
+}
+
+impl Store {
+    /// Completes when no leader is known, and so never without a raft group.
+    pub async fn leaderless(&self) {
+        let Some(mut has_leader) = self.leader_known() else { return pending().await };
+        // The channel ends with the store.
+        has_leader.wait_for(|has_leader| !has_leader).await.ok();
     }
 }

@@ -145,7 +145,7 @@ impl Api {
         }
     }
 
-    fn check_size(&self, request: &impl Message) -> Result<(), Status> {
+    pub(crate) fn check_size(&self, request: &impl Message) -> Result<(), Status> {
         if request.encoded_len() + ENVELOPE_BYTES > self.limits.request_bytes_max {
             return Err(Status::invalid_argument(REQUEST_TOO_LARGE));
         }
@@ -155,7 +155,7 @@ impl Api {
 
 /// Checks a transaction before the permissions of its caller, as etcd does. A large one is checked on a thread that may block, so that
 /// other requests go on.
-async fn checked_txn(
+pub(crate) async fn checked_txn(
     request: Request<TxnRequest>,
     operations_max: usize,
 ) -> Result<Request<TxnRequest>, Status> {

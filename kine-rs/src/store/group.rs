@@ -11,7 +11,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 /// Time for a member with a full disk to show what the leader has answered.
 const FULL_PATIENCE: Duration = Duration::from_millis(100);
@@ -78,6 +78,11 @@ impl Store {
     /// True if a leader is known: always, if the store is not replicated.
     pub fn has_leader(&self) -> bool {
         self.inner.group.as_ref().is_none_or(|group| *group.has_leader.borrow())
+    }
+
+    /// Follows [`Store::has_leader`]; `None`: there is no group.
+    pub(crate) fn leader_known(&self) -> Option<watch::Receiver<bool>> {
+        self.inner.group.as_ref().map(|group| group.has_leader.clone())
     }
 
     /// Completes when the disk of this member of a group has answered a write.

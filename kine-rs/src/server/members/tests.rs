@@ -13,10 +13,11 @@ use crate::store::forward::{LeaderAnswer, LeaderRequest, Origin, Requester, lega
 use crate::store::lease::Checkpoint;
 use crate::store::{ProposeError, Store};
 use conformance::ports::free_port;
+use futures::FutureExt;
 use proto::etcdserverpb::cluster_server::Cluster;
 use proto::etcdserverpb::{
-    LeaseKeepAliveRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, PutRequest,
-    TxnRequest,
+    DeleteRangeRequest, LeaseKeepAliveRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest,
+    PutRequest, TxnRequest,
 };
 use raftstore::Start;
 use raftstore::identity::member_id;
@@ -347,4 +348,33 @@ async fn calls_in_the_form_of_the_first_release_are_served_once() {
     for member in running {
         member.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn earlier_methods_check_requests_and_notice_a_lost_leader() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut running = start_group(dir.path()).await;
+    let mut last = running.remove(0);
+    let api = &mut last.api;
+    for (key_bytes, is_valid) in [(0, false), (1, true), (api.limits.request_bytes_max, false)] {
+        let key = || vec![b'k'; key_bytes].into();
+        let compare = vec![proto::etcdserverpb::Compare { key: key(), ..Default::default() }];
+        let checked = [
+            api.check_put(&PutRequest { key: key(), ..Default::default() }),
+            api.check_delete(&DeleteRangeRequest { key: key(), ..Default::default() }),
+            api.check_txn(TxnRequest { compare, ..Default::default() }).await,
+        ];
+        assert_eq!(checked.map(|result| result.is_ok()), [is_valid; 3], "{key_bytes}");
+    }
+    assert_eq!(api.room(), None);
+    api.limits.quota_bytes = u64::MAX;
+    until("the room is the rest of the quota", || api.room() == Some(u64::MAX - api.store.allocated())).await;
+
+    until("a leader is known", || last.store.leaderless().now_or_never().is_none()).await;
+    for member in running {
+        member.stop().await;
+    }
+    timeout(WITHIN, last.store.leaderless()).await.unwrap();
+    assert!(!last.store.has_leader());
+    last.stop().await;
 }
