@@ -2,12 +2,15 @@
 
 pub use kine_state::status::*;
 
+use super::details::refused_for_now;
 use crate::snapshot::SnapshotError;
 use crate::store::budget::Exhausted;
 use crate::store::driver::hashes::HashError;
 use crate::store::watch::WatchRefusal;
 use crate::store::{ProposeError, Unavailable};
-use tonic::Status;
+use raftstore::ProposeChangeError;
+use raftstore::membership::ChangeError;
+use tonic::{Code, Status};
 
 /// The cancel reason of a watch that was not created.
 pub fn watch_refusal(refusal: WatchRefusal) -> String {
@@ -46,7 +49,7 @@ impl From<ProposeError> for Status {
             ProposeError::TooMany => Status::resource_exhausted(TOO_MANY_REQUESTS),
             ProposeError::Stopped => Status::unavailable(STOPPED),
             ProposeError::Unavailable(error) => error.into(),
-            ProposeError::Change(error) => super::members::refusal(&error),
+            ProposeError::Change(error) => change_refusal(&error),
             ProposeError::Unanswered => Status::unavailable(TIMEOUT_LEADER_FAIL),
             ProposeError::Relayed { code, message } => Status::new(code, message),
         }
@@ -65,11 +68,34 @@ impl From<Exhausted> for Status {
     }
 }
 
+/// etcd's answer to a change of the members that was refused.
+fn change_refusal(error: &ProposeChangeError) -> Status {
+    let (code, text) = match error {
+        ProposeChangeError::NotLeader => (Code::Unavailable, LEADER_CHANGED),
+        ProposeChangeError::Lost => (Code::Unavailable, LEADER_CHANGED),
+        ProposeChangeError::Unknown => (Code::Unavailable, TIMEOUT_LEADER_FAIL),
+        ProposeChangeError::Pending | ProposeChangeError::Unhealthy => {
+            return refused_for_now(UNHEALTHY_CLUSTER);
+        }
+        ProposeChangeError::NotStarted => (Code::Unknown, NOT_ENOUGH_STARTED),
+        ProposeChangeError::TooManyLearners => (Code::FailedPrecondition, TOO_MANY_LEARNERS),
+        ProposeChangeError::NotCaughtUp => (Code::FailedPrecondition, LEARNER_NOT_READY),
+        ProposeChangeError::Refused(refused) => match refused {
+            ChangeError::IdExists(_) => (Code::FailedPrecondition, MEMBER_EXISTS),
+            ChangeError::UrlExists(_) => (Code::FailedPrecondition, MEMBER_URL_EXISTS),
+            ChangeError::NotFound(_) | ChangeError::Removed(_) => (Code::NotFound, MEMBER_NOT_FOUND),
+            ChangeError::NotLearner(_) => (Code::FailedPrecondition, NO_LEARNER),
+            ChangeError::LastVoter => (Code::Unknown, NOT_ENOUGH_STARTED),
+            ChangeError::Unknown => (Code::Internal, ID_NOT_FOUND),
+        },
+    };
+    Status::new(code, text)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::details::is_refusal;
-    use raftstore::ProposeChangeError;
 
     #[test]
     fn a_client_can_tell_a_refused_change_from_a_lost_answer() {

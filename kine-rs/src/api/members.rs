@@ -1,17 +1,10 @@
-//! Members of a raft group, as etcd's clients see them: their list, and the errors of its changes.
+//! Members of a raft group, as etcd's clients see them.
 
 use super::Api;
-use super::details::refused_for_now;
-use super::error::{
-    ID_NOT_FOUND, LEADER_CHANGED, LEARNER_NOT_READY, MEMBER_EXISTS, MEMBER_NOT_FOUND, MEMBER_URL_EXISTS,
-    NO_LEARNER, NOT_ENOUGH_STARTED, TIMEOUT_LEADER_FAIL, TOO_MANY_LEARNERS, UNHEALTHY_CLUSTER,
-};
 use crate::bbolt::etcd;
 use crate::mvcc::State;
 use proto::etcdserverpb::Member;
-use raftstore::ProposeChangeError;
-use raftstore::membership::{self, ChangeError, Membership};
-use tonic::{Code, Status};
+use raftstore::membership::{self, Membership};
 
 impl Api {
     /// All members, as etcd stores them. A store that is not replicated has one.
@@ -48,28 +41,4 @@ pub fn shown(member: &membership::Member) -> Member {
         client_ur_ls: member.client_urls.clone(),
         is_learner: member.learner,
     }
-}
-
-/// etcd's answer to a change that was refused.
-pub fn refusal(error: &ProposeChangeError) -> Status {
-    let (code, text) = match error {
-        ProposeChangeError::NotLeader => (Code::Unavailable, LEADER_CHANGED),
-        ProposeChangeError::Lost => (Code::Unavailable, LEADER_CHANGED),
-        ProposeChangeError::Unknown => (Code::Unavailable, TIMEOUT_LEADER_FAIL),
-        ProposeChangeError::Pending | ProposeChangeError::Unhealthy => {
-            return refused_for_now(UNHEALTHY_CLUSTER);
-        }
-        ProposeChangeError::NotStarted => (Code::Unknown, NOT_ENOUGH_STARTED),
-        ProposeChangeError::TooManyLearners => (Code::FailedPrecondition, TOO_MANY_LEARNERS),
-        ProposeChangeError::NotCaughtUp => (Code::FailedPrecondition, LEARNER_NOT_READY),
-        ProposeChangeError::Refused(refused) => match refused {
-            ChangeError::IdExists(_) => (Code::FailedPrecondition, MEMBER_EXISTS),
-            ChangeError::UrlExists(_) => (Code::FailedPrecondition, MEMBER_URL_EXISTS),
-            ChangeError::NotFound(_) | ChangeError::Removed(_) => (Code::NotFound, MEMBER_NOT_FOUND),
-            ChangeError::NotLearner(_) => (Code::FailedPrecondition, NO_LEARNER),
-            ChangeError::LastVoter => (Code::Unknown, NOT_ENOUGH_STARTED),
-            ChangeError::Unknown => (Code::Internal, ID_NOT_FOUND),
-        },
-    };
-    Status::new(code, text)
 }

@@ -5,8 +5,7 @@
 //! can be sent again when its outcome is unknown: it is stored once.
 
 use super::Place;
-use super::connection::{Connection, now, push_bytes};
-use super::proof::is_read_only;
+use super::connection::{Connection, is_read_only, now, push_bytes};
 use crate::batch::{Batch, Record, StoredRecord};
 use crate::threshold::Threshold;
 use bytes::Bytes;

@@ -86,6 +86,17 @@ macro_rules! now {
 }
 pub(super) use now;
 
+/// Condition that holds on a standby, and on a primary that was demoted. MySQL lets administrators write there nevertheless.
+macro_rules! is_read_only {
+    (postgres) => {
+        "(pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on')"
+    };
+    (mysql) => {
+        "(CAST(@@global.read_only AS CHAR) NOT IN ('0', 'OFF') OR @@global.innodb_read_only)"
+    };
+}
+pub(super) use is_read_only;
+
 const BEGIN: &str = "START TRANSACTION;";
 /// Begins a transaction and repeats the session's settings in it: behind a pooler the next one may have another session.
 const POOLED_BEGIN: &str = "START TRANSACTION ISOLATION LEVEL READ COMMITTED;

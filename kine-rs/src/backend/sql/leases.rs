@@ -4,14 +4,10 @@
 //! renewed, or granted anew, meanwhile. A row that is marked as over can't be renewed any more, so a renewal that was acknowledged
 //! always counts.
 
-mod disturbances;
-
-pub use disturbances::Disturbances;
-
 use super::address::Address;
 use super::connection::{Columns, Connection, Idle, quick};
 use super::failure::Failure;
-use super::follow::Shared;
+use super::shared::Shared;
 use super::{RETRY_AFTER, proof};
 use crate::about::REQUEST_TIMEOUT;
 use crate::backend::interface::{Deadlines, Unreachable};

@@ -6,23 +6,12 @@
 
 use super::Place;
 use super::address::Address;
-use super::connection::{Connection, Value, now, quick};
+use super::connection::{Connection, Value, is_read_only, now, quick};
 use super::failure::{Cause, Failure};
-use super::follow::Shared;
 use super::schema;
+use super::shared::Shared;
 use crate::os::fatal::stop_process;
 use std::time::Instant;
-
-/// Condition that holds on a standby, and on a primary that was demoted. MySQL lets administrators write there nevertheless.
-macro_rules! is_read_only {
-    (postgres) => {
-        "(pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on')"
-    };
-    (mysql) => {
-        "(CAST(@@global.read_only AS CHAR) NOT IN ('0', 'OFF') OR @@global.innodb_read_only)"
-    };
-}
-pub(super) use is_read_only;
 
 macro_rules! look {
     ($database:ident) => {

@@ -3,9 +3,9 @@
 use super::address::Address;
 use super::connection::{Columns, Connection, Idle, Value, quick};
 use super::failure::Failure;
-use super::follow::Shared;
 use super::load::{self, columns};
 use super::proof::{Sight, prove};
+use super::shared::Shared;
 use super::{Background, RETRY_AFTER};
 use crate::about::REQUEST_TIMEOUT;
 use crate::backend::interface::{ReadError, RowReader, ScanFrom};

@@ -6,12 +6,12 @@
 
 use super::address::Address;
 use super::append::{Appending, append};
-use super::connection::{Columns, Connection, Idle, Value, quick, quick_for, steadily};
+use super::connection::{Columns, Connection, Idle, Value, is_read_only, quick, quick_for, steadily};
 use super::failure::{Failure, Kind};
-use super::follow::Shared;
 use super::load::{self, Loaded, columns};
-use super::proof::{self, is_read_only};
+use super::proof;
 use super::reader::{missing, pieces, values};
+use super::shared::Shared;
 use super::tend::Defragmenter;
 use super::{Place, REPORT_INTERVAL, RETRY_AFTER, schema};
 use crate::about::REQUEST_TIMEOUT;

@@ -4,7 +4,7 @@ use crate::backend::interface::{DefragmentError, Defragmentation, Size};
 use crate::backend::sql::address::Address;
 use crate::backend::sql::connection::{Columns, Connection};
 use crate::backend::sql::failure::Failure;
-use crate::backend::sql::follow::Shared;
+use crate::backend::sql::shared::Shared;
 use futures::FutureExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

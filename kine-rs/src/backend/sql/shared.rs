@@ -1,0 +1,155 @@
+//! State that the threads of this backend share: how far the order has come, and the reads that wait for it.
+
+use super::Place;
+use super::disturbances::Disturbances;
+use super::health::Health;
+use crate::backend::interface::{Listener, ReadOrder};
+use crate::metrics::database::Database;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use tokio::sync::Notify;
+
+/// Knowledge that the threads of this backend share.
+pub struct Shared {
+    pub listener: OnceLock<Listener>,
+    /// Number by which the other processes know this one.
+    pub process: i64,
+    /// Other processes that use the database.
+    pub peers: AtomicUsize,
+    /// Size of the tables in bytes.
+    pub allocated: AtomicU64,
+    pub cluster_id: u64,
+    pub disturbances: Disturbances,
+    /// The last batch that the driver has appended or taken in. Every view has only rows up to it.
+    known: Mutex<Place>,
+    /// The last batch that is published here.
+    published: AtomicI64,
+    /// The last batch that was seen in the database.
+    seen: AtomicI64,
+    /// A proof has failed: the driver has to connect anew, and find out more.
+    is_doubtful: AtomicBool,
+    /// Number of the last linearizable read.
+    pub asked: AtomicU64,
+    /// Reads that wait for the driver, each with the batch that it needs.
+    waiting: Mutex<VecDeque<(u64, i64)>>,
+    pub look: Notify,
+    /// The connection for notifications may lead to a server that is no longer the primary.
+    pub listen_anew: Notify,
+    pub health: Health,
+    pub metrics: Arc<Database>,
+}
+
+impl Shared {
+    pub fn new(place: Place, cluster_id: u64, allocated: u64, health: Health) -> Self {
+        Shared {
+            listener: OnceLock::new(),
+            process: rand::random_range(1..i64::MAX),
+            peers: AtomicUsize::new(0),
+            allocated: AtomicU64::new(allocated),
+            cluster_id,
+            disturbances: Disturbances::default(),
+            known: Mutex::new(place),
+            published: AtomicI64::new(place.seq),
+            seen: AtomicI64::new(place.seq),
+            is_doubtful: AtomicBool::new(false),
+            asked: AtomicU64::new(0),
+            waiting: Mutex::default(),
+            look: Notify::new(),
+            listen_anew: Notify::new(),
+            health,
+            metrics: Arc::default(),
+        }
+    }
+
+    pub fn publish(&self, seq: i64) {
+        if self.published.swap(seq, Ordering::AcqRel) < seq
+            && self.seen.load(Ordering::Acquire) <= seq
+            && let Some(lag) = self.health.caught_up()
+        {
+            self.metrics.lag_seconds.observe(lag.as_secs_f64());
+        }
+    }
+
+    pub fn published(&self) -> i64 {
+        self.published.load(Ordering::Acquire)
+    }
+
+    pub fn known(&self) -> Place {
+        *self.known.lock().expect("no holder of the place panics")
+    }
+
+    pub fn set_known(&self, place: Place) {
+        *self.known.lock().expect("no holder of the place panics") = place;
+    }
+
+    pub fn seen(&self) -> i64 {
+        self.seen.load(Ordering::Acquire)
+    }
+
+    /// Tells the driver that batches up to `seq` exist.
+    pub fn saw(&self, seq: i64) {
+        if self.seen.fetch_max(seq, Ordering::AcqRel) < seq {
+            self.wake();
+        }
+    }
+
+    /// Forgets batches after `seq`, which the driver did not find. If they exist, the next look finds them again.
+    pub fn unsee(&self, seq: i64) {
+        self.seen.store(seq, Ordering::Release);
+        self.look.notify_one();
+    }
+
+    /// Reports a connection that does not lead to the newest commit. The others may not either.
+    pub fn doubt(&self) {
+        self.disturbances.note();
+        self.listen_anew.notify_waiters();
+        self.is_doubtful.store(true, Ordering::Release);
+        self.wake();
+    }
+
+    pub fn take_doubt(&self) -> bool {
+        self.is_doubtful.swap(false, Ordering::AcqRel)
+    }
+
+    /// The last read that can be answered once the batch `seq` is published.
+    pub fn readable(&self, seq: i64) -> Option<u64> {
+        let mut waiting = self.waiting.lock().expect("no holder of the reads panics");
+        let mut last = None;
+        while waiting.front().is_some_and(|(_, needed)| *needed <= seq) {
+            last = waiting.pop_front().map(|(number, _)| number);
+        }
+        last
+    }
+
+    fn wake(&self) {
+        if let Some(listener) = self.listener.get() {
+            (listener.wake)();
+        }
+    }
+
+    /// Answers the reads up to `number` once the driver has published the batch `seq`.
+    pub fn found(&self, seq: i64, published: i64, number: Option<u64>) {
+        if seq > published {
+            self.health.is_behind();
+        }
+        if seq == published
+            && let (Some(number), Some(listener)) = (number, self.listener.get())
+        {
+            (listener.readable)(number);
+        } else {
+            let mut waiting = self.waiting.lock().expect("no holder of the reads panics");
+            waiting.extend(number.map(|number| (number, seq)));
+            drop(waiting);
+            self.wake();
+        }
+    }
+}
+
+impl ReadOrder for Shared {
+    fn ask(&self) -> u64 {
+        let number = self.asked.fetch_add(1, Ordering::AcqRel) + 1;
+        self.look.notify_one();
+        number
+    }
+}
