@@ -5,6 +5,7 @@
 pub mod accept;
 pub mod accounts;
 pub mod addresses;
+pub mod api_client;
 pub mod arguments;
 pub mod causes;
 pub mod executables;
@@ -22,5 +23,6 @@ pub mod netlink;
 pub mod ownership;
 pub mod paths;
 pub mod ports;
+pub mod problems;
 pub mod progress;
 pub mod text;

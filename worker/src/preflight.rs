@@ -6,6 +6,7 @@
 
 mod cgroups;
 mod containerd;
+mod file_system;
 mod host;
 mod kernel_config;
 mod surroundings;

@@ -7,7 +7,6 @@
 //! Invariant: pods outlive everything here. Stopping, killing or restarting k0s, containerd or the kubelet leaves them running, and
 //! the next start finds them again. `controller` runs this in the same process as a control plane, or alone.
 
-pub mod api_client;
 pub mod bootstrap;
 mod certificates;
 mod connection;
@@ -41,6 +40,7 @@ use backoff::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, sleep};
 
+pub use crate::host::api_client;
 use crate::host::causes::with_causes;
 use crate::host::executables::{MissingExecutable, SearchPath};
 use crate::host::files::{self, Access, FileError};
@@ -71,6 +71,8 @@ const PORTS_AGAIN: Backoff = Backoff::new(Duration::from_secs(2), RETRY_AFTER_MA
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 /// Interval of looking for changes of the machine.
 const MACHINE_LOOK_EVERY: Duration = Duration::from_secs(10);
+/// Time in which a healthy node gets ready, also on a slow machine. From then on, waiting is an error.
+const START_USUALLY_WITHIN: Duration = Duration::from_secs(120);
 /// The kubelet starts after containerd, and stops before it.
 const KUBELET_STAGE: usize = 1;
 

@@ -5,17 +5,19 @@
 
 pub mod client;
 mod connection;
-pub mod problems;
+pub(crate) mod refresh;
 pub mod server;
+
+pub use crate::host::problems;
 
 use std::collections::BTreeMap;
 
 use crate::supervise::ComponentStatus;
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use crate::host::instance::K0sVars;
+use crate::host::problems::rfc3339;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -168,10 +170,6 @@ fn restart_event(status: &ComponentStatus, now: OffsetDateTime) -> Option<Event>
 
 fn at(unix_seconds: u64) -> Option<OffsetDateTime> {
     OffsetDateTime::from_unix_timestamp(i64::try_from(unix_seconds).ok()?).ok()
-}
-
-fn rfc3339(time: OffsetDateTime) -> String {
-    time.format(&Rfc3339).expect("years of this era can be written")
 }
 
 #[cfg(test)]

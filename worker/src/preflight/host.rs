@@ -1,13 +1,13 @@
 //! Checks of memory, disks, name resolution, limits and tools of this host.
 
 use std::fs;
-use std::io::{self, ErrorKind};
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::Path;
 
 use rustix::fs::StatFs;
 use rustix::process::{Resource, getrlimit};
 
+use super::file_system::{file_system_of, usable_for_programs};
 use super::{Findings, Outcome, Roles, Scope, containerd, surroundings};
 use crate::host::executables;
 
@@ -86,48 +86,6 @@ fn at_least(found: u64, wanted: u64) -> Outcome {
     match found >= wanted {
         true => Outcome::pass(bytes(found)),
         false => Outcome::warning(bytes(found), format!("{} recommended", bytes(wanted))),
-    }
-}
-
-/// The file system that `path` is on, or will be on once it exists.
-pub(super) fn file_system_of(path: &Path) -> io::Result<StatFs> {
-    for existing in path.ancestors() {
-        match rustix::fs::statfs(existing) {
-            Err(rustix::io::Errno::NOENT) => {}
-            found => return Ok(found?),
-        }
-    }
-    Err(ErrorKind::NotFound.into())
-}
-
-pub(super) fn type_name(found: &StatFs) -> String {
-    let magic = found.f_type as u64;
-    let name = match magic {
-        0xef53 => "ext4",
-        0x5846_5342 => "xfs",
-        0x9123_683e => "btrfs",
-        0x794c_7630 => "overlay",
-        0x0102_1994 => "tmpfs",
-        0x2fc1_2fc1 => "zfs",
-        0x6969 => "nfs",
-        0xf2f5_2010 => "f2fs",
-        _ => return format!("{magic:#x}"),
-    };
-    name.to_owned()
-}
-
-pub(super) fn flags(found: &StatFs) -> libc::c_ulong {
-    found.f_flags as libc::c_ulong
-}
-
-/// k0s unpacks its programs to the data directory, and a pod network installs its own.
-pub(super) fn usable_for_programs(found: &StatFs) -> Outcome {
-    match flags(found) & libc::ST_NOEXEC {
-        0 => Outcome::pass(type_name(found)),
-        _ => Outcome::warning(
-            type_name(found),
-            "mounted with noexec, so no program can run from there: mount it with exec",
-        ),
     }
 }
 

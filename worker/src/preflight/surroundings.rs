@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use super::host::{file_system_of, flags, type_name, usable_for_programs};
+use super::file_system::{file_system_of, flags, type_name, usable_for_programs};
 use super::{Findings, Outcome};
 use crate::host::addresses::HostAddresses;
 use crate::role::identity;

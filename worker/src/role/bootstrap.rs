@@ -21,10 +21,10 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use super::api_client;
-pub use super::certificates::client_file;
 #[doc(hidden)]
 pub use super::certificates::store_first_certificate;
 use super::certificates::{self, Certificate};
+pub use super::certificates::{certificate_dir, client_file};
 use crate::host::files::{self, Access, FileError};
 use crate::host::join_token::JoinToken;
 use crate::host::kubeconfig::yaml;
@@ -325,11 +325,6 @@ fn client(config: kube::Config) -> Result<kube::Client, AccessError> {
 
 fn bootstrap_copy(paths: &Paths) -> PathBuf {
     paths.kubelet_run_dir().join("bootstrap.conf")
-}
-
-/// Directory of the kubelet's certificates.
-pub fn certificate_dir(kubelet_dir: &Path) -> PathBuf {
-    kubelet_dir.join("pki")
 }
 
 fn set_server(kubeconfig: &mut Kubeconfig, server: &str) {

@@ -10,7 +10,6 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::bootstrap::certificate_dir;
 use crate::host::files::{self, Access, FileError};
 
 const FIRST: &str = "kubelet-client-first.pem";
@@ -22,6 +21,11 @@ pub(super) struct Certificate {
     pub node: String,
     not_before: OffsetDateTime,
     pub not_after: OffsetDateTime,
+}
+
+/// Directory of the kubelet's certificates.
+pub fn certificate_dir(kubelet_dir: &Path) -> PathBuf {
+    kubelet_dir.join("pki")
 }
 
 /// The kubelet keeps the newest certificate under this name, with the key.

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use time::OffsetDateTime;
 use tokio::time::Instant;
 
+use super::START_USUALLY_WITHIN;
 use super::certificates::{self, Certificate};
 use super::network::{self, MissingFamily};
 use super::profile::Profile;
-use super::readiness::START_USUALLY_WITHIN;
 use super::{Options, WorkerError, kernel, resolv_conf};
 use crate::host::addresses::HostAddresses;
 use crate::host::causes::with_causes;

@@ -22,11 +22,11 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::START_USUALLY_WITHIN;
 use super::WorkerError;
 use super::api_client::Failure;
 use super::bootstrap::{AccessError, certificate_dir, store_first_certificate};
 use super::connection::Connection;
-use super::readiness::START_USUALLY_WITHIN;
 use crate::host::files::{self, Access, FileError};
 use crate::status::problems::{Reporter, Severity};
 

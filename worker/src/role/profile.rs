@@ -17,8 +17,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::START_USUALLY_WITHIN;
 use super::api_client::Failure;
-use super::readiness::START_USUALLY_WITHIN;
 use crate::host::files::{self, Access};
 use crate::host::paths::Paths;
 use crate::status::problems::{Reporter, Severity};

@@ -14,9 +14,9 @@ use k8s_openapi::jiff::fmt::rfc2822::DateTimeParser;
 use kube::Client;
 use kube::client::Body;
 use serde_json::Value;
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use super::START_USUALLY_WITHIN;
 use super::api_client::Failure;
 use super::connection::Connection;
 use super::containerd::client;
@@ -25,40 +25,17 @@ use super::pod_range::PodRange;
 use super::profile::Profile;
 use crate::host::causes::with_causes;
 use crate::status::problems::{Reporter, Severity};
+pub use crate::status::refresh::Refresh;
 use crate::supervise::StatusBoard;
 use diagnosis::{Reason, Seen, items};
 
-/// Time in which a healthy node gets ready, also on a slow machine. From then on, waiting is an error.
-pub(super) const START_USUALLY_WITHIN: Duration = Duration::from_secs(120);
 const LOOK_AT_START_EVERY: Duration = Duration::from_secs(2);
 const LOOK_NOT_READY_EVERY: Duration = Duration::from_secs(10);
 /// Long, because a cluster may have thousands of nodes. `k0s status` causes a look of its own.
 const LOOK_READY_EVERY: Duration = Duration::from_secs(60);
-/// Time for which `k0s status` waits for that look.
-const REFRESH_WITHIN: Duration = Duration::from_secs(5);
 /// Tokens of service accounts allow this difference between two clocks.
 const CLOCKS_DIFFER_MAX_SECONDS: i64 = 60;
 const DNS_PORT: u16 = 53;
-
-/// Lets the status server have the node examined now.
-#[derive(Debug, Clone, Default)]
-pub struct Refresh {
-    /// Number of the last request.
-    asked: watch::Sender<u64>,
-    /// Number of the last request before a look that has ended.
-    answered: watch::Sender<u64>,
-}
-
-impl Refresh {
-    /// Returns when the node's problems are current, and at once while the kubelet has not started.
-    pub async fn now(&self) {
-        if self.asked.receiver_count() > 0 {
-            self.asked.send_modify(|asked| *asked += 1);
-            let (number, mut answered) = (*self.asked.borrow(), self.answered.subscribe());
-            timeout(REFRESH_WITHIN, answered.wait_for(|answered| *answered >= number)).await.ok();
-        }
-    }
-}
 
 /// The node that is examined.
 pub(super) struct Node<'a> {

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::ConnectionStatus;
+use crate::host::api_client;
 use crate::host::causes::with_causes;
-use crate::role::api_client;
 
 /// Time for an answer, as in upstream. Clients of the status socket wait longer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);

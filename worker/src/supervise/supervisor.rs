@@ -22,7 +22,7 @@ use super::spawn::{Launched, SpawnError};
 use super::spec::{ComponentSpec, Probe, Readiness};
 use super::status::{Check, ComponentStatus, Exit, State};
 use crate::host::causes::with_causes;
-use crate::status::problems::{Reporter, Severity};
+use crate::host::problems::{Reporter, Severity};
 
 /// Pause between two questions to the probe of a component that is not ready yet.
 const PROBE_EVERY: Duration = Duration::from_millis(100);

@@ -10,7 +10,7 @@ use kube::{Client, Config};
 use crate::host::causes::with_causes;
 use crate::host::kube_client::{self, Usage};
 
-pub(super) const NEW_TOKEN: &str =
+pub(crate) const NEW_TOKEN: &str =
     "make a token with `k0s token create --role=worker` on a controller, and restart k0s with it";
 
 /// Client with the credentials of a kubeconfig file.
@@ -34,7 +34,7 @@ pub(crate) fn client(config: Config) -> kube::Result<Client> {
 
 /// Reason why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     Unauthorized,
     /// The server's certificate is from another CA than this node's.
     OtherCa,

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use tokio::sync::watch;
 
 /// Longer messages are cut off: they may quote the reply of another program.
@@ -67,7 +68,7 @@ impl Reporter {
     pub fn report(&self, severity: Severity, message: impl Into<String>, remedy: impl Into<String>) {
         let (mut message, remedy) = (message.into(), remedy.into());
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
-        let since = super::rfc3339(OffsetDateTime::now_utc().truncate_to_second());
+        let since = rfc3339(OffsetDateTime::now_utc().truncate_to_second());
         let mut problem = Problem { subject: self.subject.clone(), severity, message, remedy, since };
         let is_new = CURRENT.send_if_modified(|current| {
             if let Some(last) = current.get(&self.number) {
@@ -128,6 +129,10 @@ pub async fn until_ready() {
     let mut current = CURRENT.subscribe();
     let ready = current.wait_for(|all| !all.values().any(|problem| problem.severity.prevents_readiness()));
     ready.await.map(drop).expect("the sender is never dropped");
+}
+
+pub(crate) fn rfc3339(time: OffsetDateTime) -> String {
+    time.format(&Rfc3339).expect("years of this era can be written")
 }
 
 #[cfg(test)]
