@@ -85,10 +85,10 @@ release: mine
 
 # xtask/test.sh has the steps, and prints the seconds of each.
 test: mine
-	@xtask/test.sh prerequisites format scripts deny clippy build upstream tests doctests
+	@xtask/test.sh prerequisites format scripts deny clippy api build upstream tests doctests
 
 lint: mine
-	@xtask/test.sh prerequisites format scripts clippy
+	@xtask/test.sh prerequisites format scripts clippy api
 
 deny:
 	@xtask/test.sh prerequisites deny

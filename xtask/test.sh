@@ -4,6 +4,7 @@
 # Usage: xtask/test.sh STEP... [-- ARGUMENT OF cargo nextest run...]
 #
 # With K0S_TEST_ALL set, a test that this machine cannot run fails. Otherwise it is listed and counted as ignored.
+# With RECORD_API set, the step `api` adds the current public items to the promised ones.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 : "${K0S_CACHE_DIR:?run this through make}" "${CARGO_TARGET_DIR:?run this through make}"
@@ -32,7 +33,11 @@ run_step() {
         format) cargo fmt --all --check ;;
         scripts) xtask/test/scripts.sh ;;
         deny) check_dependencies ;;
-        clippy) cargo clippy "${workspace[@]}" --profile "$profile" --all-targets -- -D warnings ;;
+        clippy) clippy ;;
+        api)
+            python3 -B xtask/api/test_facts.py
+            clippy --message-format json-render-diagnostics | python3 -B xtask/api/check.py ${RECORD_API:+--record}
+            ;;
         build) cargo build "${workspace[@]}" --profile "$profile" --bins --tests ;;
         upstream)
             K0S_TEST_BIN_DIR=$(CARGO_MANIFEST_DIR=$PWD/xtask "$programs/xtask" upstream)
@@ -44,6 +49,10 @@ run_step() {
             ;;
         *) echo "xtask/test.sh: no step is called $1" >&2 && exit 2 ;;
     esac
+}
+
+clippy() {
+    cargo clippy "${workspace[@]}" --profile "$profile" --all-targets "$@" -- -D warnings
 }
 
 # Checks licences, sources and banned crates. Security advisories need the network and are not checked.
