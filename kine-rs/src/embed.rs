@@ -95,3 +95,8 @@ pub fn runtime_with(serving_nice: i32) -> tokio::runtime::Runtime {
     runtime.spawn_blocking(|| ());
     runtime
 }
+
+/// Runs the manual's example as a test.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/reference/embedding.md")]
+struct Manual;
