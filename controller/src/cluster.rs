@@ -36,6 +36,7 @@ mod objects;
 mod patches;
 mod ranges;
 mod recorded_release;
+mod rotation;
 mod stacks;
 mod worker_config;
 
@@ -60,7 +61,7 @@ use crate::release::Kubernetes;
 use controllers::Machine;
 pub(crate) use controllers::Roster;
 use leadership::Leadership;
-pub(crate) use worker_config::addresses as api_servers;
+pub(crate) use rotation::Rotation;
 
 /// Upstream's name of the lease whose holder leads; its first user was the endpoint reconciler.
 const LEADER_LEASE: &str = "k0s-endpoint-reconciler";

@@ -26,6 +26,7 @@ mod load_balancing;
 mod network;
 mod patches;
 mod problem;
+pub(crate) mod recipients;
 #[cfg(test)]
 mod reference;
 mod schedule;

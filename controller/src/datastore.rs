@@ -9,6 +9,7 @@ pub(crate) mod client;
 pub(crate) mod condition;
 pub mod existing;
 pub mod gateway;
+pub(crate) mod level;
 pub mod members;
 pub mod reconnect;
 mod shared_database;
@@ -292,7 +293,7 @@ fn member(paths: &Paths, peer_address: &str, place: Option<Place>) -> Result<Raf
         listen: vec![peer_url.clone()],
         advertised: Some(peer_url),
         tls: Some(tls),
-        level: crate::upgrade::guard::datastore_level(),
+        level: level::datastore_level(),
         ..RaftOptions::new(&paths.database(), &log_dir(paths), start)
     })
 }

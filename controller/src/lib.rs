@@ -6,6 +6,7 @@
 pub mod accounts;
 pub mod airgap;
 pub mod api_client;
+mod api_servers;
 pub mod backup;
 mod blocking;
 pub mod cli;
@@ -27,6 +28,8 @@ pub mod reset;
 pub mod run;
 mod secrets;
 pub mod service;
+mod signals;
 mod skew;
+mod systemd;
 pub mod upgrade;
 pub mod virtual_address;

@@ -247,3 +247,8 @@ pub(crate) fn joined(list: &[impl ToString]) -> String {
 
 #[cfg(test)]
 mod tests;
+
+/// The file of kube-apiserver's `encryption-provider-config`.
+pub(crate) fn encryption_file(paths: &Paths) -> std::path::PathBuf {
+    paths.pki("encryption.json")
+}

@@ -22,9 +22,7 @@ mod kubelet_certificate;
 mod node;
 mod options;
 mod prepare;
-pub(crate) mod signals;
 mod status;
-pub(crate) mod systemd;
 mod tasks;
 pub mod worker;
 
@@ -38,13 +36,13 @@ use sd_notify::NotifyState;
 
 use crate::cluster::Setup;
 use crate::join::entry::Wanted;
+use crate::signals::{Request, Signals};
+use crate::systemd::notify;
 use crate::upgrade::guard;
 pub use error::RunError;
 use node::Node;
 pub use options::Options;
 use prepare::{authorities, claim_directories, prepare};
-use signals::{Request, Signals};
-use systemd::notify;
 
 /// Time for everything to stop after a signal.
 const STOP_WITHIN: Duration = Duration::from_secs(30);

@@ -8,10 +8,8 @@
 //! controller takes the next step that is due; each step replaces the keyring only if nobody else has changed it.
 
 mod keyring;
-mod rotation;
 
 use std::io;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use worker::host::files::{self, Access, Owner};
@@ -19,8 +17,8 @@ use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
 use crate::datastore::client::Client;
+use crate::plan::encryption_file;
 pub use keyring::{Keyring, Seal, key_name};
-pub use rotation::Rotation;
 
 /// Key of the keyring in the datastore.
 pub const KEYRING: &str = "/k0s/secrets-encryption";
@@ -28,14 +26,9 @@ pub const SUBJECT: &str = "encryption of Secrets";
 const SECRETS: &str = "/registry/secrets/";
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The file of kube-apiserver's `encryption-provider-config`.
-pub fn configuration_file(paths: &Paths) -> PathBuf {
-    paths.pki("encryption.json")
-}
-
 /// The keyring in the datastore of the controller that runs here.
 pub struct Store {
-    datastore: Client,
+    pub datastore: Client,
     paths: Paths,
 }
 
@@ -71,9 +64,9 @@ impl Store {
         Seal::of(&self.paths.pki("sa.key"))
     }
 
-    fn write_file(&self, keyring: &Keyring, owner: Option<Owner>) -> io::Result<()> {
+    pub fn write_file(&self, keyring: &Keyring, owner: Option<Owner>) -> io::Result<()> {
         let written = files::ensure(
-            &configuration_file(&self.paths),
+            &encryption_file(&self.paths),
             keyring.configuration().as_bytes(),
             Access::owned_by(0o600, owner),
         );
@@ -106,7 +99,7 @@ impl Store {
                 // `Rotation` reports it.
                 Err(error)
                     if error.kind() == io::ErrorKind::InvalidData
-                        && configuration_file(&self.paths).exists() =>
+                        && encryption_file(&self.paths).exists() =>
                 {
                     return Ok(true);
                 }

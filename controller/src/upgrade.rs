@@ -22,21 +22,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal};
+use rustix::process::Pid;
 use worker::host::causes::with_causes;
 use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 use worker::status::{Status, client};
 
 use crate::blocking::blocking;
+pub use crate::signals::RESTART;
 use crate::{backup, release};
 use download::{DownloadError, Source};
 pub use record::{Record, State};
 
 /// Time in which a new release must become healthy, unless the user gives another.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(600);
-/// Makes a running k0s stop and start again from its installed file.
-pub const RESTART: Signal = Signal::USR2;
 const BACKUP: &str = "backup.tar.gz";
 const SECRET: Access = Access::new(0o600);
 

@@ -3,27 +3,11 @@
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
-use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient};
+use age::{DecryptError, Decryptor, Identity, IdentityFile};
+
+use crate::config::recipients::encryptor;
 
 const MAGIC: &[u8] = b"age-encryption.org/";
-
-/// The error quotes no key, because it may be a private one.
-pub fn encryptor(keys: &[String]) -> Result<Encryptor, &'static str> {
-    #[expect(deprecated, reason = "age-keygen makes these keys unless it is given -pq")]
-    let parse = |key: &String| -> Option<Box<dyn Recipient>> {
-        match key.trim().parse::<age::x25519::Recipient>() {
-            Ok(classic) => Some(Box::new(classic)),
-            Err(_) => Some(Box::new(key.trim().parse::<age::pq::Recipient>().ok()?)),
-        }
-    };
-    let keys: Vec<_> = keys
-        .iter()
-        .map(parse)
-        .collect::<Option<_>>()
-        .ok_or("must be public keys as `age-keygen -y` prints them: age1...")?;
-    Encryptor::with_recipients(keys.iter().map(|key| &**key))
-        .map_err(|_| "must not mix post-quantum keys with others")
-}
 
 /// Lets `write` write to `out`, encrypted unless there is no key.
 pub fn write<T>(

@@ -20,7 +20,8 @@ use worker::status::problems::{Reporter, Severity};
 use super::applier::Applier;
 use super::manifests::Content;
 use super::{Desired, Settings, objects};
-use crate::config::{ClusterConfig, join_host_port};
+use crate::api_servers::addresses;
+use crate::config::ClusterConfig;
 use crate::plan::CIPHER_SUITES;
 use crate::release::Kubernetes;
 
@@ -92,19 +93,6 @@ pub async fn run(
             false => problem.resolve(),
         }
     }
-}
-
-/// `host:port` of every API server.
-pub fn addresses(endpoints: &Endpoints) -> Vec<String> {
-    let mut addresses = Vec::new();
-    for subset in endpoints.subsets.iter().flatten() {
-        let ports = subset.ports.iter().flatten().filter(|port| port.name.as_deref() == Some("https"));
-        for port in ports.filter_map(|port| u16::try_from(port.port).ok()) {
-            let hosts = subset.addresses.iter().flatten().map(|address| &address.ip);
-            addresses.extend(hosts.map(|host| join_host_port(host, port)));
-        }
-    }
-    addresses
 }
 
 fn objects(config: &ClusterConfig, api_servers: &[String], has_konnectivity: bool, minor: u32) -> Vec<Value> {
@@ -242,8 +230,6 @@ fn data(
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset};
-
     use super::*;
     use crate::config::WorkerProfile;
 
@@ -290,18 +276,5 @@ mod tests {
         let balancer = entry(&objects, "default", "nodeLocalLoadBalancing");
         assert_eq!(balancer["envoyProxy"]["imagePullPolicy"], "IfNotPresent");
         assert_eq!(balancer["envoyProxy"]["apiServerBindPort"], 7443);
-    }
-
-    #[test]
-    fn addresses_are_those_of_the_https_port() {
-        let port = |name: &str, port| EndpointPort { name: Some(name.into()), port, ..Default::default() };
-        let address = |ip: &str| EndpointAddress { ip: ip.into(), ..Default::default() };
-        let subset = EndpointSubset {
-            addresses: Some(vec![address("192.0.2.1"), address("2001:db8::1")]),
-            ports: Some(vec![port("https", 6443), port("metrics", 1)]),
-            ..Default::default()
-        };
-        let endpoints = Endpoints { subsets: Some(vec![subset]), ..Default::default() };
-        assert_eq!(addresses(&endpoints), ["192.0.2.1:6443", "[2001:db8::1]:6443"]);
     }
 }

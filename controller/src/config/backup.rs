@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::duration::GoDuration;
 use super::field::{Field, section};
 use super::problem::{FieldPath, Report, quoted, rendered};
+use super::recipients::encryptor;
 use super::schedule::Schedule;
-use crate::backup::encryption::encryptor;
 
 section! {
     pub struct Backup: rules {

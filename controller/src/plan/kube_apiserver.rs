@@ -127,7 +127,7 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
     }
 
     if facts.has_keyring {
-        set.set("encryption-provider-config", crate::secrets::configuration_file(&facts.paths).display());
+        set.set("encryption-provider-config", super::encryption_file(&facts.paths).display());
         set.set("encryption-provider-config-automatic-reload", true);
     }
 

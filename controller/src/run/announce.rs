@@ -10,7 +10,7 @@ use worker::host::logs;
 use worker::host::paths::{PathChoices, Paths};
 use worker::status::problems;
 
-use super::systemd::notify;
+use crate::systemd::notify;
 
 /// Time after which a unit of type `notify` counts as started anyway. Whatever starts several controllers one after the other would wait
 /// for ever for the first one, which needs the others.

@@ -15,12 +15,12 @@ use worker::supervise::{CgroupUse, Launcher, LauncherConfig};
 use super::announce::Announcement;
 use super::kubelet::Fitted;
 use super::prepare::claim_directories;
-use super::signals::Signals;
 use super::status::{self, invocation_id};
-use super::systemd::feed_watchdog;
 use super::tasks::Tasks;
 use super::{RunError, STOP_WITHIN, Serves};
 use crate::join::entry::TokenSource;
+use crate::signals::Signals;
+use crate::systemd::feed_watchdog;
 use crate::upgrade::agent::Agent;
 use crate::upgrade::guard;
 

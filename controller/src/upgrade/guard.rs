@@ -24,13 +24,13 @@ use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
 use super::{Installed, Record, State, illness, record, remove};
-use crate::run::signals::{Request, Signals};
-use crate::run::systemd::{feed_watchdog, notify};
+use crate::datastore::level::LEVEL;
+pub use crate::datastore::level::datastore_level;
+use crate::signals::{Request, Signals};
+use crate::systemd::{feed_watchdog, notify};
 
 /// Variable of a k0s under a guard, with the path of the installed file.
 pub const INSTALLED_AS: &str = "K0S_INSTALLED_AS";
-/// Variable of a k0s under a guard, with the highest level of the datastore's records that the old release reads.
-const LEVEL: &str = "K0S_TRIAL_LEVEL";
 /// Exit status with which a k0s asks its guard for a restart.
 const RESTART_STATUS: i32 = 75;
 
@@ -45,13 +45,6 @@ const STOP_WITHIN: Duration = Duration::from_secs(40);
 /// The file that the service manager runs.
 pub fn installed() -> io::Result<Installed> {
     env::var_os(INSTALLED_AS).map_or_else(installed_file, |file| Ok(file.into())).map(Installed)
-}
-
-/// The level of records that a member of the datastore reports. On trial it is the old release's, so that the group stores nothing
-/// that this machine could not read after going back.
-pub fn datastore_level() -> u32 {
-    let of_old = env::var(LEVEL).ok().and_then(|level| level.parse().ok());
-    of_old.unwrap_or(u32::MAX).min(kine_rs::batch::LEVEL)
 }
 
 /// Lets `k0s upgrade` find this process's file, and reports an upgrade that was rolled back. The caller has locked the directories.

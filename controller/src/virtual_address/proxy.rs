@@ -26,7 +26,7 @@ use worker::status::problems::{Reporter, Severity};
 
 use crate::accounts::{Account, Accounts};
 use crate::api_client::{self, readyz};
-use crate::cluster::api_servers;
+use crate::api_servers;
 use crate::config::{Spec, join_host_port};
 
 /// A controller that has lost its cable is avoided by the time that its address has moved.
@@ -86,7 +86,7 @@ async fn follow_servers(spec: &Spec, paths: &Paths, servers: &watch::Sender<Serv
             let follow = async {
                 while let Some(change) = changes.next().await {
                     let mut found =
-                        change.ok().flatten().map(|found| api_servers(&found)).unwrap_or_default();
+                        change.ok().flatten().map(|found| api_servers::addresses(&found)).unwrap_or_default();
                     found.retain(is_real);
                     servers.send_if_modified(|last| {
                         !found.is_empty() && std::mem::replace(last, found.clone()) != found

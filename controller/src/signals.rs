@@ -7,6 +7,9 @@ use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+/// Makes a running k0s stop and start again from its installed file.
+pub const RESTART: rustix::process::Signal = rustix::process::Signal::USR2;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
     /// With the signal's name.
@@ -26,7 +29,7 @@ impl Signals {
     pub fn listen() -> io::Result<Signals> {
         let outlives_terminal = is_ignored(libc::SIGHUP)?;
         Ok(Signals {
-            restart: signal(SignalKind::from_raw(crate::upgrade::RESTART.as_raw()))?,
+            restart: signal(SignalKind::from_raw(RESTART.as_raw()))?,
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hangup: (!outlives_terminal).then(|| signal(SignalKind::hangup())).transpose()?,

@@ -15,8 +15,8 @@ use worker::host::files::Owner;
 use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
-use super::{KEYRING, Keyring, SUBJECT, Store};
 use crate::cluster::Roster;
+use crate::secrets::{KEYRING, Keyring, SUBJECT, Store};
 use crate::{api_client, config};
 
 const LOOK_EVERY: Duration = Duration::from_secs(3);
