@@ -13,7 +13,6 @@
 //! nothing here ends the node.
 
 mod addons;
-mod api;
 mod applier;
 mod approvals;
 mod autopilot;
@@ -26,7 +25,6 @@ mod definitions;
 mod endpoints;
 mod helm;
 mod image_names;
-mod leadership;
 mod manifests;
 mod members;
 mod metrics_service;
@@ -57,6 +55,7 @@ use crate::config::{ClusterConfig, Datastore};
 use crate::datastore::members::Members;
 use crate::election::Elections;
 use crate::plan::{self, Disableable};
+use crate::reconcile::{api, leadership};
 use crate::release::Kubernetes;
 use controllers::Machine;
 pub(crate) use controllers::Roster;

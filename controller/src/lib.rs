@@ -23,6 +23,7 @@ pub mod monitoring;
 pub mod pki;
 pub mod plan;
 mod programs;
+mod reconcile;
 pub mod release;
 pub mod reset;
 pub mod run;

@@ -29,12 +29,11 @@ use tokio::time::timeout;
 use super::addons::CALICO_DEFINITIONS;
 use super::api;
 use super::objects::{Manifest, STACK};
+pub use crate::reconcile::api::FIELD_MANAGER;
 use kinds::{Kind, Kinds};
 use ledger::{Id, Ledger};
 use write::Written;
 
-/// Owner of the fields that k0s applies (as upstream k0s).
-pub const FIELD_MANAGER: &str = "k0s";
 /// Time for a new definition to be served (as upstream k0s).
 const ESTABLISHED_WITHIN: Duration = Duration::from_secs(5);
 /// Objects, and stacks, are applied in order. One that takes longer than this goes on beside the next.

@@ -1,0 +1,240 @@
+//! The driver of everything that k0s keeps true in a cluster: the only loop of its [`Part`]s.
+//!
+//! ```text
+//! watches, period, retries ─► observe ─► decide (pure) ─┬─► steps ─► act, side by side ─► failures ─┬─► `k0s status`
+//!                                                       └─► problems ───────────────────────────────┘
+//! ```
+//! Invariant: a subject has at most one step in flight, and its next step is decided from facts that were read after that one had ended.
+//! A step that fails is decided again after a pause, and holds up no other. A step that succeeds starts no round by itself: its effect
+//! does, through a watch. `failure` has the rule for when a failure is shown.
+
+pub mod api;
+mod decision;
+mod failure;
+pub mod leadership;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod watches;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use kube::Client;
+use prometheus::{IntCounterVec, Opts, Registry};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use worker::status::problems::Reporter;
+
+pub use self::decision::Decision;
+pub use self::failure::{Describe, Failure, Subject};
+use self::failure::{RETRY, SHOWN_MAX, Streak};
+use self::steps::{Job, Steps};
+pub use self::watches::{Cache, Connect, Watches, all, named};
+
+/// Least time between the beginnings of two rounds, so that a burst of changes makes few of them.
+const ROUND_GAP: Duration = Duration::from_millis(50);
+
+/// One thing that k0s keeps true. It can be dropped at any point and made again, on this controller or another one.
+pub trait Part: Send + Sync {
+    type Facts: Send;
+    type Step: Send + Sync;
+    /// Time for `observe`, and for each step.
+    const WITHIN: Duration = Duration::from_secs(120);
+
+    /// Names the part in `k0s status` when `observe` fails.
+    fn subject(&self) -> Subject;
+
+    /// Reads, and changes nothing outside of the part.
+    fn observe(&self) -> impl Future<Output = Result<Self::Facts, Failure>> + Send;
+
+    fn decide(facts: Self::Facts, decision: &mut Decision<Self::Step>);
+
+    fn act(&self, step: &Self::Step) -> impl Future<Output = Result<(), Failure>> + Send;
+
+    /// Writes a failure that `k0s status` shows to the step's object, if that has a field for it.
+    fn show(&self, _step: &Self::Step, _failure: &str) -> impl Future<Output = kube::Result<()>> + Send {
+        async { Ok(()) }
+    }
+}
+
+/// State that a part keeps from one round to the next.
+#[derive(Debug, Default)]
+pub struct Memory<T>(Mutex<T>);
+
+impl<T> Memory<T> {
+    pub fn get(&self) -> MutexGuard<'_, T> {
+        self.0.lock().expect("no holder of the lock panics")
+    }
+}
+
+/// Runs parts, and counts what they do. Clones share the counters.
+#[derive(Debug, Clone)]
+pub struct Driver {
+    rounds: IntCounterVec,
+    steps: IntCounterVec,
+    failures: IntCounterVec,
+}
+
+/// Observes and decides.
+type Round<'a> = dyn Fn() -> BoxFuture<'a, Result<Decision<Job<'a>>, Failure>> + Sync + 'a;
+
+impl Default for Driver {
+    fn default() -> Driver {
+        let counter = |name: &str, help: &str| {
+            IntCounterVec::new(Opts::new(name, help), &["part"]).expect("the names are valid")
+        };
+        Driver {
+            rounds: counter(
+                "k0s_reconcile_rounds_total",
+                "Times that the part has read the cluster's state.",
+            ),
+            steps: counter("k0s_reconcile_steps_total", "Steps of the part that have ended."),
+            failures: counter(
+                "k0s_reconcile_failures_total",
+                "Rounds and steps of the part that have failed.",
+            ),
+        }
+    }
+}
+
+impl Driver {
+    pub fn register(&self, registry: &Registry) -> prometheus::Result<()> {
+        [&self.rounds, &self.steps, &self.failures]
+            .into_iter()
+            .try_for_each(|counter| registry.register(Box::new(counter.clone())))
+    }
+
+    /// `name` is the part's label in the metrics.
+    pub async fn run<P: Part>(&self, name: &str, new: impl FnOnce(&mut Watches) -> P) -> Infallible {
+        let mut watches = Watches::default();
+        let part = new(&mut watches);
+        self.rounds(name, part.subject(), watches, &|| round(&part)).await
+    }
+
+    async fn rounds<'a>(
+        &self,
+        name: &str,
+        subject: Subject,
+        mut watches: Watches,
+        round: &Round<'a>,
+    ) -> Infallible {
+        let [rounds, ended, failures] =
+            [&self.rounds, &self.steps, &self.failures].map(|counter| counter.with_label_values(&[name]));
+        let mut steps = Steps::new(ended, failures.clone());
+        let (mut observing, mut problems, mut has_news) =
+            (Streak::new(subject, RETRY), BTreeMap::new(), true);
+        watches.begin().await;
+        loop {
+            let begun = Instant::now();
+            rounds.inc();
+            let pause = match steps.beside(round()).await {
+                Ok(decision) => {
+                    observing.end();
+                    show(decision.problems, &mut problems);
+                    steps.plan(decision.tasks, has_news);
+                    decision.again_after
+                }
+                Err(Failure::Unknown) => {
+                    observing.end();
+                    None
+                }
+                Err(failure) => {
+                    failures.inc();
+                    Some(observing.add(&failure, begun))
+                }
+            };
+            let due = pause.and_then(|pause| Instant::now().checked_add(pause));
+            has_news = next_round(&mut steps, &mut watches, due, begun + ROUND_GAP).await;
+        }
+    }
+}
+
+fn round<P: Part>(part: &P) -> BoxFuture<'_, Result<Decision<Job<'_>>, Failure>> {
+    Box::pin(async move {
+        let facts = within(P::WITHIN, part.observe()).await?;
+        Ok(Decision::of::<P>(facts).map(|step, limit| job(part, step, limit.unwrap_or(P::WITHIN))))
+    })
+}
+
+fn job<P: Part>(part: &P, step: P::Step, limit: Duration) -> Job<'_> {
+    Box::new(move |failing_since| {
+        async move {
+            let Err(failure) = within(limit, part.act(&step)).await else { return Ok(()) };
+            if failure.is_shown(failing_since.elapsed()) {
+                // The object may be what cannot be written. `k0s status` has the failure in any case.
+                timeout(P::WITHIN, part.show(&step, &failure.to_string())).await.ok();
+            }
+            Err(failure)
+        }
+        .boxed()
+    })
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    timeout(limit, work).await.map_err(|_| Failure::Transient(format!("no answer within {limit:?}")))?
+}
+
+/// Takes steps until a round is due. Returns false if that round only makes up for one in which a step was in flight.
+async fn next_round(
+    steps: &mut Steps<'_>,
+    watches: &mut Watches,
+    mut due: Option<Instant>,
+    earliest: Instant,
+) -> bool {
+    let (mut has_changed, mut makes_up) = (false, false);
+    loop {
+        let at = due.into_iter().chain(steps.next_retry()).min();
+        tokio::select! {
+            biased;
+            has_missed_news = steps.next_end() => makes_up |= has_missed_news,
+            () = sleep_until(at.unwrap_or(earliest).max(earliest)), if at.is_some() => return has_changed || !makes_up,
+            () = watches.changed() => has_changed = true,
+        }
+        if has_changed || makes_up {
+            due = Some(earliest);
+        }
+    }
+}
+
+/// Shows these problems, and ends the others.
+fn show(problems: Vec<(Subject, String)>, shown: &mut BTreeMap<String, Reporter>) {
+    let mut earlier = std::mem::take(shown);
+    for (Subject { name, severity, remedy, .. }, message) in problems.into_iter().take(SHOWN_MAX) {
+        shown.entry(name).or_insert_with_key(|name| {
+            let reporter = earlier.remove(name).unwrap_or_else(|| Reporter::new(name));
+            reporter.report(severity, message, remedy);
+            reporter
+        });
+    }
+    earlier.values().for_each(Reporter::resolve);
+}
+
+/// Works from the first change of `credentials` on, and begins anew at each later one: a client keeps the certificate that it was made with.
+pub async fn with_newest_client<F: Future<Output = Infallible>>(
+    mut credentials: watch::Receiver<u32>,
+    connect: impl Fn() -> Result<Client, Failure>,
+    work: impl Fn(Client) -> F,
+) -> Infallible {
+    if credentials.changed().await.is_err() {
+        return pending().await;
+    }
+    let mut connecting = Streak::new(Subject::error("client of the Kubernetes API"), RETRY);
+    loop {
+        match connect() {
+            Ok(client) => {
+                connecting.end();
+                tokio::select! {
+                    never = work(client) => match never {},
+                    Ok(()) = credentials.changed() => {}
+                }
+            }
+            Err(failure) => sleep(connecting.add(&failure, Instant::now())).await,
+        }
+    }
+}

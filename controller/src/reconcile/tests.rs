@@ -1,0 +1,174 @@
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::runtime::watcher::Event;
+use serde_json::json;
+use worker::status::problems;
+
+use super::*;
+
+/// A subject, and how its step ends.
+type Wish = (&'static str, &'static str);
+
+#[derive(Default)]
+struct Fake {
+    wanted: watch::Sender<Vec<Wish>>,
+    gate: watch::Sender<bool>,
+    begun: Memory<Vec<Wish>>,
+    on_object: Memory<String>,
+    driver: Driver,
+}
+
+impl Part for &Fake {
+    type Facts = Vec<Wish>;
+    type Step = Wish;
+
+    fn subject(&self) -> Subject {
+        Subject::warning("fake")
+    }
+
+    async fn observe(&self) -> Result<Vec<Wish>, Failure> {
+        match &self.wanted.borrow()[..] {
+            [(_, "unreadable")] if !*self.gate.borrow() => Err("cannot read".to_owned().into()),
+            wanted => Ok(wanted.to_vec()),
+        }
+    }
+
+    fn decide(wanted: Vec<Wish>, decision: &mut Decision<Wish>) {
+        for wish in wanted {
+            let task = decision.step(Subject::warning(wish.0), wish);
+            match wish.1 {
+                "hangs" => task.edition(1),
+                "late" => task.within(Duration::ZERO),
+                "alone" => task.in_flight_max(1),
+                _ => task,
+            };
+        }
+    }
+
+    async fn act(&self, wish: &Wish) -> Result<(), Failure> {
+        self.begun.get().push(*wish);
+        match wish.1 {
+            "hangs" | "late" => pending().await,
+            "refused" if !*self.gate.borrow() => return Err("no".to_owned().into()),
+            "waits" => drop(self.gate.subscribe().wait_for(|is_open| *is_open).await),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn show(&self, wish: &Wish, failure: &str) -> kube::Result<()> {
+        *self.on_object.get() = format!("{}: {failure}", wish.0);
+        Ok(())
+    }
+}
+
+impl Fake {
+    async fn run(wanted: &[Wish], test: impl AsyncFnOnce(&Fake)) {
+        let fake = &Fake::default();
+        fake.wanted.send_replace(wanted.to_vec());
+        let new = |watches: &mut Watches| {
+            watches.value(&fake.wanted);
+            fake
+        };
+        tokio::select! {
+            never = fake.driver.run("fake", new) => match never {},
+            ended = timeout(Duration::from_secs(60), test(fake)) => ended.unwrap(),
+        }
+    }
+
+    fn attempts(&self, subject: &str) -> usize {
+        self.begun.get().iter().filter(|wish| wish.0 == subject).count()
+    }
+
+    /// Waits for the round that sees it.
+    async fn want(&self, wanted: &[Wish]) {
+        let rounds = self.driver.rounds.with_label_values(&["fake"]);
+        let before = rounds.get();
+        self.wanted.send_replace(wanted.to_vec());
+        until(|| rounds.get() > before).await;
+    }
+}
+
+async fn until(is_reached: impl Fn() -> bool) {
+    while !is_reached() {
+        sleep(Duration::from_millis(2)).await;
+    }
+}
+
+fn is_shown(text: &str) -> bool {
+    problems::current().iter().any(|problem| problem.to_string() == text)
+}
+
+#[tokio::test]
+async fn a_refused_step_is_shown_and_repeated_and_holds_up_no_other() {
+    Fake::run(&[("a", "hangs"), ("b", "refused"), ("c", "late"), ("d", "works")], async |fake| {
+        until(|| ["b", "c", "d"].iter().all(|subject| fake.attempts(subject) >= 2)).await;
+        assert!(is_shown("b: no") && fake.attempts("a") == 1);
+        assert_eq!(*fake.on_object.get(), "b: no");
+        assert!(fake.driver.failures.with_label_values(&["fake"]).get() >= 3);
+        fake.gate.send_replace(true);
+        until(|| !is_shown("b: no")).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn changes_do_not_shorten_a_pause_and_a_failure_ends_with_the_need_for_its_step() {
+    let (wanted, begun) = ([("e", "refused")], Instant::now());
+    Fake::run(&wanted, async |fake| {
+        while fake.attempts("e") < 3 {
+            fake.want(&wanted).await;
+        }
+        assert!(begun.elapsed() >= RETRY.nth(0) + RETRY.nth(1) && is_shown("e: no"));
+        fake.want(&[]).await;
+        assert!(!is_shown("e: no"));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_change_cancels_a_step_with_an_edition_and_waits_for_any_other() {
+    Fake::run(&[("f", "hangs"), ("g", "waits")], async |fake| {
+        until(|| fake.attempts("g") == 1).await;
+        fake.want(&[("h", "alone"), ("g", "works"), ("f", "works")]).await;
+        assert_eq!(fake.begun.get()[2..], [("f", "works")]);
+        fake.gate.send_replace(true);
+        until(|| fake.attempts("g") == 2 && fake.attempts("h") > 0).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn facts_that_cannot_be_read_are_shown_and_read_again() {
+    Fake::run(&[("i", "unreadable")], async |fake| {
+        until(|| is_shown("fake: cannot read")).await;
+        fake.gate.send_replace(true);
+        until(|| fake.attempts("i") == 1).await;
+        assert!(!is_shown("fake: cannot read"));
+    })
+    .await;
+}
+
+#[test]
+fn a_cache_shows_only_whole_lists_and_reports_only_changes_of_what_it_keeps() {
+    let map = |name: &str, immutable: Option<bool>| -> ConfigMap {
+        serde_json::from_value(json!({"metadata": {"name": name}, "immutable": immutable})).unwrap()
+    };
+    let (mut watches, (sender, events)) = (Watches::default(), futures::channel::mpsc::unbounded());
+    let cache = watches.fill(events.boxed(), |map: ConfigMap| map.immutable);
+    for (event, is_change, names) in [
+        (Event::InitApply(map("a", Some(true))), false, None),
+        (Event::InitDone, true, Some("a")),
+        (Event::Apply(map("a", Some(true))), false, Some("a")),
+        (Event::Apply(map("b", Some(true))), true, Some("ab")),
+        (Event::Apply(map("b", None)), true, Some("a")),
+        (Event::Init, false, Some("a")),
+        (Event::InitApply(map("c", Some(true))), false, Some("a")),
+        (Event::InitDone, true, Some("c")),
+        (Event::Delete(map("c", Some(true))), true, Some("")),
+    ] {
+        sender.unbounded_send(Ok(event)).unwrap();
+        assert_eq!(watches.changed().now_or_never().is_some(), is_change, "{names:?}");
+        assert_eq!(cache.read().ok().map(|all| all.into_keys().collect::<String>()).as_deref(), names);
+    }
+}

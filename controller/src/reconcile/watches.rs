@@ -1,0 +1,174 @@
+//! The changes that start a part's next round: of objects in the API, through kube's watcher, and of values in this process.
+//!
+//! A cache keeps only what its part extracts from each object, and only a change of that starts a round.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::future::{pending, ready};
+use std::sync::Arc;
+use std::time::Duration;
+
+use backoff::Backoff;
+use futures::future::{BoxFuture, join_all};
+use futures::stream::{self, BoxStream, SelectAll};
+use futures::{FutureExt, Stream, StreamExt};
+use kube::runtime::watcher::{self, Config, Event, watcher};
+use kube::{Api, Client, Resource, ResourceExt};
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::Memory;
+use super::failure::Failure;
+
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
+/// Time after which a watch with a client of its own begins anew, with the newest certificate.
+const RECONNECT_EVERY: Duration = Duration::from_secs(1800);
+const RECONNECT_AFTER: Duration = Duration::from_secs(2);
+
+/// Returns a client with this machine's newest credentials, if it has any.
+pub type Connect = Arc<dyn Fn() -> BoxFuture<'static, Option<Client>> + Send + Sync>;
+
+pub trait Object: Resource + Clone + DeserializeOwned + Debug + Send + 'static {}
+impl<K: Resource + Clone + DeserializeOwned + Debug + Send + 'static> Object for K {}
+
+#[derive(Default)]
+pub struct Watches {
+    changes: SelectAll<BoxStream<'static, ()>>,
+    preconditions: Vec<BoxFuture<'static, ()>>,
+}
+
+/// Watched objects of one namespace, or of none, by their names. It may lack a write that has just ended.
+pub struct Cache<T>(Arc<Memory<Result<BTreeMap<String, T>, Failure>>>);
+
+pub fn all() -> Config {
+    Config::default()
+}
+
+pub fn named(name: &str) -> Config {
+    all().fields(&format!("metadata.name={name}"))
+}
+
+impl Watches {
+    pub fn on(&mut self, changes: impl Stream<Item = ()> + Send + 'static) {
+        self.changes.push(changes.boxed());
+    }
+
+    pub fn value<T: Send + Sync + 'static>(&mut self, value: &watch::Sender<T>) {
+        self.on(stream::unfold(value.subscribe(), |mut value| async {
+            value.changed().await.ok().map(|()| ((), value))
+        }));
+    }
+
+    /// Every change of these objects, for a part that reads them itself.
+    pub fn changes<K: Object>(&mut self, api: Api<K>, selection: Config) {
+        self.cache(api, selection, |object| object.resource_version());
+    }
+
+    /// An object for which `extract` returns `None` is left out.
+    pub fn cache<K: Object, T: PartialEq + Send + 'static>(
+        &mut self,
+        api: Api<K>,
+        selection: Config,
+        extract: fn(K) -> Option<T>,
+    ) -> Cache<T> {
+        let mut retry = RETRY;
+        let paced = watcher(api, selection).then(move |event| {
+            let pause = event.is_err().then(|| retry.next_pause());
+            // Each attempt to list begins with `Init`.
+            if !matches!(event, Err(_) | Ok(Event::Init)) {
+                retry.reset();
+            }
+            futures::future::OptionFuture::from(pause.map(sleep)).map(|_| event)
+        });
+        self.fill(paced.boxed(), extract)
+    }
+
+    /// For a part that outlives its credentials, or starts before them. Other problems say why the API is unreachable, so this shows none.
+    pub fn reconnecting<K: Object, T: PartialEq + Send + 'static>(
+        &mut self,
+        connect: Connect,
+        api: impl Fn(Client) -> Api<K> + Send + 'static,
+        selection: Config,
+        extract: fn(K) -> Option<T>,
+    ) -> Cache<T> {
+        let pauses = stream::iter([Duration::ZERO]).chain(stream::repeat(RECONNECT_AFTER)).then(sleep);
+        let events = pauses.filter_map(move |()| connect()).flat_map(move |client| {
+            watcher(api(client), selection.clone())
+                .take_while(|event| ready(event.is_ok()))
+                .take_until(sleep(RECONNECT_EVERY))
+        });
+        self.fill(events.boxed(), extract)
+    }
+
+    /// Holds back the watches and the first round.
+    pub fn after(&mut self, precondition: impl Future<Output = ()> + Send + 'static) {
+        self.preconditions.push(precondition.boxed());
+    }
+
+    pub(super) fn fill<K: Object, T: PartialEq + Send + 'static>(
+        &mut self,
+        events: BoxStream<'static, watcher::Result<Event<K>>>,
+        extract: fn(K) -> Option<T>,
+    ) -> Cache<T> {
+        let cache = Cache(Arc::new(Memory(Err(Failure::Unknown).into())));
+        let (own, mut listed) = (Cache(Arc::clone(&cache.0)), BTreeMap::new());
+        self.on(events.filter_map(move |event| {
+            let has_changed = match event {
+                Ok(Event::Init) => {
+                    listed.clear();
+                    false
+                }
+                Ok(Event::InitApply(object)) => {
+                    listed.extend(Some(object.name_any()).zip(extract(object)));
+                    false
+                }
+                Ok(Event::InitDone) => own.replace(Ok(std::mem::take(&mut listed))),
+                Ok(Event::Apply(object)) => own.set(object.name_any(), extract(object)),
+                Ok(Event::Delete(object)) => own.set(object.name_any(), None),
+                Err(watcher::Error::InitialListFailed(error)) => own.replace(Err(error.into())),
+                // The watcher goes on where it was, or lists again.
+                Err(_) => false,
+            };
+            ready(has_changed.then_some(()))
+        }));
+        cache
+    }
+
+    pub(super) async fn begin(&mut self) {
+        join_all(std::mem::take(&mut self.preconditions)).await;
+    }
+
+    /// Cancel safe.
+    pub(super) async fn changed(&mut self) {
+        if self.changes.next().await.is_none() {
+            pending().await
+        }
+    }
+}
+
+impl<T: Clone> Cache<T> {
+    pub fn read(&self) -> Result<BTreeMap<String, T>, Failure> {
+        self.0.get().clone()
+    }
+
+    /// The object of a selection by name.
+    pub fn only(&self) -> Result<Option<T>, Failure> {
+        Ok(self.read()?.into_values().next())
+    }
+}
+
+/// Both return true if they have changed the cache.
+impl<T: PartialEq> Cache<T> {
+    fn replace(&self, objects: Result<BTreeMap<String, T>, Failure>) -> bool {
+        let mut cached = self.0.get();
+        std::mem::replace(&mut *cached, objects) != *cached
+    }
+
+    fn set(&self, name: String, object: Option<T>) -> bool {
+        let Ok(cached) = &mut *self.0.get() else { return false };
+        let has_changed = cached.remove(&name) != object;
+        cached.extend(object.map(|object| (name, object)));
+        has_changed
+    }
+}
