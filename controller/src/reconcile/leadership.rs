@@ -14,6 +14,7 @@ use kube::{Api, Client};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::api;
+use super::failure::{Describe, RETRY, Streak, Subject};
 use crate::election::Elections;
 
 /// Namespace of upstream k0s' leases.
@@ -85,10 +86,20 @@ impl Leadership {
 
     /// Does the work whenever this controller holds the lease.
     pub async fn work<F: Future<Output = Infallible>>(&self, work: impl Fn() -> F) -> Infallible {
-        let mut seen = None;
+        let (mut seen, mut taking) =
+            (None, Streak::new(Subject::warning(format!("lease {}", self.name)), RETRY));
         loop {
             let began = Instant::now();
-            if self.hold(&mut seen).await {
+            let attempt = async { self.try_hold(&mut seen).await.describe("cannot take it") };
+            let is_held = match super::within(REQUEST_WITHIN, attempt).await {
+                Ok(is_held) => is_held,
+                Err(failure) => {
+                    sleep(taking.add(&failure, began).min(RETRY_EVERY)).await;
+                    continue;
+                }
+            };
+            taking.end();
+            if is_held {
                 tracing::info!("this controller holds the lease {}", self.name);
                 tokio::select! {
                     never = work() => match never {},
@@ -123,17 +134,6 @@ impl Leadership {
                 Err(_) => tracing::debug!("cannot renew the lease {}: no answer", self.name),
             }
             sleep(RETRY_EVERY).await;
-        }
-    }
-
-    async fn hold(&self, seen: &mut Option<Sighting>) -> bool {
-        match timeout(REQUEST_WITHIN, self.try_hold(seen)).await {
-            Ok(Ok(held)) => held,
-            Ok(Err(error)) => {
-                tracing::warn!("cannot take the lease {}: {}", self.name, api::reason(&error));
-                false
-            }
-            Err(_) => false,
         }
     }
 
