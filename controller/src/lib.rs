@@ -26,6 +26,7 @@ mod programs;
 mod reconcile;
 pub mod release;
 pub mod reset;
+mod resources;
 pub mod run;
 mod secrets;
 pub mod service;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use kube::ResourceExt;
 use kube::api::{DynamicObject, GroupVersionKind};
 use kube::discovery::ApiResource;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use crate::config::GoDuration;
 use crate::release::Release;
+pub use crate::resources::plan::{Progress, State, Status, Target, TargetState, Targets};
 use crate::upgrade::HEALTHY_WITHIN;
 use crate::upgrade::download::Source;
 use crate::upgrade::signal::{self, File, Phase, Role, Signal};
@@ -47,67 +47,6 @@ pub struct Command {
     pub spec: Value,
     /// Workers at a time.
     pub concurrent: usize,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum State {
-    #[default]
-    #[serde(alias = "Schedulable", alias = "")]
-    SchedulableWait,
-    Completed,
-    IncompleteTargets,
-    #[serde(other)]
-    ApplyFailed,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::enum_variant_names, reason = "they are upstream's")]
-pub enum TargetState {
-    SignalPending,
-    SignalSent,
-    SignalCompleted,
-    SignalMissingNode,
-    SignalMissingPlatform,
-    #[serde(other)]
-    SignalApplyFailed,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
-    pub state: State,
-    #[serde(default)]
-    pub commands: Vec<Progress>,
-}
-
-/// Status of one command.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Progress {
-    pub id: usize,
-    pub state: State,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub description: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub k0supdate: Option<Targets>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub airgapupdate: Option<Targets>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Targets {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub controllers: Vec<Target>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub workers: Vec<Target>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Target {
-    pub name: String,
-    pub state: TargetState,
-    pub last_updated_timestamp: String,
 }
 
 /// The leader's next step for a machine that has its signal.
