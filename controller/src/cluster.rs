@@ -54,6 +54,7 @@ use crate::api_client;
 use crate::config::{ClusterConfig, Datastore};
 use crate::datastore::members::Members;
 use crate::election::Elections;
+use crate::monitoring::Activity;
 use crate::plan::{self, Disableable};
 use crate::reconcile::{api, leadership};
 use crate::release::Kubernetes;
@@ -211,13 +212,14 @@ impl Handle {
 
 /// The task does nothing until [`Handle::use_new_credentials`] is called.
 pub fn new(config: Arc<ClusterConfig>, settings: Settings) -> (Handle, impl Future<Output = ()> + Send) {
-    with_setup(config, settings, Setup::default())
+    with_setup(config, settings, Setup::default(), Activity::default())
 }
 
 pub(crate) fn with_setup(
     config: Arc<ClusterConfig>,
     settings: Settings,
     setup: Setup,
+    activity: Activity,
 ) -> (Handle, impl Future<Output = ()> + Send) {
     let (credentials, mut renewed) = watch::channel(0);
     let object = if settings.has_dynamic_config { ObjectState::Unread } else { ObjectState::Used };
@@ -226,7 +228,7 @@ pub(crate) fn with_setup(
         watch::channel(Desired { config: config.clone(), controllers: 1, census, object });
     let (stop, mut stopped) = oneshot::channel();
     let (refusal, refused) = watch::channel(String::new());
-    let reconciler = Reconciler { settings, setup, own: config, desired: publisher, refused };
+    let reconciler = Reconciler { settings, setup, activity, own: config, desired: publisher, refused };
     let task = async move {
         let mut client = None;
         tokio::select! {
@@ -250,6 +252,7 @@ async fn renewal(renewed: &mut watch::Receiver<u32>) {
 struct Reconciler {
     settings: Settings,
     setup: Setup,
+    activity: Activity,
     /// This controller's configuration as its file has it.
     own: Arc<ClusterConfig>,
     desired: watch::Sender<Desired>,
@@ -307,8 +310,12 @@ impl Reconciler {
         let members = optional(members.map(|members| members::run(client, members)));
         let backup = optional(settings.backup.as_ref().map(|backup| async {
             match settings.has_peers {
-                true => self.leadership(client, BACKUP_LEASE).work(|| backup.run()).await,
-                false => backup.run().await,
+                true => {
+                    self.leadership(client, BACKUP_LEASE)
+                        .work(|| backup.run_with(&self.activity.backup))
+                        .await
+                }
+                false => backup.run_with(&self.activity.backup).await,
             }
         }));
         let release = optional(self.setup.kubernetes.map(|Kubernetes { minor, .. }| {

@@ -28,6 +28,7 @@ use worker::host::accept;
 use worker::host::causes::with_causes;
 
 use self::access::{Access, Caller, Verdict};
+pub(crate) use self::own::Activity;
 pub use self::sources::Sources;
 use crate::https::{self, PerAddress};
 
@@ -57,13 +58,25 @@ pub struct MetricsPort {
 struct Service {
     sources: Sources,
     access: Access,
+    activity: Activity,
 }
 
 impl MetricsPort {
     pub async fn bind(port: u16, sources: Sources) -> Result<MetricsPort, ListenError> {
+        MetricsPort::with_activity(port, sources, Activity::default()).await
+    }
+
+    pub(crate) async fn with_activity(
+        port: u16,
+        sources: Sources,
+        activity: Activity,
+    ) -> Result<MetricsPort, ListenError> {
         let address = sources.api.only_bind_to_address.then_some(sources.api.address);
         let listener = https::listen(address, port).await.map_err(|source| ListenError { port, source })?;
-        Ok(MetricsPort { listener, service: Arc::new(Service { sources, access: Access::default() }) })
+        Ok(MetricsPort {
+            listener,
+            service: Arc::new(Service { sources, access: Access::default(), activity }),
+        })
     }
 
     /// Runs until it is dropped.
@@ -131,7 +144,7 @@ impl Service {
                 return plain(StatusCode::SERVICE_UNAVAILABLE, text);
             }
         }
-        match self.sources.read(request.uri().path()).await {
+        match self.sources.read(request.uri().path(), &self.activity).await {
             Some(Ok(metrics)) => plain(StatusCode::OK, metrics),
             Some(Err(error)) => plain(StatusCode::BAD_GATEWAY, format!("{}\n", with_causes(&*error))),
             None => {

@@ -1,6 +1,6 @@
-//! The state of the scheduled backups, for `k0s status` and the metrics. Like the list of problems, it is one for the whole process.
+//! The state of the scheduled backups, for `k0s status` and the metrics.
 
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
@@ -15,50 +15,59 @@ pub(super) struct Condition {
     pub in_flight: Option<Instant>,
 }
 
-static CURRENT: Mutex<Option<Condition>> = Mutex::new(None);
-
-fn lock() -> MutexGuard<'static, Option<Condition>> {
-    CURRENT.lock().expect("no holder panics")
-}
+/// Clones share the state, which exists while this controller takes the backups.
+#[derive(Clone, Default)]
+pub struct Monitor(Arc<Mutex<Option<Condition>>>);
 
 /// While it exists, this controller takes the backups.
-pub(super) struct InCharge(());
+pub(super) struct InCharge(Monitor);
 
 impl InCharge {
-    pub fn new(is_continuous: bool) -> InCharge {
-        *lock() = Some(Condition { is_continuous, collected: Some(Instant::now()), ..Condition::default() });
-        InCharge(())
+    pub fn new(monitor: &Monitor, is_continuous: bool) -> InCharge {
+        *monitor.lock() =
+            Some(Condition { is_continuous, collected: Some(Instant::now()), ..Condition::default() });
+        InCharge(monitor.clone())
     }
 
     pub fn note(&self, change: impl FnOnce(&mut Condition)) {
-        lock().as_mut().map(change);
+        self.0.lock().as_mut().map(change);
     }
 }
 
 impl Drop for InCharge {
     fn drop(&mut self) {
-        *lock() = None;
+        *self.0.lock() = None;
     }
 }
 
-pub fn current() -> Option<status::Backup> {
-    lock().as_ref().map(|condition| {
-        let lag = condition.in_flight.or(condition.collected).map_or(0, |since| since.elapsed().as_secs());
-        status::Backup {
-            last_archive: condition.last_archive.map(|time| format!("{time:.0}")),
-            lag_seconds: condition.is_continuous.then_some(lag),
-        }
-    })
-}
+impl Monitor {
+    pub fn current(&self) -> Option<status::Backup> {
+        self.lock().as_ref().map(|condition| {
+            let lag =
+                condition.in_flight.or(condition.collected).map_or(0, |since| since.elapsed().as_secs());
+            status::Backup {
+                last_archive: condition.last_archive.map(|time| format!("{time:.0}")),
+                lag_seconds: condition.is_continuous.then_some(lag),
+            }
+        })
+    }
 
-/// Gives the last changes the time to reach the target before a stop.
-pub async fn until_sent() {
-    const WITHIN: Duration = Duration::from_secs(5);
-    const LOOK_EVERY: Duration = Duration::from_millis(50);
-    let is_waiting =
-        || lock().as_ref().is_some_and(|now| now.is_continuous && now.in_flight.or(now.collected).is_some());
-    let begun = Instant::now();
-    while is_waiting() && begun.elapsed() < WITHIN {
-        tokio::time::sleep(LOOK_EVERY).await;
+    /// Gives the last changes the time to reach the target before a stop.
+    pub async fn until_sent(&self) {
+        const WITHIN: Duration = Duration::from_secs(5);
+        const LOOK_EVERY: Duration = Duration::from_millis(50);
+        let is_waiting = || {
+            self.lock()
+                .as_ref()
+                .is_some_and(|now| now.is_continuous && now.in_flight.or(now.collected).is_some())
+        };
+        let begun = Instant::now();
+        while is_waiting() && begun.elapsed() < WITHIN {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Condition>> {
+        self.0.lock().expect("no holder panics")
     }
 }

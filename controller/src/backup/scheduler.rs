@@ -18,7 +18,7 @@ use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
 use super::catalog::{self, Archive, Catalog, Changes, Stored, cluster_of};
-use super::condition::InCharge;
+use super::condition::{InCharge, Monitor};
 use super::target::Target;
 use super::{encryption, reader, recorder, take};
 use crate::blocking::blocking;
@@ -44,7 +44,11 @@ pub struct Scheduled {
 
 impl Scheduled {
     pub async fn run(&self) -> Infallible {
-        let in_charge = InCharge::new(self.settings.continuous);
+        self.run_with(&Monitor::default()).await
+    }
+
+    pub(crate) async fn run_with(&self, monitor: &Monitor) -> Infallible {
+        let in_charge = InCharge::new(monitor, self.settings.continuous);
         let place = Reporter::new("spec.backup.target");
         if matches!(self.settings.target.parse(), Ok(Location::Directory(path)) if path.starts_with(&self.paths.data_dir))
         {

@@ -10,10 +10,23 @@ use worker::host::paths::Paths;
 use worker::status::problems;
 use worker::supervise::{ComponentStatus, State};
 
-use crate::release;
+use crate::reconcile::Driver;
+use crate::{backup, release};
 
-pub fn metrics(paths: &Paths, components: &[ComponentStatus]) -> Result<String, BoxError> {
+/// The work that this process does in the background, as metrics and status see it. Clones share the state.
+#[derive(Clone, Default)]
+pub struct Activity {
+    pub driver: Driver,
+    pub backup: backup::condition::Monitor,
+}
+
+pub fn metrics(
+    paths: &Paths,
+    components: &[ComponentStatus],
+    activity: &Activity,
+) -> Result<String, BoxError> {
     let registry = Registry::new();
+    activity.driver.register(&registry)?;
     let gauge = |name: &str, help: &str, labels: &[&str]| {
         let gauge = GaugeVec::new(Opts::new(name, help), labels)?;
         registry.register(Box::new(gauge.clone())).map(|()| gauge)
@@ -39,7 +52,7 @@ pub fn metrics(paths: &Paths, components: &[ComponentStatus]) -> Result<String, 
         restarts.with_label_values(&[&component.name]).inc_by(component.restarts.into());
     }
 
-    if let Some(backup) = crate::backup::condition::current() {
+    if let Some(backup) = activity.backup.current() {
         let last =
             backup.last_archive.and_then(|time| time.parse::<jiff::Timestamp>().ok()).unwrap_or_default();
         gauge(

@@ -56,11 +56,13 @@ impl Sources {
     }
 
     /// `None` if there is no such path.
-    pub(super) async fn read(&self, path: &str) -> Option<Result<Bytes, BoxError>> {
+    pub(super) async fn read(&self, path: &str, activity: &own::Activity) -> Option<Result<Bytes, BoxError>> {
         let url = self.others().find(|(other, _)| other == path).map(|(_, url)| url);
         let read = async {
             let client = match (path, url) {
-                (PATH, _) => return Some(own::metrics(&self.paths, &(self.components)()).map(Bytes::from)),
+                (PATH, _) => {
+                    return Some(own::metrics(&self.paths, &(self.components)(), activity).map(Bytes::from));
+                }
                 (DATASTORE, _) => return Some(self.of_datastore().await),
                 (API_SERVER, _) => api_client::admin(&self.paths, &self.api),
                 (_, url) => api_client::component(&self.paths, &url?),

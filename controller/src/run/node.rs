@@ -34,7 +34,7 @@ use crate::datastore::{self, Datastore, DatastoreError, Standing, StartOptions};
 use crate::election::Elections;
 use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
-use crate::monitoring::{MetricsPort, Sources};
+use crate::monitoring::{Activity, MetricsPort, Sources};
 use crate::plan::{self, Plan};
 use crate::programs::{self, Program};
 use crate::secrets;
@@ -64,6 +64,7 @@ pub(super) struct Node {
     group: Group,
     worker: Worker,
     tasks: Tasks,
+    activity: Activity,
     /// Of the connection to the database, if the datastore has one.
     health: SqlHealth,
     stop_datastore: Option<oneshot::Sender<Duration>>,
@@ -92,7 +93,9 @@ impl Node {
         let condition = Condition::new(options.datastore.kind(), &options.paths, health.clone());
         tasks.spawn("datastore's monitor", Arc::clone(&condition).follow());
         let source = StatusSource { database, ..status_source(options, vars, &group, &worker, condition) };
-        tasks.spawn("status socket", status.run(source));
+        let activity = Activity::default();
+        let backup = activity.backup.clone();
+        tasks.spawn("status socket", status.run_with_backup(source, Box::new(move || backup.current())));
         if let Some(timeout) = sd_notify::watchdog_enabled() {
             tasks.spawn("watchdog", feed_watchdog(timeout));
         }
@@ -103,6 +106,7 @@ impl Node {
             group,
             worker,
             tasks,
+            activity,
             health,
             stop_datastore,
             cluster,
@@ -180,7 +184,10 @@ impl Node {
                 ports: ports_in_use,
                 components: Box::new(move || [board.snapshot(), workers.snapshot()].concat()),
             };
-            self.tasks.spawn("metrics port", MetricsPort::bind(port, sources).await?.run());
+            self.tasks.spawn(
+                "metrics port",
+                MetricsPort::with_activity(port, sources, self.activity.clone()).await?.run(),
+            );
         }
         let settings = facts::of_cluster(options, facts);
         let elections = settings.elections.clone();
@@ -204,7 +211,7 @@ impl Node {
         let (has_peers, owner) = (facts.has_peers, facts.accounts.owner(Account::KubeApiserver));
         let roster = Roster::new(&settings, config.spec.api.address);
         let rotation = Rotation { paths: options.paths.clone(), api: config.spec.api.clone(), owner, roster };
-        let (handle, reconciler) = cluster::with_setup(config, settings, setup);
+        let (handle, reconciler) = cluster::with_setup(config, settings, setup, self.activity.clone());
         self.tasks.spawn(CLUSTER, reconciler);
 
         let Node { group, worker, tasks, cluster, .. } = self;
@@ -272,7 +279,7 @@ impl Node {
     pub(super) async fn stop(&mut self) -> Result<(), RunError> {
         self.virtual_addresses.stop().await;
         let mut errors = self.worker.stop(WORKER_STOP_WITHIN).await;
-        backup::condition::until_sent().await;
+        self.activity.backup.until_sent().await;
         if let Some(cluster) = &mut self.cluster {
             cluster.stop();
             self.tasks.end_of(CLUSTER).await;

@@ -74,7 +74,7 @@ pub(super) fn of_process(
         kubeconfig: None,
         database: Box::new(|| None),
         datastore: Box::new(|| async { None }.boxed()),
-        backup: crate::backup::condition::current,
+        backup: || None,
         node: worker.refresh(),
         components: Box::new(move || board.snapshot()),
     }

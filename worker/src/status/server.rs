@@ -37,6 +37,8 @@ const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 /// Entries for each component where the request names no number, as upstream.
 const ENTRIES_DEFAULT: usize = 1;
 
+type BackupSource = Box<dyn Fn() -> Option<Backup> + Send + Sync>;
+
 /// Source of the replies.
 pub struct StatusSource {
     /// The fields that do not change.
@@ -108,15 +110,22 @@ impl StatusServer {
 
     /// Runs until it is dropped.
     pub async fn run(self, source: StatusSource) {
+        let backup = source.backup;
+        self.run_with_backup(source, Box::new(backup)).await;
+    }
+
+    /// As `run`, with a closure in place of [`StatusSource::backup`].
+    #[doc(hidden)]
+    pub async fn run_with_backup(self, source: StatusSource, backup: BackupSource) {
         let _removed_at_the_end = self.file;
-        let source = Arc::new(source);
+        let source = Arc::new((source, backup));
         let serve = |(stream, _)| {
             let source = Arc::clone(&source);
             async move {
                 let service = service_fn(|request: Request<Incoming>| {
                     let source = Arc::clone(&source);
                     let (request, _) = request.into_parts();
-                    async move { Ok::<_, std::convert::Infallible>(answer(&request, &source).await) }
+                    async move { Ok::<_, std::convert::Infallible>(answer(&request, &source.0, &source.1).await) }
                 });
                 let served = hyper::server::conn::http1::Builder::new()
                     .timer(TokioTimer::new())
@@ -132,12 +141,12 @@ impl StatusServer {
     }
 }
 
-async fn answer(request: &Parts, source: &StatusSource) -> Response<Full<Bytes>> {
+async fn answer(request: &Parts, source: &StatusSource, backup: &BackupSource) -> Response<Full<Bytes>> {
     if request.method != Method::GET {
         return plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n");
     }
     match request.uri.path() {
-        "/status" => json(&status(source).await),
+        "/status" => json(&Status { backup: backup(), ..status(source).await }),
         "/components" => {
             let Some(entries) = entries_max(request.uri.query()) else {
                 return plain(StatusCode::BAD_REQUEST, "maxCount must be a number\n");
@@ -168,7 +177,6 @@ async fn status(source: &StatusSource) -> Status {
         worker_to_api,
         database: (source.database)(),
         datastore,
-        backup: (source.backup)(),
         ready,
         problems,
         ..source.status.clone()
