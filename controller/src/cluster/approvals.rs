@@ -27,7 +27,7 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
 use super::api;
-use super::controllers::{self, Machine};
+use super::leases::{self, Machine};
 use crate::config::Spec;
 use crate::pki::names::Name;
 
@@ -135,7 +135,7 @@ async fn decide(
     request: &CertificateSigningRequest,
     reserved: &Reserved,
 ) -> Result<(), String> {
-    let controllers = controllers::machines(client).await.map_err(|error| api::reason(&error))?;
+    let controllers = leases::machines(client).await.map_err(|error| api::reason(&error))?;
     check(&request.spec, reserved, &controllers).map_err(|broken| broken.to_string())?;
     match try_approve(client, requests, request).await {
         Ok(true) => tracing::info!("approved the serving certificate of {}", requester(&request.spec)),

@@ -27,7 +27,7 @@ use worker::status::problems::{Reporter, Severity};
 
 use super::addons::calico;
 use super::objects::STACK;
-use super::{ObjectState, Reconciler, addons, api};
+use super::{Controller, ObjectState, addons, api};
 use crate::config::{ClusterConfig, FieldError, Loaded, Problems, Provider};
 
 /// Upstream's name of the stack with the object's definition.
@@ -66,7 +66,7 @@ pub async fn create(client: &Client, own: &ClusterConfig) -> Infallible {
 }
 
 /// Publishes the configuration that the object and this controller's own make together.
-pub(super) async fn run(client: &Client, reconciler: &Reconciler) -> Infallible {
+pub(super) async fn run(client: &Client, reconciler: &Controller) -> Infallible {
     if !reconciler.settings.has_dynamic_config {
         let provider = reconciler.own.spec.network.provider.as_str();
         let outcome = match reconciler.settings.disables("network-provider") {
@@ -88,7 +88,7 @@ pub(super) async fn run(client: &Client, reconciler: &Reconciler) -> Infallible 
         sleep(RETRY_AFTER).await;
     }
     let mut changes = pin!(watcher::watch_object(objects(client), NAME).default_backoff());
-    let mut refused = reconciler.refused.clone();
+    let mut refused = reconciler.refusal.subscribe();
     refused.mark_unchanged();
     let problem = Reporter::new("the ClusterConfig object");
     let mut current: Option<DynamicObject> = None;
@@ -141,7 +141,7 @@ pub(super) async fn run(client: &Client, reconciler: &Reconciler) -> Infallible 
 }
 
 /// Publishes what the first look at the object has shown. Later ones change it by valid objects only.
-fn settle(reconciler: &Reconciler, state: ObjectState) {
+fn settle(reconciler: &Controller, state: ObjectState) {
     reconciler.desired.send_if_modified(|desired| {
         let is_first = desired.object == ObjectState::Unread;
         if is_first {
@@ -154,7 +154,7 @@ fn settle(reconciler: &Reconciler, state: ObjectState) {
 /// Publishes the object's configuration. Returns the settings that were left out.
 async fn accept(
     client: &Client,
-    reconciler: &Reconciler,
+    reconciler: &Controller,
     object: &DynamicObject,
 ) -> Result<Vec<String>, String> {
     let (mut data, mut left_out) = (object.data.clone(), Vec::new());

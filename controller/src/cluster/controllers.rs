@@ -5,56 +5,25 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, Patch, PatchParams};
-use kube::{Api, Client, ResourceExt};
+use kube::api::{Patch, PatchParams};
+use kube::{Api, Client};
 use serde_json::json;
-use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use worker::status::problems::{Reporter, Severity};
 
 use super::applier::FIELD_MANAGER;
-use super::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting, WATCH_FOR, holder};
-use super::{Census, Desired, Settings, api, helm, objects};
+use super::leadership::{LEASE, NAMESPACE, RENEW_EVERY};
+use super::leases::{ADDRESS, Machine, NODE, SEVERAL, count, lease, list};
+use super::{Census, Desired, api, helm, objects};
 use crate::election::Elections;
 
 const COMPONENT: &str = "controller";
-/// Upstream's prefix of the leases' names.
-pub const PREFIX: &str = "k0s-ctrl-";
-/// Annotation of a lease whose controller has seen another one run.
-const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
-/// Annotations with the name that the controller's machine has as a node, and with its `spec.api.address`.
-pub const NODE: &str = "k0s.k0sproject.io/node";
-const ADDRESS: &str = "k0s.k0sproject.io/address";
 const RETRY_AFTER: Duration = Duration::from_secs(2);
-
-/// The machine of a controller.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Machine {
-    /// Its name as a node, whether it runs pods or not.
-    pub node: String,
-    pub address: Option<IpAddr>,
-}
-
-/// Name of a controller's lease. Host names may have characters that the names of objects may not.
-pub fn lease(identity: &str) -> String {
-    let name = format!("{PREFIX}{}", identity.trim_end_matches(':').replace(':', "-"));
-    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_label = |label: &str| {
-        label.starts_with(is_plain)
-            && label.ends_with(is_plain)
-            && label.chars().all(|c| is_plain(c) || c == '-')
-    };
-    if name.split('.').all(is_label) {
-        return name;
-    }
-    format!("{}-{}", name.replace(|c| !is_plain(c), "-"), hex::encode(&Sha256::digest(identity)[..4]))
-}
 
 /// `facts` are this controller's machine and the summary of its file's charts.
 pub async fn run(
@@ -100,71 +69,6 @@ pub async fn run(
     }
 }
 
-/// The controllers that run, by the names of their leases.
-pub struct Roster {
-    own: String,
-    has_peers: bool,
-    others: BTreeMap<String, Sighting>,
-    first_look: Option<Instant>,
-}
-
-impl Roster {
-    pub fn new(settings: &Settings, address: IpAddr) -> Roster {
-        Roster {
-            own: lease(&settings.identity(address)),
-            has_peers: settings.has_peers,
-            others: BTreeMap::new(),
-            first_look: None,
-        }
-    }
-
-    pub fn own(&self) -> &str {
-        &self.own
-    }
-
-    /// `None` until every controller has had the time to renew its lease, which shows that it runs whatever its clock says.
-    pub async fn others(&mut self, client: &Client) -> kube::Result<Option<Vec<String>>> {
-        if !self.has_peers {
-            return Ok(Some(Vec::new()));
-        }
-        let (all, now) = (list(&Api::namespaced(client.clone(), NAMESPACE)).await?, Instant::now());
-        count(&all, &self.own, &mut self.others, (Timestamp::now(), now));
-        let running =
-            self.others.iter().filter(|(_, sighting)| sighting.is_held() && now < sighting.expires());
-        Ok((now > *self.first_look.get_or_insert(now) + WATCH_FOR)
-            .then(|| running.map(|(name, _)| name.clone()).collect()))
-    }
-}
-
-pub async fn list(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
-    let labels = format!("app.kubernetes.io/component={COMPONENT},app.kubernetes.io/name=k0s");
-    let labelled = leases.list(&ListParams::default().labels(&labels)).await?;
-    // A node can give its own lease these labels, but not such a name.
-    Ok(labelled.into_iter().filter(|lease| lease.name_any().starts_with(PREFIX)).collect())
-}
-
-/// Counts this controller and those with a lease in force. `others` has their leases as they were seen before.
-fn count(
-    all: &[Lease],
-    own: &str,
-    others: &mut BTreeMap<String, Sighting>,
-    (clock, now): (Timestamp, Instant),
-) -> Census {
-    let mut earlier = std::mem::take(others);
-    let mut has_had_several = all.iter().any(|lease| lease.annotations().contains_key(SEVERAL));
-    let mut running = 1;
-    for lease in all.iter().filter(|lease| lease.name_any() != own) {
-        let sighting = Sighting::of(lease, earlier.remove(&lease.name_any()), clock, now);
-        if sighting.is_held() && now < sighting.expires() {
-            running += 1;
-            // A lease that is never renewed may be this controller's under an earlier name.
-            has_had_several |= sighting.has_changed();
-        }
-        others.insert(lease.name_any(), sighting);
-    }
-    Census { running, has_had_several }
-}
-
 async fn renew(
     leases: &Api<Lease>,
     identity: &str,
@@ -188,83 +92,4 @@ async fn renew(
     });
     let parameters = PatchParams::apply(FIELD_MANAGER).force();
     leases.patch(&name, &parameters, &Patch::Apply(lease)).await.map(drop)
-}
-
-/// Gives the lease up, so that the others notice at once that this controller has stopped.
-pub async fn release(client: &Client, identity: &str) {
-    let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
-    let patch = Patch::Merge(json!({"spec": {"holderIdentity": null, "renewTime": null}}));
-    if let Err(error) = leases.patch(&lease(identity), &PatchParams::default(), &patch).await {
-        tracing::debug!("cannot release this controller's lease: {error}");
-    }
-}
-
-/// Machines of the controllers that have not given up their lease.
-pub async fn machines(client: &Client) -> kube::Result<Vec<Machine>> {
-    Ok(list(&Api::namespaced(client.clone(), NAMESPACE)).await?.iter().filter_map(machine).collect())
-}
-
-/// Name of the lease of the controller, running or stopped, whose machine has this name as a node.
-pub async fn lease_of_node(client: &Client, node: &str) -> kube::Result<Option<String>> {
-    let node_of =
-        |lease: &Lease| lease.annotations().get(NODE).cloned().or_else(|| Some(machine(lease)?.node));
-    let all = list(&Api::namespaced(client.clone(), NAMESPACE)).await?;
-    Ok(all.iter().find(|lease| node_of(lease).as_deref() == Some(node)).map(ResourceExt::name_any))
-}
-
-fn machine(lease: &Lease) -> Option<Machine> {
-    let holder = holder(lease)?;
-    let annotations = lease.annotations();
-    if let Some(node) = annotations.get(NODE) {
-        let address = annotations.get(ADDRESS).and_then(|address| address.parse().ok());
-        return Some(Machine { node: node.clone(), address });
-    }
-    // Earlier releases have host and address in the holder's name; upstream k0s has the host in the lease's.
-    Some(match holder.rsplit_once('-').map(|(host, address)| (host, address.parse())) {
-        Some((host, Ok(address))) => Machine { node: host.to_owned(), address: Some(address) },
-        _ => Machine { node: lease.name_any().strip_prefix(PREFIX)?.to_owned(), address: None },
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn held(identity: &str, renewed: i64) -> Lease {
-        let renewed = format!("{:.6}", Timestamp::from_second(renewed).unwrap());
-        let spec = json!({"holderIdentity": identity, "leaseDurationSeconds": 60, "renewTime": renewed});
-        serde_json::from_value(json!({"metadata": {"name": lease(identity)}, "spec": spec})).unwrap()
-    }
-
-    #[test]
-    fn leases_have_valid_names_whatever_the_address_and_the_host_name() {
-        assert_eq!(["a-fd00::1", "a-fd00::"].map(lease), ["k0s-ctrl-a-fd00--1", "k0s-ctrl-a-fd00"]);
-        assert_eq!(lease("a.b-10.0.0.1"), "k0s-ctrl-a.b-10.0.0.1");
-        let [underscore, dot] = ["a_-10.0.0.1", "a.-10.0.0.1"].map(lease);
-        assert!(underscore.starts_with("k0s-ctrl-a--10-0-0-1-") && dot.starts_with("k0s-ctrl-a--10-0-0-1-"));
-        assert_ne!(underscore, dot);
-    }
-
-    #[test]
-    fn controllers_count_while_their_leases_change_whatever_their_clocks_say() {
-        let (mut seen, clock) = (BTreeMap::new(), Timestamp::from_second(100_000).unwrap());
-        let first = Instant::now();
-        let mut counted = |all: &[Lease], now| {
-            let Census { running, has_had_several } = count(all, "k0s-ctrl-own", &mut seen, (clock, now));
-            (running, has_had_several)
-        };
-        let all = |behind| [held("behind", behind), held("ahead", 900_000), held("dead", 99_990)];
-        assert_eq!(counted(&all(1), first), (2, false));
-        assert_eq!(counted(&all(1), first + LEASE), (1, false));
-        assert_eq!(counted(&all(2), first + LEASE), (2, true));
-        let mut own = held("own", 1);
-        own.annotations_mut().insert(SEVERAL.to_owned(), "true".to_owned());
-        assert_eq!(counted(&[own], first + LEASE), (1, true));
-    }
-
-    #[test]
-    fn machines_of_earlier_releases_are_known() {
-        let expected = Machine { node: "c-1".to_owned(), address: "fd00::1".parse().ok() };
-        assert_eq!(machine(&held("c-1-fd00::1", 1)), Some(expected));
-    }
 }

@@ -21,7 +21,9 @@ use worker::status::problems::{Reporter, Severity};
 
 use super::api;
 use super::applier::FIELD_MANAGER;
+use super::context::Context;
 use crate::config::{HostPort, Spec};
+use crate::plan;
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// A new API server makes the namespace a moment after it is ready, and nodes wait for the endpoints.
@@ -39,6 +41,12 @@ enum EndpointsError {
     OtherFamily(&'static str),
     #[error("{}", api::reason(.0))]
     Api(#[from] kube::Error),
+}
+
+/// `None` if kube-apiserver writes the endpoints.
+pub fn address(cx: &Context) -> Option<HostPort> {
+    let sole = plan::sole::endpoint(&cx.own, &cx.settings.disabled).filter(|_| cx.setup.is_sole);
+    plan::external_endpoint(&cx.own, &cx.settings.disabled).cloned().or(sole)
 }
 
 pub async fn run(client: &Client, external: &HostPort, spec: &Spec) -> Infallible {

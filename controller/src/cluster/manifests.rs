@@ -15,8 +15,8 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use worker::host::files::{self, Access, FileError};
 
+use super::leases;
 use super::objects::{self, Manifest};
-use super::worker_config;
 use crate::config::document::{self, DocumentError, MANIFESTS_BYTES_MAX};
 pub use changes::Changes;
 
@@ -106,7 +106,7 @@ pub fn read(directory: &Path) -> Result<Found, FileError> {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if fs::metadata(&path).is_ok_and(|metadata| !metadata.is_dir()) {
             found.ignore(path, "move it into a directory, whose name becomes the name of its stack");
-        } else if NOT_FROM_FILES.contains(&name.as_str()) || name.starts_with(worker_config::LEASE_PREFIX) {
+        } else if NOT_FROM_FILES.contains(&name.as_str()) || name.starts_with(leases::WORKER_CONFIG) {
             found.ignore(path, "k0s reserves the name of its directory");
         } else {
             let files = found.read_stack(&path, &name);

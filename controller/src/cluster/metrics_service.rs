@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use worker::status::problems::{Reporter, Severity};
 
 use super::applier::FIELD_MANAGER;
-use super::controllers::{self, Machine};
+use super::leases::{self, Machine};
 use super::{api, objects};
 
 const NAME: &str = "k0s-metrics";
@@ -36,7 +36,7 @@ pub async fn run(client: &Client, own: Machine, port: u16) -> Infallible {
 
 /// Kubernetes makes the EndpointSlices from the Endpoints, so both of Prometheus' ways find the controllers.
 async fn update(client: &Client, own: Machine, port: u16) -> kube::Result<()> {
-    let machines = controllers::machines(client).await?.into_iter().chain([own]);
+    let machines = leases::machines(client).await?.into_iter().chain([own]);
     let addresses: BTreeSet<_> = machines.filter_map(|machine| machine.address).collect();
     let addresses: Vec<_> = addresses.iter().map(|address| json!({"ip": address})).collect();
     let metadata = json!({"name": NAME, "labels": objects::common_labels("metrics")});

@@ -28,7 +28,7 @@ use worker::status::problems::{Reporter, Severity};
 use self::claim::{Claim, Holder, MACHINE, NODE_LEASE, Refusal, Silence};
 use super::approvals::is_decided;
 use super::leadership::NAMESPACE;
-use super::{api, controllers};
+use super::{api, leases};
 
 const SIGNER: &str = "spec.signerName=kubernetes.io/kube-apiserver-client-kubelet";
 const REFUSAL: &str = "k0s.k0sproject.io/refusal";
@@ -129,7 +129,7 @@ impl NodeNames<'_> {
         if name == self.own {
             return Ok(Err(Refusal::Controller(name.clone())));
         }
-        if let Some(lease) = controllers::lease_of_node(self.client, name).await? {
+        if let Some(lease) = leases::lease_of_node(self.client, name).await? {
             return Ok(Err(Refusal::OtherController { name: name.clone(), lease }));
         }
         let leases: Api<Lease> = Api::namespaced(self.client.clone(), NAMESPACE);

@@ -18,8 +18,8 @@ use worker::host::files::{self, Access};
 use worker::status::problems::{Reporter, Severity};
 
 use super::applier::FIELD_MANAGER;
-use super::controllers::{self, NODE};
 use super::leadership::NAMESPACE;
+use super::leases::{self, NODE};
 use super::{Settings, api};
 use crate::skew;
 use crate::upgrade::{Record, State};
@@ -61,7 +61,7 @@ impl RecordedRelease<'_> {
             let leases = Api::<Lease>::namespaced(self.client.clone(), NAMESPACE);
             let own = Patch::Merge(json!({"metadata": {"annotations": {MINOR: self.minor.to_string()}}}));
             leases.patch(&self.lease, &PatchParams::default(), &own).await.map_err(reason)?;
-            if let Some(lease) = behind(&controllers::list(&leases).await.map_err(reason)?, self.minor) {
+            if let Some(lease) = behind(&leases::list(&leases).await.map_err(reason)?, self.minor) {
                 return Err(format!(
                     "a controller has an earlier release; upgrade it, or, if it is gone for good, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
                 ));

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use worker::status::problems::{Reporter, Severity};
 
 use super::applier::Applier;
+use super::leases::WORKER_CONFIG;
 use super::manifests::Content;
 use super::{Desired, Settings, objects};
 use crate::api_servers::addresses;
@@ -26,7 +27,6 @@ use crate::plan::CIPHER_SUITES;
 use crate::release::Kubernetes;
 
 const COMPONENT: &str = "worker-config";
-pub const LEASE_PREFIX: &str = "k0s-worker-config-1.";
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The minor releases whose workers this controller configures: that of its k0s, which workers with the same file ask for, and that of
@@ -37,7 +37,7 @@ pub fn minors(running: Option<Kubernetes>) -> BTreeSet<u32> {
 
 /// Name of the lease whose holder writes the configuration.
 pub fn lease(minor: u32) -> String {
-    format!("{LEASE_PREFIX}{minor}")
+    format!("{WORKER_CONFIG}{minor}")
 }
 
 /// Keeps the ConfigMaps as the configuration and the API servers of the cluster are.

@@ -16,7 +16,7 @@ use worker::status::problems::{Reporter, Severity};
 use super::chart::{self, FINALIZER, NAMESPACE};
 use super::repository;
 use crate::cluster::applier::FIELD_MANAGER;
-use crate::cluster::{api, controllers, leadership};
+use crate::cluster::{api, leadership, leases};
 use crate::config::{self, Helm, Repository};
 
 /// Annotation of a controller's lease, with the [`summary`] of its file.
@@ -181,7 +181,7 @@ async fn other_files(client: &Client, own: &str, peers: Peers<'_>) -> kube::Resu
     // Leases of nodes have no label of this name.
     for lease in leases.list(&ListParams::default().labels("app.kubernetes.io/name=k0s")).await? {
         let name = lease.name_any();
-        if !name.starts_with(controllers::PREFIX) || name == peers.own_lease {
+        if !name.starts_with(leases::PREFIX) || name == peers.own_lease {
             continue;
         }
         let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());

@@ -15,7 +15,7 @@ use worker::role::identity::check_name;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
 
-use crate::cluster::{BACKUP_LEASE, LEADER_LEASE, controllers, worker_config};
+use crate::cluster::leases;
 
 /// Annotation of a node's Lease: SHA-256 of its machine's public key.
 pub const MACHINE: &str = "k0s.k0sproject.io/machine";
@@ -77,10 +77,8 @@ impl Claim {
     pub fn decide(&self, holder: &Holder, is_silent: bool, is_strict: bool) -> Result<(), Refusal> {
         let name = self.name.clone();
         // A node may write the Lease of its name, and those of the controllers are in the same namespace.
-        if [LEADER_LEASE, BACKUP_LEASE].contains(&name.as_str())
-            || [controllers::PREFIX, worker_config::LEASE_PREFIX]
-                .iter()
-                .any(|prefix| name.starts_with(prefix))
+        if [leases::LEADER, leases::BACKUP].contains(&name.as_str())
+            || [leases::PREFIX, leases::WORKER_CONFIG].iter().any(|prefix| name.starts_with(prefix))
         {
             return Err(Refusal::Reserved(name));
         }

@@ -1,0 +1,88 @@
+//! The values that parts share: this controller's settings, its client, and the results that one part hands to another.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use kube::core::NamespaceResourceScope;
+use kube::{Api, Client, Resource};
+use tokio::sync::watch;
+
+use super::desired::Desired;
+use super::leases::{self, Machine};
+use super::settings::{Settings, Setup};
+use crate::config::ClusterConfig;
+use crate::monitoring::Activity;
+
+pub const SYSTEM: &str = "kube-system";
+
+/// Lasts as long as the process.
+pub struct Controller {
+    pub settings: Settings,
+    pub setup: Setup,
+    pub activity: Activity,
+    /// This controller's configuration as its file has it.
+    pub own: Arc<ClusterConfig>,
+    pub desired: watch::Sender<Desired>,
+    /// The last reason why a component did not start with the desired configuration.
+    pub refusal: watch::Sender<String>,
+}
+
+/// Of the parts under one lease. It is made anew whenever this controller gets that lease, since another one may have acted meanwhile.
+#[derive(Clone)]
+pub struct Context {
+    controller: Arc<Controller>,
+    pub client: Client,
+    pub nodes: watch::Sender<Option<u32>>,
+    pub holdings: watch::Sender<Option<super::image_names::Holdings>>,
+    /// `None` until the first choice.
+    pub images: watch::Sender<Option<super::image_names::Chosen>>,
+}
+
+impl Controller {
+    pub fn identity(&self) -> String {
+        self.settings.identity(self.own.spec.api.address)
+    }
+
+    pub fn own_lease(&self) -> String {
+        leases::lease(&self.identity())
+    }
+
+    pub fn machine(&self) -> Machine {
+        Machine { node: self.settings.node_name.clone(), address: Some(self.own.spec.api.address) }
+    }
+}
+
+impl Context {
+    pub fn new(controller: &Arc<Controller>, client: Client) -> Context {
+        Context {
+            controller: Arc::clone(controller),
+            nodes: watch::Sender::default(),
+            holdings: watch::Sender::default(),
+            images: watch::Sender::default(),
+            client,
+        }
+    }
+
+    pub fn anew(&self) -> Context {
+        Context::new(&self.controller, self.client.clone())
+    }
+
+    pub fn all<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
+        Api::all(self.client.clone())
+    }
+
+    pub fn within<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(
+        &self,
+        namespace: &str,
+    ) -> Api<K> {
+        Api::namespaced(self.client.clone(), namespace)
+    }
+}
+
+impl Deref for Context {
+    type Target = Controller;
+
+    fn deref(&self) -> &Controller {
+        &self.controller
+    }
+}

@@ -1,0 +1,247 @@
+//! The table of parts: who runs each, and when.
+//!
+//! Three further parts must run while this machine's API server does not, so `run` starts them: the rotation of keys, the agent of upgrades
+//! and the list of servers behind a virtual address.
+
+use std::convert::Infallible;
+use std::future::pending;
+
+use futures::future::{BoxFuture, join, join_all};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+
+use super::*;
+use crate::reconcile::leadership::Leadership;
+use crate::reconcile::{Part, Watches};
+
+fn table(cx: &Context) -> Vec<Runner> {
+    let (settings, mut each, mut leader) =
+        (&cx.settings, Runner::default(), Runner::holder_of(leases::LEADER));
+    let runs = |component| !settings.disables(component);
+
+    // controllers
+    if settings.has_peers {
+        each.work(|cx| async move {
+            controllers::run(
+                &cx.client,
+                &cx.identity(),
+                (&cx.machine(), &helm::summary(&cx.own.spec.extensions.helm)),
+                &cx.desired,
+                &cx.settings.elections,
+            )
+            .await
+        });
+    }
+    // configuration
+    {
+        each.work(|cx| async move { configuration::run(&cx.client, &cx).await });
+    }
+    // ranges
+    {
+        each.work(|cx| async move { ranges::run(&cx.client, &cx.settings, cx.desired.subscribe()).await });
+    }
+    // control_node
+    if runs("autopilot") {
+        each.work(
+            |cx| async move { control_node::run(&cx.client, &cx.settings, cx.own.spec.api.address).await },
+        );
+    }
+    // members
+    if settings.has_peers && settings.members.is_some() {
+        each.work(|cx| async move {
+            members::run(&cx.client, cx.settings.members.as_ref().expect("it was checked")).await
+        });
+    }
+    // recorded_release
+    if cx.setup.kubernetes.is_some() {
+        each.work(|cx| async move {
+            let has_external_etcd = matches!(
+                cx.own.spec.datastore(&cx.settings.paths.data_dir),
+                Ok(crate::config::Datastore::ExternalEtcd(_))
+            );
+            let minor = crate::skew::emulated_minor(&cx.own.spec.api)
+                .unwrap_or(cx.setup.kubernetes.unwrap_or_default().minor);
+            recorded_release::RecordedRelease {
+                client: &cx.client,
+                settings: &cx.settings,
+                lease: cx.own_lease(),
+                minor,
+                has_external_etcd,
+            }
+            .run()
+            .await
+        });
+    }
+    // first_configuration
+    if settings.has_dynamic_config {
+        leader.work(|cx| async move { configuration::create(&cx.client, &cx.own).await });
+    }
+    // endpoints
+    if endpoints::address(cx).is_some() {
+        leader.work(|cx| async move {
+            endpoints::run(&cx.client, &endpoints::address(&cx).expect("it was checked"), &cx.own.spec).await
+        });
+    }
+    // image_names
+    {
+        leader.work(|cx| async move {
+            image_names::ImageNames {
+                client: &cx.client,
+                kubernetes: cx.setup.kubernetes.unwrap_or_default(),
+                runs_pods: cx.settings.runs_pods,
+                choices: &cx.images,
+            }
+            .run(cx.desired.subscribe(), cx.holdings.subscribe())
+            .await
+        });
+    }
+    // stacks
+    {
+        leader.work(|cx| async move {
+            stacks::run(
+                &cx.client,
+                &cx.settings,
+                cx.desired.subscribe(),
+                cx.nodes.subscribe(),
+                (cx.setup.kubernetes.unwrap_or_default(), cx.images.subscribe()),
+            )
+            .await
+        });
+    }
+    // helm
+    if runs("helm") {
+        leader.work(|cx| async move {
+            helm::run(&cx.client, &cx.settings, &cx.own_lease(), cx.desired.subscribe(), cx.nodes.subscribe())
+                .await
+        });
+    }
+    // autopilot
+    if runs("autopilot") {
+        leader.work(|cx| async move {
+            autopilot::run(&cx.client, &cx.settings, cx.own.spec.api.port.get()).await
+        });
+    }
+    // nodes
+    {
+        leader.work(|cx| async move {
+            nodes::run(&cx.client, &cx.nodes, &cx.holdings, !cx.settings.disables("node-role")).await
+        });
+    }
+    // approvals
+    if runs("csr-approver") {
+        leader.work(|cx| async move {
+            approvals::run(&cx.client, &approvals::Reserved::new(&cx.own.spec, cx.machine())).await
+        });
+    }
+    // node_names
+    if runs("system-rbac") {
+        leader.work(|cx| async move {
+            node_names::NodeNames {
+                client: &cx.client,
+                own: &cx.settings.node_name,
+                is_strict: cx.setup.has_strict_node_names,
+            }
+            .run()
+            .await
+        });
+    }
+    // cloud_provider
+    if settings.cloud_provider_period.is_some() {
+        leader.work(|cx| async move {
+            cloud_provider::run(&cx.client, cx.settings.cloud_provider_period.unwrap_or_default()).await
+        });
+    }
+    // metrics_service
+    if settings.metrics_port.is_some() {
+        leader.work(|cx| async move {
+            metrics_service::run(&cx.client, cx.machine(), cx.settings.metrics_port.unwrap_or_default()).await
+        });
+    }
+
+    let mut runners = vec![each, leader];
+    for minor in worker_config::minors(cx.setup.kubernetes) {
+        let mut holder = Runner::holder_of(&worker_config::lease(minor));
+        holder.work(move |cx| async move {
+            worker_config::run(&cx.client, cx.desired.subscribe(), &cx.settings, minor).await
+        });
+        runners.push(holder);
+    }
+    if let Some(backup) = settings.backup.clone() {
+        let mut holder = Runner::holder_of(leases::BACKUP);
+        holder.work(move |cx| {
+            let backup = backup.clone();
+            async move { backup.run_with(&cx.activity.backup).await }
+        });
+        runners.push(holder);
+    }
+    runners
+}
+
+pub async fn run(cx: Context) -> Infallible {
+    together(table(&cx).iter().map(|runner| runner.run(&cx).boxed()).collect()).await
+}
+
+/// Lets the other controllers take over at once.
+pub async fn release_leases(cx: &Context) {
+    if cx.settings.has_peers {
+        let held: Vec<_> = table(cx).iter().filter_map(|runner| runner.leadership(cx)).collect();
+        join(leases::release(&cx.client, &cx.identity()), join_all(held.iter().map(Leadership::release)))
+            .await;
+    }
+}
+
+type Start = Box<dyn Fn(Context) -> BoxFuture<'static, Infallible> + Send + Sync>;
+
+/// The parts that the holder of a lease runs, or, without one, every controller.
+#[derive(Default)]
+struct Runner {
+    lease: Option<String>,
+    parts: Vec<Start>,
+}
+
+impl Runner {
+    fn holder_of(lease: &str) -> Runner {
+        Runner { lease: Some(lease.to_owned()), parts: Vec::new() }
+    }
+
+    fn add<P: Part + 'static>(
+        &mut self,
+        name: &'static str,
+        new: impl Fn(Context, &mut Watches) -> P + Copy + Send + Sync + 'static,
+        is_wanted: bool,
+    ) {
+        if is_wanted {
+            self.work(move |cx| async move {
+                cx.activity.driver.run(name, |watches| new(cx.clone(), watches)).await
+            });
+        }
+    }
+
+    fn work<F: Future<Output = Infallible> + Send + 'static>(
+        &mut self,
+        work: impl Fn(Context) -> F + Send + Sync + 'static,
+    ) {
+        self.parts.push(Box::new(move |cx| work(cx).boxed()));
+    }
+
+    fn leadership(&self, cx: &Context) -> Option<Leadership> {
+        let lease = self.lease.as_ref().filter(|_| cx.settings.has_peers)?;
+        Some(Leadership::new(&cx.client, lease, &cx.identity(), cx.settings.elections.clone()))
+    }
+
+    async fn run(&self, cx: &Context) -> Infallible {
+        let work = || {
+            let cx = cx.anew();
+            together(self.parts.iter().map(|start| start(cx.clone())).collect())
+        };
+        match self.leadership(cx) {
+            Some(leadership) => leadership.work(work).await,
+            None => work().await,
+        }
+    }
+}
+
+async fn together(mut work: FuturesUnordered<BoxFuture<'_, Infallible>>) -> Infallible {
+    work.next().await;
+    pending().await
+}
