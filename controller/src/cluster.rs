@@ -35,6 +35,7 @@ mod recorded_release;
 mod rotation;
 mod settings;
 mod stacks;
+mod untyped;
 mod worker_config;
 
 use std::future::pending;

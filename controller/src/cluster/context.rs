@@ -1,10 +1,12 @@
 //! The values that parts share: this controller's settings, its client, and the results that one part hands to another.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::core::NamespaceResourceScope;
-use kube::{Api, Client, Resource};
+use kube::{Api, Client, Resource, ResourceExt};
 use tokio::sync::watch;
 
 use super::desired::Desired;
@@ -12,6 +14,8 @@ use super::leases::{self, Machine};
 use super::settings::{Settings, Setup};
 use crate::config::ClusterConfig;
 use crate::monitoring::Activity;
+use crate::reconcile::Watches;
+use crate::resources::{Kind, Object};
 
 pub const SYSTEM: &str = "kube-system";
 
@@ -32,6 +36,9 @@ pub struct Controller {
 pub struct Context {
     controller: Arc<Controller>,
     pub client: Client,
+    /// The definitions that parts have asked for, by name. Like `served`, it is shared by all leases.
+    pub definitions: watch::Sender<BTreeMap<String, fn() -> CustomResourceDefinition>>,
+    pub served: watch::Sender<BTreeSet<String>>,
     pub nodes: watch::Sender<Option<u32>>,
     pub holdings: watch::Sender<Option<super::image_names::Holdings>>,
     /// `None` until the first choice.
@@ -59,12 +66,23 @@ impl Context {
             nodes: watch::Sender::default(),
             holdings: watch::Sender::default(),
             images: watch::Sender::default(),
+            definitions: watch::Sender::default(),
+            served: watch::Sender::default(),
             client,
         }
     }
 
     pub fn anew(&self) -> Context {
-        Context::new(&self.controller, self.client.clone())
+        let (definitions, served) = (self.definitions.clone(), self.served.clone());
+        Context { definitions, served, ..Context::new(&self.controller, self.client.clone()) }
+    }
+
+    /// Has the kind's definition kept, and lets the part begin when it is served.
+    pub fn define<K: Kind>(&self, watches: &mut Watches) -> Api<Object<K>> {
+        let (name, mut served) = (Object::<K>::definition().name_any(), self.served.subscribe());
+        self.definitions.send_if_modified(|all| all.insert(name.clone(), Object::<K>::definition).is_none());
+        watches.after(async move { drop(served.wait_for(|served| served.contains(&name)).await) });
+        Object::api(&self.client)
     }
 
     pub fn all<K: Resource<DynamicType = ()>>(&self) -> Api<K> {

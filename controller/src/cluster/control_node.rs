@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 use worker::status::problems::{Reporter, Severity};
 
-use super::definitions::{Definition, list, object};
 use super::leases::NODE;
+use super::untyped::{Definition, list, object};
 use super::{Settings, api, applier::FIELD_MANAGER};
 use crate::release;
 use crate::upgrade::signal::{GROUP, VERSION};

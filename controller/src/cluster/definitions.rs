@@ -1,100 +1,111 @@
-//! Definitions of k0s's own custom resources, with upstream's names.
+//! Creates the definitions of k0s's own resources that other parts ask for, and tells those when they are served.
 //!
-//! They are in no stack, because pruning one would delete the objects. A definition that upstream k0s has made stays as it is, so
-//! objects have only upstream's fields, and our own facts are in annotations.
+//! They are in no stack, because pruning one would delete the objects. A definition that exists, such as upstream k0s's, stays as it is.
 
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{DynamicObject, GroupVersionKind, ListParams, PostParams};
-use kube::discovery::ApiResource;
-use kube::{Api, Client};
-use serde_json::{Value, json};
-use tokio::time::sleep;
-use worker::status::problems::{Reporter, Severity};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, PartialObjectMeta, PostParams};
+use kube::{Api, ResourceExt};
 
-use super::api;
+use super::context::Context;
+use crate::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
 
-const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// Attempts after which a definition that is not served is reported.
-const QUIET_ATTEMPTS: u32 = 20;
-
-pub struct Definition {
-    pub group: &'static str,
-    pub version: &'static str,
-    pub kind: &'static str,
-    pub is_namespaced: bool,
-    /// Names and JSON paths of the columns of `kubectl get`.
-    pub columns: &'static [(&'static str, &'static str)],
-    /// Schema of `spec` and `status`.
-    pub schema: fn() -> Value,
+pub struct Definitions {
+    cx: Context,
+    existing: Cache<()>,
 }
 
-pub fn of_type(kind: &str) -> Value {
-    json!({"type": kind})
+pub struct Facts {
+    wanted: Vec<CustomResourceDefinition>,
+    existing: BTreeMap<String, ()>,
+    served: BTreeSet<String>,
 }
 
-/// Schema of an object with these strings and these other fields.
-pub fn object(texts: &[&str], mut others: Value) -> Value {
-    texts.iter().for_each(|name| others[name] = of_type("string"));
-    json!({"type": "object", "properties": others})
+#[derive(Debug)]
+pub enum Step {
+    Create(CustomResourceDefinition),
+    /// Fails until the kind is served.
+    Announce(CustomResourceDefinition),
 }
 
-pub fn list(items: Value) -> Value {
-    json!({"type": "array", "items": items})
+impl Definitions {
+    pub fn new(cx: Context, watches: &mut Watches) -> Definitions {
+        watches.value(&cx.definitions);
+        Definitions {
+            existing: watches
+                .cache(cx.all::<PartialObjectMeta<CustomResourceDefinition>>(), all(), |_| Some(())),
+            cx,
+        }
+    }
 }
 
-impl Definition {
-    pub fn resource(&self) -> ApiResource {
-        ApiResource::from_gvk(&GroupVersionKind::gvk(self.group, self.version, self.kind))
+impl Part for Definitions {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning("definitions of k0s")
     }
 
-    /// The objects in all namespaces.
-    pub fn objects(&self, client: &Client) -> Api<DynamicObject> {
-        Api::all_with(client.clone(), &self.resource())
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let wanted = self.cx.definitions.borrow().values().map(|definition| definition()).collect();
+        Ok(Facts { wanted, existing: self.existing.read()?, served: self.cx.served.borrow().clone() })
     }
 
-    /// Creates the definition unless it exists, and waits until it is served.
-    pub async fn establish(&self, client: &Client) {
-        let problem = Reporter::new(format!("definition of {}", self.kind));
-        for attempt in 0.. {
-            // A list with a limit would pass by the server's cache, which refuses others while it fills.
-            let Err(error) = self.objects(client).list_metadata(&ListParams::default()).await else {
-                return;
-            };
-            let error = match Api::all(client.clone()).create(&PostParams::default(), &self.document()).await
-            {
-                Err(refusal) if !api::is_conflict(&refusal) => refusal,
-                _ => error,
-            };
-            if attempt >= QUIET_ATTEMPTS {
-                problem.report(Severity::Warning, format!("is not served: {}", api::reason(&error)), "");
+    fn decide(facts: Facts, decision: &mut Decision<Step>) {
+        for definition in facts.wanted {
+            let subject = Subject::warning(format!("definition of {}", definition.spec.names.kind));
+            if !facts.existing.contains_key(&definition.name_any()) {
+                decision.step(subject, Step::Create(definition));
+            } else if !facts.served.contains(&definition.name_any()) {
+                decision.step(subject, Step::Announce(definition));
             }
-            sleep(RETRY_AFTER * attempt.clamp(1, QUIET_ATTEMPTS)).await;
         }
     }
 
-    fn document(&self) -> CustomResourceDefinition {
-        let Definition { group, version, kind, .. } = self;
-        let (plural, schema) = (self.resource().plural, (self.schema)());
-        let columns =
-            self.columns.iter().map(|(name, path)| json!({"name": name, "type": "string", "jsonPath": path}));
-        let document = json!({
-            "metadata": {"name": format!("{plural}.{group}")},
-            "spec": {
-                "group": group,
-                "names": {"kind": kind, "listKind": format!("{kind}List"), "plural": plural, "singular": kind.to_lowercase()},
-                "scope": if self.is_namespaced { "Namespaced" } else { "Cluster" },
-                "versions": [{
-                    "name": version,
-                    "served": true,
-                    "storage": true,
-                    "subresources": schema["properties"].get("status").map(|_| json!({"status": {}})),
-                    "additionalPrinterColumns": columns.collect::<Vec<_>>(),
-                    "schema": {"openAPIV3Schema": schema},
-                }],
-            },
-        });
-        serde_json::from_value(document).expect("it has this form")
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        match step {
+            Step::Create(definition) => {
+                match self.cx.all().create(&PostParams::default(), definition).await {
+                    Err(error) if !api::is_conflict(&error) => Err(error),
+                    _ => Ok(()),
+                }
+            }
+            Step::Announce(definition @ CustomResourceDefinition { spec, .. }) => {
+                let kind = GroupVersionKind::gvk(&spec.group, &spec.versions[0].name, &spec.names.kind);
+                let objects =
+                    Api::<DynamicObject>::all_with(self.cx.client.clone(), &ApiResource::from_gvk(&kind));
+                // A list with a limit would pass by the server's cache, which refuses others while it fills.
+                let listed = objects.list_metadata(&ListParams::default()).await;
+                listed.map(|_| self.cx.served.send_modify(|served| served.extend([definition.name_any()])))
+            }
+        }
+        .describe("is not served")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resources::plan::Plan;
+
+    #[test]
+    fn a_definition_is_created_whenever_it_is_missing_and_announced_once() {
+        for (exists, is_served, expected) in [
+            (false, false, &["Create("][..]),
+            (true, false, &["Announce("]),
+            (true, true, &[]),
+            (false, true, &["Create("]),
+        ] {
+            let name = |has: bool| has.then(|| Plan::definition().name_any()).into_iter();
+            let existing = name(exists).map(|name| (name, ())).collect();
+            Decision::of::<Definitions>(Facts {
+                wanted: vec![Plan::definition()],
+                existing,
+                served: name(is_served).collect(),
+            })
+            .assert(expected);
+        }
     }
 }

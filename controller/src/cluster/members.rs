@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use worker::host::causes::with_causes;
 use worker::status::problems::{Reporter, Severity};
 
-use super::definitions::{Definition, list, object, of_type};
+use super::untyped::{Definition, list, object, of_type};
 use super::{api, control_node};
 use crate::datastore::members::{Group, Member, Members, MembersError};
 use crate::upgrade::signal::now;

@@ -19,6 +19,7 @@ fn table(cx: &Context) -> Vec<Runner> {
         (&cx.settings, Runner::default(), Runner::holder_of(leases::LEADER));
     let runs = |component| !settings.disables(component);
 
+    each.add("definitions", definitions::Definitions::new, true);
     // controllers
     if settings.has_peers {
         each.work(|cx| async move {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::definitions::{Definition, list, object, of_type};
+use crate::cluster::untyped::{Definition, list, object, of_type};
 use crate::upgrade::signal::{GROUP, VERSION};
 
 pub const PLAN: Definition = Definition {

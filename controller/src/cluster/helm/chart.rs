@@ -6,7 +6,7 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::cluster::definitions::{Definition, object, of_type};
+use crate::cluster::untyped::{Definition, object, of_type};
 
 pub const NAMESPACE: &str = "kube-system";
 pub const FINALIZER: &str = "helm.k0sproject.io/uninstall-helm-release";
