@@ -20,19 +20,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     let runs = |component| !settings.disables(component);
 
     each.add("definitions", definitions::Definitions::new, true);
-    // controllers
-    if settings.has_peers {
-        each.work(|cx| async move {
-            controllers::run(
-                &cx.client,
-                &cx.identity(),
-                (&cx.machine(), &helm::summary(&cx.own.spec.extensions.helm)),
-                &cx.desired,
-                &cx.settings.elections,
-            )
-            .await
-        });
-    }
+    each.add("controllers", controllers::Controllers::new, settings.has_peers);
     // configuration
     {
         each.work(|cx| async move { configuration::run(&cx.client, &cx).await });
