@@ -25,10 +25,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     {
         each.work(|cx| async move { configuration::run(&cx.client, &cx).await });
     }
-    // ranges
-    {
-        each.work(|cx| async move { ranges::run(&cx.client, &cx.settings, cx.desired.subscribe()).await });
-    }
+    each.add("ranges", ranges::Ranges::new, true);
     // control_node
     if runs("autopilot") {
         each.work(

@@ -2,86 +2,109 @@
 //! without saying why.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Service};
+use kube::ResourceExt;
 use kube::api::ListParams;
-use kube::{Api, Client, ResourceExt};
-use tokio::sync::watch;
-use tokio::time::sleep;
-use worker::status::problems::{Reporter, Severity};
+use worker::status::problems::Severity;
 
-use super::{Desired, ObjectState, Settings, api};
-use crate::config::{Cidr, Spec};
+use super::context::Context;
+use super::desired::ObjectState;
+use crate::config::{Cidr, ClusterConfig};
 use crate::plan::joined;
+use crate::reconcile::{Decision, Describe, Failure, Part, Subject, Watches, api};
 
-/// Pause between checks while there is a problem, or no answer.
+/// Pause between checks while there is a problem.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
-const NODES_PER_PAGE: u32 = 100;
 /// Arguments of kube-controller-manager with which the user takes over the ranges of nodes.
 const POD_RANGE_ARGUMENTS: [&str; 2] = ["allocate-node-cidrs", "cluster-cidr"];
 
-/// Checks at the start, and whenever the ranges of pods change.
-pub async fn run(client: &Client, settings: &Settings, mut desired: watch::Receiver<Desired>) -> Infallible {
-    let (pods, services) = (Reporter::new("pod addresses"), Reporter::new("service addresses"));
-    let mut checked = None;
-    loop {
-        let current = desired.borrow_and_update().clone();
-        let spec = &current.config.spec;
-        let mut is_open = false;
-        if current.object != ObjectState::Unread && checked != Some(spec.pod_cidrs()) {
-            let remedy =
-                "set spec.network.podCIDR back, or delete the Node objects and restart their machines";
-            is_open |= !show(&pods, check_pods(client, settings, spec).await, remedy);
-            let remedy = "set spec.network.serviceCIDR back and restart k0s: it cannot change in a cluster";
-            is_open |= !show(&services, check_services(client, spec).await, remedy);
-            checked = (!is_open).then(|| spec.pod_cidrs());
-        }
-        tokio::select! {
-            Ok(()) = desired.changed() => {}
-            () = sleep(CHECK_EVERY), if is_open => {}
-            else => return std::future::pending().await,
-        }
+/// Checks at the start, and whenever the configuration changes.
+pub struct Ranges(Context);
+
+pub struct Facts {
+    config: Arc<ClusterConfig>,
+    /// Names of the arguments in `--kube-controller-manager-extra-args`.
+    arguments: Vec<String>,
+    /// The name and the ranges of each node.
+    nodes: Vec<(String, Vec<String>)>,
+    /// Address of the service `kubernetes`.
+    service: Option<IpAddr>,
+}
+
+impl Ranges {
+    pub fn new(cx: Context, watches: &mut Watches) -> Ranges {
+        watches.value(&cx.desired);
+        Ranges(cx)
     }
 }
 
-/// Returns true if the check has passed.
-fn show(reporter: &Reporter, outcome: kube::Result<Option<String>>, remedy: &str) -> bool {
-    match &outcome {
-        Ok(None) => reporter.resolve(),
-        Ok(Some(problem)) => reporter.report(Severity::NotReady, problem, remedy),
-        Err(error) => tracing::debug!("cannot check the address ranges: {}", api::reason(error)),
-    }
-    matches!(outcome, Ok(None))
-}
+impl Part for Ranges {
+    type Facts = Facts;
+    type Step = Infallible;
 
-async fn check_pods(client: &Client, settings: &Settings, spec: &Spec) -> kube::Result<Option<String>> {
-    let mut arguments =
-        spec.controller_manager.extra_args.keys().chain(&settings.controller_manager_arguments);
-    if arguments.any(|name| POD_RANGE_ARGUMENTS.contains(&name.trim_start_matches('-'))) {
-        return Ok(None);
+    fn subject(&self) -> Subject {
+        Subject::warning("address ranges")
     }
-    let (nodes, configured): (Api<Node>, _) = (Api::all(client.clone()), spec.pod_cidrs());
-    let mut parameters = ListParams::default().limit(NODES_PER_PAGE);
-    loop {
-        let page = nodes.list(&parameters).await?;
-        for node in &page {
-            let mut ranges = node.spec.iter().flat_map(|spec| &spec.pod_cidrs).flatten();
-            if let Some(range) =
-                ranges.find(|range| range.parse().is_ok_and(|range| !overlaps(&configured, range)))
-            {
-                return Ok(Some(format!(
-                    "node {} has the range {range}, which is outside of {}, so kube-controller-manager cannot run",
-                    node.name_any(),
-                    joined(&configured),
-                )));
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let (cx, desired) = (&self.0, self.0.desired.borrow().clone());
+        if desired.object == ObjectState::Unread {
+            return Err(Failure::Unknown);
+        }
+        let ranges =
+            |node: Node| (node.name_any(), node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default());
+        let service =
+            cx.within::<Service>("default").get_opt("kubernetes").await.describe("cannot check them")?;
+        Ok(Facts {
+            config: desired.config,
+            arguments: cx.settings.controller_manager_arguments.clone(),
+            nodes: api::list(&cx.all(), ListParams::default(), ranges).await.describe("cannot check them")?,
+            service: service.and_then(|service| service.spec?.cluster_ip?.parse().ok()),
+        })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<Infallible>) {
+        for (subject, problem, remedy) in [
+            (
+                "pod addresses",
+                of_pods(&facts),
+                "set spec.network.podCIDR back, or delete the Node objects and restart their machines",
+            ),
+            (
+                "service addresses",
+                of_services(&facts),
+                "set spec.network.serviceCIDR back and restart k0s: it cannot change in a cluster",
+            ),
+        ] {
+            if let Some(problem) = problem {
+                decision.problem(Subject::new(Severity::NotReady, subject).remedy(remedy), problem);
+                decision.again_after = Some(CHECK_EVERY);
             }
         }
-        match page.metadata.continue_.filter(|token| !token.is_empty()) {
-            Some(token) => parameters = parameters.continue_token(&token),
-            None => return Ok(None),
-        }
     }
+
+    async fn act(&self, step: &Infallible) -> Result<(), Failure> {
+        match *step {}
+    }
+}
+
+fn of_pods(Facts { config, arguments, nodes, .. }: &Facts) -> Option<String> {
+    let mut arguments = config.spec.controller_manager.extra_args.keys().chain(arguments);
+    if arguments.any(|name| POD_RANGE_ARGUMENTS.contains(&name.trim_start_matches('-'))) {
+        return None;
+    }
+    let configured = config.spec.pod_cidrs();
+    let is_outside = |range: &&String| range.parse().is_ok_and(|range| !overlaps(&configured, range));
+    let (node, range) =
+        nodes.iter().find_map(|(node, ranges)| Some((node, ranges.iter().find(is_outside)?)))?;
+    let configured = joined(&configured);
+    Some(format!(
+        "node {node} has the range {range}, which is outside of {configured}, so kube-controller-manager cannot run"
+    ))
 }
 
 /// The test of kube-controller-manager: one of the ranges contains the node's, or lies in it.
@@ -93,21 +116,17 @@ fn overlaps(configured: &[Cidr], node: Cidr) -> bool {
     })
 }
 
-async fn check_services(client: &Client, spec: &Spec) -> kube::Result<Option<String>> {
-    if spec.api.extra_args.contains_key("service-cluster-ip-range") {
-        return Ok(None);
-    }
-    let services: Api<Service> = Api::namespaced(client.clone(), "default");
-    let service = api::optional(services.get("kubernetes").await)?;
-    let address = service.and_then(|service| service.spec?.cluster_ip?.parse().ok());
+fn of_services(facts: &Facts) -> Option<String> {
+    let spec = &facts.config.spec;
+    let address = facts.service.filter(|_| !spec.api.extra_args.contains_key("service-cluster-ip-range"))?;
     // The API server's certificate has these addresses and no others.
     let expected = spec.network.api_service_addresses(spec.primary_address_family());
-    Ok(address.filter(|address| !expected.contains(address)).map(|address| {
+    (!expected.contains(&address)).then(|| {
         format!(
             "the service kubernetes has the address {address}, which is not the first of {}, so pods cannot use the API",
             joined(&spec.service_cidrs())
         )
-    }))
+    })
 }
 
 #[cfg(test)]
@@ -124,6 +143,25 @@ mod tests {
             ("fd01::/117", false),
         ] {
             assert_eq!(overlaps(&configured, range.parse().unwrap()), expected, "{range}");
+        }
+    }
+
+    #[test]
+    fn a_changed_range_is_a_problem_unless_the_user_has_taken_it_over() {
+        for (range, service, argument, expected) in [
+            ("10.244.1.0/24", "10.96.0.1", "v", &[][..]),
+            ("10.9.1.0/24", "10.96.0.1", "v", &["pod addresses: node a"]),
+            ("10.9.1.0/24", "10.8.0.1", "--cluster-cidr", &["service addresses"]),
+        ] {
+            let nodes = vec![("a".to_owned(), vec![range.to_owned()])];
+            let decision = Decision::of::<Ranges>(Facts {
+                config: Arc::default(),
+                arguments: vec![argument.to_owned()],
+                nodes,
+                service: service.parse().ok(),
+            });
+            decision.assert(expected);
+            assert_eq!(decision.again_after.is_none(), expected.is_empty());
         }
     }
 }
