@@ -38,26 +38,7 @@ fn table(cx: &Context) -> Vec<Runner> {
             members::run(&cx.client, cx.settings.members.as_ref().expect("it was checked")).await
         });
     }
-    // recorded_release
-    if cx.setup.kubernetes.is_some() {
-        each.work(|cx| async move {
-            let has_external_etcd = matches!(
-                cx.own.spec.datastore(&cx.settings.paths.data_dir),
-                Ok(crate::config::Datastore::ExternalEtcd(_))
-            );
-            let minor = crate::skew::emulated_minor(&cx.own.spec.api)
-                .unwrap_or(cx.setup.kubernetes.unwrap_or_default().minor);
-            recorded_release::RecordedRelease {
-                client: &cx.client,
-                settings: &cx.settings,
-                lease: cx.own_lease(),
-                minor,
-                has_external_etcd,
-            }
-            .run()
-            .await
-        });
-    }
+    each.add("release", recorded_release::RecordedRelease::new, cx.setup.kubernetes.is_some());
     // first_configuration
     if settings.has_dynamic_config {
         leader.work(|cx| async move { configuration::create(&cx.client, &cx.own).await });

@@ -3,92 +3,161 @@
 //! Invariant: the record rises only when every controller, running or not, has passed its trial of the new release. Until then each may
 //! start with the old one. Every controller runs this, and notes its own release in its lease.
 
-use std::convert::Infallible;
-use std::future::pending;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::{Patch, PatchParams};
-use kube::{Api, Client, ResourceExt};
+use kube::ResourceExt;
 use serde_json::json;
-use tokio::time::sleep;
 use worker::host::causes::with_causes;
 use worker::host::files::{self, Access};
-use worker::status::problems::{Reporter, Severity};
 
-use super::applier::FIELD_MANAGER;
-use super::leadership::NAMESPACE;
+use super::context::{Context, SYSTEM};
 use super::leases::{self, NODE};
-use super::{Settings, api};
+use crate::config::Datastore;
+use crate::reconcile::leadership::NAMESPACE;
+use crate::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api, named};
 use crate::skew;
 use crate::upgrade::{Record, State};
 
+const SUBJECT: &str = "release of the cluster";
 /// Annotation of a controller's lease.
 const MINOR: &str = "k0s.k0sproject.io/kubernetes-minor";
-/// The first pause between two rounds. It doubles up to the second value, from which on failures are reported.
-const LOOK_AFTER: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
+const TRIAL_CHECKED_EVERY: Duration = Duration::from_secs(1);
 
-pub struct RecordedRelease<'a> {
-    pub client: &'a Client,
-    pub settings: &'a Settings,
-    /// Name of this controller's lease.
-    pub lease: String,
-    pub minor: u32,
-    pub has_external_etcd: bool,
+pub struct RecordedRelease {
+    cx: Context,
+    minor: u32,
+    /// `None` if there can be no other controller.
+    leases: Option<Cache<Noted>>,
 }
 
-impl RecordedRelease<'_> {
-    pub async fn run(self) -> Infallible {
-        let (problem, [mut pause, pause_max]) = (Reporter::new("release of the cluster"), LOOK_AFTER);
-        while matches!(Record::read(&self.settings.paths), Ok(Some(Record { state: State::Trial, .. }))) {
-            sleep(pause).await;
-        }
-        while let Err(reason) = self.round().await {
-            if pause == pause_max {
-                problem.report(Severity::Warning, format!("1.{} is not recorded: {reason}", self.minor), "");
-            }
-            sleep(pause).await;
-            pause = pause_max.min(pause * 2);
-        }
-        problem.resolve();
-        pending().await
+/// The annotations of a controller's lease.
+#[derive(Clone, PartialEq)]
+struct Noted {
+    node: Option<String>,
+    minor: Option<u32>,
+}
+
+pub struct Facts {
+    minor: u32,
+    is_on_trial: bool,
+    own_lease: String,
+    leases: Option<BTreeMap<String, Noted>>,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    NoteInLease,
+    Record,
+}
+
+fn record(minor: u32) -> String {
+    format!("{}{minor}", skew::RECORD)
+}
+
+impl RecordedRelease {
+    pub fn new(cx: Context, watches: &mut Watches) -> RecordedRelease {
+        let minor =
+            skew::emulated_minor(&cx.own.spec.api).unwrap_or(cx.setup.kubernetes.unwrap_or_default().minor);
+        watches.changes(cx.within::<ConfigMap>(SYSTEM), named(&record(minor)));
+        let noted = |lease: Lease| {
+            let minor = lease.annotations().get(MINOR).and_then(|minor| minor.parse().ok());
+            lease
+                .name_any()
+                .starts_with(leases::PREFIX)
+                .then(|| Noted { node: lease.annotations().get(NODE).cloned(), minor })
+        };
+        let leases = cx
+            .settings
+            .has_peers
+            .then(|| watches.cache(cx.within(NAMESPACE), all().labels(leases::LABELS), noted));
+        RecordedRelease { cx, minor, leases }
     }
 
-    async fn round(&self) -> Result<(), String> {
-        let reason = |error| api::reason(&error);
-        if self.settings.has_peers {
-            let leases = Api::<Lease>::namespaced(self.client.clone(), NAMESPACE);
-            let own = Patch::Merge(json!({"metadata": {"annotations": {MINOR: self.minor.to_string()}}}));
-            leases.patch(&self.lease, &PatchParams::default(), &own).await.map_err(reason)?;
-            if let Some(lease) = behind(&leases::list(&leases).await.map_err(reason)?, self.minor) {
-                return Err(format!(
-                    "a controller has an earlier release; upgrade it, or, if it is gone for good, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
-                ));
-            }
-        }
-        let name = format!("{}{}", skew::RECORD, self.minor);
+    async fn record(&self) -> Result<(), Failure> {
+        let paths = &self.cx.settings.paths;
         let record =
-            Patch::Apply(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}));
-        let maps = Api::<ConfigMap>::namespaced(self.client.clone(), "kube-system");
-        maps.patch(&name, &PatchParams::apply(FIELD_MANAGER), &record).await.map_err(reason)?;
-        if self.has_external_etcd {
-            let (note, key) = (skew::note(&self.settings.paths), skew::key_of_record(self.minor));
-            files::ensure(&note, key.as_bytes(), Access::new(0o644)).map_err(|error| with_causes(&error))?;
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": record(self.minor)}});
+        api::apply(&self.cx.within::<ConfigMap>(SYSTEM), &record).await?;
+        if matches!(self.cx.own.spec.datastore(&paths.data_dir), Ok(Datastore::ExternalEtcd(_))) {
+            let key = skew::key_of_record(self.minor);
+            files::ensure(&skew::note(paths), key.as_bytes(), Access::new(0o644))
+                .map_err(|error| with_causes(&error))?;
         }
         Ok(())
     }
 }
 
+impl Part for RecordedRelease {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        Ok(Facts {
+            minor: self.minor,
+            is_on_trial: matches!(
+                Record::read(&self.cx.settings.paths),
+                Ok(Some(Record { state: State::Trial, .. }))
+            ),
+            own_lease: self.cx.own_lease(),
+            leases: self.leases.as_ref().map(Cache::read).transpose()?,
+        })
+    }
+
+    fn decide(Facts { minor, is_on_trial, own_lease, leases }: Facts, decision: &mut Decision<Step>) {
+        let subject = Subject::warning(SUBJECT);
+        if is_on_trial {
+            decision.again_after = Some(TRIAL_CHECKED_EVERY);
+            return;
+        }
+        if let Some(leases) = leases {
+            // The part `controllers` creates it.
+            let Some(own) = leases.get(&own_lease) else { return };
+            if own.minor != Some(minor) {
+                decision.step(subject, Step::NoteInLease);
+                return;
+            }
+            if let Some(lease) = behind(&leases, minor) {
+                let remedy = format!(
+                    "upgrade it, or, if it is gone for good, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
+                );
+                return decision.problem(
+                    subject.remedy(remedy),
+                    format!("1.{minor} is not recorded: a controller has an earlier release"),
+                );
+            }
+        }
+        decision.step(subject, Step::Record);
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        let failure = format!("1.{} is not recorded", self.minor);
+        match step {
+            Step::NoteInLease => {
+                let note = json!({"metadata": {"annotations": {MINOR: self.minor.to_string()}}});
+                api::merge(&self.cx.within::<Lease>(NAMESPACE), &self.cx.own_lease(), note)
+                    .await
+                    .map(drop)
+                    .describe(&failure)
+            }
+            Step::Record => self.record().await.describe(&failure),
+        }
+    }
+}
+
 /// The lease of a controller with an earlier release. A machine whose address has changed has several, of which the newest release counts.
-fn behind(leases: &[Lease], wanted: u32) -> Option<String> {
-    let minor = |lease: &Lease| lease.annotations().get(MINOR)?.parse::<u32>().ok();
-    let is_behind = |lease: &&Lease| {
-        let of_machine =
-            leases.iter().filter(|other| other.annotations().get(NODE) == lease.annotations().get(NODE));
-        minor(lease).is_some() && of_machine.filter_map(minor).all(|minor| minor < wanted)
+fn behind(leases: &BTreeMap<String, Noted>, wanted: u32) -> Option<&String> {
+    let is_behind = |lease: &Noted| {
+        let mut of_machine = leases.values().filter(|other| other.node == lease.node);
+        lease.minor.is_some() && of_machine.all(|other| other.minor < Some(wanted))
     };
-    leases.iter().find(is_behind).map(ResourceExt::name_any)
+    leases.iter().find(|(_, lease)| is_behind(lease)).map(|(name, _)| name)
 }
 
 #[cfg(test)]
@@ -96,15 +165,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_waits_for_every_machine_that_checks_it() {
-        let leases = [("a1", "a", "35"), ("a2", "a", "37"), ("b", "b", "36"), ("upstream", "c", "")].map(
-            |(name, node, minor)| {
-                serde_json::from_value(
-                    json!({"metadata": {"name": name, "annotations": {NODE: node, MINOR: minor}}}),
-                )
-                .unwrap()
-            },
+    fn the_record_waits_for_the_trial_and_for_every_machine_that_checks_it() {
+        let leases =
+            [("a1", "a", Some(35)), ("a2", "a", Some(37)), ("b", "b", Some(36)), ("upstream", "c", None)];
+        let leases = BTreeMap::from(
+            leases.map(|(name, node, minor)| (name.to_owned(), Noted { node: Some(node.to_owned()), minor })),
         );
-        assert_eq!([behind(&leases, 36), behind(&leases, 37)], [None, Some("b".to_owned())]);
+        for (own, minor, is_on_trial, expected) in [
+            ("b", 36, false, &["Record"][..]),
+            ("a2", 37, false, &["an earlier release"]),
+            ("b", 37, false, &["NoteInLease"]),
+            ("b", 37, true, &[]),
+            ("new", 36, false, &[]),
+        ] {
+            Decision::of::<RecordedRelease>(Facts {
+                minor,
+                is_on_trial,
+                own_lease: own.to_owned(),
+                leases: Some(leases.clone()),
+            })
+            .assert(expected);
+        }
     }
 }
