@@ -5,42 +5,47 @@
 //! resolved for a while changes nothing.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
-use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Endpoints;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::api::{DeleteParams, Patch, PatchParams};
-use kube::{Api, Client};
+use kube::Api;
+use kube::api::DeleteParams;
 use serde_json::{Value, json};
 use tokio::net::lookup_host;
-use tokio::time::{sleep, timeout};
-use worker::status::problems::{Reporter, Severity};
 
-use super::api;
-use super::applier::FIELD_MANAGER;
 use super::context::Context;
-use crate::config::{HostPort, Spec};
+use crate::config::HostPort;
 use crate::plan;
+use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
 
-const CHECK_EVERY: Duration = Duration::from_secs(10);
-/// A new API server makes the namespace a moment after it is ready, and nodes wait for the endpoints.
-const FIRST_RETRY_AFTER: Duration = Duration::from_millis(500);
-const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
+const RESOLVE_EVERY: Duration = Duration::from_secs(10);
 const NAME: &str = "kubernetes";
+const FAILURE: &str = "cannot write the endpoints";
 
-#[derive(Debug, thiserror::Error)]
-enum EndpointsError {
-    #[error("cannot resolve it: {0}")]
-    Resolve(#[from] io::Error),
-    #[error("it has no address")]
-    NoAddress,
-    #[error("it has no {0} address, as the service kubernetes needs, so pods cannot reach the API")]
-    OtherFamily(&'static str),
-    #[error("{}", api::reason(.0))]
-    Api(#[from] kube::Error),
+pub struct ApiEndpoints {
+    endpoints: Api<Endpoints>,
+    slices: Api<EndpointSlice>,
+    subject: Subject,
+    host: String,
+    port: u16,
+    is_ipv6: bool,
+    logged: Memory<Vec<IpAddr>>,
+}
+
+pub struct Facts {
+    subject: Subject,
+    addresses: BTreeSet<IpAddr>,
+    is_from_dns: bool,
+    /// The family of the service.
+    is_ipv6: bool,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    Endpoints(Vec<IpAddr>),
+    Slice(Vec<IpAddr>),
 }
 
 /// `None` if kube-apiserver writes the endpoints.
@@ -49,84 +54,114 @@ pub fn address(cx: &Context) -> Option<HostPort> {
     plan::external_endpoint(&cx.own, &cx.settings.disabled).cloned().or(sole)
 }
 
-pub async fn run(client: &Client, external: &HostPort, spec: &Spec) -> Infallible {
-    let (host, port) = (external.host(), external.port().unwrap_or(spec.api.port.get()));
-    let is_ipv6 = spec.service_cidrs()[0].is_ipv6();
-    let field =
-        if spec.api.external_address.as_ref() == Some(external) { "externalAddress" } else { "address" };
-    let problem = Reporter::new(format!("spec.api.{field} ({host})"));
-    let mut written = BTreeSet::new();
-    if reconcile(client, (host, port), is_ipv6, &mut written).await.is_err() {
-        sleep(FIRST_RETRY_AFTER).await;
-    }
-    loop {
-        match reconcile(client, (host, port), is_ipv6, &mut written).await {
-            Ok(()) => problem.resolve(),
-            Err(error) => {
-                problem.report(Severity::Warning, format!("cannot write the endpoints: {error}"), "")
-            }
+fn family(is_ipv6: bool) -> &'static str {
+    if is_ipv6 { "IPv6" } else { "IPv4" }
+}
+
+impl ApiEndpoints {
+    pub fn new(cx: Context, watches: &mut Watches) -> ApiEndpoints {
+        let (spec, address) = (&cx.own.spec, address(&cx).expect("the table checks it"));
+        let field =
+            if spec.api.external_address.as_ref() == Some(&address) { "externalAddress" } else { "address" };
+        let (endpoints, slices) = (cx.within("default"), cx.within("default"));
+        watches.changes(endpoints.clone(), named(NAME));
+        watches.changes(slices.clone(), named(NAME));
+        ApiEndpoints {
+            endpoints,
+            slices,
+            subject: Subject::warning(format!("spec.api.{field} ({})", address.host())),
+            host: address.host().to_owned(),
+            port: address.port().unwrap_or(spec.api.port.get()),
+            is_ipv6: spec.service_cidrs()[0].is_ipv6(),
+            logged: Memory::default(),
         }
-        sleep(CHECK_EVERY).await;
+    }
+
+    fn ports(&self) -> Value {
+        json!([{"name": "https", "port": self.port, "protocol": "TCP"}])
+    }
+
+    async fn write_endpoints(&self, addresses: &[IpAddr]) -> kube::Result<()> {
+        let listed: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
+        let endpoints = json!({
+            "apiVersion": "v1",
+            "kind": "Endpoints",
+            // The slice is written here, too, so kube-controller-manager need not derive one.
+            "metadata": {"name": NAME, "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
+            "subsets": [{"addresses": listed, "ports": self.ports()}],
+        });
+        api::apply(&self.endpoints, &endpoints).await?;
+        if std::mem::replace(&mut *self.logged.get(), addresses.to_vec()) != addresses {
+            let addresses: Vec<_> = addresses.iter().map(IpAddr::to_string).collect();
+            tracing::info!("the service kubernetes points to {} (port {})", addresses.join(", "), self.port);
+        }
+        Ok(())
+    }
+
+    async fn write_slice(&self, addresses: &[IpAddr]) -> kube::Result<()> {
+        // A slice has addresses of one family, which cannot be changed.
+        if self.slices.get_opt(NAME).await?.is_some_and(|slice| slice.address_type != family(self.is_ipv6)) {
+            self.slices.delete(NAME, &DeleteParams::default()).await?;
+        }
+        // kube-proxy uses only the first address of an endpoint.
+        let endpoints =
+            addresses.iter().map(|address| json!({"addresses": [address], "conditions": {"ready": true}}));
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1",
+            "kind": "EndpointSlice",
+            "metadata": {"name": NAME, "labels": {"kubernetes.io/service-name": NAME}},
+            "addressType": family(self.is_ipv6),
+            "endpoints": endpoints.collect::<Vec<_>>(),
+            "ports": self.ports(),
+        });
+        api::apply(&self.slices, &slice).await.map(drop)
     }
 }
 
-/// Repairs objects that were changed or deleted. The API server stores nothing if they are as wanted.
-async fn reconcile(
-    client: &Client,
-    (host, port): (&str, u16),
-    is_ipv6: bool,
-    written: &mut BTreeSet<IpAddr>,
-) -> Result<(), EndpointsError> {
-    let resolved = timeout(RESOLVE_WITHIN, lookup_host((host, port))).await.map_err(io::Error::from)??;
-    let addresses: BTreeSet<IpAddr> = resolved.map(|address| address.ip()).collect();
-    if addresses.is_empty() {
-        return Err(EndpointsError::NoAddress);
-    }
-    let ips: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-    let parameters = PatchParams::apply(FIELD_MANAGER).force();
-    let endpoints = json!({
-        "apiVersion": "v1",
-        "kind": "Endpoints",
-        // The slice below is written here, so kube-controller-manager need not derive one.
-        "metadata": {"name": NAME, "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
-        "subsets": [{
-            "addresses": ips.iter().map(|ip| json!({"ip": ip})).collect::<Vec<_>>(),
-            "ports": [{"name": "https", "port": port, "protocol": "TCP"}],
-        }],
-    });
-    let api: Api<Endpoints> = Api::namespaced(client.clone(), "default");
-    api.patch(NAME, &parameters, &Patch::Apply(endpoints)).await?;
+impl Part for ApiEndpoints {
+    type Facts = Facts;
+    type Step = Step;
 
-    // A slice has addresses of one family, which cannot be changed.
-    let family = if is_ipv6 { "IPv6" } else { "IPv4" };
-    let endpoints = slice_endpoints(&addresses, is_ipv6);
-    if endpoints.is_empty() {
-        return Err(EndpointsError::OtherFamily(family));
+    fn subject(&self) -> Subject {
+        self.subject.clone()
     }
-    let slices: Api<EndpointSlice> = Api::namespaced(client.clone(), "default");
-    if slices.get_opt(NAME).await?.is_some_and(|slice| slice.address_type != family) {
-        slices.delete(NAME, &DeleteParams::default()).await?;
-    }
-    let slice = json!({
-        "apiVersion": "discovery.k8s.io/v1",
-        "kind": "EndpointSlice",
-        "metadata": {"name": NAME, "labels": {"kubernetes.io/service-name": NAME}},
-        "addressType": family,
-        "endpoints": endpoints,
-        "ports": [{"name": "https", "port": port, "protocol": "TCP"}],
-    });
-    slices.patch(NAME, &parameters, &Patch::Apply(slice)).await?;
-    if addresses != *written {
-        tracing::info!("the service kubernetes points to {} (port {port})", ips.join(", "));
-    }
-    *written = addresses;
-    Ok(())
-}
 
-/// One endpoint for each address of the service's family: kube-proxy uses only the first address of an endpoint.
-fn slice_endpoints(addresses: &BTreeSet<IpAddr>, is_ipv6: bool) -> Vec<Value> {
-    let of_family = addresses.iter().filter(|address| address.is_ipv6() == is_ipv6);
-    of_family.map(|address| json!({"addresses": [address], "conditions": {"ready": true}})).collect()
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let resolved = lookup_host((self.host.as_str(), self.port))
+            .await
+            .describe("cannot resolve it")
+            .describe(FAILURE)?;
+        let addresses = resolved.map(|address| address.ip()).collect();
+        Ok(Facts {
+            subject: self.subject(),
+            addresses,
+            is_from_dns: self.host.parse::<IpAddr>().is_err(),
+            is_ipv6: self.is_ipv6,
+        })
+    }
+
+    fn decide(Facts { subject, addresses, is_from_dns, is_ipv6 }: Facts, decision: &mut Decision<Step>) {
+        decision.again_after = is_from_dns.then_some(RESOLVE_EVERY);
+        if addresses.is_empty() {
+            return decision.problem(subject, format!("{FAILURE}: it has no address"));
+        }
+        decision.step(subject.clone(), Step::Endpoints(addresses.iter().copied().collect()));
+        let of_family: Vec<_> =
+            addresses.into_iter().filter(|address| address.is_ipv6() == is_ipv6).collect();
+        if of_family.is_empty() {
+            let family = family(is_ipv6);
+            return decision.problem(subject, format!("{FAILURE}: it has no {family} address, as the service kubernetes needs, so pods cannot reach the API"));
+        }
+        decision.step(subject.key("slice"), Step::Slice(of_family));
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        match step {
+            Step::Endpoints(addresses) => self.write_endpoints(addresses).await,
+            Step::Slice(addresses) => self.write_slice(addresses).await,
+        }
+        .describe(FAILURE)
+    }
 }
 
 #[cfg(test)]
@@ -134,15 +169,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_address_of_the_family_is_an_endpoint() {
-        let addresses = ["192.0.2.1", "192.0.2.2", "2001:db8::1"].map(|ip| ip.parse().unwrap()).into();
-        let listed = |is_ipv6| -> Value {
-            slice_endpoints(&addresses, is_ipv6)
-                .iter()
-                .map(|endpoint| endpoint["addresses"].clone())
-                .collect()
-        };
-        assert_eq!(listed(false), json!([["192.0.2.1"], ["192.0.2.2"]]));
-        assert_eq!(listed(true), json!([["2001:db8::1"]]));
+    fn the_slice_has_the_addresses_of_the_services_family_and_is_never_empty() {
+        for (addresses, is_ipv6, expected) in [
+            (
+                "192.0.2.1 192.0.2.2 fd00::1",
+                false,
+                &["192.0.2.2, fd00::1", "Slice([192.0.2.1, 192.0.2.2])"][..],
+            ),
+            ("192.0.2.1 fd00::1", true, &["Endpoints", "Slice([fd00::1])"]),
+            ("192.0.2.1", true, &["Endpoints", "it has no IPv6 address"]),
+            ("", false, &["it has no address"]),
+        ] {
+            let addresses = addresses.split_whitespace().map(|ip| ip.parse().unwrap()).collect();
+            Decision::of::<ApiEndpoints>(Facts {
+                subject: Subject::warning(""),
+                addresses,
+                is_from_dns: true,
+                is_ipv6,
+            })
+            .assert(expected);
+        }
     }
 }

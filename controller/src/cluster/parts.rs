@@ -43,12 +43,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     if settings.has_dynamic_config {
         leader.work(|cx| async move { configuration::create(&cx.client, &cx.own).await });
     }
-    // endpoints
-    if endpoints::address(cx).is_some() {
-        leader.work(|cx| async move {
-            endpoints::run(&cx.client, &endpoints::address(&cx).expect("it was checked"), &cx.own.spec).await
-        });
-    }
+    leader.add("endpoints", endpoints::ApiEndpoints::new, endpoints::address(cx).is_some());
     // image_names
     {
         leader.work(|cx| async move {
