@@ -140,8 +140,8 @@ pub async fn lease_of_node(client: &Client, node: &str) -> kube::Result<Option<S
     Ok(all.iter().find(|lease| node_of(lease).as_deref() == Some(node)).map(ResourceExt::name_any))
 }
 
-fn machine(lease: &Lease) -> Option<Machine> {
-    let holder = holder(lease)?;
+pub fn machine(lease: &Lease) -> Option<Machine> {
+    let holder = holder(lease).filter(|_| lease.name_any().starts_with(PREFIX))?;
     let annotations = lease.annotations();
     if let Some(node) = annotations.get(NODE) {
         let address = annotations.get(ADDRESS).and_then(|address| address.parse().ok());

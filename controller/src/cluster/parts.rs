@@ -113,12 +113,7 @@ fn table(cx: &Context) -> Vec<Runner> {
             cloud_provider::run(&cx.client, cx.settings.cloud_provider_period.unwrap_or_default()).await
         });
     }
-    // metrics_service
-    if settings.metrics_port.is_some() {
-        leader.work(|cx| async move {
-            metrics_service::run(&cx.client, cx.machine(), cx.settings.metrics_port.unwrap_or_default()).await
-        });
-    }
+    leader.add("metrics-service", metrics_service::MetricsService::new, settings.metrics_port.is_some());
 
     let mut runners = vec![each, leader];
     for minor in worker_config::minors(cx.setup.kubernetes) {
