@@ -1,20 +1,14 @@
 //! k0s's cloud provider: gives nodes the external addresses that their annotation names, and admits nodes that wait for a cloud provider.
 
-use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::IpAddr;
-use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt;
-use k8s_openapi::api::core::v1::{Node, NodeAddress};
-use kube::api::{Patch, PatchParams};
-use kube::runtime::{WatchStreamExt, watcher};
-use kube::{Api, Client, ResourceExt};
+use k8s_openapi::api::core::v1::{Node, NodeAddress, NodeStatus};
+use kube::ResourceExt;
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
-use super::api;
+use super::context::Context;
+use crate::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
 
 const NAME: &str = "k0s-cloud-provider";
 const EXTERNAL_ADDRESSES: &str = "k0sproject.io/node-ip-external";
@@ -22,48 +16,76 @@ const EXTERNAL_ADDRESSES: &str = "k0sproject.io/node-ip-external";
 const INTERNAL_ADDRESSES: &str = "alpha.kubernetes.io/provided-node-ip";
 /// Taint of a node that was started with `--enable-cloud-provider`.
 const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
-const UPDATE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Updates a node when it changes, and all nodes once in each `period`, which repeats the updates that failed.
-pub async fn run(client: &Client, period: Duration) -> Infallible {
-    let nodes: Api<Node> = Api::all(client.clone());
-    loop {
-        let mut warned = BTreeSet::new();
-        let mut changes =
-            pin!(watcher(nodes.clone(), watcher::Config::default()).default_backoff().applied_objects());
-        let end = tokio::time::Instant::now() + period;
-        while let Ok(Some(change)) = tokio::time::timeout_at(end, changes.next()).await {
-            let Ok(node) = change.inspect_err(|error| tracing::debug!("cannot watch nodes: {error}")) else {
-                continue;
-            };
-            let (addresses, mut problems) = addresses(&node);
-            match timeout(UPDATE_WITHIN, update(&nodes, &node, addresses)).await {
-                Ok(Ok(())) => {}
-                // The watch brings the newer node.
-                Ok(Err(error)) if api::is_conflict(&error) || api::is_not_found(&error) => {}
-                Ok(Err(error)) => problems.push(format!("cannot update it: {}", api::reason(&error))),
-                Err(_) => problems.push("cannot update it: no answer".to_owned()),
-            }
-            if !problems.is_empty() && warned.insert(node.name_any()) {
-                tracing::warn!("cloud provider: node {}: {}", node.name_any(), problems.join("; "));
-            }
-        }
+pub struct CloudProvider {
+    cx: Context,
+    nodes: Cache<Node>,
+}
+
+pub struct Facts {
+    nodes: Vec<Node>,
+    period: Option<Duration>,
+}
+
+/// The name of a node, and its patch. The watch then brings the node again, for the next step.
+#[derive(Debug)]
+pub enum Step {
+    SetAddresses(String, Value),
+    Admit(String, Value),
+}
+
+impl CloudProvider {
+    pub fn new(cx: Context, watches: &mut Watches) -> CloudProvider {
+        let trimmed = |mut node: Node| {
+            node.metadata.managed_fields = None;
+            node.status =
+                node.status.map(|status| NodeStatus { addresses: status.addresses, ..NodeStatus::default() });
+            Some(node)
+        };
+        CloudProvider { nodes: watches.cache(cx.all(), all(), trimmed), cx }
     }
 }
 
-/// Makes one change. The watch then brings the node again, for the next one.
-async fn update(nodes: &Api<Node>, node: &Node, addresses: Vec<NodeAddress>) -> kube::Result<()> {
-    let (name, params) = (node.name_any(), PatchParams::default());
-    if addresses != current_addresses(node) {
-        let patch = json!({
-            "metadata": {"resourceVersion": node.resource_version()},
-            "status": {"addresses": addresses},
-        });
-        nodes.patch_status(&name, &params, &Patch::Merge(patch)).await?;
-    } else if let Some(patch) = admission(node) {
-        nodes.patch(&name, &params, &Patch::Merge(patch)).await?;
+impl Part for CloudProvider {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning("cloud provider")
     }
-    Ok(())
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        Ok(Facts {
+            nodes: self.nodes.read()?.into_values().collect(),
+            period: self.cx.settings.cloud_provider_period,
+        })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<Step>) {
+        decision.again_after = facts.period;
+        for node in &facts.nodes {
+            let (name, (addresses, problems)) = (node.name_any(), addresses(node));
+            let subject = Subject::warning(format!("cloud provider: node {name}"));
+            if !problems.is_empty() {
+                decision.problem(subject.clone(), problems.join("; "));
+            }
+            if addresses != current_addresses(node) {
+                let patch = json!({"metadata": {"resourceVersion": node.resource_version()}, "status": {"addresses": addresses}});
+                decision.step(subject, Step::SetAddresses(name, patch));
+            } else if let Some(patch) = admission(node) {
+                decision.step(subject, Step::Admit(name, patch));
+            }
+        }
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        let nodes = self.cx.all::<Node>();
+        let written = match step {
+            Step::SetAddresses(name, patch) => api::merge_status(&nodes, name, patch.clone()).await,
+            Step::Admit(name, patch) => api::merge(&nodes, name, patch.clone()).await,
+        };
+        written.map(drop).describe("cannot update it")
+    }
 }
 
 /// The patch that lets pods run on a node that waits for a cloud provider.
@@ -180,5 +202,20 @@ mod tests {
             spec(json!({"providerID": "own://1", "taints": [waits]})).unwrap()["providerID"],
             "own://1"
         );
+    }
+
+    #[test]
+    fn a_node_gets_its_addresses_before_it_is_admitted() {
+        for (external, expected) in [
+            ("192.0.2.1", &["SetAddresses"][..]),
+            ("192.0.2.9", &["Admit"]),
+            ("typo", &["Admit", "node one: annotation"]),
+        ] {
+            let nodes = vec![node(
+                json!({EXTERNAL_ADDRESSES: external}),
+                json!({"taints": [{"key": UNINITIALIZED}]}),
+            )];
+            Decision::of::<CloudProvider>(Facts { nodes, period: None }).assert(expected);
+        }
     }
 }

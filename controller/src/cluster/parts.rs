@@ -107,12 +107,11 @@ fn table(cx: &Context) -> Vec<Runner> {
             .await
         });
     }
-    // cloud_provider
-    if settings.cloud_provider_period.is_some() {
-        leader.work(|cx| async move {
-            cloud_provider::run(&cx.client, cx.settings.cloud_provider_period.unwrap_or_default()).await
-        });
-    }
+    leader.add(
+        "cloud-provider",
+        cloud_provider::CloudProvider::new,
+        settings.cloud_provider_period.is_some(),
+    );
     leader.add("metrics-service", metrics_service::MetricsService::new, settings.metrics_port.is_some());
 
     let mut runners = vec![each, leader];
