@@ -5,37 +5,29 @@
 //! under which the cluster's clients look for the API server, unless it is a controller's machine. A request that breaks a rule
 //! stays pending, and is reported until it is approved or removed.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
-use std::pin::pin;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::StreamExt;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
+use kube::ResourceExt;
 use kube::api::{Patch, PatchParams, PostParams};
-use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{self, Event};
-use kube::{Api, Client, ResourceExt};
 use rustls_pki_types::CertificateSigningRequestDer;
 use rustls_pki_types::pem::PemObject;
 use serde_json::json;
-use tokio::time::{MissedTickBehavior, interval};
-use worker::status::problems::{Reporter, Severity};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
-use super::api;
+use super::context::Context;
 use super::leases::{self, Machine};
 use crate::config::Spec;
 use crate::pki::names::Name;
+use crate::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
 
 const SIGNER: &str = "spec.signerName=kubernetes.io/kubelet-serving";
 /// Pause before requests that were not approved are checked again.
 const RETRY_EVERY: Duration = Duration::from_secs(10);
-/// Requests that are reported and checked again. Further ones are checked once.
-const PENDING_MAX: usize = 100;
 const NODE_PREFIX: &str = "system:node:";
 
 /// Names under which clients look for the API server.
@@ -84,43 +76,74 @@ fn canonical(name: Name) -> Name {
     }
 }
 
-/// Approves requests as they come.
-pub async fn run(client: &Client, reserved: &Reserved) -> Infallible {
-    let requests: Api<CertificateSigningRequest> = Api::all(client.clone());
-    let config = watcher::Config::default().fields(SIGNER);
-    let mut changes = pin!(watcher::watcher(requests.clone(), config).default_backoff());
-    let mut pending: BTreeMap<String, (CertificateSigningRequest, Reporter)> = BTreeMap::new();
-    let mut retries = interval(RETRY_EVERY);
-    retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        let due: Vec<CertificateSigningRequest> = tokio::select! {
-            Some(change) = changes.next() => match change {
-                Ok(Event::Apply(request) | Event::InitApply(request)) if !is_decided(&request) => vec![request],
-                Ok(Event::Apply(request) | Event::Delete(request)) => {
-                    pending.remove(&request.name_any());
-                    continue;
-                }
-                Ok(Event::Init) => {
-                    pending.clear();
-                    continue;
-                }
-                _ => continue,
-            },
-            _ = retries.tick() => pending.values().map(|(request, _)| request.clone()).collect(),
-        };
-        for request in due {
-            let (name, last) = (request.name_any(), pending.remove(&request.name_any()));
-            let Err(reason) = decide(client, &requests, &request, reserved).await else { continue };
-            let problem =
-                last.map_or_else(|| Reporter::new(format!("certificate request {name}")), |last| last.1);
-            let message = format!("did not approve it for {}: {reason}", requester(&request.spec));
+pub struct Approvals {
+    cx: Context,
+    pending: Cache<CertificateSigningRequest>,
+}
+
+pub struct Facts {
+    pending: Vec<CertificateSigningRequest>,
+    reserved: Reserved,
+    controllers: Vec<Machine>,
+}
+
+impl Approvals {
+    pub fn new(cx: Context, watches: &mut Watches) -> Approvals {
+        Approvals {
+            pending: watches
+                .cache(cx.all(), all().fields(SIGNER), |request| (!is_decided(&request)).then_some(request)),
+            cx,
+        }
+    }
+
+    async fn approve(&self, request: &CertificateSigningRequest) -> Result<(), Failure> {
+        let review = self.cx.all().create(&PostParams::default(), &access_review(&request.spec)).await?;
+        if !review.status.is_some_and(|status| status.allowed) {
+            return Err(Failure::Lasting("it may not request certificates".to_owned()));
+        }
+        let message = "Auto approving kubelet serving certificate after SubjectAccessReview.";
+        answer(&self.cx, request, ("Approved", "Autoapproved by K0s CSRApprover"), message).await?;
+        tracing::info!("approved the serving certificate of {}", requester(&request.spec));
+        Ok(())
+    }
+}
+
+impl Part for Approvals {
+    type Facts = Facts;
+    type Step = CertificateSigningRequest;
+
+    fn subject(&self) -> Subject {
+        Subject::warning("serving certificates of kubelets")
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let pending: Vec<_> = self.pending.read()?.into_values().collect();
+        let controllers =
+            if pending.is_empty() { Vec::new() } else { leases::machines(&self.cx.client).await? };
+        Ok(Facts { pending, reserved: Reserved::new(&self.cx.own.spec, self.cx.machine()), controllers })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<CertificateSigningRequest>) {
+        for request in facts.pending {
+            let name = request.name_any();
             let remedy = format!("if the request is right, run: k0s kubectl certificate approve {name}");
-            problem.report(Severity::Warning, message, remedy);
-            if pending.len() < PENDING_MAX {
-                pending.insert(name, (request, problem));
+            let subject = Subject::warning(format!("certificate request {name}")).remedy(remedy);
+            if let Err(broken) = check(&request.spec, &facts.reserved, &facts.controllers) {
+                decision.problem(subject, format!("{}: {broken}", not_approved(&request)));
+                decision.again_after = Some(RETRY_EVERY);
+            } else {
+                decision.step(subject, request);
             }
         }
     }
+
+    async fn act(&self, request: &CertificateSigningRequest) -> Result<(), Failure> {
+        self.approve(request).await.describe(&not_approved(request))
+    }
+}
+
+fn not_approved(request: &CertificateSigningRequest) -> String {
+    format!("did not approve it for {}", requester(&request.spec))
 }
 
 pub fn is_decided(request: &CertificateSigningRequest) -> bool {
@@ -128,45 +151,22 @@ pub fn is_decided(request: &CertificateSigningRequest) -> bool {
     conditions.into_iter().any(|condition| ["Approved", "Denied"].contains(&condition.type_.as_str()))
 }
 
-/// Approves a request, or returns the reason why it stays pending.
-async fn decide(
-    client: &Client,
-    requests: &Api<CertificateSigningRequest>,
+/// Approves or denies a request, unless it has changed since it was examined.
+pub async fn answer(
+    cx: &Context,
     request: &CertificateSigningRequest,
-    reserved: &Reserved,
-) -> Result<(), String> {
-    let controllers = leases::machines(client).await.map_err(|error| api::reason(&error))?;
-    check(&request.spec, reserved, &controllers).map_err(|broken| broken.to_string())?;
-    match try_approve(client, requests, request).await {
-        Ok(true) => tracing::info!("approved the serving certificate of {}", requester(&request.spec)),
-        Ok(false) => return Err("it may not request certificates".to_owned()),
-        // It was removed, or another controller has decided.
-        Err(error) if api::is_not_found(&error) || api::is_conflict(&error) => {}
-        Err(error) => return Err(api::reason(&error)),
-    }
-    Ok(())
-}
-
-/// Returns false if the requester may not create certificate requests.
-async fn try_approve(
-    client: &Client,
-    requests: &Api<CertificateSigningRequest>,
-    request: &CertificateSigningRequest,
-) -> kube::Result<bool> {
-    let reviews: Api<SubjectAccessReview> = Api::all(client.clone());
-    let review = reviews.create(&PostParams::default(), &access_review(&request.spec)).await?;
-    if !review.status.is_some_and(|status| status.allowed) {
-        return Ok(false);
-    }
-    let approval = json!({"status": {"conditions": [{
-        "type": "Approved",
-        "status": "True",
-        "reason": "Autoapproved by K0s CSRApprover",
-        "message": "Auto approving kubelet serving certificate after SubjectAccessReview.",
-    }]}});
-    let patch = Patch::Strategic(approval);
-    requests.patch_approval(&request.name_any(), &PatchParams::default(), &patch).await?;
-    Ok(true)
+    (verdict, reason): (&str, &str),
+    message: &str,
+) -> kube::Result<()> {
+    let mut conditions: Vec<_> =
+        request.status.iter().flat_map(|status| &status.conditions).flatten().map(|old| json!(old)).collect();
+    conditions.push(json!({"type": verdict, "status": "True", "reason": reason, "message": message}));
+    let patch = json!({"metadata": {"resourceVersion": request.resource_version()}, "status": {"conditions": conditions}});
+    let name = api::path_segment(&request.name_any());
+    cx.all::<CertificateSigningRequest>()
+        .patch_approval(&name, &PatchParams::default(), &Patch::Merge(patch))
+        .await
+        .map(drop)
 }
 
 fn access_review(spec: &CertificateSigningRequestSpec) -> SubjectAccessReview {
@@ -288,6 +288,11 @@ mod tests {
 
     /// The second controller's machine is the node `controller`.
     fn checked_beside(controller: &str, wanted: &Wanted<'_>) -> Result<(), Broken> {
+        let facts = facts(controller, wanted);
+        check(&facts.pending[0].spec, &facts.reserved, &facts.controllers)
+    }
+
+    fn facts(controller: &str, wanted: &Wanted<'_>) -> Facts {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::OrganizationName, wanted.organization);
         params.distinguished_name.push(DnType::CommonName, wanted.common_name);
@@ -312,7 +317,11 @@ mod tests {
         config.api.sans = vec!["API.example.com".to_owned()];
         let machine =
             |node: &str, address: &str| Machine { node: node.to_owned(), address: address.parse().ok() };
-        check(&spec, &Reserved::new(&config, machine("c1", "192.0.2.1")), &[machine(controller, "192.0.2.2")])
+        Facts {
+            pending: vec![CertificateSigningRequest { spec, ..Default::default() }],
+            reserved: Reserved::new(&config, machine("c1", "192.0.2.1")),
+            controllers: vec![machine(controller, "192.0.2.2")],
+        }
     }
 
     #[test]
@@ -351,6 +360,15 @@ mod tests {
         }
         for name in ["Kubernetes.default.svc", "kubernetes.default.svc.", "10.96.0.1", "*.example.com"] {
             assert!(matches!(checked(&Wanted { names: &["n1", name], ..USUAL }), Err(Broken::Reserved(_))));
+        }
+    }
+
+    #[test]
+    fn a_request_that_breaks_a_rule_is_shown_instead_of_approved() {
+        for (name, expected) in [("n1", "approval"), ("10.96.0.1", "for system:node:n1: 10.96.0.1 is a name")]
+        {
+            Decision::of::<Approvals>(facts("c2", &Wanted { names: &[name], ..USUAL }))
+                .check(|_| "approval".to_owned(), &[expected]);
         }
     }
 }

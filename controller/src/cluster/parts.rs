@@ -89,12 +89,7 @@ fn table(cx: &Context) -> Vec<Runner> {
             nodes::run(&cx.client, &cx.nodes, &cx.holdings, !cx.settings.disables("node-role")).await
         });
     }
-    // approvals
-    if runs("csr-approver") {
-        leader.work(|cx| async move {
-            approvals::run(&cx.client, &approvals::Reserved::new(&cx.own.spec, cx.machine())).await
-        });
-    }
+    leader.add("approvals", approvals::Approvals::new, runs("csr-approver"));
     // node_names
     if runs("system-rbac") {
         leader.work(|cx| async move {
