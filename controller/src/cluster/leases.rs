@@ -133,11 +133,10 @@ pub async fn machines(client: &Client) -> kube::Result<Vec<Machine>> {
 }
 
 /// Name of the lease of the controller, running or stopped, whose machine has this name as a node.
-pub async fn lease_of_node(client: &Client, node: &str) -> kube::Result<Option<String>> {
+pub fn of_node(all: &[Lease], node: &str) -> Option<String> {
     let node_of =
         |lease: &Lease| lease.annotations().get(NODE).cloned().or_else(|| Some(machine(lease)?.node));
-    let all = list(&Api::namespaced(client.clone(), NAMESPACE)).await?;
-    Ok(all.iter().find(|lease| node_of(lease).as_deref() == Some(node)).map(ResourceExt::name_any))
+    all.iter().find(|lease| node_of(lease).as_deref() == Some(node)).map(ResourceExt::name_any)
 }
 
 pub fn machine(lease: &Lease) -> Option<Machine> {

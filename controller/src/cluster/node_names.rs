@@ -7,28 +7,23 @@
 mod claim;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
-use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Patch, PatchParams, PostParams};
-use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{self, Event};
-use kube::{Api, Client, ResourceExt};
+use kube::ResourceExt;
+use kube::api::PostParams;
 use serde_json::json;
-use tokio::time::{Instant, MissedTickBehavior, interval};
-use worker::status::problems::{Reporter, Severity};
+use tokio::time::Instant;
 
 use self::claim::{Claim, Holder, MACHINE, NODE_LEASE, Refusal, Silence};
-use super::approvals::is_decided;
-use super::leadership::NAMESPACE;
-use super::{api, leases};
+use super::approvals::{self, is_decided};
+use super::context::Context;
+use super::leases;
+use crate::reconcile::leadership::NAMESPACE;
+use crate::reconcile::{Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api};
 
 const SIGNER: &str = "spec.signerName=kubernetes.io/kube-apiserver-client-kubelet";
 const REFUSAL: &str = "k0s.k0sproject.io/refusal";
@@ -37,136 +32,203 @@ const RETRY_EVERY: Duration = Duration::from_secs(5);
 const DENY_AFTER: Duration = Duration::from_secs(300);
 /// Requests that wait for their name. Further ones are denied at once.
 const WAITING_MAX: usize = 100;
+/// Requests in one round, the oldest first.
+const EXAMINED_MAX: usize = WAITING_MAX + 20;
 
-pub struct NodeNames<'a> {
-    pub client: &'a Client,
-    /// This controller's name as a node.
-    pub own: &'a str,
-    /// `--strict-node-names`.
-    pub is_strict: bool,
+pub struct NodeNames {
+    cx: Context,
+    pending: Cache<(Claim, CertificateSigningRequest)>,
+    /// By the request's uid: when this leader has first seen it, and the silence of the name's holder.
+    seen: Memory<BTreeMap<Option<String>, Seen>>,
 }
 
-/// A request that is not decided.
-struct Waiting {
+type Seen = (Instant, Option<Silence>);
+
+pub struct Facts {
+    /// This controller's name as a node.
+    own: String,
+    controllers: Vec<Lease>,
+    /// `--strict-node-names`.
+    is_strict: bool,
+    pending: Vec<Pending>,
+}
+
+struct Pending {
     request: CertificateSigningRequest,
     claim: Claim,
-    since: Instant,
-    silence: Option<Silence>,
-    problem: Reporter,
+    holder: Holder,
+    is_holder_silent: bool,
+    waited: Duration,
 }
 
-impl NodeNames<'_> {
-    pub async fn run(self) -> Infallible {
-        let config = watcher::Config::default().fields(SIGNER);
-        let mut changes = pin!(watcher::watcher(self.requests(), config).default_backoff());
-        let mut waiting: BTreeMap<String, Waiting> = BTreeMap::new();
-        let mut retries = interval(RETRY_EVERY);
-        retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            let mut due = Vec::new();
-            tokio::select! {
-                Some(change) = changes.next() => match change {
-                    Ok(Event::Apply(request) | Event::InitApply(request)) if !is_decided(&request) => {
-                        match waiting.get_mut(&request.name_any()) {
-                            Some(known) => known.request = request,
-                            None => due.extend(Waiting::of(request)),
-                        }
-                    }
-                    Ok(Event::Apply(request) | Event::Delete(request)) => drop(waiting.remove(&request.name_any())),
-                    Ok(Event::Init) => waiting.clear(),
-                    _ => {}
-                },
-                _ = retries.tick(), if !waiting.is_empty() => due.extend(std::mem::take(&mut waiting).into_values()),
-            }
-            for mut one in due {
-                let may_wait = waiting.len() < WAITING_MAX && one.since.elapsed() < DENY_AFTER;
-                match self.answer(&mut one, may_wait).await {
-                    Ok(true) => continue,
-                    Err(error) if !api::is_conflict(&error) => {
-                        let message =
-                            format!("cannot answer its certificate request: {}", api::reason(&error));
-                        one.problem.report(Severity::Warning, message, "");
-                    }
-                    _ => {}
-                }
-                waiting.insert(one.request.name_any(), one);
-            }
-        }
-    }
+#[derive(Debug)]
+pub enum Answer {
+    /// With the node's Lease as it shall be.
+    Approve(Box<Lease>),
+    Explain(String),
+    Deny(String),
+}
 
-    fn requests(&self) -> Api<CertificateSigningRequest> {
-        Api::all(self.client.clone())
-    }
-
-    /// Returns true if the request is decided.
-    async fn answer(&self, one: &mut Waiting, may_wait: bool) -> kube::Result<bool> {
-        let (name, parameters) = (one.request.name_any(), PatchParams::default());
-        let (kind, message) = match self.reserve(one).await? {
-            Ok(()) => ("Approved", format!("the name {} is this machine's", one.claim.name)),
-            Err(refusal) if may_wait => {
-                let reason = refusal.to_string();
-                one.problem.report(Severity::Warning, format!("is refused: {reason}"), "");
-                if one.request.annotations().get(REFUSAL) != Some(&reason) {
-                    let patch = Patch::Merge(json!({"metadata": {"annotations": {REFUSAL: reason}}}));
-                    self.requests().patch(&name, &parameters, &patch).await?;
-                }
-                return Ok(false);
-            }
-            Err(refusal) => ("Denied", refusal.to_string()),
+impl NodeNames {
+    pub fn new(cx: Context, watches: &mut Watches) -> NodeNames {
+        // Renewals have no claim: kube-controller-manager approves them.
+        let undecided = |request: CertificateSigningRequest| {
+            Some((Claim::of(&request.spec).filter(|_| !is_decided(&request))?, request))
         };
-        let condition = json!({"type": kind, "status": "True", "reason": "K0sNodeNames", "message": message});
-        // The version makes sure that this is the request that was examined.
-        let metadata = json!({"resourceVersion": one.request.resource_version()});
-        let patch = Patch::Merge(json!({"metadata": metadata, "status": {"conditions": [condition]}}));
-        self.requests().patch_approval(&name, &parameters, &patch).await?;
-        tracing::info!("{} the certificate request {name}: {message}", kind.to_lowercase());
-        Ok(true)
+        NodeNames {
+            pending: watches.cache(cx.all(), all().fields(SIGNER), undecided),
+            cx,
+            seen: Memory::default(),
+        }
     }
 
-    /// Gives the name to the machine, unless it is another's.
-    async fn reserve(&self, one: &mut Waiting) -> kube::Result<Result<(), Refusal>> {
-        let Claim { name, machine } = &one.claim;
-        if name == self.own {
-            return Ok(Err(Refusal::Controller(name.clone())));
-        }
-        if let Some(lease) = leases::lease_of_node(self.client, name).await? {
-            return Ok(Err(Refusal::OtherController { name: name.clone(), lease }));
-        }
-        let leases: Api<Lease> = Api::namespaced(self.client.clone(), NAMESPACE);
+    async fn examine(&self, claim: Claim, request: CertificateSigningRequest) -> kube::Result<Pending> {
         let holder = Holder {
-            node: Api::<Node>::all(self.client.clone()).get_opt(name).await?,
-            lease: leases.get_opt(name).await?,
+            node: self.cx.all().get_opt(&claim.name).await?,
+            lease: self.cx.within(NAMESPACE).get_opt(&claim.name).await?,
         };
-        let (clock, now) = (Timestamp::now(), Instant::now());
-        let silence = Silence::of(&holder, one.silence.take(), clock, now);
-        let verdict = one.claim.decide(&holder, one.silence.insert(silence).is_long(now), self.is_strict);
-        if verdict.is_err() {
-            return Ok(verdict);
-        }
-        let mut lease = holder.lease.unwrap_or_default();
-        lease.metadata.name = Some(name.clone());
-        // The Lease of a deleted Node is about to be deleted, too.
-        lease.metadata.owner_references.take_if(|_| holder.node.is_none());
-        lease.annotations_mut().insert(MACHINE.to_owned(), machine.clone());
-        let new = || LeaseSpec {
-            holder_identity: Some(name.clone()),
-            lease_duration_seconds: NODE_LEASE.as_secs().try_into().ok(),
-            ..LeaseSpec::default()
+        let (mut seen, now) = (self.seen.get(), Instant::now());
+        let (since, last) = seen.entry(request.uid()).or_insert((now, None));
+        let silence = Silence::of(&holder, last.take(), Timestamp::now(), now);
+        Ok(Pending {
+            request,
+            claim,
+            holder,
+            is_holder_silent: last.insert(silence).is_long(now),
+            waited: now - *since,
+        })
+    }
+
+    async fn answer(&self, request: &CertificateSigningRequest, answer: &Answer) -> kube::Result<()> {
+        let (verdict, message) = match answer {
+            Answer::Explain(reason) => {
+                let patch = json!({"metadata": {"annotations": {REFUSAL: reason}}});
+                return api::merge(&self.cx.all::<CertificateSigningRequest>(), &request.name_any(), patch)
+                    .await
+                    .map(drop);
+            }
+            Answer::Deny(reason) => ("Denied", reason.clone()),
+            Answer::Approve(lease) => {
+                let (leases, name, mut lease) =
+                    (self.cx.within(NAMESPACE), lease.name_any(), Lease::clone(lease));
+                lease.spec.get_or_insert_default().renew_time = Some(MicroTime(Timestamp::now()));
+                match lease.resource_version() {
+                    Some(_) => leases.replace(&name, &PostParams::default(), &lease).await?,
+                    None => leases.create(&PostParams::default(), &lease).await?,
+                };
+                ("Approved", format!("the name {name} is this machine's"))
+            }
         };
-        lease.spec.get_or_insert_with(new).renew_time = Some(MicroTime(clock));
-        match lease.resource_version() {
-            Some(_) => leases.replace(name, &PostParams::default(), &lease).await?,
-            None => leases.create(&PostParams::default(), &lease).await?,
-        };
-        Ok(verdict)
+        approvals::answer(&self.cx, request, (verdict, "K0sNodeNames"), &message).await?;
+        tracing::info!(
+            "{} the certificate request {}: {message}",
+            verdict.to_lowercase(),
+            request.name_any()
+        );
+        Ok(())
     }
 }
 
-impl Waiting {
-    /// `None` for a request that is not a joining machine's. kube-controller-manager approves renewals.
-    fn of(request: CertificateSigningRequest) -> Option<Waiting> {
-        let claim = Claim::of(&request.spec)?;
-        let problem = Reporter::new(format!("machine that joins as {}", claim.name));
-        Some(Waiting { request, claim, since: Instant::now(), silence: None, problem })
+impl Part for NodeNames {
+    type Facts = Facts;
+    type Step = (Answer, CertificateSigningRequest);
+
+    fn subject(&self) -> Subject {
+        Subject::warning("machines that join")
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let mut requests: Vec<_> = self.pending.read()?.into_values().collect();
+        requests.sort_by_key(|(_, request)| request.creation_timestamp());
+        requests.truncate(EXAMINED_MAX);
+        self.seen.get().retain(|uid, _| requests.iter().any(|(_, request)| request.metadata.uid == *uid));
+        let controllers =
+            if requests.is_empty() { Vec::new() } else { leases::list(&self.cx.within(NAMESPACE)).await? };
+        let mut pending = Vec::new();
+        for (claim, request) in requests {
+            pending.push(self.examine(claim, request).await?);
+        }
+        Ok(Facts {
+            own: self.cx.settings.node_name.clone(),
+            controllers,
+            is_strict: self.cx.setup.has_strict_node_names,
+            pending,
+        })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<(Answer, CertificateSigningRequest)>) {
+        let mut waiting = 0;
+        for Pending { request, claim, holder, is_holder_silent, waited } in facts.pending {
+            decision.again_after = Some(RETRY_EVERY);
+            let name = claim.name.clone();
+            let subject = Subject::warning(format!("machine that joins as {name}")).key(request.name_any());
+            let verdict = match leases::of_node(&facts.controllers, &name) {
+                _ if name == facts.own => Err(Refusal::Controller(name)),
+                Some(lease) => Err(Refusal::OtherController { name, lease }),
+                None => claim.decide(&holder, is_holder_silent, facts.is_strict),
+            };
+            let answer = match verdict.map_err(|refusal| refusal.to_string()) {
+                Ok(()) => Answer::Approve(Box::new(lease_for(claim, holder))),
+                Err(reason) if waiting == WAITING_MAX || waited >= DENY_AFTER => Answer::Deny(reason),
+                Err(reason) => {
+                    waiting += 1;
+                    decision.problem(subject.clone(), format!("is refused: {reason}"));
+                    if request.annotations().get(REFUSAL) == Some(&reason) {
+                        continue;
+                    }
+                    Answer::Explain(reason)
+                }
+            };
+            decision.step(subject, (answer, request));
+        }
+    }
+
+    async fn act(&self, (answer, request): &(Answer, CertificateSigningRequest)) -> Result<(), Failure> {
+        self.answer(request, answer).await.describe("cannot answer its certificate request")
+    }
+}
+
+fn lease_for(Claim { name, machine }: Claim, holder: Holder) -> Lease {
+    let mut lease = holder.lease.unwrap_or_default();
+    lease.metadata.name = Some(name.clone());
+    // The Lease of a deleted Node is about to be deleted, too.
+    lease.metadata.owner_references.take_if(|_| holder.node.is_none());
+    lease.annotations_mut().insert(MACHINE.to_owned(), machine);
+    let lease_duration_seconds = NODE_LEASE.as_secs().try_into().ok();
+    lease.spec.get_or_insert(LeaseSpec {
+        holder_identity: Some(name),
+        lease_duration_seconds,
+        ..LeaseSpec::default()
+    });
+    lease
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_request_waits_with_its_reason_and_is_denied_in_the_end() {
+        let other = json!({"metadata": {"name": "k0s-ctrl-other", "annotations": {leases::NODE: "other"}}});
+        for (name, is_taken, waited, expected) in [
+            ("new", false, Duration::ZERO, &["Approve("][..]),
+            ("new", true, Duration::ZERO, &["Explain(", "which is running"]),
+            ("new", true, DENY_AFTER, &["Deny("]),
+            ("own", false, Duration::ZERO, &["Explain(", "belongs to a controller"]),
+            ("other", false, Duration::ZERO, &["Explain(", "delete lease k0s-ctrl-other"]),
+        ] {
+            let claim = Claim { name: name.to_owned(), machine: String::new() };
+            let holder = Holder { node: is_taken.then(Default::default), lease: None };
+            let pending =
+                vec![Pending { request: Default::default(), claim, holder, is_holder_silent: false, waited }];
+            let controllers = vec![serde_json::from_value(other.clone()).unwrap()];
+            Decision::of::<NodeNames>(Facts {
+                own: "own".to_owned(),
+                controllers,
+                is_strict: false,
+                pending,
+            })
+            .assert(expected);
+        }
     }
 }

@@ -90,18 +90,7 @@ fn table(cx: &Context) -> Vec<Runner> {
         });
     }
     leader.add("approvals", approvals::Approvals::new, runs("csr-approver"));
-    // node_names
-    if runs("system-rbac") {
-        leader.work(|cx| async move {
-            node_names::NodeNames {
-                client: &cx.client,
-                own: &cx.settings.node_name,
-                is_strict: cx.setup.has_strict_node_names,
-            }
-            .run()
-            .await
-        });
-    }
+    leader.add("node-names", node_names::NodeNames::new, runs("system-rbac"));
     leader.add(
         "cloud-provider",
         cloud_provider::CloudProvider::new,

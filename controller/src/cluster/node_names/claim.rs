@@ -25,7 +25,7 @@ pub const NODE_LEASE: Duration = Duration::from_secs(40);
 const REBOOT: Duration = Duration::from_secs(60);
 const RENAME: &str = "give the new machine a host name of its own";
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
     pub name: String,
     /// Fingerprint of the key. The API server has checked that the request is signed with it.
@@ -164,7 +164,7 @@ mod tests {
             let claim = Claim { name: "box".into(), machine: machine.into() };
             assert_eq!(claim.decide(holder, is_silent, is_strict), expected, "{machine}, {holder:?}");
         }
-        for name in [LEADER_LEASE, "k0s-ctrl-a", "k0s-worker-config-1.38"] {
+        for name in [leases::LEADER, "k0s-ctrl-a", "k0s-worker-config-1.38"] {
             assert!(
                 Claim { name: name.into(), machine: String::new() }.decide(&nobody, true, false).is_err()
             );
