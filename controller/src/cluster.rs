@@ -30,6 +30,7 @@ mod nodes;
 mod objects;
 mod parts;
 mod patches;
+mod pod_network;
 mod ranges;
 mod recorded_release;
 mod rotation;
@@ -68,7 +69,7 @@ const RELEASE_WITHIN: Duration = Duration::from_secs(2);
 pub struct Handle {
     credentials: watch::Sender<u32>,
     desired: watch::Receiver<Desired>,
-    refusal: watch::Sender<String>,
+    refusal: watch::Sender<Option<String>>,
     stop: Option<oneshot::Sender<()>>,
 }
 
@@ -97,7 +98,7 @@ impl Handle {
 
     /// Reports on the ClusterConfig object that a component does not start with the desired configuration.
     pub fn refuse(&self, reason: String) {
-        self.refusal.send_replace(reason);
+        self.refusal.send_replace(Some(reason));
     }
 
     /// Makes the task give up its leases and end.

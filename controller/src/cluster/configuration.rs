@@ -4,31 +4,25 @@
 //! alone. Every controller reports the outcome as an event on the
 //! object, where `k0s config status` shows it. Without dynamic configuration the file counts, and is reported once.
 
-use std::convert::Infallible;
-use std::future::pending;
-use std::path::Path;
-use std::pin::pin;
-use std::sync::Arc;
-use std::time::Duration;
+mod event;
+mod first;
 
-use futures::StreamExt;
-use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{Event, ObjectReference};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time};
-use k8s_openapi::jiff::Timestamp;
-use kube::api::{DynamicObject, PostParams};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use kube::api::DynamicObject;
 use kube::core::GroupVersionKind;
 use kube::discovery::ApiResource;
-use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Client, ResourceExt};
 use serde_json::Value;
-use tokio::time::sleep;
-use worker::status::problems::{Reporter, Severity};
 
-use super::addons::calico;
-use super::objects::STACK;
-use super::{Controller, ObjectState, addons, api};
+pub use self::first::FirstConfiguration;
+use super::context::Context;
+use super::desired::ObjectState;
+use super::pod_network::{refusal, replaced_provider};
 use crate::config::{ClusterConfig, FieldError, Loaded, Problems, Provider};
+use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
 
 /// Upstream's name of the stack with the object's definition.
 pub const DEFINITION_STACK: &str = "api-config";
@@ -37,151 +31,174 @@ const NAMESPACE: &str = "kube-system";
 const API_VERSION: &str = "k0s.k0sproject.io/v1beta1";
 const KIND: &str = "ClusterConfig";
 const PROVIDER: &str = "/spec/network/provider";
-const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The API server refuses longer ones.
-const MESSAGE_BYTES_MAX: usize = 1024;
-const GAP: &str = " ... ";
+const SUBJECT: &str = "the ClusterConfig object";
 
 fn objects(client: &Client) -> Api<DynamicObject> {
     let kind = GroupVersionKind::gvk("k0s.k0sproject.io", "v1beta1", KIND);
     Api::namespaced_with(client.clone(), NAMESPACE, &ApiResource::from_gvk(&kind))
 }
 
-/// Creates the object from this controller's file, unless it exists. Part of the leader's work.
-pub async fn create(client: &Client, own: &ClusterConfig) -> Infallible {
-    let object = serde_json::from_value(own.to_cluster_wide()).expect("it has the form of every object");
-    loop {
-        match objects(client).create(&PostParams::default(), &object).await {
-            Ok(_) => tracing::info!("created the ClusterConfig object from this controller's configuration"),
-            Err(error) if api::is_conflict(&error) => {}
-            // Its definition is applied at the same time.
-            Err(error) => {
-                tracing::debug!("cannot create the ClusterConfig object: {}", api::reason(&error));
-                sleep(RETRY_AFTER).await;
-                continue;
-            }
+/// Publishes the configuration that the object and this controller's own make together.
+pub struct Configuration {
+    cx: Context,
+    published: Memory<Option<Content>>,
+    reported: Memory<Option<Content>>,
+}
+
+/// The object's uid and generation. One that was deleted and made again counts from 1 again.
+type Content = (Option<String>, Option<i64>);
+
+#[derive(Default)]
+pub struct Facts {
+    own: Arc<ClusterConfig>,
+    data_dir: PathBuf,
+    is_dynamic: bool,
+    object: Option<DynamicObject>,
+    /// The pod network that the configuration asks for, and the installed one that it would replace.
+    provider: String,
+    replaced: Option<Provider>,
+    refusal: Option<String>,
+    published: Option<Content>,
+    reported: Option<Content>,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    Publish(Content, Box<Loaded>),
+    /// Publishes what the first look at the object has shown. Later ones change it by valid objects only.
+    Settle(ObjectState),
+    Report(Result<(), String>, Content, ObjectReference),
+    ReportRefusal(String, ObjectReference),
+}
+
+fn content(object: &DynamicObject) -> Content {
+    (object.uid(), object.metadata.generation)
+}
+
+impl Configuration {
+    pub fn new(cx: Context, watches: &mut Watches) -> Configuration {
+        if cx.settings.has_dynamic_config {
+            watches.cache(objects(&cx.client), named(NAME), |object| Some(content(&object)));
+            watches.value(&cx.refusal);
         }
-        return pending().await;
+        Configuration { cx, published: Memory::default(), reported: Memory::default() }
     }
 }
 
-/// Publishes the configuration that the object and this controller's own make together.
-pub(super) async fn run(client: &Client, reconciler: &Controller) -> Infallible {
-    if !reconciler.settings.has_dynamic_config {
-        let provider = reconciler.own.spec.network.provider.as_str();
-        let outcome = match reconciler.settings.disables("network-provider") {
-            true => Ok(()),
-            false => replaced_provider(client, provider)
-                .await
-                .map_or(Ok(()), |installed| Err(refusal(installed, provider))),
-        };
-        report(client, None, outcome).await;
-        return pending().await;
+impl Part for Configuration {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
     }
-    loop {
-        match objects(client).get_metadata_opt(NAME).await {
-            Ok(Some(_)) => break,
-            // A new cluster, whose object will be made from a controller's file.
-            Ok(None) => settle(reconciler, ObjectState::Used),
-            Err(error) => tracing::debug!("cannot read the ClusterConfig object: {}", api::reason(&error)),
-        }
-        sleep(RETRY_AFTER).await;
-    }
-    let mut changes = pin!(watcher::watch_object(objects(client), NAME).default_backoff());
-    let mut refused = reconciler.refusal.subscribe();
-    refused.mark_unchanged();
-    let problem = Reporter::new("the ClusterConfig object");
-    let mut current: Option<DynamicObject> = None;
-    loop {
-        let object = tokio::select! {
-            change = changes.next() => match change {
-                Some(Ok(Some(object))) => object,
-                // Without the object, the last configuration stays.
-                Some(Ok(None)) => {
-                    settle(reconciler, ObjectState::Used);
-                    continue;
-                }
-                _ => continue,
-            },
-            Ok(()) = refused.changed() => {
-                let reason = refused.borrow_and_update().clone();
-                report(client, current.as_ref(), Err(reason)).await;
-                continue;
-            }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let (cx, is_dynamic) = (&self.cx, self.cx.settings.has_dynamic_config);
+        let object = match is_dynamic {
+            true => api::optional(objects(&cx.client).get(NAME).await).describe("cannot read it")?,
+            false => None,
         };
-        // An object that was deleted and made again counts from 1 again.
-        let content = |object: &DynamicObject| (object.uid(), object.metadata.generation);
-        if current.as_ref().map(content) == Some(content(&object)) {
-            continue;
+        let provider = object.as_ref().map_or(cx.own.spec.network.provider.as_str(), |object| {
+            let named = object.data.pointer(PROVIDER).and_then(Value::as_str).filter(|name| !name.is_empty());
+            named.unwrap_or(Provider::KubeRouter.as_str())
+        });
+        let replaced =
+            replaced_provider(&cx.client, provider).await.describe("cannot read the pod network")?;
+        Ok(Facts {
+            own: Arc::clone(&cx.own),
+            data_dir: cx.settings.paths.data_dir.clone(),
+            is_dynamic,
+            provider: provider.to_owned(),
+            replaced: replaced.filter(|_| is_dynamic || !cx.settings.disables("network-provider")),
+            object,
+            refusal: cx.refusal.borrow().clone(),
+            published: self.published.get().clone(),
+            reported: self.reported.get().clone(),
+        })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<Step>) {
+        let (subject, object) = (|key| Subject::warning(SUBJECT).key(key), facts.object.as_ref());
+        let (uid, resource_version) =
+            (object.and_then(ResourceExt::uid), object.and_then(ResourceExt::resource_version));
+        let reference = ObjectReference { uid, resource_version, ..ObjectReference::default() };
+        if let Some(reason) = facts.refusal.clone() {
+            decision.step(subject("refusal"), Step::ReportRefusal(reason, reference.clone()));
         }
-        let remedy = "change it with `k0s config edit`";
-        let outcome = match accept(client, reconciler, &object).await {
-            Ok(left_out) if left_out.is_empty() => {
-                problem.resolve();
-                Ok(())
+        let content = object.map(content).unwrap_or_default();
+        let (mistake, mut left_out) =
+            (Subject::error(SUBJECT).remedy("change it with `k0s config edit`"), Vec::new());
+        let outcome = match object.map(|object| load(&facts, object.data.clone(), &mut left_out)) {
+            // The last configuration stays. In a new cluster, the object will be made from a controller's file.
+            None if facts.is_dynamic => {
+                decision.step(subject("state"), Step::Settle(ObjectState::Used));
+                return;
             }
-            Ok(left_out) => {
-                let message = format!("{}; all other settings apply", left_out.join("; "));
-                problem.report(Severity::Error, &message, remedy);
-                Err(message)
-            }
-            Err(problems) => {
-                problem.report(
-                    Severity::Error,
-                    format!("it has no effect: {}", in_one_line(&problems)),
-                    remedy,
-                );
-                settle(reconciler, ObjectState::Unusable);
+            None => facts.replaced.map_or(Ok(()), |installed| Err(refusal(installed, &facts.provider))),
+            Some(Err(problems)) => {
+                decision.step(subject("state"), Step::Settle(ObjectState::Unusable));
+                decision.problem(mistake, format!("it has no effect: {}", event::in_one_line(&problems)));
                 Err(problems)
             }
+            Some(Ok(loaded)) => {
+                if facts.published.as_ref() != Some(&content) {
+                    decision.step(subject("state"), Step::Publish(content.clone(), Box::new(loaded)));
+                }
+                let message = (!left_out.is_empty())
+                    .then(|| format!("{}; all other settings apply", left_out.join("; ")));
+                message.inspect(|message| decision.problem(mistake, message)).map_or(Ok(()), Err)
+            }
         };
-        report(client, Some(&object), outcome).await;
-        current = Some(object);
+        if facts.reported.as_ref() != Some(&content) {
+            decision.step(subject("event"), Step::Report(outcome, content, reference));
+        }
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        const FAILURE: &str = "cannot report the state of the configuration";
+        let cx = &self.cx;
+        match step {
+            Step::Publish(content, loaded) => {
+                loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+                cx.desired.send_if_modified(|desired| {
+                    let is_new = *desired.config != loaded.config || desired.object != ObjectState::Used;
+                    if is_new {
+                        (desired.config, desired.object) =
+                            (Arc::new(loaded.config.clone()), ObjectState::Used);
+                    }
+                    is_new
+                });
+                *self.published.get() = Some(content.clone());
+            }
+            Step::Settle(state) if cx.desired.borrow().object == ObjectState::Unread => {
+                cx.desired.send_modify(|desired| desired.object = *state)
+            }
+            Step::Settle(_) => {}
+            Step::Report(outcome, content, object) => {
+                event::report(&cx.client, object, outcome).await.describe(FAILURE)?;
+                *self.reported.get() = Some(content.clone());
+            }
+            Step::ReportRefusal(reason, object) => {
+                event::report(&cx.client, object, &Err(reason.clone())).await.describe(FAILURE)?;
+                cx.refusal.send_if_modified(|last| last.take_if(|last| last == reason).is_some());
+            }
+        }
+        Ok(())
     }
 }
 
-/// Publishes what the first look at the object has shown. Later ones change it by valid objects only.
-fn settle(reconciler: &Controller, state: ObjectState) {
-    reconciler.desired.send_if_modified(|desired| {
-        let is_first = desired.object == ObjectState::Unread;
-        if is_first {
-            desired.object = state;
-        }
-        is_first
-    });
-}
-
-/// Publishes the object's configuration. Returns the settings that were left out.
-async fn accept(
-    client: &Client,
-    reconciler: &Controller,
-    object: &DynamicObject,
-) -> Result<Vec<String>, String> {
-    let (mut data, mut left_out) = (object.data.clone(), Vec::new());
-    let provider = object.data.pointer(PROVIDER).and_then(Value::as_str).filter(|name| !name.is_empty());
-    let provider = provider.unwrap_or(Provider::KubeRouter.as_str());
-    if let Some(installed) = replaced_provider(client, provider).await {
-        match data.pointer_mut(PROVIDER) {
+/// Adds the settings that it leaves out to `left_out`.
+fn load(facts: &Facts, mut object: Value, left_out: &mut Vec<String>) -> Result<Loaded, String> {
+    if let Some(installed) = facts.replaced {
+        match object.pointer_mut(PROVIDER) {
             Some(field) if installed == Provider::KubeRouter => *field = installed.as_str().into(),
             // Calico's settings may have left the object with it, and their defaults may be another kind of network.
-            _ => return Err(refusal(installed, provider)),
+            _ => return Err(refusal(installed, &facts.provider)),
         }
-        left_out.push(refusal(installed, provider));
+        left_out.push(refusal(installed, &facts.provider));
     }
-    let data_dir = &reconciler.settings.paths.data_dir;
-    let loaded = supported_part(&reconciler.own, data, data_dir, &mut left_out)
-        .map_err(|problems| problems.to_string())?;
-    for warning in loaded.warnings {
-        tracing::warn!("{warning}");
-    }
-    reconciler.desired.send_if_modified(|desired| {
-        let is_new = *desired.config != loaded.config || desired.object != ObjectState::Used;
-        if is_new {
-            (desired.config, desired.object) = (Arc::new(loaded.config), ObjectState::Used);
-        }
-        is_new
-    });
-    Ok(left_out)
+    supported_part(&facts.own, object, &facts.data_dir, left_out).map_err(|problems| problems.to_string())
 }
 
 /// Loads the object without the settings that this release does not support or know, and adds those to `left_out`.
@@ -191,21 +208,22 @@ fn supported_part(
     data_dir: &Path,
     left_out: &mut Vec<String>,
 ) -> Result<Loaded, Problems> {
-    loop {
-        let problems = match own.with_cluster_wide(&object, data_dir) {
-            Ok(loaded) => return Ok(loaded),
-            Err(problems) => problems,
-        };
+    let mut loaded = own.with_cluster_wide(&object, data_dir);
+    while let Err(problems) = &loaded {
         let before = left_out.len();
-        for error in &problems.errors {
-            if leave_out(&mut object, error).is_some() {
-                left_out.push(error.to_string());
-            }
-        }
+        left_out.extend(
+            problems
+                .errors
+                .iter()
+                .filter(|error| leave_out(&mut object, error).is_some())
+                .map(ToString::to_string),
+        );
         if left_out.len() == before {
-            return Err(problems);
+            break;
         }
+        loaded = own.with_cluster_wide(&object, data_dir);
     }
+    loaded
 }
 
 /// Removes the setting that an error is about. `None` if the others cannot do without it.
@@ -216,78 +234,6 @@ fn leave_out(object: &mut Value, error: &FieldError) -> Option<()> {
     }
     let (section, field) = pointer.rsplit_once('/')?;
     object.pointer_mut(section)?.as_object_mut()?.remove(field).map(drop)
-}
-
-/// The pod network that is installed and that `provider` would replace.
-pub(super) async fn replaced_provider(client: &Client, provider: &str) -> Option<Provider> {
-    let daemon_sets: Api<DaemonSet> = Api::namespaced(client.clone(), NAMESPACE);
-    let networks = [
-        (Provider::KubeRouter, addons::KUBE_ROUTER, "kube-router"),
-        (Provider::Calico, addons::CALICO, calico::NODE),
-    ];
-    for (installed, stack, name) in networks {
-        let Ok(Some(found)) = daemon_sets.get_metadata_opt(name).await else { continue };
-        let has = |label: &str, value: &str| found.labels().get(label).is_some_and(|found| found == value);
-        let is_users = installed == Provider::Calico
-            && provider == Provider::Custom.as_str()
-            && !has(calico::MANAGED_BY, "k0s");
-        if has(STACK, stack) && !is_users {
-            return (installed.as_str() != provider).then_some(installed);
-        }
-    }
-    None
-}
-
-pub(super) fn refusal(installed: Provider, provider: &str) -> String {
-    format!("cannot change CNI provider from {installed} to {provider}")
-}
-
-/// Puts problems into one line, because `kubectl get events` shows no further ones. The middle of a message that is too long for an event
-/// goes: components print their flags before the reason why they stop.
-fn in_one_line(problems: &str) -> String {
-    let message = problems.lines().map(str::trim).collect::<Vec<_>>().join("; ").replace(":; ", ": ");
-    if message.len() <= MESSAGE_BYTES_MAX {
-        return message;
-    }
-    let half = (MESSAGE_BYTES_MAX - GAP.len()) / 2;
-    let (begin, end) = (message.floor_char_boundary(half), message.ceil_char_boundary(message.len() - half));
-    [&message[..begin], GAP, &message[end..]].concat()
-}
-
-/// Reports the outcome in upstream's words.
-async fn report(client: &Client, object: Option<&DynamicObject>, outcome: Result<(), String>) {
-    let now = Timestamp::now();
-    let (type_, reason, message) = match outcome {
-        Ok(()) => ("Normal", "SuccessfulReconcile", "Successfully reconciled cluster config".to_owned()),
-        Err(problems) => ("Warning", "FailedReconciling", in_one_line(&problems)),
-    };
-    let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let event = Event {
-        metadata: ObjectMeta { generate_name: Some(format!("{NAME}.")), ..ObjectMeta::default() },
-        involved_object: ObjectReference {
-            api_version: Some(API_VERSION.to_owned()),
-            kind: Some(KIND.to_owned()),
-            name: Some(NAME.to_owned()),
-            namespace: Some(NAMESPACE.to_owned()),
-            uid: object.and_then(ResourceExt::uid),
-            resource_version: object.and_then(ResourceExt::resource_version),
-            field_path: None,
-        },
-        action: Some("ConfigReconciling".to_owned()),
-        event_time: Some(MicroTime(now)),
-        first_timestamp: Some(Time(now)),
-        last_timestamp: Some(Time(now)),
-        message: Some(message),
-        reason: Some(reason.to_owned()),
-        reporting_component: Some("k0s-controller".to_owned()),
-        reporting_instance: Some(host_name),
-        type_: Some(type_.to_owned()),
-        ..Event::default()
-    };
-    let events: Api<Event> = Api::namespaced(client.clone(), NAMESPACE);
-    if let Err(error) = events.create(&PostParams::default(), &event).await {
-        tracing::warn!("cannot report the state of the configuration: {}", api::reason(&error));
-    }
 }
 
 #[cfg(test)]
@@ -313,5 +259,51 @@ mod tests {
             assert!(load(json!({"network": {"podCIDR": range}})).is_err());
         }
         assert_eq!(left_out.len(), 1, "{left_out:?}");
+    }
+
+    #[test]
+    fn only_a_valid_object_is_published_and_each_is_reported_once() {
+        let mut own = ClusterConfig::default();
+        own.spec.api.address = "192.0.2.1".parse().unwrap();
+        own.spec.storage.etcd.peer_address = "192.0.2.1".to_owned();
+        for (network, replaced, is_known, expected) in [
+            (None, None, false, &["Settle(Used)"][..]),
+            (Some(json!({})), None, false, &["Publish(", "Report(Ok"]),
+            (Some(json!({})), None, true, &[]),
+            (
+                Some(json!({"podCIDR": "x"})),
+                None,
+                false,
+                &["Settle(Unusable)", "Report(Err", "it has no effect"],
+            ),
+            (
+                Some(json!({"provider": "calico"})),
+                Some(Provider::KubeRouter),
+                false,
+                &["provider: KubeRouter", "Report(Err", "all other settings apply"],
+            ),
+            (
+                Some(json!({})),
+                Some(Provider::Calico),
+                true,
+                &["Settle(Unusable)", "cannot change CNI provider"],
+            ),
+        ] {
+            let object = network.map(|network| {
+                serde_json::from_value(json!({"metadata": {}, "spec": {"network": network}})).unwrap()
+            });
+            let [published, reported] = [(); 2].map(|()| is_known.then(Content::default));
+            let facts = Facts {
+                own: Arc::new(own.clone()),
+                data_dir: "/data".into(),
+                is_dynamic: true,
+                object,
+                replaced,
+                published,
+                reported,
+                ..Facts::default()
+            };
+            Decision::of::<Configuration>(facts).assert(expected);
+        }
     }
 }

@@ -27,8 +27,8 @@ pub struct Controller {
     /// This controller's configuration as its file has it.
     pub own: Arc<ClusterConfig>,
     pub desired: watch::Sender<Desired>,
-    /// The last reason why a component did not start with the desired configuration.
-    pub refusal: watch::Sender<String>,
+    /// Why a component did not start with the desired configuration, until that is reported.
+    pub refusal: watch::Sender<Option<String>>,
 }
 
 /// Of the parts under one lease. It is made anew whenever this controller gets that lease, since another one may have acted meanwhile.

@@ -21,10 +21,7 @@ fn table(cx: &Context) -> Vec<Runner> {
 
     each.add("definitions", definitions::Definitions::new, true);
     each.add("controllers", controllers::Controllers::new, settings.has_peers);
-    // configuration
-    {
-        each.work(|cx| async move { configuration::run(&cx.client, &cx).await });
-    }
+    each.add("configuration", configuration::Configuration::new, true);
     each.add("ranges", ranges::Ranges::new, true);
     // control_node
     if runs("autopilot") {
@@ -39,10 +36,7 @@ fn table(cx: &Context) -> Vec<Runner> {
         });
     }
     each.add("release", recorded_release::RecordedRelease::new, cx.setup.kubernetes.is_some());
-    // first_configuration
-    if settings.has_dynamic_config {
-        leader.work(|cx| async move { configuration::create(&cx.client, &cx.own).await });
-    }
+    leader.add("first-configuration", configuration::FirstConfiguration::new, settings.has_dynamic_config);
     leader.add("endpoints", endpoints::ApiEndpoints::new, endpoints::address(cx).is_some());
     // image_names
     {

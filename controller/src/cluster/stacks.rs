@@ -186,9 +186,9 @@ impl Stacks<'_> {
         };
         if (installed, provider) == (Provider::Calico, Provider::Custom) {
             // It may be the user's own Calico. It stays in either case.
-            configuration::replaced_provider(self.client, provider.as_str()).await?;
+            super::pod_network::replaced_provider(self.client, provider.as_str()).await.ok()??;
         }
-        (installed != provider).then(|| configuration::refusal(installed, provider.as_str()))
+        (installed != provider).then(|| super::pod_network::refusal(installed, provider.as_str()))
     }
 
     async fn add_built_in(&mut self) {
