@@ -29,12 +29,7 @@ fn table(cx: &Context) -> Vec<Runner> {
             |cx| async move { control_node::run(&cx.client, &cx.settings, cx.own.spec.api.address).await },
         );
     }
-    // members
-    if settings.has_peers && settings.members.is_some() {
-        each.work(|cx| async move {
-            members::run(&cx.client, cx.settings.members.as_ref().expect("it was checked")).await
-        });
-    }
+    each.add("members", members::EtcdMembers::new, settings.has_peers && settings.members.is_some());
     each.add("release", recorded_release::RecordedRelease::new, cx.setup.kubernetes.is_some());
     leader.add("first-configuration", configuration::FirstConfiguration::new, settings.has_dynamic_config);
     leader.add("endpoints", endpoints::ApiEndpoints::new, endpoints::address(cx).is_some());
