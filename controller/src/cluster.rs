@@ -20,6 +20,7 @@ mod definitions;
 mod desired;
 mod endpoints;
 mod helm;
+mod image_choice;
 mod image_names;
 mod leases;
 mod manifests;

@@ -10,6 +10,7 @@ use kube::{Api, Client, Resource, ResourceExt};
 use tokio::sync::watch;
 
 use super::desired::Desired;
+use super::image_choice::Chosen;
 use super::leases::{self, Machine};
 use super::settings::{Settings, Setup};
 use crate::config::ClusterConfig;
@@ -40,9 +41,9 @@ pub struct Context {
     pub definitions: watch::Sender<BTreeMap<String, fn() -> CustomResourceDefinition>>,
     pub served: watch::Sender<BTreeSet<String>>,
     pub nodes: watch::Sender<Option<u32>>,
-    pub holdings: watch::Sender<Option<super::image_names::Holdings>>,
+    pub holdings: watch::Sender<Option<super::image_choice::Holdings>>,
     /// `None` until the first choice.
-    pub images: watch::Sender<Option<super::image_names::Chosen>>,
+    pub images: watch::Sender<Option<Chosen>>,
 }
 
 impl Controller {

@@ -1,45 +1,33 @@
 //! Chooses between our builds of the system images and the k0s project's, and records the choice in the cluster.
 //!
 //! Invariant: the cluster changes to an image that no registry has only when every node has reported it, and records that before a
-//! manifest names it. `choice` decides; `stacks` puts the result in place of the defaults of `spec.images`.
-
-mod choice;
+//! manifest names it. `image_choice` decides; `stacks` puts the result in place of the defaults of `spec.images`.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
-use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt;
-use k8s_openapi::api::core::v1::{ConfigMap, Pod};
-use kube::api::{ListParams, Patch, PatchParams};
-use kube::runtime::{WatchStreamExt, watcher};
-use kube::{Api, Client};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
+use kube::ResourceExt;
+use kube::api::{ListParams, PartialObjectMeta};
 use serde_json::{Value, json};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
-use worker::status::problems::{Reporter, Severity};
+use tokio::time::Instant;
 
-pub use self::choice::{Choices, Holdings, OWN, use_in};
-use super::applier::FIELD_MANAGER;
-use super::{Desired, api};
+use super::context::{Context, SYSTEM};
+use super::image_choice::{self, Choices, Chosen, Holdings};
 use crate::config::Images;
+use crate::reconcile::{Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api, named};
 use crate::release::Kubernetes;
 
 /// Annotation of a Node: the system images that it has, separated by commas, the preferred ones first.
 pub const ANNOTATION: &str = "k0s.k0sproject.io/system-images";
 /// The ConfigMap with the choices. It exists from the first one on.
 const RECORD: &str = "k0s-images";
+const SUBJECT: &str = "system images";
+/// A node reports no more.
+const IMAGES_MAX: usize = 64;
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// Time for the first nodes of a cluster to report. Those of earlier releases and of upstream k0s never do.
 const REPORTED_WITHIN: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Chosen {
-    pub choices: Choices,
-    /// True until the first nodes have reported. A pod with the wrong image would hold up an air-gapped node until its pulls time out.
-    pub is_provisional: bool,
-}
 
 /// Keeps the pods of these objects from being scheduled.
 pub fn hold_back(objects: &mut [Value]) {
@@ -50,112 +38,139 @@ pub fn hold_back(objects: &mut [Value]) {
     }
 }
 
-pub struct ImageNames<'a> {
-    pub client: &'a Client,
-    pub kubernetes: Kubernetes,
-    pub runs_pods: bool,
-    /// `None` until the first decision.
-    pub choices: &'a watch::Sender<Option<Chosen>>,
+pub struct ImageNames {
+    cx: Context,
+    nodes: Cache<Option<Vec<String>>>,
+    reports: Memory<Reports>,
 }
 
-impl ImageNames<'_> {
-    pub async fn run(
-        self,
-        mut desired: watch::Receiver<Desired>,
-        mut holdings: watch::Receiver<Option<Holdings>>,
-    ) -> Infallible {
-        let (problem, mut was_empty, mut reports_due) =
-            (Reporter::new("system images"), false, Instant::now());
-        let mut edits = pin!(watcher::watch_object(self.maps(), RECORD).default_backoff());
-        loop {
-            let (config, nodes) =
-                (desired.borrow_and_update().of_objects(), holdings.borrow_and_update().clone());
-            let mut is_open = true;
-            if let (Some(config), Some(nodes)) = (config, nodes) {
-                if std::mem::replace(&mut was_empty, nodes.is_empty()) {
-                    reports_due = Instant::now() + REPORTED_WITHIN;
-                }
-                if !nodes.values().any(Option::is_none) {
-                    reports_due = Instant::now();
-                }
-                let awaits_reports = Instant::now() < reports_due;
-                match self.round(&config.spec.images, &nodes, &problem).await {
-                    Ok((choices, depends_on_pulls)) => {
-                        is_open = depends_on_pulls || awaits_reports;
-                        self.publish(Chosen { choices, is_provisional: nodes.is_empty() || awaits_reports });
-                    }
-                    Err(error) => problem.report(
-                        Severity::Warning,
-                        format!("cannot record them: {}", api::reason(&error)),
-                        "",
-                    ),
-                }
-            }
-            tokio::select! {
-                Ok(()) = desired.changed() => {}
-                Ok(()) = holdings.changed() => {}
-                Some(_) = edits.next() => {}
-                () = sleep(LOOK_AGAIN_AFTER), if is_open => {}
-            }
-        }
+/// State of the reports of a cluster's first nodes.
+#[derive(Default)]
+enum Reports {
+    NoNode,
+    AwaitedUntil(Instant),
+    #[default]
+    Done,
+}
+
+#[derive(Default)]
+pub struct Facts {
+    images: Images,
+    kubernetes: Kubernetes,
+    recorded: Choices,
+    nodes: Holdings,
+    /// `None` if they do not matter for the choice.
+    failed_pulls: Option<BTreeSet<String>>,
+    awaits_reports: bool,
+    runs_pods: bool,
+}
+
+#[derive(Debug)]
+pub struct Step {
+    record: Option<Choices>,
+    publish: Option<Chosen>,
+}
+
+impl Facts {
+    fn choose(&self, cannot_pull: &dyn Fn(&str) -> bool) -> image_choice::Decision {
+        image_choice::decide(&self.images, self.kubernetes, &self.recorded, &self.nodes, cannot_pull)
+    }
+}
+
+impl Part for ImageNames {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
     }
 
-    fn maps(&self) -> Api<ConfigMap> {
-        Api::namespaced(self.client.clone(), "kube-system")
-    }
-
-    /// Also returns true if a pull that fails later would change the result.
-    async fn round(
-        &self,
-        images: &Images,
-        nodes: &Holdings,
-        problem: &Reporter,
-    ) -> kube::Result<(Choices, bool)> {
-        let recorded = self.maps().get_opt(RECORD).await?.and_then(|record| record.data).unwrap_or_default();
-        let decide = |cannot_pull: &dyn Fn(&str) -> bool| {
-            choice::decide(images, self.kubernetes, &recorded, nodes, cannot_pull)
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let (cx, nodes) = (&self.cx, self.nodes.read()?);
+        let images = cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?.spec.images;
+        let record = cx.within::<ConfigMap>(SYSTEM).get_opt(RECORD).await?;
+        let mut facts = Facts {
+            images,
+            kubernetes: cx.setup.kubernetes.unwrap_or_default(),
+            recorded: record.and_then(|record| record.data).unwrap_or_default(),
+            awaits_reports: self.awaits_reports(&nodes),
+            nodes,
+            failed_pulls: None,
+            runs_pods: cx.settings.runs_pods,
         };
-        let mut decision = decide(&|_| false);
-        let depends_on_pulls = decision != decide(&|_| true);
-        if depends_on_pulls {
-            let failed = self.failed_pulls().await?;
-            decision = decide(&|image| failed.contains(image));
+        if facts.choose(&|_| false) != facts.choose(&|_| true) {
+            facts.failed_pulls = Some(self.failed_pulls().await?);
         }
-        if decision.choices != recorded {
-            self.record(&decision.choices).await?;
-        }
-        match decision.problem {
-            None => problem.resolve(),
-            Some(message) => problem.report(
-                Severity::Warning,
-                message,
-                format!(
-                    "give every node this release of k0s and the same image bundle, or delete nodes that are gone; if all nodes reach \
-                     the registry, run `k0s kubectl -n kube-system delete configmap {RECORD}`"
-                ),
-            ),
-        }
-        Ok((decision.choices, depends_on_pulls))
+        Ok(facts)
     }
 
-    fn publish(&self, chosen: Chosen) {
+    fn decide(facts: Facts, decision: &mut Decision<Step>) {
+        let image_choice::Decision { choices, problem } =
+            facts.choose(&|image| facts.failed_pulls.iter().any(|failed| failed.contains(image)));
+        if let Some(message) = problem {
+            let remedy = format!(
+                "give every node this release of k0s and the same image bundle, or delete nodes that are gone; if all nodes reach \
+                 the registry, run `k0s kubectl -n kube-system delete configmap {RECORD}`"
+            );
+            decision.problem(Subject::warning(SUBJECT).remedy(remedy), message);
+        }
+        let record = (choices != facts.recorded).then(|| choices.clone());
+        let (nodes, is_provisional) =
+            (facts.nodes.len() as u32, facts.nodes.is_empty() || facts.awaits_reports);
         // This controller's own node comes in a moment, and its pods start sooner without a rollout.
-        let chosen = Some(chosen).filter(|chosen| !(chosen.is_provisional && self.runs_pods));
-        self.choices.send_if_modified(|last| std::mem::replace(last, chosen.clone()) != chosen);
+        let publish =
+            (!(is_provisional && facts.runs_pods)).then_some(Chosen { nodes, choices, is_provisional });
+        decision.step(Subject::warning(SUBJECT), Step { record, publish });
+        decision.again_after =
+            (facts.failed_pulls.is_some() || facts.awaits_reports).then_some(LOOK_AGAIN_AFTER);
     }
 
-    async fn record(&self, choices: &Choices) -> kube::Result<()> {
-        let record = Patch::Apply(
-            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": RECORD}, "data": choices}),
-        );
-        self.maps().patch(RECORD, &PatchParams::apply(FIELD_MANAGER).force(), &record).await?;
-        tracing::info!("{} system images come from the nodes' bundles now", choices.len());
+    async fn act(&self, Step { record, publish }: &Step) -> Result<(), Failure> {
+        if let Some(choices) = record {
+            let record = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": RECORD}, "data": choices});
+            api::apply(&self.cx.within::<ConfigMap>(SYSTEM), &record).await.describe("cannot record them")?;
+            tracing::info!("{} system images come from the nodes' bundles now", choices.len());
+        }
+        self.cx.images.send_if_modified(|last| std::mem::replace(last, publish.clone()) != *publish);
         Ok(())
+    }
+}
+
+impl ImageNames {
+    pub fn new(cx: Context, watches: &mut Watches) -> ImageNames {
+        watches.value(&cx.desired);
+        watches.changes(cx.within::<ConfigMap>(SYSTEM), named(RECORD));
+        let images = |node: PartialObjectMeta<Node>| {
+            let is_linux = node.labels().get("kubernetes.io/os").is_none_or(|os| os == "linux");
+            is_linux.then(|| {
+                Some(
+                    node.annotations()
+                        .get(ANNOTATION)?
+                        .split(',')
+                        .take(IMAGES_MAX)
+                        .map(str::to_owned)
+                        .collect(),
+                )
+            })
+        };
+        ImageNames { nodes: watches.cache(cx.all(), all(), images), cx, reports: Memory::default() }
+    }
+
+    fn awaits_reports(&self, nodes: &Holdings) -> bool {
+        let mut reports = self.reports.get();
+        *reports = match *reports {
+            _ if nodes.is_empty() => Reports::NoNode,
+            _ if nodes.values().all(Option::is_some) => Reports::Done,
+            Reports::NoNode => Reports::AwaitedUntil(Instant::now() + REPORTED_WITHIN),
+            Reports::AwaitedUntil(end) if Instant::now() < end => Reports::AwaitedUntil(end),
+            _ => Reports::Done,
+        };
+        matches!(*reports, Reports::AwaitedUntil(_))
     }
 
     /// Images that system pods cannot get.
     async fn failed_pulls(&self) -> kube::Result<BTreeSet<String>> {
-        let pods = Api::<Pod>::namespaced(self.client.clone(), "kube-system");
+        let pods = self.cx.within::<Pod>(SYSTEM);
         let mut failed = BTreeSet::new();
         for status in pods
             .list(&ListParams::default().fields("status.phase=Pending"))
@@ -173,5 +188,26 @@ impl ImageNames<'_> {
             }
         }
         Ok(failed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_choice_is_provisional_until_the_first_nodes_have_reported() {
+        for (has_node, awaits_reports, runs_pods, expected) in [
+            (false, false, false, "nodes: 0, choices: {}, is_provisional: true"),
+            (false, false, true, "record: None, publish: None"),
+            (true, true, false, "nodes: 1, choices: {}, is_provisional: true"),
+            (true, false, true, "is_provisional: false"),
+        ] {
+            let nodes = has_node.then(|| ("a".to_owned(), None)).into_iter().collect();
+            let decision =
+                Decision::of::<ImageNames>(Facts { nodes, awaits_reports, runs_pods, ..Facts::default() });
+            decision.assert(&[expected]);
+            assert_eq!(decision.again_after.is_some(), awaits_reports);
+        }
     }
 }

@@ -16,7 +16,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::api;
-use super::image_names::{self, Holdings};
+use super::image_choice::Holdings;
+use super::image_names;
 
 /// Label that k0s gives to kubelet. Kubernetes does not let a kubelet label its own node with a role.
 const WANTED_ROLE: &str = "node.k0sproject.io/role";

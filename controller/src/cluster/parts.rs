@@ -33,19 +33,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     each.add("release", recorded_release::RecordedRelease::new, cx.setup.kubernetes.is_some());
     leader.add("first-configuration", configuration::FirstConfiguration::new, settings.has_dynamic_config);
     leader.add("endpoints", endpoints::ApiEndpoints::new, endpoints::address(cx).is_some());
-    // image_names
-    {
-        leader.work(|cx| async move {
-            image_names::ImageNames {
-                client: &cx.client,
-                kubernetes: cx.setup.kubernetes.unwrap_or_default(),
-                runs_pods: cx.settings.runs_pods,
-                choices: &cx.images,
-            }
-            .run(cx.desired.subscribe(), cx.holdings.subscribe())
-            .await
-        });
-    }
+    leader.add("images", image_names::ImageNames::new, true);
     // stacks
     {
         leader.work(|cx| async move {

@@ -21,7 +21,8 @@ use worker::status::problems::{Reporter, Severity};
 
 use super::addons::{self, Inputs, calico};
 use super::applier::Applier;
-use super::image_names::{self, Chosen};
+use super::image_choice::{self, Chosen};
+use super::image_names;
 use super::manifests::{self, Changes, Files};
 use super::{Desired, Settings, api, bootstrap_rbac, configuration};
 use crate::blocking::blocking;
@@ -87,7 +88,7 @@ impl Stacks<'_> {
             let chosen = images.borrow_and_update().clone();
             if let (Some(config), Some(nodes), Some(chosen)) = (&mut current.of_objects(), nodes_now, chosen)
             {
-                image_names::use_in(&mut config.spec.images, kubernetes, &chosen.choices);
+                image_choice::use_in(&mut config.spec.images, kubernetes, &chosen.choices);
                 let inputs = Inputs {
                     config,
                     disabled: &self.settings.disabled,

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::Inputs;
-use crate::cluster::image_names;
+use crate::cluster::image_choice;
 use crate::config::{AddressFamily, Hairpin, Images, KubeRouter};
 
 const CNI_DIR: &str = "/etc/cni/net.d";
@@ -154,7 +154,7 @@ fn daemon_set(inputs: &Inputs<'_>) -> Value {
     let images = &inputs.config.spec.images;
     let router_image = images.reference(&images.kube_router.cni);
     let is_tested = images.kube_router.cni.version == Images::default().kube_router.cni.version
-        || router_image.starts_with(image_names::OWN);
+        || router_image.starts_with(image_choice::OWN);
     let install = INSTALL_CONFIGURATION.replace("HOLD_BACK", if is_tested { HOLD_BACK } else { "" });
     let pull_policy = images.default_pull_policy.as_str();
     let metrics_port = inputs.config.spec.network.kube_router.metrics_port;

@@ -28,6 +28,15 @@ pub struct Decision {
     pub problem: Option<String>,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Chosen {
+    /// The number of Linux nodes.
+    pub nodes: u32,
+    pub choices: Choices,
+    /// True until the first nodes have reported. A pod with the wrong image would hold up an air-gapped node until its pulls time out.
+    pub is_provisional: bool,
+}
+
 /// The images that we build and the user has left at their defaults. kube-proxy's gets the release of the API server.
 fn defaults_in(images: &mut Images, kubernetes: Kubernetes) -> Vec<&mut Image> {
     let default = Images::default();
