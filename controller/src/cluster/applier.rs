@@ -29,6 +29,7 @@ use tokio::time::timeout;
 use super::addons::CALICO_DEFINITIONS;
 use super::api;
 use super::objects::{Manifest, STACK};
+use crate::reconcile::Failure;
 pub use crate::reconcile::api::FIELD_MANAGER;
 use kinds::{Kind, Kinds};
 use ledger::{Id, Ledger};
@@ -188,5 +189,16 @@ impl Applier {
             Some(name) => Api::namespaced_with(self.client.clone(), &api::path_segment(name), resource),
             None => Api::all_with(self.client.clone(), resource),
         }
+    }
+}
+
+/// The errors of a stack as one failure.
+pub fn summary(errors: &[String]) -> Result<(), Failure> {
+    /// Further errors are counted.
+    const SHOWN_MAX: usize = 5;
+    match errors.split_at_checked(SHOWN_MAX) {
+        _ if errors.is_empty() => Ok(()),
+        Some((shown, more @ [_, ..])) => Err(format!("{}; and {} more", shown.join("; "), more.len()).into()),
+        _ => Err(errors.join("; ").into()),
     }
 }

@@ -78,9 +78,11 @@ fn table(cx: &Context) -> Vec<Runner> {
     let mut runners = vec![each, leader];
     for minor in worker_config::minors(cx.setup.kubernetes) {
         let mut holder = Runner::holder_of(&worker_config::lease(minor));
-        holder.work(move |cx| async move {
-            worker_config::run(&cx.client, cx.desired.subscribe(), &cx.settings, minor).await
-        });
+        holder.add(
+            "worker-config",
+            move |cx, watches| worker_config::WorkerConfig::new(cx, watches, minor),
+            true,
+        );
         runners.push(holder);
     }
     if let Some(backup) = settings.backup.clone() {

@@ -4,30 +4,26 @@
 //! releases run side by side during an upgrade; each release has ConfigMaps of its own, and a lease that decides who writes them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
-use std::pin::pin;
-use std::time::Duration;
 
-use futures::StreamExt;
-use k8s_openapi::api::core::v1::Endpoints;
-use kube::runtime::{WatchStreamExt, watcher};
-use kube::{Api, Client};
+use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
+use kube::api::{ApiResource, DynamicObject};
+use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
-use tokio::sync::watch;
-use tokio::time::sleep;
-use worker::status::problems::{Reporter, Severity};
 
-use super::applier::Applier;
+use super::applier::{Applier, summary};
+use super::context::{Context, SYSTEM};
 use super::leases::WORKER_CONFIG;
 use super::manifests::Content;
-use super::{Desired, Settings, objects};
-use crate::api_servers::addresses;
+use super::objects::{self, CHECKSUM, Manifest, STACK};
+use crate::api_servers;
 use crate::config::ClusterConfig;
 use crate::plan::CIPHER_SUITES;
+use crate::reconcile::{Cache, Decision, Failure, Memory, Part, Subject, Watches, all, named};
 use crate::release::Kubernetes;
 
 const COMPONENT: &str = "worker-config";
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+const SUBJECT: &str = "worker configuration";
 
 /// The minor releases whose workers this controller configures: that of its k0s, which workers with the same file ask for, and that of
 /// its API server.
@@ -40,58 +36,99 @@ pub fn lease(minor: u32) -> String {
     format!("{WORKER_CONFIG}{minor}")
 }
 
-/// Keeps the ConfigMaps as the configuration and the API servers of the cluster are.
-pub async fn run(
-    client: &Client,
-    mut desired: watch::Receiver<Desired>,
-    settings: &Settings,
+/// Keeps the ConfigMaps as the configuration and the API servers of the cluster are. They are a stack, so users' edits stay until then.
+pub struct WorkerConfig {
+    cx: Context,
     minor: u32,
-) -> Infallible {
-    let applier = Applier::new(client.clone());
-    applier
-        .take_inventory(|kind| {
-            ["", "rbac.authorization.k8s.io"].contains(&kind.group.as_str())
-                && ["ConfigMap", "Role", "RoleBinding"].contains(&kind.kind.as_str())
-        })
-        .await;
-    let (stack, problem) = (lease(minor), Reporter::new("worker configuration"));
-    let endpoints: Api<Endpoints> = Api::namespaced(client.clone(), "default");
-    let mut changes = pin!(watcher::watch_object(endpoints, "kubernetes").default_backoff());
-    let mut api_servers = Vec::new();
-    let mut has_failed = false;
-    loop {
-        tokio::select! {
-            Some(change) = changes.next() => {
-                let found = change.ok().flatten().map(|endpoints| addresses(&endpoints)).unwrap_or_default();
-                if found.is_empty() || found == api_servers {
-                    continue;
-                }
-                api_servers = found;
-            }
-            Ok(()) = desired.changed() => {}
-            () = sleep(RETRY_AFTER), if has_failed => {}
+    endpoints: Cache<Vec<String>>,
+    /// The last list that was not empty.
+    api_servers: Memory<Vec<String>>,
+    /// Of the stack's objects, by their kind.
+    checksums: [Cache<String>; 3],
+}
+
+#[derive(Default)]
+pub struct Facts {
+    config: ClusterConfig,
+    minor: u32,
+    api_servers: Vec<String>,
+    has_konnectivity: bool,
+    accepts_upgrades: bool,
+    checksums: BTreeSet<String>,
+}
+
+fn kinds() -> [ApiResource; 3] {
+    [
+        ApiResource::erase::<ConfigMap>(&()),
+        ApiResource::erase::<Role>(&()),
+        ApiResource::erase::<RoleBinding>(&()),
+    ]
+}
+
+impl WorkerConfig {
+    pub fn new(cx: Context, watches: &mut Watches, minor: u32) -> WorkerConfig {
+        watches.value(&cx.desired);
+        let endpoints = watches.cache(cx.within("default"), named("kubernetes"), |endpoints| {
+            Some(api_servers::addresses(&endpoints))
+        });
+        let checksums = kinds().map(|kind| {
+            let objects = Api::<DynamicObject>::namespaced_with(cx.client.clone(), SYSTEM, &kind);
+            watches.cache(objects, all().labels(&format!("{STACK}={}", lease(minor))), |object| {
+                object.annotations().get(CHECKSUM).cloned()
+            })
+        });
+        WorkerConfig { cx, minor, endpoints, api_servers: Memory::default(), checksums }
+    }
+}
+
+impl Part for WorkerConfig {
+    type Facts = Facts;
+    type Step = Vec<Manifest>;
+
+    fn subject(&self) -> Subject {
+        Subject::error(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        if let Some(found) = self.endpoints.only()?.filter(|found| !found.is_empty()) {
+            *self.api_servers.get() = found;
         }
-        let current = desired.borrow_and_update().clone();
-        let Some(config) = current.of_objects().filter(|_| !api_servers.is_empty()) else { continue };
-        let mut objects = objects(&config, &api_servers, settings.has_konnectivity, minor);
-        for data in objects
-            .iter_mut()
-            .filter_map(|object| object.get_mut("data"))
-            .filter(|_| !settings.disables("autopilot"))
+        let mut checksums = BTreeSet::new();
+        for of_kind in &self.checksums {
+            checksums.extend(of_kind.read()?.into_values());
+        }
+        Ok(Facts {
+            config: self.cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?,
+            minor: self.minor,
+            api_servers: self.api_servers.get().clone(),
+            has_konnectivity: self.cx.settings.has_konnectivity,
+            accepts_upgrades: !self.cx.settings.disables("autopilot"),
+            checksums,
+        })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<Vec<Manifest>>) {
+        let mut objects = objects(&facts.config, &facts.api_servers, facts.has_konnectivity, facts.minor);
+        for data in
+            objects.iter_mut().filter_map(|object| object.get_mut("data")).filter(|_| facts.accepts_upgrades)
         {
             data["acceptsUpgrades"] = "true".into();
         }
-        let manifests = Content::built_in(&stack, objects).manifests;
-        applier.ledger().declare(&stack, &manifests);
-        let mut errors = applier.apply(&stack, &manifests).await;
-        if errors.is_empty() {
-            errors = applier.prune(&stack).await.errors;
+        let manifests = Content::built_in(&lease(facts.minor), objects).manifests;
+        let wanted: BTreeSet<_> = manifests.iter().map(|manifest| manifest.checksum.clone()).collect();
+        if !facts.api_servers.is_empty() && wanted != facts.checksums {
+            decision.step(Subject::error(SUBJECT), manifests).edition(wanted);
         }
-        has_failed = !errors.is_empty();
-        match has_failed {
-            true => problem.report(Severity::Error, errors.join("; "), ""),
-            false => problem.resolve(),
+    }
+
+    async fn act(&self, manifests: &Vec<Manifest>) -> Result<(), Failure> {
+        let (applier, stack) = (Applier::new(self.cx.client.clone()), lease(self.minor));
+        applier.ledger().declare(&stack, manifests);
+        summary(&applier.apply(&stack, manifests).await)?;
+        for kind in kinds() {
+            applier.list(&kind).await?;
         }
+        summary(&applier.prune(&stack).await.errors)
     }
 }
 
@@ -276,5 +313,20 @@ mod tests {
         let balancer = entry(&objects, "default", "nodeLocalLoadBalancing");
         assert_eq!(balancer["envoyProxy"]["imagePullPolicy"], "IfNotPresent");
         assert_eq!(balancer["envoyProxy"]["apiServerBindPort"], 7443);
+    }
+
+    #[test]
+    fn the_stack_is_applied_when_an_object_is_missing_or_left_over_but_never_without_a_server() {
+        let decide = |servers, checksums: &[String]| {
+            let (api_servers, checksums) =
+                (vec!["192.0.2.1:6443".to_owned(); servers], checksums.iter().cloned().collect());
+            Decision::of::<WorkerConfig>(Facts { api_servers, checksums, ..Facts::default() })
+        };
+        let mut live: Vec<_> =
+            decide(1, &[]).steps()[0].iter().map(|manifest| manifest.checksum.clone()).collect();
+        live.insert(0, "of a removed profile".to_owned());
+        for (servers, first, steps) in [(1, 1, 0), (1, 0, 1), (1, 2, 1), (2, 1, 1), (0, 1, 0)] {
+            assert_eq!(decide(servers, &live[first..]).steps().len(), steps, "{servers} {first}");
+        }
     }
 }

@@ -75,7 +75,7 @@ impl Applier {
         if failed.is_empty() { Ok(()) } else { Err(failed.join("; ")) }
     }
 
-    async fn list(&self, resource: &ApiResource) -> kube::Result<()> {
+    pub async fn list(&self, resource: &ApiResource) -> kube::Result<()> {
         let api: Api<DynamicObject> = Api::all_with(self.client.clone(), resource);
         let objects = api.list_metadata(&ListParams::default().labels(STACK).match_any()).await?;
         for object in objects.iter().filter(|object| object.owner_references().is_empty()) {
