@@ -10,6 +10,7 @@ mod addons;
 mod applier;
 mod approvals;
 mod autopilot;
+mod backlog;
 mod bootstrap_rbac;
 mod cloud_provider;
 mod configuration;

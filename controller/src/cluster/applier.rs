@@ -7,7 +7,6 @@
 //! Invariant: an object is deleted only if it carries the stack's label and no stack has or needs it. One object that fails or hangs does
 //! not keep the others back. Several stacks may be applied at the same time; callers prune a stack only after all of it was applied.
 
-mod inventory;
 mod kinds;
 mod ledger;
 mod write;
@@ -19,11 +18,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{DeleteParams, DynamicObject, Preconditions};
+use kube::api::{DeleteParams, DynamicObject, ListParams, Preconditions};
 use kube::discovery::ApiResource;
 use kube::runtime::wait::{await_condition, conditions};
 use kube::{Api, Client, ResourceExt};
-use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::addons::CALICO_DEFINITIONS;
@@ -47,8 +45,6 @@ const PERMANENT: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube
 pub struct Applier {
     client: Client,
     ledger: Mutex<Ledger>,
-    /// Signals that the inventory has found objects.
-    found: Notify,
 }
 
 /// Result of [`Applier::prune`].
@@ -58,7 +54,7 @@ pub struct Pruned {
     /// Stacks that must be applied again, to take over objects of the pruned one.
     pub heirs: BTreeSet<String>,
     /// Version of the ledger when the pruning began.
-    pub version: Option<u64>,
+    pub version: u64,
 }
 
 /// Calico's definitions are never changed or deleted: existing ones may check fields, and the addresses of all pods are stored under them.
@@ -68,16 +64,24 @@ fn is_only_created(stack: &str, id: &Id) -> bool {
 
 impl Applier {
     pub fn new(client: Client) -> Applier {
-        Applier { client, ledger: Mutex::default(), found: Notify::new() }
+        Applier { client, ledger: Mutex::default() }
     }
 
     pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.ledger.lock().expect("no holder of the lock panics")
     }
 
-    /// Waits until the inventory has found further objects.
-    pub async fn found_more(&self) {
-        self.found.notified().await;
+    /// Enters the objects of this kind that carry a stack's label in the ledger.
+    pub async fn list(&self, resource: &ApiResource) -> kube::Result<()> {
+        let api: Api<DynamicObject> = Api::all_with(self.client.clone(), resource);
+        let objects = api.list_metadata(&ListParams::default().labels(STACK).match_any()).await?;
+        for object in objects.iter().filter(|object| object.owner_references().is_empty()) {
+            let Some(stack) = object.labels().get(STACK) else { continue };
+            let ApiResource { group, kind, .. } = resource.clone();
+            let id = Id { group, kind, name: object.name_any(), namespace: object.namespace() };
+            self.ledger().suspect(&id, stack, resource);
+        }
+        Ok(())
     }
 
     /// Creates or changes the objects. Returns an error for each one that failed, which begins with its name.
@@ -147,7 +151,7 @@ impl Applier {
 
     /// Deletes the objects that carry the stack's label and are no longer in its manifests.
     pub async fn prune(&self, stack: &str) -> Pruned {
-        let mut pruned = Pruned { version: Some(self.ledger().version()), ..Pruned::default() };
+        let mut pruned = Pruned { version: self.ledger().version(), ..Pruned::default() };
         let leftovers = self.ledger().leftovers(stack);
         for (id, resource) in leftovers {
             match self.delete(stack, &id, &resource).await {

@@ -9,6 +9,7 @@ use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Resource, ResourceExt};
 use tokio::sync::watch;
 
+use super::backlog::Backlog;
 use super::desired::Desired;
 use super::image_choice::Chosen;
 use super::leases::{self, Machine};
@@ -42,6 +43,7 @@ pub struct Context {
     pub served: watch::Sender<BTreeSet<String>>,
     pub nodes: watch::Sender<Option<u32>>,
     pub holdings: watch::Sender<Option<super::image_choice::Holdings>>,
+    pub backlog: Arc<Backlog>,
     /// `None` until the first choice.
     pub images: watch::Sender<Option<Chosen>>,
 }
@@ -69,6 +71,7 @@ impl Context {
             images: watch::Sender::default(),
             definitions: watch::Sender::default(),
             served: watch::Sender::default(),
+            backlog: Arc::new(Backlog::new(client.clone())),
             client,
         }
     }

@@ -66,11 +66,23 @@ impl Files {
         hasher.finalize().into()
     }
 
-    pub fn content(self, stack: &str) -> Content {
+    pub fn bytes(&self, path: &Path) -> Option<&[u8]> {
+        self.0.get(path)?.as_deref().ok()
+    }
+
+    pub fn is_unreadable(&self) -> bool {
+        self.0.values().any(Result::is_err)
+    }
+
+    pub fn content(&self, stack: &str) -> Content {
         let mut content = Content::default();
-        for (path, bytes) in self.0 {
-            match bytes.and_then(|bytes| document::parse_all(&bytes).map_err(|error| error.to_string())) {
-                Ok(documents) => content.add(stack, &path, documents),
+        for (path, bytes) in &self.0 {
+            match bytes
+                .as_ref()
+                .map_err(String::clone)
+                .and_then(|bytes| document::parse_all(bytes).map_err(|error| error.to_string()))
+            {
+                Ok(documents) => content.add(stack, path, documents),
                 Err(error) => {
                     content.errors.push(format!("{} {error}", path.display()));
                     content.is_unreadable = true;
@@ -216,27 +228,30 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>, FileError> {
     Ok(paths)
 }
 
-/// Writes the file of a stack, or removes it if there are no objects. Files that the user put beside it stay.
-pub fn write(path: &Path, objects: Option<&[Value]>) -> Result<(), FileError> {
+pub fn text(objects: &[Value]) -> String {
+    let documents =
+        objects.iter().map(|object| document::write(object.as_object().expect("every object is a mapping")));
+    documents.collect::<Vec<_>>().join("---\n")
+}
+
+/// Writes the file of a stack, or removes it if there is no text. Files that the user put beside it stay. Returns true if it has changed.
+pub fn write(path: &Path, text: Option<&str>) -> Result<bool, FileError> {
     let directory = path.parent().expect("it is a file in the directory of its stack");
-    let Some(objects) = objects else {
+    let Some(text) = text else {
         return match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(FileError::on("remove", path)(error))
             }
-            _ => {
+            removed => {
                 // It stays if the user has files in it.
                 fs::remove_dir(directory).unwrap_or_default();
-                Ok(())
+                Ok(removed.is_ok())
             }
         };
     };
-    let documents: Vec<String> = objects
-        .iter()
-        .map(|object| document::write(object.as_object().expect("every object is a mapping")))
-        .collect();
+    let is_same = path.is_file() && fs::read(path).is_ok_and(|old| old == text.as_bytes());
     files::ensure_directory(directory, Access::new(DIRECTORY_MODE))?;
-    files::ensure(path, documents.join("---\n").as_bytes(), Access::new(FILE_MODE))
+    files::ensure(path, text.as_bytes(), Access::new(FILE_MODE)).map(|()| !is_same)
 }
 
 #[cfg(test)]
@@ -267,7 +282,7 @@ mod tests {
         let names = || content(dir.path(), "dns").manifests.into_iter().map(|m| m.name).collect::<Vec<_>>();
         let checksum = || read(dir.path()).unwrap().stacks["dns"].checksum();
         let path = dir.path().join("dns/dns.yaml");
-        write(&path, Some(&[object("x"), object("y")])).unwrap();
+        write(&path, Some(&text(&[object("x"), object("y")]))).unwrap();
         put(dir.path(), "dns/mine.yaml", &format!("kind: List\nitems: [{OBJECT}]\n---\n{OBJECT}"));
         assert_eq!(names(), ["x", "y", "mine"]);
         assert_eq!(content(dir.path(), "dns").manifests[0].object["text"], "a\n  b\n");

@@ -34,19 +34,9 @@ fn table(cx: &Context) -> Vec<Runner> {
     leader.add("first-configuration", configuration::FirstConfiguration::new, settings.has_dynamic_config);
     leader.add("endpoints", endpoints::ApiEndpoints::new, endpoints::address(cx).is_some());
     leader.add("images", image_names::ImageNames::new, true);
-    // stacks
-    {
-        leader.work(|cx| async move {
-            stacks::run(
-                &cx.client,
-                &cx.settings,
-                cx.desired.subscribe(),
-                cx.nodes.subscribe(),
-                (cx.setup.kubernetes.unwrap_or_default(), cx.images.subscribe()),
-            )
-            .await
-        });
-    }
+    leader.add("inventory", stacks::Inventory::new, true);
+    leader.add("manifests", stacks::Sources::new, true);
+    leader.add("stacks", stacks::Stacks::new, true);
     // helm
     if runs("helm") {
         leader.work(|cx| async move {

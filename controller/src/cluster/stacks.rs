@@ -1,247 +1,160 @@
 //! Keeps the objects of all stacks in the cluster as the manifests are: those of k0s and those of the user.
 //!
-//! Invariant: a stack is deleted only if this controller has seen its directory disappear, or if it is one of k0s' own that was
-//! turned off. Another controller's manifests may be missing here, and their objects must survive a change of the leader. Stacks of
-//! k0s stay as they are until the cluster's configuration, its nodes, its images and its controllers are known.
-//!
-//! This file decides which stacks exist; `schedule` decides when each is applied.
+//! ```text
+//! own ─► sources (writes and reads the manifests) ─► backlog ─► this file (applies, then prunes)
+//!                                        inventory ─► ledger ─┘
+//! ```
+//! Invariant: a stack is pruned only after all of it was applied, and no stack waits for another longer than [`TURN`].
 
-mod schedule;
+mod inventory;
+mod own;
+mod sources;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
-use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join;
-use kube::Client;
-use tokio::sync::watch;
-use tokio::time::sleep;
-use worker::status::problems::{Reporter, Severity};
+use backoff::Backoff;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
 
-use super::addons::{self, Inputs, calico};
-use super::applier::Applier;
-use super::image_choice::{self, Chosen};
-use super::image_names;
-use super::manifests::{self, Changes, Files};
-use super::{Desired, Settings, api, bootstrap_rbac, configuration};
-use crate::blocking::blocking;
-use crate::config::{self, ClusterConfig, Provider};
-use crate::release::Kubernetes;
-use schedule::{Schedule, Source};
+pub use self::inventory::Inventory;
+pub use self::sources::Sources;
+use super::applier::{TURN, summary};
+use super::backlog::{Backlog, Edition, Stack};
+use super::context::Context;
+use super::manifests::Content;
+use crate::reconcile::{Decision, Failure, Part, Subject, Watches};
 
-/// Pause before the directory of manifests is written and read again after an error.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
 
-struct Stacks<'a> {
-    client: &'a Client,
-    settings: &'a Settings,
-    applier: &'a Applier,
-    schedule: Schedule<'a>,
-    /// Stacks of k0s that are turned off. `None` until their configuration is known.
-    turned_off: Option<BTreeSet<&'static str>>,
-    /// False once it is known that the stacks with Calico's names are the user's.
-    owns_calico: bool,
-    /// Files that were logged as ignored.
-    ignored: BTreeSet<PathBuf>,
-    own_problem: Reporter,
-    directory_problem: Reporter,
+pub struct Stacks {
+    backlog: Arc<Backlog>,
+    /// Held by the stack whose turn it is. The others get it in the order in which they have asked.
+    turn: Mutex<()>,
 }
 
-/// Applies the stacks, and again whenever a manifest, the configuration or the number of nodes changes.
-pub async fn run(
-    client: &Client,
-    settings: &Settings,
-    desired: watch::Receiver<Desired>,
-    nodes: watch::Receiver<Option<u32>>,
-    images: (Kubernetes, watch::Receiver<Option<Chosen>>),
-) -> Infallible {
-    let applier = Applier::new(client.clone());
-    // Workloads show which of k0s' own stacks are installed. Other kinds may take long, or never answer.
-    applier.take_inventory(|kind| kind.group == "apps" && kind.kind != "ControllerRevision").await;
-    let stacks = Stacks {
-        client,
-        settings,
-        applier: &applier,
-        schedule: Schedule::new(&applier),
-        turned_off: None,
-        owns_calico: true,
-        ignored: BTreeSet::new(),
-        own_problem: Reporter::new("manifests of k0s"),
-        directory_problem: Reporter::new("manifests"),
-    };
-    join(stacks.follow(desired, nodes, images), applier.take_inventory(|_| true)).await.0
+pub struct Facts {
+    /// Each with whether the cluster has objects that have left it.
+    stacks: Vec<((String, Stack), bool)>,
+    ledger_version: u64,
 }
 
-impl Stacks<'_> {
-    async fn follow(
-        mut self,
-        mut desired: watch::Receiver<Desired>,
-        mut nodes: watch::Receiver<Option<u32>>,
-        (kubernetes, mut images): (Kubernetes, watch::Receiver<Option<Chosen>>),
-    ) -> Infallible {
-        let mut changes = Changes::new();
-        loop {
-            let current = desired.borrow_and_update().clone();
-            let nodes_now = *nodes.borrow_and_update();
-            let mut has_failed = false;
-            let chosen = images.borrow_and_update().clone();
-            if let (Some(config), Some(nodes), Some(chosen)) = (&mut current.of_objects(), nodes_now, chosen)
-            {
-                image_choice::use_in(&mut config.spec.images, kubernetes, &chosen.choices);
-                let inputs = Inputs {
-                    config,
-                    disabled: &self.settings.disabled,
-                    nodes,
-                    controllers: current.controllers,
-                    has_had_several_controllers: current.has_had_several(),
-                    has_konnectivity: self.settings.has_konnectivity,
-                };
-                has_failed = !self.write_addons(&inputs, &chosen).await;
-            }
-            changes.watch(&self.settings.paths.manifests_dir());
-            self.add_built_in().await;
-            if !self.settings.disables("applier-manager") {
-                has_failed |= !self.read().await;
-            }
-            tokio::select! {
-                () = changes.settled() => {}
-                Ok(()) = desired.changed() => {}
-                Ok(()) = nodes.changed() => {}
-                Ok(()) = images.changed() => {}
-                () = self.schedule.work() => {}
-                () = sleep(RETRY_AFTER), if has_failed => {}
-            }
-        }
+impl Part for Stacks {
+    type Facts = Facts;
+    type Step = (String, Stack);
+    const WITHIN: Duration = Duration::from_secs(3600);
+
+    fn subject(&self) -> Subject {
+        Subject::error("stacks")
     }
 
-    /// Writes the manifests of k0s' own stacks where all manifests are. Returns false if a file could not be written.
-    async fn write_addons(&mut self, inputs: &Inputs<'_>, images: &Chosen) -> bool {
-        let mut addons = addons::all(inputs);
-        for addon in addons.iter_mut().filter(|addon| images.is_provisional && addon.stack != addons::CALICO)
-        {
-            addon.objects.iter_mut().flatten().for_each(|objects| image_names::hold_back(objects));
-        }
-        let mut problems = Vec::new();
-        self.owns_calico = inputs.config.spec.network.provider == Provider::Calico;
-        if let Some(problem) = self.changed_provider(inputs.config).await {
-            problems.push(problem);
-            self.owns_calico = true;
-            addons.retain(|addon| ![addons::KUBE_ROUTER, addons::CALICO].contains(&addon.stack));
-        }
-        let calico = addons.iter_mut().find(|addon| addon.stack == addons::CALICO);
-        if let Some(Ok(Some(objects))) = calico.map(|addon| &mut addon.objects) {
-            if let Err(error) = calico::keep_running_pods(self.client, objects).await {
-                let message = format!("cannot read Calico's workloads: {}", api::reason(&error));
-                self.own_problem.report(Severity::Warning, message, "");
-                return false;
-            }
-            if !self.settings.disables("applier-manager") {
-                self.schedule.set(addons::CALICO_DEFINITIONS, Source::BuiltIn(calico::definitions)).await;
-            }
-        }
-        if inputs.nodes == 0 && !self.applier.ledger().has(addons::METRICS_SERVER) {
-            // Kubernetes deletes no namespace while an API has no server, and this one needs a node to run on.
-            addons.retain(|addon| addon.stack != addons::METRICS_SERVER);
-        }
-        let (mut files, mut turned_off) = (Vec::new(), BTreeSet::new());
-        for addon in addons {
-            let (stack, directory) = (addon.stack, self.settings.paths.manifests_dir().join(addon.stack));
-            turned_off.extend(matches!(addon.objects, Ok(None)).then_some(stack));
-            match addon.into_files() {
-                Ok(own) => {
-                    files.extend(own.into_iter().map(|(file, objects)| (directory.join(file), objects)))
-                }
-                // The manifest stays as it was.
-                Err(error) => problems.push(format!("stack {stack}: {error}")),
-            }
-        }
-        self.turned_off = Some(turned_off);
-        let errors: Vec<_> = blocking(move || {
-            files
-                .iter()
-                .filter_map(|(path, objects)| manifests::write(path, objects.as_deref()).err())
-                .collect()
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let (stacks, ledger) = (self.backlog.stacks.borrow().clone(), self.backlog.applier.ledger());
+        let has_leftovers: Vec<_> = stacks.keys().map(|name| !ledger.leftovers(name).is_empty()).collect();
+        Ok(Facts {
+            stacks: stacks.into_iter().zip(has_leftovers).collect(),
+            ledger_version: ledger.version(),
         })
-        .await;
-        problems.extend(errors.iter().map(|error| format!("{error}: {}", error.source)));
-        match problems.is_empty() {
-            true => self.own_problem.resolve(),
-            false => self.own_problem.report(Severity::Error, problems.join("; "), ""),
-        }
-        errors.is_empty()
     }
 
-    /// Removing the pod network of a running cluster, or adding a second one, would cut off every pod.
-    async fn changed_provider(&mut self, config: &ClusterConfig) -> Option<String> {
-        if self.settings.disables("network-provider") {
-            return None;
-        }
-        let provider = config.spec.network.provider;
-        let installed = if self.applier.ledger().has(addons::KUBE_ROUTER) {
-            Provider::KubeRouter
-        } else if self.applier.ledger().has_object(addons::CALICO, "DaemonSet", calico::NODE) {
-            Provider::Calico
-        } else {
-            return None;
-        };
-        if (installed, provider) == (Provider::Calico, Provider::Custom) {
-            // It may be the user's own Calico. It stays in either case.
-            super::pod_network::replaced_provider(self.client, provider.as_str()).await.ok()??;
-        }
-        (installed != provider).then(|| super::pod_network::refusal(installed, provider.as_str()))
-    }
-
-    async fn add_built_in(&mut self) {
-        if !self.settings.disables("system-rbac") {
-            self.schedule.set(bootstrap_rbac::STACK, Source::BuiltIn(bootstrap_rbac::objects)).await;
-        }
-        if self.settings.has_dynamic_config {
-            let source = Source::BuiltIn(|| vec![config::definition()]);
-            self.schedule.set(configuration::DEFINITION_STACK, source).await;
-        }
-    }
-
-    /// Gives the schedule the stacks as they are on the disk. Returns false if the directory could not be read.
-    async fn read(&mut self) -> bool {
-        let directory = self.settings.paths.manifests_dir();
-        let mut found = match blocking(move || manifests::read(&directory)).await {
-            Ok(found) => found,
-            Err(error) => {
-                let message = format!("{error}: {}", error.source);
-                self.directory_problem.report(Severity::Error, message, "all stacks stay as they are");
-                return false;
+    fn decide(Facts { mut stacks, ledger_version }: Facts, decision: &mut Decision<(String, Stack)>) {
+        stacks.sort_by_key(|((_, stack), _)| stack.number);
+        for ((name, stack), has_leftovers) in stacks {
+            // The inventory finds objects late, and an object that was needed may be free now.
+            if stack.content.is_some() || has_leftovers && stack.pruned != Some(ledger_version) {
+                let number = stack.number;
+                decision
+                    .step(Subject::error(format!("stack {name}")), (name, stack))
+                    .edition(number)
+                    .retry(RETRY);
             }
-        };
-        self.directory_problem.resolve();
-        for (path, why) in found.ignored.iter().filter(|(path, _)| !self.ignored.contains(*path)) {
-            tracing::warn!("{} is not applied: {why}", path.display());
         }
-        self.ignored = found.ignored.into_keys().collect();
+    }
 
-        if self.owns_calico {
-            // Files that upstream k0s has left. The definitions are applied from memory.
-            found.stacks.remove(addons::CALICO_DEFINITIONS);
+    async fn act(&self, (name, stack): &(String, Stack)) -> Result<(), Failure> {
+        match &stack.content {
+            Some(content) => self.apply(name, stack, content).await,
+            None => self.prune(name, stack).await,
         }
-        let of_calico: &[&str] =
-            if self.owns_calico { &[addons::CALICO, addons::CALICO_DEFINITIONS] } else { &[] };
-        let is_own = |stack: &str| addons::STACKS.contains(&stack) || of_calico.contains(&stack);
-        let mut gone = self.schedule.with_files();
-        gone.retain(|stack| !is_own(stack));
-        gone.extend(self.turned_off.iter().flatten().map(|stack| (*stack).to_owned()));
-        gone.retain(|stack| !found.stacks.contains_key(stack));
-        let (mut own, users): (BTreeMap<String, Files>, _) =
-            found.stacks.into_iter().partition(|(stack, _)| is_own(stack));
-        if self.turned_off.is_none() {
-            // Files of an earlier time as the leader may be older than the objects.
-            own.clear();
+    }
+}
+
+impl Stacks {
+    pub fn new(cx: Context, watches: &mut Watches) -> Stacks {
+        watches.value(&cx.backlog.stacks);
+        Stacks { backlog: cx.backlog, turn: Mutex::default() }
+    }
+
+    async fn apply(&self, name: &str, stack: &Stack, content: &Content) -> Result<(), Failure> {
+        if content.is_unreadable {
+            // No event says that a file has become readable.
+            self.backlog.read_again.send_replace(());
+            return summary(&content.errors);
         }
-        for (stack, files) in own.into_iter().chain(users) {
-            self.schedule.set(&stack, Source::Files(files)).await;
+        let applying = self.backlog.applier.apply(name, &content.manifests);
+        let refused = if stack.has_failed { applying.await } else { self.in_turn(applying).await };
+        let outcome = summary(&[&content.errors[..], &refused].concat());
+        self.backlog.update(name, stack.number, |stack| match outcome {
+            Ok(()) => stack.content = None,
+            Err(_) => stack.has_failed = true,
+        });
+        if outcome.is_ok() && stack.edition != Edition::Gone {
+            tracing::info!("stack {name} has {} objects", content.manifests.len());
         }
-        for stack in gone {
-            self.schedule.set(&stack, Source::Gone).await;
+        outcome
+    }
+
+    async fn in_turn<T>(&self, work: impl Future<Output = T>) -> T {
+        let (mut work, turn) = (pin!(work), self.turn.lock().await);
+        let in_time = timeout(TURN, &mut work).await;
+        drop(turn);
+        match in_time {
+            Ok(outcome) => outcome,
+            Err(_) => work.await,
         }
-        true
+    }
+
+    async fn prune(&self, name: &str, stack: &Stack) -> Result<(), Failure> {
+        if self.backlog.stacks.borrow()[name].number != stack.number {
+            return Ok(());
+        }
+        let pruned = self.backlog.applier.prune(name).await;
+        for heir in &pruned.heirs {
+            self.backlog
+                .stacks
+                .send_modify(|stacks| stacks.get_mut(heir).map_or((), |heir| heir.inherits = true));
+            self.backlog.read_again.send_replace(());
+        }
+        self.backlog.update(name, stack.number, |stack| {
+            stack.pruned = pruned.errors.is_empty().then_some(pruned.version)
+        });
+        summary(&pruned.errors)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stacks_are_applied_in_order_and_pruned_once_for_each_state_of_the_ledger() {
+        let stacks = [
+            ("second", 2, false, None, true),
+            ("first", 1, false, None, false),
+            ("clean", 3, true, None, false),
+            ("needed", 4, true, Some(7), true),
+            ("perhaps-free", 5, true, Some(6), true),
+        ];
+        let stacks = stacks.map(|(name, number, is_applied, pruned, has_leftovers)| {
+            let mut stack = Stack { pruned, ..Stack::new(number, Edition::BuiltIn, Content::default()) };
+            stack.content.take_if(|_| is_applied);
+            ((name.to_owned(), stack), has_leftovers)
+        });
+        Decision::of::<Stacks>(Facts { stacks: stacks.into(), ledger_version: 7 }).assert(&[
+            "first",
+            "second",
+            "perhaps-free",
+        ]);
     }
 }

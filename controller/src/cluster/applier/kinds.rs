@@ -41,26 +41,26 @@ impl Kinds {
 
     pub async fn find(&mut self, types: &TypeMeta) -> Result<Kind, String> {
         let version = &types.api_version;
-        loop {
-            if !self.versions.contains_key(version) {
-                let kinds = self.discover(version).await.map_err(|error| api::reason(&error));
-                self.versions.insert(version.clone(), kinds);
-            }
-            let kinds = self.versions[version].as_ref()?;
-            if let Some(kind) = kinds.iter().find(|kind| kind.resource.kind == types.kind) {
-                return Ok(kind.clone());
-            }
-            if Instant::now() >= self.patient_until {
-                let hint = if version.starts_with("helm.k0sproject.io/") {
-                    ": it is missing with --disable-components=helm"
-                } else {
-                    ""
-                };
-                return Err(format!("the API server does not know this kind ({version}){hint}"));
-            }
+        while self.known(types).await?.is_none() && Instant::now() < self.patient_until {
             self.versions.remove(version);
             sleep(ASK_AGAIN_AFTER).await;
         }
+        let hint = if version.starts_with("helm.k0sproject.io/") {
+            ": it is missing with --disable-components=helm"
+        } else {
+            ""
+        };
+        self.known(types)
+            .await?
+            .ok_or_else(|| format!("the API server does not know this kind ({version}){hint}"))
+    }
+
+    async fn known(&mut self, TypeMeta { api_version, kind }: &TypeMeta) -> Result<Option<Kind>, String> {
+        if !self.versions.contains_key(api_version) {
+            let kinds = self.discover(api_version).await.map_err(|error| api::reason(&error));
+            self.versions.insert(api_version.clone(), kinds);
+        }
+        Ok(self.versions[api_version].as_ref()?.iter().find(|known| known.resource.kind == *kind).cloned())
     }
 
     async fn discover(&self, api_version: &str) -> kube::Result<Vec<Kind>> {

@@ -3,9 +3,10 @@
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::{Stream, stream};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
 use tokio::io::Interest;
@@ -25,27 +26,39 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 pub struct Changes {
     inotify: Option<AsyncFd<OwnedFd>>,
     /// The target of a link can appear or be replaced without an event, by a change of any directory on the way to it.
-    has_links: bool,
+    /// So can the directory itself, when it is missing.
+    must_poll: bool,
 }
 
 impl Changes {
-    pub fn new() -> Changes {
+    /// Has an item whenever the directory must be read again.
+    pub fn below(directory: PathBuf) -> impl Stream<Item = ()> {
+        let mut changes = Changes::new();
+        changes.watch(&directory);
+        stream::unfold((changes, directory), |(mut changes, directory)| async {
+            changes.settled().await;
+            changes.watch(&directory);
+            Some(((), (changes, directory)))
+        })
+    }
+
+    fn new() -> Changes {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).map_err(io::Error::from);
         // SAFETY: the `OwnedFd` is open, moves into the `AsyncFd`, and is only borrowed from there.
         let register = |fd| unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
         match inotify.and_then(|fd| Ok(register(fd)?)) {
-            Ok(inotify) => Changes { inotify: Some(inotify), has_links: false },
+            Ok(inotify) => Changes { inotify: Some(inotify), must_poll: false },
             Err(error) => {
                 tracing::warn!(
                     "polling for changed manifests every {LOOK_EVERY:?}: no inotify instance: {error}"
                 );
-                Changes { inotify: None, has_links: false }
+                Changes { inotify: None, must_poll: false }
             }
         }
     }
 
     /// Includes the directory, those in it, and the targets of their links. Call it before reading them, so that no change is missed.
-    pub fn watch(&mut self, directory: &Path) {
+    fn watch(&mut self, directory: &Path) {
         let Some(inotify) = &self.inotify else { return };
         let flags = WatchFlags::CLOSE_WRITE
             | WatchFlags::CREATE
@@ -60,7 +73,7 @@ impl Changes {
             paths.extend(visible(&stack).filter(|file| file.is_symlink()));
             paths.push(stack);
         }
-        self.has_links = paths.iter().any(|path| path.is_symlink());
+        self.must_poll = !directory.exists() || paths.iter().any(|path| path.is_symlink());
         for path in paths {
             match inotify::add_watch(inotify, &path, flags) {
                 // Reading it reports the error.
@@ -78,10 +91,10 @@ impl Changes {
     }
 
     /// Waits for a change, and then until no more follow.
-    pub async fn settled(&self) {
+    async fn settled(&self) {
         tokio::select! {
             () = self.next() => {}
-            () = sleep(LOOK_EVERY), if self.has_links => {}
+            () = sleep(LOOK_EVERY), if self.must_poll => {}
         }
         let quiet = async { while timeout(QUIET, self.next()).await.is_ok() {} };
         // Files that change all the time are read at some point, too.
@@ -91,13 +104,10 @@ impl Changes {
     async fn next(&self) {
         let Some(inotify) = &self.inotify else { return sleep(LOOK_EVERY).await };
         let mut events = [MaybeUninit::uninit(); 4096];
-        loop {
-            let Ok(mut readable) = inotify.readable().await else { return sleep(LOOK_EVERY).await };
-            match rustix::io::read(inotify, &mut events) {
-                Err(Errno::WOULDBLOCK) => readable.clear_ready(),
-                Err(Errno::INTR) => {}
-                _ => return,
-            }
+        let read = inotify
+            .async_io(Interest::READABLE, |inotify| Ok(rustix::io::read(inotify, &mut events).map(drop)?));
+        if read.await.is_err() {
+            sleep(LOOK_EVERY).await;
         }
     }
 }

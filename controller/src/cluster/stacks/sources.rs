@@ -1,0 +1,267 @@
+//! Decides which stacks exist: writes k0s' own manifests, reads all manifests, and declares the stacks that have changed.
+//!
+//! Invariant: a stack is deleted only if this controller has seen its directory disappear, or if it is one of k0s' own that was
+//! turned off. Another controller's manifests may be missing here, and their objects must survive a change of the leader. A stack of
+//! k0s is declared only when its files are as they shall be: those of an earlier time as the leader may be older than the objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::own::{self, File, Own};
+use crate::blocking::blocking;
+use crate::cluster::addons::{self, CALICO, CALICO_DEFINITIONS, calico};
+use crate::cluster::applier::summary;
+use crate::cluster::backlog::{Edition, Stack};
+use crate::cluster::context::Context;
+use crate::cluster::manifests::{self, Changes, Content, Files};
+use crate::cluster::{bootstrap_rbac, configuration};
+use crate::config;
+use crate::reconcile::{Decision, Failure, Memory, Part, Subject, Watches};
+
+const OWN: &str = "manifests of k0s";
+const ALL: &str = "manifests";
+
+pub struct Sources {
+    cx: Context,
+    /// Files that were logged as ignored.
+    ignored: Memory<BTreeSet<PathBuf>>,
+}
+
+pub struct Facts {
+    own: Result<Own, Failure>,
+    found: Result<BTreeMap<String, Files>, Failure>,
+    built_in: Vec<(String, Source)>,
+    declared: BTreeMap<String, Stack>,
+    /// False with `--disable-components=applier-manager`.
+    applies_files: bool,
+}
+
+/// Origin of a stack's objects.
+#[derive(Debug, Clone)]
+pub enum Source {
+    BuiltIn(fn() -> Vec<Value>),
+    Files(Arc<Files>),
+    /// The stack must not exist.
+    Gone,
+}
+
+pub enum Step {
+    Write(Vec<File>),
+    Declare(Vec<(String, Source)>),
+}
+
+impl Sources {
+    pub fn new(cx: Context, watches: &mut Watches) -> Sources {
+        let mut has_workloads = cx.backlog.has_workloads.subscribe();
+        watches.after(async move { drop(has_workloads.wait_for(|has| *has).await) });
+        watches.value(&cx.desired);
+        watches.value(&cx.images);
+        watches.value(&cx.backlog.read_again);
+        watches.on(Changes::below(cx.settings.paths.manifests_dir()));
+        Sources { cx, ignored: Memory::default() }
+    }
+
+    async fn read(&self) -> Result<BTreeMap<String, Files>, Failure> {
+        let directory = self.cx.settings.paths.manifests_dir();
+        let found = blocking(move || manifests::read(&directory))
+            .await
+            .map_err(|error| format!("{error}: {}", error.source))?;
+        let mut ignored = self.ignored.get();
+        for (path, why) in found.ignored.iter().filter(|(path, _)| !ignored.contains(*path)) {
+            tracing::warn!("{} is not applied: {why}", path.display());
+        }
+        *ignored = found.ignored.into_keys().collect();
+        Ok(found.stacks)
+    }
+}
+
+impl Part for Sources {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::error(ALL)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let (settings, mut built_in) = (&self.cx.settings, Vec::new());
+        if !settings.disables("system-rbac") {
+            built_in.push((bootstrap_rbac::STACK.to_owned(), Source::BuiltIn(bootstrap_rbac::objects)));
+        }
+        if settings.has_dynamic_config {
+            built_in.push((
+                configuration::DEFINITION_STACK.to_owned(),
+                Source::BuiltIn(|| vec![config::definition()]),
+            ));
+        }
+        let (own, found) = (own::wanted(&self.cx).await, self.read().await);
+        let declared = self.cx.backlog.stacks.borrow().clone();
+        Ok(Facts { own, found, built_in, declared, applies_files: !settings.disables("applier-manager") })
+    }
+
+    fn decide(
+        Facts { own, found, built_in: mut stacks, declared, applies_files }: Facts,
+        decision: &mut Decision<Step>,
+    ) {
+        let is_written = |file: &File| {
+            let of_stack = found.as_ref().ok().and_then(|found| found.get(file.stack));
+            of_stack.and_then(|files| files.bytes(&file.path)) == file.text.as_ref().map(String::as_bytes)
+        };
+        let outdated: Vec<_> =
+            own.iter().flat_map(|own| &own.files).filter(|file| !is_written(file)).cloned().collect();
+        match &own {
+            Ok(own) if !own.problems.is_empty() => {
+                decision.problem(Subject::error(OWN), own.problems.join("; "))
+            }
+            Ok(_) | Err(Failure::Unknown) => {}
+            Err(failure) => decision.failed(Subject::warning(OWN), failure.clone()),
+        }
+        match found {
+            _ if !applies_files => {}
+            Ok(found) => stacks.extend(from_files(found, own.as_ref().ok(), &declared)),
+            Err(failure) => {
+                decision.failed(Subject::error(ALL).remedy("all stacks stay as they are"), failure)
+            }
+        }
+        stacks.retain(|(name, source)| {
+            let has_changed =
+                declared.get(name).is_none_or(|stack| stack.inherits || stack.edition != source.edition());
+            // An unreadable stack is not applied, but declaring it shows the reason.
+            let is_unreadable = matches!(source, Source::Files(files) if files.is_unreadable());
+            has_changed && (is_unreadable || !outdated.iter().any(|file| file.stack == name))
+        });
+        if !outdated.is_empty() {
+            decision.step(Subject::error(OWN), Step::Write(outdated));
+        }
+        if !stacks.is_empty() {
+            decision.step(Subject::error(ALL), Step::Declare(stacks));
+        }
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        match step {
+            Step::Write(files) => {
+                let files = files.clone();
+                let written: Vec<_> = blocking(move || {
+                    files.iter().map(|file| manifests::write(&file.path, file.text.as_deref())).collect()
+                })
+                .await;
+                // The kernel's events would start the next round, too, but only after a quiet second.
+                self.cx
+                    .backlog
+                    .read_again
+                    .send_if_modified(|()| written.iter().flatten().any(|has_changed| *has_changed));
+                let errors = written.into_iter().filter_map(Result::err);
+                summary(&errors.map(|error| format!("{error}: {}", error.source)).collect::<Vec<_>>())
+            }
+            Step::Declare(stacks) => {
+                let parsed = stacks
+                    .clone()
+                    .into_iter()
+                    .map(|(name, source)| (name.clone(), source.edition(), source.content(&name)));
+                self.cx.backlog.declare(blocking(move || parsed.collect()).await);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// The stacks of k0s, then those of the user, then those that must not exist.
+fn from_files(
+    mut found: BTreeMap<String, Files>,
+    own: Option<&Own>,
+    declared: &BTreeMap<String, Stack>,
+) -> Vec<(String, Source)> {
+    let owns_calico = own.is_none_or(|own| own.owns_calico);
+    let is_own = |stack: &str| {
+        addons::STACKS.contains(&stack) || owns_calico && [CALICO, CALICO_DEFINITIONS].contains(&stack)
+    };
+    let mut stacks = Vec::new();
+    if owns_calico {
+        // Files that upstream k0s has left. The definitions are applied from memory.
+        found.remove(CALICO_DEFINITIONS);
+    }
+    if own.is_some_and(|own| own.runs_calico) {
+        stacks.push((CALICO_DEFINITIONS.to_owned(), Source::BuiltIn(calico::definitions)));
+    }
+    let seen = declared.iter().filter(|(name, stack)| stack.edition != Edition::BuiltIn && !is_own(name));
+    let gone = seen
+        .map(|(name, _)| name.as_str())
+        .chain(own.into_iter().flat_map(|own| own.turned_off.iter().map(|name| &**name)));
+    let gone: Vec<_> =
+        gone.filter(|name| !found.contains_key(*name)).map(|name| (name.to_owned(), Source::Gone)).collect();
+    let (of_k0s, of_user): (Vec<_>, Vec<_>) = found.into_iter().partition(|(name, _)| is_own(name));
+    let known = of_k0s.into_iter().filter(|_| own.is_some()).chain(of_user);
+    stacks.extend(known.map(|(name, files)| (name, Source::Files(Arc::new(files)))).chain(gone));
+    stacks
+}
+
+impl Source {
+    fn edition(&self) -> Edition {
+        match self {
+            Source::BuiltIn(_) => Edition::BuiltIn,
+            Source::Files(files) => Edition::Files(files.checksum()),
+            Source::Gone => Edition::Gone,
+        }
+    }
+
+    fn content(&self, stack: &str) -> Content {
+        match self {
+            Source::BuiltIn(objects) => Content::built_in(stack, objects()),
+            Source::Files(files) => files.content(stack),
+            Source::Gone => Content::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(step: &Step) -> String {
+        let Step::Declare(stacks) = step else { return "write".to_owned() };
+        let signed = stacks.iter().map(|(name, source)| {
+            format!("{}{name}", if matches!(source, Source::Gone) { '-' } else { '+' })
+        });
+        format!("[{}]", signed.collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn own_stacks_wait_for_their_files_and_only_a_stack_that_was_seen_is_deleted() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |stack| directory.path().join(stack).join("a.yaml");
+        for stack in ["app", "coredns"] {
+            manifests::write(&path(stack), Some("old")).unwrap();
+        }
+        let read = || manifests::read(directory.path()).unwrap().stacks;
+        for (wanted, seen, is_readable, expected) in [
+            (None, "kubeproxy", true, &["[+app]"][..]),
+            (None, "app", true, &[]),
+            (Some("old"), "web", true, &["[+coredns +app -web -kubeproxy]"]),
+            (Some("new"), "app", true, &["write", "[-kubeproxy]"]),
+            (None, "web", false, &["manifests: unreadable"]),
+        ] {
+            let file = File { stack: "coredns", path: path("coredns"), text: wanted.map(str::to_owned) };
+            let own = wanted
+                .map(|_| Own { files: vec![file], turned_off: ["kubeproxy"].into(), ..Own::default() })
+                .ok_or(Failure::Unknown);
+            let declared = [(
+                seen.to_owned(),
+                Stack::new(0, Edition::Files(read()["app"].checksum()), Content::default()),
+            )]
+            .into();
+            let found = is_readable.then(read).ok_or(Failure::Lasting("unreadable".to_owned()));
+            Decision::of::<Sources>(Facts {
+                own,
+                found,
+                built_in: Vec::new(),
+                declared,
+                applies_files: true,
+            })
+            .check(name, expected);
+        }
+    }
+}
