@@ -11,9 +11,6 @@ use super::FIELD_MANAGER;
 use crate::cluster::api;
 use crate::cluster::objects::{CHECKSUM, LAST_APPLIED, Manifest};
 
-/// Refusals of server-side apply that are only warnings for other requests. The reply has no code for them.
-const ONLY_FOR_APPLY: [&str; 2] = ["duplicate entries for key", "field not declared in schema"];
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Written {
     Changed,
@@ -40,11 +37,9 @@ pub async fn object(api: &Api<DynamicObject>, manifest: &Manifest) -> Result<Wri
     let parameters = PatchParams::apply(FIELD_MANAGER).force();
     let refusal = match api.patch_metadata(&name, &parameters, &Patch::Apply(&manifest.object)).await {
         Ok(_) => return Ok(Written::Changed),
-        Err(error) => reason(error),
+        Err(error) if fits_no_schema(&error) => reason(error),
+        Err(error) => return Err(reason(error)),
     };
-    if !ONLY_FOR_APPLY.iter().any(|text| refusal.contains(text)) {
-        return Err(refusal);
-    }
     let written = match &live {
         Some(live) => {
             let last = annotation(live, LAST_APPLIED).and_then(|text| serde_json::from_str(text).ok());
@@ -60,10 +55,18 @@ pub async fn object(api: &Api<DynamicObject>, manifest: &Manifest) -> Result<Wri
     match written {
         // The refusal of a patch may quote the whole object.
         Err(_) if manifest.types.kind == "Secret" => return Err(refusal),
+        // A value of the wrong type, whose path only the first refusal names.
+        Err(kube::Error::Api(status)) if status.code == 400 => return Err(refusal),
         written => written.map_err(reason)?,
     }
     tracing::warn!("applied in spite of a mistake: {}", manifest.error(&refusal));
     Ok(Written::Changed)
+}
+
+/// Server-side apply refuses unknown fields and duplicate keys, which are only warnings for other requests. Its reply then has code 500
+/// and no reason. After another error of that form, the second way fails, too, or does no harm.
+fn fits_no_schema(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == 500 && status.reason.is_empty())
 }
 
 /// Creates the object, and leaves an existing one as it is.
