@@ -12,194 +12,240 @@ mod release;
 mod repository;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::future::pending;
-use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use kube::Client;
-use kube::api::ListParams;
-use kube::runtime::{WatchStreamExt, watcher};
+use backoff::Backoff;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{DeleteParams, ListParams, PartialObjectMeta};
+use kube::{Api, ResourceExt};
+use serde_json::json;
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, Id, JoinSet};
-use tokio::time::{Instant, sleep_until};
-use worker::status::problems::{Reporter, Severity};
 
-use self::chart::Chart;
-use self::declared::Peers;
 pub use self::declared::{ANNOTATION, summary};
+use self::declared::{Declaration, OtherFiles};
 use self::program::Program;
-use self::release::Surroundings;
-use super::{Desired, Settings, api};
-use crate::config;
+use self::release::Operation;
+use super::context::Context;
+use crate::config::Helm;
+use crate::reconcile::{Cache, Decision, Failure, Part, Subject, Watches, all, api, leadership};
+use crate::resources::chart::{Chart, NAMESPACE};
 
-/// Pause after a failed operation. It doubles with each further failure of the same settings.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
-/// Pause when the API server asks for one, and the number of such pauses in a row that are not reported.
-const BUSY_FOR: Duration = Duration::from_secs(1);
-const QUIET_BUSY_ROUNDS: u32 = 10;
+const SUBJECT: &str = "Helm charts";
+/// Pauses after failed operations with the same settings.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(600));
 /// Pause between two comparisons with the files of the other controllers.
 const COMPARE_EVERY: Duration = Duration::from_secs(15);
 /// Limit of `concurrencyLevel`: each operation is a process.
 const OPERATIONS_MAX: usize = 10;
 
-/// A chart that is not as it shall be.
-struct Open {
-    problem: Reporter,
-    /// The object's generation at the last operation.
-    generation: Option<i64>,
-    operation: Option<AbortHandle>,
-    failures: u32,
-    retry_at: Option<Instant>,
+pub struct Charts {
+    cx: Context,
+    objects: Api<Chart>,
+    program: Program,
+    /// Versions of the Secrets with logins.
+    secrets: Cache<String>,
+    written: watch::Sender<BTreeMap<String, Declaration>>,
 }
 
-struct Charts {
-    client: Client,
-    program: Arc<Program>,
-    open: BTreeMap<String, Open>,
-    operations: JoinSet<Result<(), String>>,
+#[derive(Default)]
+pub struct Facts {
+    helm: Helm,
+    objects: Vec<Chart>,
+    secrets: BTreeMap<String, String>,
+    written: BTreeMap<String, Declaration>,
+    /// `None` unless there are charts, and each controller has a file of its own.
+    others: Option<OtherFiles>,
 }
 
-/// `own_lease` is the name of this controller's lease.
-pub async fn run(
-    client: &Client,
-    settings: &Settings,
-    own_lease: &str,
-    mut desired: watch::Receiver<Desired>,
-    mut nodes: watch::Receiver<Option<u32>>,
-) -> Infallible {
-    let (problem, files) = (Reporter::new("Helm charts"), Reporter::new("spec.extensions.helm"));
-    chart::DEFINITION.establish(client).await;
-    nodes.wait_for(Option::is_some).await.map(drop).ok();
-    let program = Arc::new(Program::new(&settings.paths, desired.borrow().config.spec.api.address));
-    let mut charts =
-        Charts { client: client.clone(), program, open: BTreeMap::new(), operations: JoinSet::new() };
-    let mut changes = pin!(watcher(chart::objects(client), watcher::Config::default()).default_backoff());
-    let peers =
-        (settings.has_peers && !settings.has_dynamic_config).then_some(Peers { own_lease, files: &files });
-    let mut busy_rounds = 0;
-    loop {
-        let config = desired.borrow_and_update().of_objects();
-        let mut again_at = None;
-        if let Some(helm) = config.map(|config| config.spec.extensions.helm) {
-            let has_nodes = *nodes.borrow() != Some(0);
-            match charts.round(&helm, peers, has_nodes).await {
-                Ok(has_charts) => {
-                    problem.resolve();
-                    busy_rounds = 0;
-                    again_at = (has_charts && peers.is_some()).then(|| Instant::now() + COMPARE_EVERY);
-                }
-                Err(error) if api::is_busy(&error) && busy_rounds < QUIET_BUSY_ROUNDS => {
-                    busy_rounds += 1;
-                    again_at = Some(Instant::now() + BUSY_FOR);
-                }
-                Err(error) => {
-                    problem.report(Severity::Error, api::reason(&error), "");
-                    again_at = Some(Instant::now() + RETRY_AFTER);
-                }
-            }
-        }
-        let retries = charts.open.values().filter_map(|open| open.retry_at).filter(|at| *at > Instant::now());
-        let again_at = retries.chain(again_at).min();
-        tokio::select! {
-            Some(_) = changes.next() => {}
-            Ok(()) = desired.changed() => {}
-            Some(ended) = charts.operations.join_next_with_id() => match ended {
-                Ok((id, outcome)) => charts.ended(id, outcome),
-                Err(aborted) if aborted.is_cancelled() => charts.ended(aborted.id(), Ok(())),
-                Err(panicked) => charts.ended(panicked.id(), Err(panicked.to_string())),
-            },
-            () = async { match again_at { Some(at) => sleep_until(at).await, None => pending().await } } => {}
-        }
-    }
+pub enum Step {
+    Declare(Box<Declaration>),
+    Delete(String),
+    Operate(Box<Operation>),
 }
 
 impl Charts {
-    /// Brings the objects up to date, and starts the operations that are due. Returns false if there is no chart.
-    async fn round(
-        &mut self,
-        helm: &config::Helm,
-        peers: Option<Peers<'_>>,
-        has_nodes: bool,
-    ) -> kube::Result<bool> {
-        let objects = chart::objects(&self.client);
-        let mut all = objects.list(&ListParams::default()).await?.items;
-        if declared::update(&self.client, helm, &all, peers).await? {
-            all = objects.list(&ListParams::default()).await?.items;
+    pub fn new(cx: Context, watches: &mut Watches) -> Charts {
+        let (objects, written) = (cx.define(watches), watch::Sender::default());
+        watches.changes(objects.clone(), all());
+        watches.value(&cx.desired);
+        watches.value(&written);
+        let version = |secret: PartialObjectMeta<Secret>| {
+            secret.resource_version().filter(|_| secret.name_any().starts_with(declared::PREFIX))
+        };
+        let secrets = watches.cache(cx.within(NAMESPACE), all().fields("type=Opaque"), version);
+        Charts {
+            objects,
+            program: Program::new(&cx.settings.paths, cx.own.spec.api.address),
+            secrets,
+            written,
+            cx,
         }
-        let all: Vec<Chart> = all.into_iter().map(Chart).collect();
-        let has_failed = |chart: &Chart| self.open.get(&chart.name()).is_some_and(|open| open.failures > 0);
-        let mut due: Vec<&Chart> = all.iter().filter(|chart| chart.needs_work()).collect();
-        due.sort_by_key(|chart| (chart.order(), has_failed(chart)));
-        let mut to_deploy = due.iter().filter(|chart| !chart.is_deleted()).peekable();
-        let lowest = to_deploy.peek().map_or(i64::MAX, |chart| chart.order());
-        let blocker =
-            to_deploy.find(|chart| chart.order() == lowest && has_failed(chart)).map(|chart| chart.name());
-        self.open
-            .retain(|name, open| open.operation.is_some() || due.iter().any(|chart| chart.name() == *name));
-        let limit = usize::try_from(helm.concurrency_level).unwrap_or(1).clamp(1, OPERATIONS_MAX);
-        for chart in due {
-            let open = self.open.entry(chart.name()).or_insert_with_key(|name| Open {
-                problem: Reporter::new(format!("chart {name}")),
-                generation: None,
-                operation: None,
-                failures: 0,
-                retry_at: None,
-            });
-            if let Some(operation) = &open.operation {
-                // It may wait for what the new settings mend.
-                if open.generation != chart.0.metadata.generation {
-                    operation.abort();
-                }
-                continue;
-            }
-            if !chart.is_deleted() && chart.order() > lowest {
-                if let Some(blocker) = &blocker {
-                    open.problem.report(
-                        Severity::Warning,
-                        format!("waits for {blocker}, which has a lower order"),
-                        "",
-                    );
-                }
-                continue;
-            }
-            if open.generation != chart.0.metadata.generation {
-                (open.generation, open.failures, open.retry_at) = (chart.0.metadata.generation, 0, None);
-            }
-            if self.operations.len() < limit && open.retry_at.is_none_or(|at| at <= Instant::now()) {
-                let around = Surroundings {
-                    client: self.client.clone(),
-                    program: Arc::clone(&self.program),
-                    repositories: helm.repositories.clone(),
-                    has_nodes,
-                    rival: chart.rival(&all),
-                };
-                open.operation = Some(self.operations.spawn(release::reconcile(chart.clone(), around)));
-            }
-        }
-        Ok(!all.is_empty())
+    }
+}
+
+impl Part for Charts {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::error(SUBJECT)
     }
 
-    fn ended(&mut self, id: Id, outcome: Result<(), String>) {
-        let Some(open) = self
-            .open
-            .values_mut()
-            .find(|open| open.operation.as_ref().is_some_and(|operation| operation.id() == id))
-        else {
-            return;
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let helm = self.cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?.spec.extensions.helm;
+        let (secrets, written) = (self.secrets.read()?, self.written.borrow().clone());
+        let (objects, settings) = (self.objects.list(&ListParams::default()).await?.items, &self.cx.settings);
+        let others = match settings.has_peers && !settings.has_dynamic_config && !objects.is_empty() {
+            true => Some(declared::other_files(&self.cx).await?),
+            false => None,
         };
-        (open.operation, open.retry_at) = (None, None);
-        match outcome {
-            Ok(()) => open.problem.resolve(),
-            Err(reason) => {
-                let pause =
-                    RETRY_AFTER.saturating_mul(2u32.saturating_pow(open.failures)).min(RETRY_AFTER_MAX);
-                (open.failures, open.retry_at) = (open.failures + 1, Some(Instant::now() + pause));
-                open.problem.report(Severity::Error, reason, "");
+        Ok(Facts { helm, objects, secrets, written, others })
+    }
+
+    fn decide(Facts { helm, objects, secrets, written, others }: Facts, decision: &mut Decision<Step>) {
+        decision.again_after = others.is_some().then_some(COMPARE_EVERY);
+        let others = others.unwrap_or_default();
+        compare(&helm, &others, decision);
+        let mut unwritten = declared::declarations(&helm, &objects, &secrets);
+        unwritten.retain(|declaration| written.get(&declaration.name) != Some(declaration));
+        for declaration in &unwritten {
+            decision.step(
+                Subject::error(SUBJECT).key(&declaration.name),
+                Step::Declare(Box::new(declaration.clone())),
+            );
+        }
+        let mut due = Vec::new();
+        for chart in &objects {
+            let name = chart.name_any();
+            if declared::is_dropped(chart, &helm, &others) {
+                decision.step(Subject::error(SUBJECT).key(&name), Step::Delete(name));
+            } else if chart.needs_work() && !unwritten.iter().any(|declaration| declaration.name == name) {
+                due.push(chart);
             }
+        }
+
+        due.sort_by_key(|chart| chart.spec.order);
+        let to_deploy = || due.iter().filter(|chart| !chart.is_deleted());
+        let lowest = to_deploy()
+            .map(|chart| chart.spec.order)
+            .chain(unwritten.iter().map(|declaration| declaration.spec.order))
+            .min();
+        let blocker = to_deploy().find(|chart| Some(chart.spec.order) == lowest && chart.status.has_error());
+        let limit = usize::try_from(helm.concurrency_level).unwrap_or(1).clamp(1, OPERATIONS_MAX);
+        for &chart in &due {
+            let name = format!("chart {}", chart.name_any());
+            if chart.is_deleted() || Some(chart.spec.order) == lowest {
+                let operation = Operation {
+                    chart: chart.clone(),
+                    repositories: helm.repositories.clone(),
+                    rival: chart.rival(&objects),
+                };
+                let within = operation.within();
+                let task = decision.step(Subject::error(name), Step::Operate(Box::new(operation)));
+                // An operation in flight may wait for what new settings mend.
+                task.edition((chart.uid(), chart.metadata.generation))
+                    .retry(RETRY)
+                    .within(within)
+                    .in_flight_max(limit);
+            } else if let Some(blocker) = blocker {
+                decision.problem(
+                    Subject::warning(name),
+                    format!("waits for {}, which has a lower order", blocker.name_any()),
+                );
+            }
+        }
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        match step {
+            Step::Declare(declaration) => {
+                let new = declaration.clone().write(&self.cx).await?;
+                self.written
+                    .send_if_modified(|written| written.insert(new.name.clone(), new.clone()) != Some(new));
+                Ok(())
+            }
+            Step::Delete(name) => {
+                Ok(api::optional(self.objects.delete(name, &DeleteParams::default()).await).map(drop)?)
+            }
+            Step::Operate(operation) => operation.run(&self.cx.client, &self.program).await,
+        }
+    }
+
+    async fn show(&self, step: &Step, failure: &str) -> kube::Result<()> {
+        let Step::Operate(operation) = step else { return Ok(()) };
+        api::merge_status(&self.objects, &operation.chart.name_any(), json!({"status": {"error": failure}}))
+            .await
+            .map(drop)
+    }
+}
+
+fn compare(helm: &Helm, others: &OtherFiles, decision: &mut Decision<Step>) {
+    let own = summary(helm);
+    let differing = others.iter().filter(|(_, file)| file.as_ref().is_some_and(|file| *file != own));
+    let leases = differing.map(|(lease, _)| lease.as_str()).collect::<Vec<_>>().join(", ");
+    if !leases.is_empty() {
+        let remedy = format!(
+            "give all controllers the same charts, or delete the lease of one that is gone (namespace {})",
+            leadership::NAMESPACE
+        );
+        let message = format!(
+            "the files of the controllers differ, those with the leases {leases} from this one's: a chart stays installed while any file has it"
+        );
+        decision.problem(Subject::warning("spec.extensions.helm").remedy(remedy), message);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config;
+    use crate::resources::chart::Spec;
+
+    fn name(step: &Step) -> String {
+        match step {
+            Step::Declare(declaration) => format!("declare {}", declaration.name),
+            Step::Delete(name) => format!("delete {name}"),
+            Step::Operate(operation) => format!("operate {}", operation.chart.name_any()),
+        }
+    }
+
+    #[test]
+    fn a_chart_waits_for_lower_orders_only() {
+        for (order, error, configured, expected) in [
+            (1, "", None, &["operate a"][..]),
+            (1, "broken", None, &["operate a", "chart b: waits for a"]),
+            (2, "broken", None, &["operate a", "operate b"]),
+            (3, "", Some(1), &["declare k0s-addon-chart-c"]),
+            (3, "", Some(2), &["declare k0s-addon-chart-c", "operate b"]),
+        ] {
+            let mut objects = [("a", order), ("b", 2)]
+                .map(|(name, order)| Chart::new(name, Spec { order, ..Spec::default() }));
+            objects[0].status.error = Some(error.to_owned());
+            let mut facts = Facts { objects: objects.into(), ..Facts::default() };
+            facts.helm.charts.extend(configured.map(|order| config::Chart {
+                name: "c".to_owned(),
+                order,
+                ..Default::default()
+            }));
+            Decision::of::<Charts>(facts).check(name, expected);
+        }
+    }
+
+    #[test]
+    fn an_object_is_deleted_only_if_it_was_declared_and_no_file_may_have_it() {
+        for (was_declared, other, expected) in [
+            (true, Some(""), &["delete"][..]),
+            (false, Some(""), &["operate"]),
+            (true, None, &["operate"]),
+            (true, Some("b=1,a=2"), &["operate", "the files of the controllers differ"]),
+        ] {
+            let mut object = Chart::new("k0s-addon-chart-a", Spec::default());
+            object
+                .annotations_mut()
+                .extend(was_declared.then(|| (declared::DECLARED.to_owned(), String::new())));
+            let others = Some([("other".to_owned(), other.map(str::to_owned))].into());
+            Decision::of::<Charts>(Facts { objects: vec![object], others, ..Facts::default() })
+                .check(name, expected);
         }
     }
 }

@@ -37,13 +37,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     leader.add("inventory", stacks::Inventory::new, true);
     leader.add("manifests", stacks::Sources::new, true);
     leader.add("stacks", stacks::Stacks::new, true);
-    // helm
-    if runs("helm") {
-        leader.work(|cx| async move {
-            helm::run(&cx.client, &cx.settings, &cx.own_lease(), cx.desired.subscribe(), cx.nodes.subscribe())
-                .await
-        });
-    }
+    leader.add("helm", helm::Charts::new, runs("helm"));
     // autopilot
     if runs("autopilot") {
         leader.work(|cx| async move {

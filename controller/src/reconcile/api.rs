@@ -57,11 +57,6 @@ pub fn is_conflict(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.is_conflict() || status.is_already_exists())
 }
 
-/// True if the server asks to try again in a moment, as it does while it fills the cache of a kind.
-pub fn is_busy(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.code == 429)
-}
-
 /// Goes by the code: the reply for a path that nothing serves is plain text, without a reason.
 pub fn is_not_found(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404)

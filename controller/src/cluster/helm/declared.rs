@@ -5,41 +5,54 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use k8s_openapi::ByteString;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams};
-use kube::{Api, Client, Resource, ResourceExt};
-use serde_json::{Value, json};
-use worker::status::problems::{Reporter, Severity};
+use kube::api::{ListParams, PostParams};
+use kube::{Resource, ResourceExt};
+use serde_json::json;
 
-use super::chart::{self, FINALIZER, NAMESPACE};
+use super::chart::{self, FINALIZER};
 use super::repository;
-use crate::cluster::applier::FIELD_MANAGER;
-use crate::cluster::{api, leadership, leases};
+use crate::cluster::context::Context;
+use crate::cluster::leases;
 use crate::config::{self, Helm, Repository};
+use crate::reconcile::{api, leadership};
+use crate::resources::chart::{self as resource, Chart, ConfigFrom, NAMESPACE, SecretRef, Spec};
 
 /// Annotation of a controller's lease, with the [`summary`] of its file.
 pub const ANNOTATION: &str = "helm.k0sproject.io/charts";
 /// Of the names of the objects.
-const PREFIX: &str = "k0s-addon-chart-";
+pub const PREFIX: &str = "k0s-addon-chart-";
 /// Annotation of the objects whose chart was in a configuration. One of upstream k0s lacks it until then, and so is never deleted by a
 /// file that was written without its chart.
-const DECLARED: &str = "helm.k0sproject.io/declared";
+pub const DECLARED: &str = "helm.k0sproject.io/declared";
 /// A lease of upstream k0s says nothing about charts. Its controller counts for this time after a renewal.
 const UNKNOWN_FILE_COUNTS_FOR: Duration = Duration::from_secs(120);
 
-/// The other controllers, if each has a file of its own.
-#[derive(Clone, Copy)]
-pub struct Peers<'a> {
-    pub own_lease: &'a str,
-    pub files: &'a Reporter,
+/// The [`summary`] of each other controller's file by its lease, also of those that are stopped; `None` for an unknown file.
+pub type OtherFiles = BTreeMap<String, Option<String>>;
+
+/// A chart of the configuration, with the versions of its objects.
+///
+/// It is written when it differs from the result of the last write. The object itself may never equal `spec`: upstream's definition adds
+/// defaults, and drops fields that it does not know.
+#[derive(Clone, PartialEq)]
+pub struct Declaration {
+    pub name: String,
+    pub spec: Spec,
+    /// The repository, if it has a login.
+    login: Option<Repository>,
+    /// Uid and generation of the object, if it is marked as declared.
+    object: Option<(String, i64)>,
+    secret_version: Option<String>,
 }
 
 /// `NAME=DIGEST` of each chart, separated by commas.
 pub fn summary(helm: &Helm) -> String {
     let entry = |(name, chart): (&str, &config::Chart)| {
-        format!("{name}={}", &chart::sha256(&spec(chart, None).to_string())[..8])
+        format!("{name}={}", &chart::sha256(&json!(spec(chart, None)).to_string())[..8])
     };
     by_name(helm).into_iter().map(entry).collect::<Vec<_>>().join(",")
 }
@@ -48,159 +61,120 @@ fn by_name(helm: &Helm) -> BTreeMap<&str, &config::Chart> {
     helm.charts.iter().map(|chart| (chart.name.as_str(), chart)).collect()
 }
 
-fn secret_name(chart: &config::Chart) -> String {
-    format!("{PREFIX}{}-repository", chart.name)
+fn secret_name(object: &str) -> String {
+    format!("{object}-repository")
 }
 
-fn spec(chart: &config::Chart, repository: Option<&Repository>) -> Value {
-    let mut spec = json!({
-        "chartName": chart.chart_name,
-        "releaseName": chart.name,
-        "namespace": chart.namespace,
-        "version": chart.version,
-        "values": chart.values,
-        "timeout": chart.timeout.0.to_string(),
-        "order": chart.order,
-    });
-    if let Some(force) = chart.force_upgrade {
-        spec["forceUpgrade"] = force.into();
+fn spec(chart: &config::Chart, repository: Option<&Repository>) -> Spec {
+    let secret_ref =
+        SecretRef { name: secret_name(&format!("{PREFIX}{}", chart.name)), namespace: NAMESPACE.to_owned() };
+    Spec {
+        chart_name: chart.chart_name.clone(),
+        release_name: chart.name.clone(),
+        namespace: chart.namespace.clone(),
+        version: chart.version.clone(),
+        values: chart.values.clone(),
+        timeout: chart.timeout.0.to_string(),
+        order: chart.order.into(),
+        force_upgrade: chart.force_upgrade,
+        repository: repository.map(|repository| resource::Repository {
+            url: repository.url.clone(),
+            ca_file: repository.ca_file.clone(),
+            cert_file: repository.cert_file.clone(),
+            key_file: repository.key_file.clone(),
+            insecure: repository.insecure.unwrap_or(false),
+            config_from: has_login(repository).then_some(ConfigFrom { secret_ref }),
+            ..resource::Repository::default()
+        }),
     }
-    if let Some(repository) = repository {
-        spec["repository"] = json!({
-            "url": repository.url,
-            "caFile": repository.ca_file,
-            "certFile": repository.cert_file,
-            "keyFile": repository.key_file,
-            "insecure": repository.insecure.unwrap_or(false),
-        });
-        if has_login(repository) {
-            spec["repository"]["configFrom"] =
-                json!({"secretRef": {"name": secret_name(chart), "namespace": NAMESPACE}});
-        }
-    }
-    spec
 }
 
 fn has_login(repository: &Repository) -> bool {
     !repository.username.is_empty() || !repository.password.is_empty()
 }
 
-/// Makes the objects as `helm` has them. Returns true if it has changed one.
-pub async fn update(
-    client: &Client,
-    helm: &Helm,
-    all: &[DynamicObject],
-    peers: Option<Peers<'_>>,
-) -> kube::Result<bool> {
-    let (objects, params) = (chart::objects(client), PostParams::default());
-    let wanted = by_name(helm);
-    let mut has_changed = false;
-    for (name, chart) in &wanted {
-        let name = format!("{PREFIX}{name}");
-        let repository = repository::of_chart(&chart.chart_name, &helm.repositories);
-        let mut spec = spec(chart, repository);
-        let object = match all.iter().find(|object| object.name_any() == name) {
-            // It is made again when it is gone.
-            Some(object) if object.metadata.deletion_timestamp.is_some() => continue,
-            Some(object) => {
-                // Upstream has indented the same values in another way.
-                let values = |spec: &Value| {
-                    config::document::parse_all(spec["values"].as_str().unwrap_or_default().as_bytes()).ok()
-                };
-                if values(&spec).is_some_and(|new| Some(new) == values(&object.data["spec"])) {
-                    spec["values"] = object.data["spec"]["values"].as_str().unwrap_or_default().into();
-                }
-                let mut object = object.clone();
-                let was_declared =
-                    object.annotations_mut().insert(DECLARED.to_owned(), "true".to_owned()).is_some();
-                if object.data["spec"] != spec || !was_declared {
-                    (object.data["spec"], has_changed) = (spec, true);
-                    object = match objects.replace(&name, &params, &object).await {
-                        // The change that came first starts another round.
-                        Err(error) if api::is_conflict(&error) => continue,
-                        replaced => replaced?,
-                    };
-                }
-                object
-            }
-            None => {
-                let mut object = DynamicObject::new(&name, &chart::resource()).data(json!({"spec": spec}));
-                object.finalizers_mut().push(FINALIZER.to_owned());
-                object.annotations_mut().insert(DECLARED.to_owned(), "true".to_owned());
-                has_changed = true;
-                objects.create(&params, &object).await?
-            }
-        };
-        if let Some(repository) = repository.filter(|repository| has_login(repository)) {
-            write_login(client, &secret_name(chart), repository, &object).await?;
-        }
-    }
+fn version(object: &Chart) -> Option<(String, i64)> {
+    object.uid().zip(object.metadata.generation).filter(|_| object.annotations().contains_key(DECLARED))
+}
 
-    let others = match peers {
-        Some(peers) if !all.is_empty() => other_files(client, &summary(helm), peers).await?,
-        _ => Vec::new(),
+/// `secrets` has the version of each. An object that is being deleted is left out, and made again when it is gone.
+pub fn declarations(helm: &Helm, objects: &[Chart], secrets: &BTreeMap<String, String>) -> Vec<Declaration> {
+    let declaration = |(name, chart): (&str, &config::Chart)| {
+        let (name, repository) =
+            (format!("{PREFIX}{name}"), repository::of_chart(&chart.chart_name, &helm.repositories));
+        let object = objects.iter().find(|object| object.name_any() == name);
+        (!object.is_some_and(Chart::is_deleted)).then(|| Declaration {
+            spec: spec(chart, repository),
+            login: repository.filter(|repository| has_login(repository)).cloned(),
+            object: object.and_then(version),
+            secret_version: secrets.get(&secret_name(&name)).cloned(),
+            name,
+        })
     };
-    for object in all.iter().filter(|object| {
-        object.annotations().contains_key(DECLARED) && object.metadata.deletion_timestamp.is_none()
-    }) {
-        let full_name = object.name_any();
-        let Some(name) = full_name.strip_prefix(PREFIX) else { continue };
-        let has_it = |file: &Option<String>| {
-            file.as_ref()
-                .is_none_or(|file| file.split(',').any(|entry| entry.split('=').next() == Some(name)))
-        };
-        if !wanted.contains_key(name) && !others.iter().any(has_it) {
-            api::optional(objects.delete(&full_name, &DeleteParams::default()).await)?;
-            has_changed = true;
+    by_name(helm).into_iter().filter_map(declaration).collect()
+}
+
+/// True for an object whose chart was in a configuration, and is in none now.
+pub fn is_dropped(object: &Chart, helm: &Helm, others: &OtherFiles) -> bool {
+    let name = object.name_any();
+    let Some(name) = name.strip_prefix(PREFIX) else { return false };
+    let has_it = |file: &Option<String>| {
+        file.as_ref().is_none_or(|file| file.split(',').any(|entry| entry.split('=').next() == Some(name)))
+    };
+    object.annotations().contains_key(DECLARED)
+        && !object.is_deleted()
+        && !by_name(helm).contains_key(name)
+        && !others.values().any(has_it)
+}
+
+impl Declaration {
+    /// Returns it with the new versions.
+    pub async fn write(mut self, cx: &Context) -> kube::Result<Declaration> {
+        let (objects, parameters) = (Chart::api(&cx.client), PostParams::default());
+        let existing = objects.get_opt(&api::path_segment(&self.name)).await?;
+        let mut object = existing.unwrap_or_else(|| Chart::new(&self.name, self.spec.clone()));
+        let was_declared = object.annotations_mut().insert(DECLARED.to_owned(), "true".to_owned()).is_some();
+        let old = std::mem::replace(&mut object.spec, self.spec.clone());
+        // Upstream has indented the same values in another way.
+        let values = |spec: &Spec| config::document::parse_all(spec.values.as_bytes()).ok();
+        if values(&self.spec).is_some_and(|new| Some(new) == values(&old)) {
+            object.spec.values.clone_from(&old.values);
         }
+        if object.resource_version().is_none() {
+            object.finalizers_mut().push(FINALIZER.to_owned());
+            object = objects.create(&parameters, &object).await?;
+        } else if object.spec != old || !was_declared {
+            object = objects.replace(&self.name, &parameters, &object).await?;
+        }
+        if let Some(login) = &self.login {
+            let secret = json!({
+                "apiVersion": "v1",
+                "kind": "Secret",
+                // The Secret ends with the Chart object.
+                "metadata": {"name": secret_name(&self.name), "ownerReferences": [object.owner_ref(&())]},
+                "data": {"username": ByteString(login.username.clone().into()), "password": ByteString(login.password.reveal().into())},
+            });
+            self.secret_version =
+                api::apply(&cx.within::<Secret>(NAMESPACE), &secret).await?.resource_version();
+        }
+        Ok(Declaration { object: version(&object), ..self })
     }
-    Ok(has_changed)
 }
 
-/// The Secret ends with the Chart object.
-async fn write_login(
-    client: &Client,
-    name: &str,
-    repository: &Repository,
-    owner: &DynamicObject,
-) -> kube::Result<()> {
-    let secret = json!({
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": {"name": name, "ownerReferences": [owner.owner_ref(&chart::resource())]},
-        "stringData": {"username": repository.username, "password": repository.password.reveal()},
-    });
-    let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
-    secrets.patch(name, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(secret)).await.map(drop)
-}
-
-/// The summaries of the other controllers, also of those that are stopped; `None` for an unknown file. Reports those that differ from `own`.
-async fn other_files(client: &Client, own: &str, peers: Peers<'_>) -> kube::Result<Vec<Option<String>>> {
-    let leases: Api<Lease> = Api::namespaced(client.clone(), leadership::NAMESPACE);
-    let (mut files, mut differing) = (Vec::new(), Vec::new());
+pub async fn other_files(cx: &Context) -> kube::Result<OtherFiles> {
     // Leases of nodes have no label of this name.
-    for lease in leases.list(&ListParams::default().labels("app.kubernetes.io/name=k0s")).await? {
-        let name = lease.name_any();
-        if !name.starts_with(leases::PREFIX) || name == peers.own_lease {
-            continue;
-        }
+    let all = cx
+        .within::<Lease>(leadership::NAMESPACE)
+        .list(&ListParams::default().labels("app.kubernetes.io/name=k0s"))
+        .await?;
+    let file = |lease: Lease| {
+        let name = Some(lease.name_any())
+            .filter(|name| name.starts_with(leases::PREFIX) && *name != cx.own_lease())?;
         let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
         let runs = renewed
             .is_some_and(|at| Timestamp::now().duration_since(at.0).unsigned_abs() < UNKNOWN_FILE_COUNTS_FOR);
         let file = lease.annotations().get(ANNOTATION).cloned();
-        differing.extend(file.as_ref().filter(|file| *file != own).map(|_| name));
-        files.extend((file.is_some() || runs).then_some(file));
-    }
-    match differing.is_empty() {
-        true => peers.files.resolve(),
-        false => peers.files.report(
-            Severity::Warning,
-            format!(
-                "the files of the controllers differ, those with the leases {} from this one's: a chart stays installed while any file has it",
-                differing.join(", ")
-            ),
-            format!("give all controllers the same charts, or delete the lease of one that is gone (namespace {})", leadership::NAMESPACE),
-        ),
-    }
-    Ok(files)
+        (file.is_some() || runs).then_some((name, file))
+    };
+    Ok(all.into_iter().filter_map(file).collect())
 }

@@ -1,19 +1,21 @@
 //! One operation on the release of a Chart object: installation, upgrade or removal, with the result in the object's status.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Patch, PatchParams};
-use kube::{Client, ResourceExt};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::chart::{self, CREATED, Chart, DEPLOYED, FINALIZER};
+use super::chart::{CREATED, DEPLOYED, FINALIZER};
 use super::program::{COMMAND_WITHIN, Home, Program};
 use super::repository;
-use crate::cluster::api;
 use crate::config::{GoDuration, Repository};
+use crate::reconcile::{Describe, Failure, api};
+use crate::resources::chart::{Chart, Status};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Helm applies its timeout to each of these steps: hooks before, resources, hooks after.
@@ -33,42 +35,51 @@ struct Release {
     timeout: Duration,
 }
 
-/// Inputs of an operation, besides its Chart object.
-pub struct Surroundings {
-    pub client: Client,
-    pub program: Arc<Program>,
+pub struct Operation {
+    pub chart: Chart,
     pub repositories: Vec<Repository>,
-    /// Without a node no pod can become ready, so Helm does not wait for pods.
-    pub has_nodes: bool,
     /// See [`Chart::rival`].
     pub rival: Option<String>,
 }
 
-pub async fn reconcile(chart: Chart, around: Surroundings) -> Result<(), String> {
-    let client = &around.client;
-    let outcome = match &around.rival {
-        _ if chart.is_deleted() => remove(&chart, &around).await,
-        Some(rival) => Err(format!(
-            "the chart {rival} has this release: remove one of the two, or choose another releaseName"
-        )),
-        None if chart.is_as_upstream_left_it() => mark(client, &chart, &chart.digest()).await,
-        None => deploy(&chart, &around).await,
-    };
-    if let Err(error) = &outcome {
-        set_status(client, &chart, json!({"error": error})).await.ok();
+impl Operation {
+    pub async fn run(&self, client: &Client, program: &Program) -> Result<(), Failure> {
+        let chart = &self.chart;
+        match &self.rival {
+            _ if chart.is_deleted() => remove(self, client, program).await,
+            Some(rival) => Err(Failure::Lasting(format!(
+                "the chart {rival} has this release: remove one of the two, or choose another releaseName"
+            ))),
+            None if chart.is_as_upstream_left_it() => mark(client, chart, &chart.digest()).await,
+            None => deploy(self, client, program).await,
+        }
     }
-    outcome
+
+    /// Time for two repairs, the change itself, its rollback, and the commands that only read.
+    pub fn within(&self) -> Duration {
+        change_within(timeout(&self.chart).unwrap_or(DEFAULT_TIMEOUT)).saturating_mul(5)
+    }
 }
 
-async fn deploy(chart: &Chart, around: &Surroundings) -> Result<(), String> {
-    let Surroundings { client, program, repositories, has_nodes, .. } = around;
+fn change_within(timeout: Duration) -> Duration {
+    timeout.saturating_mul(TIMED_STEPS).saturating_add(COMMAND_WITHIN)
+}
+
+async fn deploy(
+    Operation { chart, repositories, .. }: &Operation,
+    client: &Client,
+    program: &Program,
+) -> Result<(), Failure> {
     mark(client, chart, "").await?;
-    for field in ["releaseName", "namespace"] {
-        let (wanted, has) = (chart.spec(field), chart.status(field));
+    let (spec, status) = (&chart.spec, &chart.status);
+    for (field, wanted, has) in [
+        ("releaseName", &spec.release_name, &status.release_name),
+        ("namespace", &spec.namespace, &status.namespace),
+    ] {
         if !wanted.is_empty() && !has.is_empty() && wanted != has {
-            return Err(format!(
+            return Err(Failure::Lasting(format!(
                 "{field} is {wanted:?}, but a release cannot move: set it back to {has:?}, or remove the chart first"
-            ));
+            )));
         }
     }
     let timeout = timeout(chart)?;
@@ -83,53 +94,61 @@ async fn deploy(chart: &Chart, around: &Surroundings) -> Result<(), String> {
         let created = format!("{}/{}", release.namespace, release.name);
         patch(client, chart, json!({"annotations": {CREATED: created}})).await?;
     }
-    let is_forced = chart.0.data["spec"]["forceUpgrade"] == true;
+    let is_forced = spec.force_upgrade == Some(true);
+    // Without a node no pod can become ready, so Helm does not wait for pods.
+    let linux = ListParams::default().labels("kubernetes.io/os!=windows").limit(1);
+    let has_nodes = !Api::<Node>::all(client.clone()).list_metadata(&linux).await?.items.is_empty();
     flags.extend([
-        format!("--values={}", release.home.write("values.yaml", chart.spec("values").as_bytes())?),
-        format!("--version={}", chart.spec("version")),
+        format!("--values={}", release.home.write("values.yaml", chart.spec.values.as_bytes())?),
+        format!("--version={}", chart.spec.version),
         format!("--force-replace={is_forced}"),
-        format!("--wait={}", if *has_nodes { "legacy" } else { "hookOnly" }),
+        format!("--wait={}", if has_nodes { "legacy" } else { "hookOnly" }),
         format!("--wait-for-jobs={has_nodes}"),
     ]);
     // Without server-side apply, as Helm 3 has made the releases of upstream k0s. Without values Helm would keep the last ones.
     flags.extend(
         ["--install", "--create-namespace", "--server-side=false", "--reset-values"].map(str::to_owned),
     );
-    tracing::info!("deploying the release {} of the chart {}", release.name, chart.name());
+    tracing::info!("deploying the release {} of the chart {}", release.name, chart.name_any());
     if let Err(error) = release.change("upgrade", &flags, Some(&source)).await {
-        return Err(match release.roll_back(&release.history().await.unwrap_or_default()).await {
-            Ok(()) => error,
-            Err(second) => format!("{error}; the rollback has failed, too: {second}"),
-        });
+        return Err(Failure::Lasting(
+            match release.roll_back(&release.history().await.unwrap_or_default()).await {
+                Ok(()) => error,
+                Err(second) => format!("{error}; the rollback has failed, too: {second}"),
+            },
+        ));
     }
-    let metadata = release.read(&["get", "metadata"]).await?;
-    let status = json!({
-        "releaseName": release.name,
-        "namespace": release.namespace,
-        "version": metadata["version"],
-        "appVersion": metadata["appVersion"],
-        "revision": metadata["revision"],
-        "updated": format!("{:.0}", Timestamp::now()),
-        "valuesHash": chart.values_hash(),
-        "error": null,
-    });
-    set_status(client, chart, status).await?;
-    tracing::info!("deployed revision {} of the release {}", metadata["revision"], release.name);
+    let status = Status {
+        release_name: release.name.clone(),
+        namespace: release.namespace.clone(),
+        updated: format!("{:.0}", Timestamp::now()),
+        values_hash: chart.values_hash(),
+        error: None,
+        // Helm has the same names for the versions and the revision.
+        ..release.read(&["get", "metadata"]).await?
+    };
+    api::merge_status(&Chart::api(client), &chart.name_any(), json!({"status": status}))
+        .await
+        .describe("cannot update the status")?;
+    tracing::info!("deployed revision {} of the release {}", status.revision, release.name);
     patch(client, chart, json!({"annotations": {DEPLOYED: chart.digest()}})).await
 }
 
 /// A release that another object names stays for that one.
-async fn remove(chart: &Chart, around: &Surroundings) -> Result<(), String> {
-    let Surroundings { client, program, rival, .. } = around;
+async fn remove(
+    Operation { chart, rival, .. }: &Operation,
+    client: &Client,
+    program: &Program,
+) -> Result<(), Failure> {
     if let Some(own) = chart.own_release().filter(|_| rival.is_none()) {
         Release::of(program, own, timeout(chart).unwrap_or(DEFAULT_TIMEOUT)).await?.uninstall().await?;
     }
-    let others: Vec<_> = chart.0.finalizers().iter().filter(|finalizer| *finalizer != FINALIZER).collect();
-    patch(client, chart, json!({"finalizers": others, "resourceVersion": chart.0.resource_version()})).await
+    let others: Vec<_> = chart.finalizers().iter().filter(|finalizer| *finalizer != FINALIZER).collect();
+    patch(client, chart, json!({"finalizers": others, "resourceVersion": chart.resource_version()})).await
 }
 
 fn timeout(chart: &Chart) -> Result<Duration, String> {
-    let text = chart.spec("timeout");
+    let text = &chart.spec.timeout;
     if text.is_empty() {
         return Ok(DEFAULT_TIMEOUT);
     }
@@ -139,25 +158,20 @@ fn timeout(chart: &Chart) -> Result<Duration, String> {
 }
 
 /// Records what is deployed, and that a deletion of the object must wait for the release's removal.
-async fn mark(client: &Client, chart: &Chart, deployed: &str) -> Result<(), String> {
+async fn mark(client: &Client, chart: &Chart, deployed: &str) -> Result<(), Failure> {
     let mut metadata = json!({"annotations": {DEPLOYED: deployed}});
-    if !chart.0.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
-        metadata["finalizers"] = [chart.0.finalizers(), &[FINALIZER.to_owned()]].concat().into();
-        metadata["resourceVersion"] = chart.0.resource_version().into();
+    if !chart.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
+        metadata["finalizers"] = [chart.finalizers(), &[FINALIZER.to_owned()]].concat().into();
+        metadata["resourceVersion"] = chart.resource_version().into();
     }
     patch(client, chart, metadata).await
 }
 
-async fn patch(client: &Client, chart: &Chart, metadata: Value) -> Result<(), String> {
-    let patch = Patch::Merge(json!({"metadata": metadata}));
-    let patched = chart::objects(client).patch(&chart.name(), &PatchParams::default(), &patch).await;
-    patched.map(drop).map_err(|error| format!("cannot update the object: {}", api::reason(&error)))
-}
-
-async fn set_status(client: &Client, chart: &Chart, status: Value) -> Result<(), String> {
-    let patch = Patch::Merge(json!({"status": status}));
-    let patched = chart::objects(client).patch_status(&chart.name(), &PatchParams::default(), &patch).await;
-    patched.map(drop).map_err(|error| format!("cannot update the status: {}", api::reason(&error)))
+async fn patch(client: &Client, chart: &Chart, metadata: Value) -> Result<(), Failure> {
+    api::merge(&Chart::api(client), &chart.name_any(), json!({"metadata": metadata}))
+        .await
+        .map(drop)
+        .describe("cannot update the object")
 }
 
 impl Release {
@@ -200,14 +214,25 @@ impl Release {
     /// Oldest first; empty if the release does not exist.
     async fn history(&self) -> Result<Vec<Revision>, String> {
         match self.read(&["history"]).await {
-            Ok(history) => serde_json::from_value(history)
-                .map_err(|error| format!("cannot read Helm's history: {error}")),
-            Err(error) if error.ends_with("release: not found") => Ok(Vec::new()),
-            Err(error) => Err(error),
+            Err(_) if self.is_missing().await => Ok(Vec::new()),
+            history => history,
         }
     }
 
-    async fn read(&self, command: &[&str]) -> Result<Value, String> {
+    /// `helm history` has the same exit status for a missing release as for any failure.
+    async fn is_missing(&self) -> bool {
+        let (namespace, filter) =
+            (format!("--namespace={}", self.namespace), format!("--filter=^{}$", regex::escape(&self.name)));
+        let states =
+            ["--deployed", "--failed", "--pending", "--superseded", "--uninstalled", "--uninstalling"];
+        let listed = self
+            .home
+            .run(&[&["list", "--short", &namespace, &filter][..], &states].concat(), COMMAND_WITHIN)
+            .await;
+        listed.is_ok_and(|names| names.trim_ascii().is_empty())
+    }
+
+    async fn read<T: DeserializeOwned>(&self, command: &[&str]) -> Result<T, String> {
         let namespace = format!("--namespace={}", self.namespace);
         let arguments = [command, &["--output=json", &namespace, "--", &self.name]].concat();
         let output = self.home.run(&arguments, COMMAND_WITHIN).await?;
@@ -220,7 +245,7 @@ impl Release {
         let mut arguments = vec![command];
         arguments.extend(flags.iter().chain(&common).map(String::as_str));
         arguments.extend(["--", &self.name].into_iter().chain(operand));
-        self.home.run(&arguments, self.timeout.saturating_mul(TIMED_STEPS) + COMMAND_WITHIN).await.map(drop)
+        self.home.run(&arguments, change_within(self.timeout)).await.map(drop)
     }
 }
 

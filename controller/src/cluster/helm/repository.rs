@@ -8,10 +8,10 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
 use serde_json::json;
 
-use super::chart::{Chart, NAMESPACE};
 use super::program::Home;
 use crate::cluster::api;
 use crate::config::Repository;
+use crate::resources::chart::{Chart, NAMESPACE, SecretRef};
 
 /// Helm's name of the repository. The user's name of it could be that of a directory, too.
 const NAME: &str = "k0s-repository";
@@ -40,25 +40,24 @@ async fn resolve(
     known: &[Repository],
     home: &Home,
 ) -> Result<Option<Repository>, String> {
-    let own = &chart.0.data["spec"]["repository"];
-    if !own.is_object() {
-        return Ok(of_chart(chart.spec("chartName"), known).cloned());
-    }
-    let text = |field: &str| own[field].as_str().unwrap_or_default().to_owned();
+    let Some(own) = chart.spec.repository.clone() else {
+        return Ok(of_chart(&chart.spec.chart_name, known).cloned());
+    };
     let mut repository = Repository {
         name: NAME.to_owned(),
-        url: text("url"),
-        insecure: own["insecure"].as_bool(),
-        ca_file: text("caFile"),
-        cert_file: text("certFile"),
-        key_file: text("keyFile"),
-        username: text("username"),
-        password: text("password").into(),
+        url: own.url,
+        insecure: Some(own.insecure),
+        ca_file: own.ca_file,
+        cert_file: own.cert_file,
+        key_file: own.key_file,
+        username: own.username,
+        password: own.password.into(),
     };
-    let reference = &own["configFrom"]["secretRef"];
-    let Some(name) = reference["name"].as_str() else { return Ok(Some(repository)) };
-    let namespace =
-        reference["namespace"].as_str().filter(|namespace| !namespace.is_empty()).unwrap_or(NAMESPACE);
+    let SecretRef { name, namespace } = &own.config_from.unwrap_or_default().secret_ref;
+    if name.is_empty() {
+        return Ok(Some(repository));
+    }
+    let namespace = if namespace.is_empty() { NAMESPACE } else { namespace };
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &api::path_segment(namespace));
     let secret = secrets.get(&api::path_segment(name)).await;
     let secret =
@@ -86,7 +85,7 @@ pub async fn prepare(
     known: &[Repository],
     home: &mut Home,
 ) -> Result<(String, Vec<String>), String> {
-    let name = chart.spec("chartName");
+    let name = chart.spec.chart_name.as_str();
     if is_path(name) {
         return Ok((name.to_owned(), Vec::new()));
     }
