@@ -28,7 +28,7 @@ mod manifests;
 mod members;
 mod metrics_service;
 mod node_names;
-mod nodes;
+mod node_roles;
 mod objects;
 mod parts;
 mod patches;

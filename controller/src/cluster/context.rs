@@ -41,8 +41,6 @@ pub struct Context {
     /// The definitions that parts have asked for, by name. Like `served`, it is shared by all leases.
     pub definitions: watch::Sender<BTreeMap<String, fn() -> CustomResourceDefinition>>,
     pub served: watch::Sender<BTreeSet<String>>,
-    pub nodes: watch::Sender<Option<u32>>,
-    pub holdings: watch::Sender<Option<super::image_choice::Holdings>>,
     pub backlog: Arc<Backlog>,
     /// `None` until the first choice.
     pub images: watch::Sender<Option<Chosen>>,
@@ -66,8 +64,6 @@ impl Context {
     pub fn new(controller: &Arc<Controller>, client: Client) -> Context {
         Context {
             controller: Arc::clone(controller),
-            nodes: watch::Sender::default(),
-            holdings: watch::Sender::default(),
             images: watch::Sender::default(),
             definitions: watch::Sender::default(),
             served: watch::Sender::default(),

@@ -44,12 +44,7 @@ fn table(cx: &Context) -> Vec<Runner> {
             autopilot::run(&cx.client, &cx.settings, cx.own.spec.api.port.get()).await
         });
     }
-    // nodes
-    {
-        leader.work(|cx| async move {
-            nodes::run(&cx.client, &cx.nodes, &cx.holdings, !cx.settings.disables("node-role")).await
-        });
-    }
+    leader.add("node-roles", node_roles::NodeRoles::new, runs("node-role"));
     leader.add("approvals", approvals::Approvals::new, runs("csr-approver"));
     leader.add("node-names", node_names::NodeNames::new, runs("system-rbac"));
     leader.add(
