@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 use worker::role::controller_health::Pace;
 use worker::status::problems::{Reporter, Severity};
 
+pub use self::channel::Channels;
 use super::{Settings, api, control_node};
 use crate::api_client;
 use crate::config::join_host_port;
@@ -67,10 +68,7 @@ pub async fn run(client: &Client, settings: &Settings, api_port: u16) -> Infalli
             }
         }
     };
-    tokio::select! {
-        never = follow => never,
-        never = channel::run(client) => never,
-    }
+    follow.await
 }
 
 impl Pilot<'_> {

@@ -38,6 +38,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     leader.add("manifests", stacks::Sources::new, true);
     leader.add("stacks", stacks::Stacks::new, true);
     leader.add("helm", helm::Charts::new, runs("helm"));
+    leader.add("channels", autopilot::Channels::new, runs("autopilot"));
     // autopilot
     if runs("autopilot") {
         leader.work(|cx| async move {

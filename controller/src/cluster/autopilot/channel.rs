@@ -3,38 +3,41 @@
 //! There is no default server. A Plan that runs or has failed is never replaced.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt;
+use backoff::Backoff;
 use jiff::civil::Time;
-use jiff::{ToSpan, Zoned};
+use jiff::{Timestamp, ToSpan, Zoned};
 use k8s_openapi::api::core::v1::Secret;
-use kube::api::{DynamicObject, ListParams, Patch, PatchParams, PostParams};
-use kube::runtime::{WatchStreamExt, watcher};
-use kube::{Api, Client, ResourceExt};
+use kube::api::PostParams;
+use kube::{Api, ResourceExt};
 use serde::Deserialize;
-use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use serde_json::json;
 use worker::host::causes::with_causes;
 use worker::host::text;
-use worker::status::problems::{Reporter, Severity};
 
-use super::{NAME, schema};
-use crate::cluster::api;
+use crate::cluster::context::{Context, SYSTEM};
 use crate::config::{GoDuration, Schedule};
+use crate::reconcile::{Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api};
 use crate::release::Release;
+use crate::resources::plan::{
+    self, Command, Discovery, Download, K0sUpdate, Machines, Plan, Platforms, Roles, Selector, State,
+};
+use crate::resources::update_config::{Periodic, Spec, UpdateConfig};
 use crate::upgrade::download::Source;
-use crate::upgrade::plan::TIMEOUT;
+use crate::upgrade::plan::{NAME, TIMEOUT};
 use crate::upgrade::signal;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// Time between two questions inside a window, unless upstream's variable says another.
 const ASK_EVERY: Duration = Duration::from_secs(600);
+/// Time after a time of `cron` in which a question that has failed is repeated. A later upgrade would come at a time that nobody allowed.
+const CRON_WINDOW: Duration = Duration::from_secs(300);
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 const PERIOD_VARIABLE: &str = "K0S_UPDATE_PERIOD";
 /// Default in upstream's definition. It offers upstream's k0s, which cannot read our datastore.
 const UPSTREAM_SERVER: &str = "updates.k0sproject.io";
+/// Upstream's, which nothing here needs.
 const FINALIZER: &str = "updateconfig.autopilot.k0sproject.io";
 
 /// `<server>/<channel>/index.yaml`.
@@ -45,119 +48,202 @@ struct Index {
     files: Vec<BTreeMap<String, String>>,
 }
 
-/// One UpdateConfig, as long as its specification stays the same.
-struct Followed {
-    spec: Value,
-    asked: Option<Instant>,
-    looked: Zoned,
-    problem: Reporter,
+pub struct Channels {
+    cx: Context,
+    objects: Api<UpdateConfig>,
+    plans: Api<Plan>,
+    configs: Cache<Config>,
+    period: Duration,
+    followed: Memory<BTreeMap<String, Followed>>,
 }
 
-pub async fn run(client: &Client) -> Infallible {
-    schema::UPDATE_CONFIG.establish(client).await;
-    let configs = schema::UPDATE_CONFIG.objects(client);
-    let mut changes = pin!(watcher(configs.clone(), watcher::Config::default()).default_backoff());
-    let period =
-        std::env::var(PERIOD_VARIABLE).ok().and_then(|text| text.parse::<GoDuration>().ok()?.to_std());
-    let period = period.unwrap_or(ASK_EVERY).max(Duration::from_secs(1));
-    let mut followed: BTreeMap<String, Followed> = BTreeMap::new();
-    loop {
-        let listed = configs.list(&ListParams::default()).await.map(|list| list.items);
-        for config in listed.iter().flatten() {
-            let (name, spec) = (config.name_any(), &config.data["spec"]);
-            if config.finalizers() == [FINALIZER] {
-                // Upstream's, which nothing here needs.
-                configs
-                    .patch(
-                        &name,
-                        &PatchParams::default(),
-                        &Patch::Merge(json!({"metadata": {"finalizers": null}})),
-                    )
-                    .await
-                    .ok();
-            }
-            let mut own =
-                followed.remove(&name).filter(|own| own.spec == *spec).unwrap_or_else(|| Followed {
-                    spec: spec.clone(),
-                    asked: None,
-                    looked: Zoned::now(),
-                    problem: Reporter::new(format!("UpdateConfig {name}")),
-                });
-            if let Err(reason) = own.look(client, config, period).await {
-                own.problem.report(Severity::Error, reason, "");
-            }
-            followed.insert(name, own);
+#[derive(Debug, Clone, Default, PartialEq)]
+struct Config {
+    spec: Spec,
+    timeout: Option<String>,
+    has_finalizer: bool,
+}
+
+/// One UpdateConfig, as long as its specification stays the same.
+#[derive(Debug, Clone)]
+pub struct Followed {
+    config: Config,
+    since: Timestamp,
+    answered: Option<Timestamp>,
+}
+
+pub struct Facts {
+    followed: BTreeMap<String, Followed>,
+    period: Duration,
+    now: Zoned,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    RemoveFinalizer(String),
+    Ask(String, Box<Followed>),
+}
+
+impl Channels {
+    pub fn new(cx: Context, watches: &mut Watches) -> Channels {
+        let (objects, plans) = (cx.define(watches), cx.define(watches));
+        let configs = watches.cache(objects.clone(), all(), |object: UpdateConfig| {
+            Some(Config {
+                timeout: object.annotations().get(TIMEOUT).cloned(),
+                has_finalizer: object.finalizers() == [FINALIZER],
+                spec: object.spec,
+            })
+        });
+        let period =
+            std::env::var(PERIOD_VARIABLE).ok().and_then(|text| text.parse::<GoDuration>().ok()?.to_std());
+        let period = period.unwrap_or(ASK_EVERY).max(Duration::from_secs(1));
+        Channels { cx, objects, plans, configs, period, followed: Memory::default() }
+    }
+
+    async fn ask(&self, config: &Config) -> Result<(), Failure> {
+        let source = index_of(&config.spec.update_server, &config.spec.channel)?;
+        let secret = self.cx.within::<Secret>(SYSTEM).get_opt("update-server-token").await?;
+        let token = secret.and_then(|secret| String::from_utf8(secret.data?.remove("token")?.0).ok());
+        let content =
+            source.read(token.as_deref().map(str::trim)).await.map_err(|error| with_causes(&error))?;
+        let index = text::decode(&content).ok().and_then(|text| serde_saphyr::from_str::<Index>(&text).ok());
+        let index =
+            index.ok_or_else(|| format!("{source} is no channel file with version and downloadURLs"))?;
+        let offered = Release::parse(&index.version)
+            .ok_or_else(|| format!("{source} has the version {:?}", index.version))?;
+        let last = self.plans.get_opt(NAME).await?;
+        if offered <= Release::own() || last.as_ref().is_some_and(|last| !may_replace(last, &index.version)) {
+            return Ok(());
         }
-        if let Ok(listed) = &listed {
-            followed.retain(|name, _| listed.iter().any(|config| config.name_any() == *name));
+        let commands = commands(config.spec.plan_spec.commands.clone(), &index, &source);
+        let mut plan = Plan::new(
+            NAME,
+            plan::Spec { id: index.version.clone(), timestamp: signal::now(), commands }.into(),
+        );
+        if let Some(last) = last {
+            plan.metadata = last.metadata;
         }
-        tokio::select! {
-            Some(_) = changes.next() => {}
-            () = sleep(LOOK_EVERY.min(period)), if listed.is_err() || !followed.is_empty() => {}
-        }
+        plan.annotations_mut().extend(config.timeout.clone().map(|timeout| (TIMEOUT.to_owned(), timeout)));
+        tracing::info!("{source} offers {}: making a Plan for it", index.version);
+        match plan.resource_version() {
+            Some(_) => self.plans.replace(NAME, &PostParams::default(), &plan).await?,
+            None => self.plans.create(&PostParams::default(), &plan).await?,
+        };
+        Ok(())
     }
 }
 
-impl Followed {
-    async fn look(
-        &mut self,
-        client: &Client,
-        config: &DynamicObject,
-        period: Duration,
-    ) -> Result<(), String> {
-        let (source, now) = (index_of(&self.spec)?, Zoned::now());
-        let (strategy, last) =
-            (&self.spec["upgradeStrategy"], std::mem::replace(&mut self.looked, now.clone()));
-        let is_due = match strategy["type"].as_str().unwrap_or_default() {
-            "periodic" => {
-                is_in_window(&strategy["periodic"], &now)?
-                    && self.asked.is_none_or(|asked| asked.elapsed() >= period)
+impl Part for Channels {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning("UpdateConfig objects")
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let (configs, now, mut followed) = (self.configs.read()?, Zoned::now(), self.followed.get());
+        let mut earlier = std::mem::take(&mut *followed);
+        for (name, config) in configs {
+            // A clock that was set back starts it anew, too.
+            let is_current = |last: &Followed| {
+                last.config.spec == config.spec && last.answered.unwrap_or(last.since) <= now.timestamp()
+            };
+            let (since, answered) = earlier
+                .remove(&name)
+                .filter(is_current)
+                .map_or((now.timestamp(), None), |last| (last.since, last.answered));
+            followed.insert(name, Followed { config, since, answered });
+        }
+        Ok(Facts { followed: followed.clone(), period: self.period, now })
+    }
+
+    fn decide(Facts { followed, period, now }: Facts, decision: &mut Decision<Step>) {
+        for (name, followed) in followed {
+            decision.again_after = Some(LOOK_EVERY.min(period));
+            let (subject, since) = (Subject::error(format!("UpdateConfig {name}")), followed.since);
+            if followed.config.has_finalizer {
+                decision.step(subject.clone().key(FINALIZER), Step::RemoveFinalizer(name.clone()));
             }
-            "cron" | "" => {
-                let cron = strategy["cron"].as_str().filter(|cron| !cron.is_empty()).unwrap_or("@hourly");
-                let schedule: Schedule =
-                    cron.parse().map_err(|reason| format!("upgradeStrategy.cron is {cron:?}: {reason}"))?;
-                schedule.next_after(last.timestamp()).is_some_and(|next| next <= now.timestamp())
+            match is_due(&followed, period, &now) {
+                Ok(true) => {
+                    let retry = Backoff::new(RETRY_AFTER.min(period), period.min(CRON_WINDOW));
+                    decision.step(subject, Step::Ask(name, Box::new(followed))).edition(since).retry(retry);
+                }
+                Ok(false) => decision.postpone(subject),
+                Err(mistake) => decision.problem(subject, mistake),
             }
-            other => return Err(format!("upgradeStrategy.type is {other:?}: must be periodic or cron")),
-        };
-        if is_due {
-            self.asked = Some(Instant::now());
-            ask(client, config, &source).await?;
-            self.problem.resolve();
+        }
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        match step {
+            Step::RemoveFinalizer(name) => {
+                api::merge(&self.objects, name, json!({"metadata": {"finalizers": null}}))
+                    .await
+                    .describe("cannot remove its finalizer")?;
+            }
+            Step::Ask(name, asked) => {
+                let begun = Timestamp::now();
+                self.ask(&asked.config).await?;
+                if let Some(followed) =
+                    self.followed.get().get_mut(name).filter(|followed| followed.since == asked.since)
+                {
+                    followed.answered = Some(begun);
+                }
+            }
         }
         Ok(())
     }
 }
 
-fn index_of(spec: &Value) -> Result<Source, String> {
-    let server = spec["updateServer"].as_str().unwrap_or_default();
+fn is_due(
+    Followed { config, since, answered }: &Followed,
+    period: Duration,
+    now: &Zoned,
+) -> Result<bool, String> {
+    index_of(&config.spec.update_server, &config.spec.channel)?;
+    let (strategy, time) = (&config.spec.upgrade_strategy, now.timestamp());
+    match strategy.r#type.as_str() {
+        "periodic" => Ok(is_in_window(&strategy.periodic, now)?
+            && answered.is_none_or(|answered| time.duration_since(answered).unsigned_abs() >= period)),
+        "cron" | "" => {
+            let cron = if strategy.cron.is_empty() { "@hourly" } else { &strategy.cron };
+            let schedule: Schedule =
+                cron.parse().map_err(|reason| format!("upgradeStrategy.cron is {cron:?}: {reason}"))?;
+            Ok(schedule
+                .next_after(answered.unwrap_or(*since).max(time - CRON_WINDOW))
+                .is_some_and(|next| next <= time))
+        }
+        other => Err(format!("upgradeStrategy.type is {other:?}: must be periodic or cron")),
+    }
+}
+
+fn index_of(server: &str, channel: &str) -> Result<Source, String> {
     if !server.contains("://") || server.contains(UPSTREAM_SERVER) {
         return Err(
             "updateServer must be the URL of a server with releases of this k0s: there is no default"
                 .to_owned(),
         );
     }
-    let channel = spec["channel"].as_str().filter(|channel| !channel.is_empty()).unwrap_or("stable");
+    let channel = if channel.is_empty() { "stable" } else { channel };
     Ok(Source::parse(server)
         .map_err(|reason| format!("updateServer: {reason}"))?
         .child(&format!("{channel}/index.yaml")))
 }
 
 /// A window may reach past midnight.
-fn is_in_window(periodic: &Value, now: &Zoned) -> Result<bool, String> {
-    let field = |name: &str| periodic[name].as_str().unwrap_or_default();
+fn is_in_window(periodic: &Periodic, now: &Zoned) -> Result<bool, String> {
+    let Periodic { days, start_time, length } = periodic;
     let wrong = |name: &str, example: &str| {
-        format!("upgradeStrategy.periodic.{name} is {}: write it as in {example}", periodic[name])
+        format!("upgradeStrategy.periodic.{name} is {}: write it as in {example}", json!(periodic)[name])
     };
-    let start = Time::strptime("%H:%M", field("startTime")).map_err(|_| wrong("startTime", "03:00"))?;
-    let length = field("length")
+    let start = Time::strptime("%H:%M", start_time).map_err(|_| wrong("startTime", "03:00"))?;
+    let length = length
         .parse::<GoDuration>()
         .ok()
         .and_then(|length| length.to_std())
         .ok_or_else(|| wrong("length", "2h"))?;
-    let days: Vec<&str> =
-        periodic["days"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     let week: Vec<_> = (0..7).map(|back| now.date().saturating_sub(back.days())).collect();
     let is_named =
         |day: &str, date: &jiff::civil::Date| date.strftime("%A").to_string().eq_ignore_ascii_case(day);
@@ -171,68 +257,42 @@ fn is_in_window(periodic: &Value, now: &Zoned) -> Result<bool, String> {
     }))
 }
 
-async fn ask(client: &Client, config: &DynamicObject, source: &Source) -> Result<(), String> {
-    let reason = |error| api::reason(&error);
-    let secret = Api::<Secret>::namespaced(client.clone(), "kube-system")
-        .get_opt("update-server-token")
-        .await
-        .map_err(reason)?;
-    let token = secret.and_then(|secret| String::from_utf8(secret.data?.remove("token")?.0).ok());
-    let content = source.read(token.as_deref().map(str::trim)).await.map_err(|error| with_causes(&error))?;
-    let index = text::decode(&content).ok().and_then(|text| serde_saphyr::from_str::<Index>(&text).ok());
-    let index = index.ok_or_else(|| format!("{source} is no channel file with version and downloadURLs"))?;
-    let offered = Release::parse(&index.version)
-        .ok_or_else(|| format!("{source} has the version {:?}", index.version))?;
-
-    let plans = schema::PLAN.objects(client);
-    let last = plans.get_opt(NAME).await.map_err(reason)?;
-    let mut plan = DynamicObject::new(NAME, &schema::PLAN.resource());
-    if let Some(last) = &last {
-        let commands = last.data["spec"]["commands"].as_array().into_iter().flatten();
-        let mut versions =
-            commands.flat_map(|command| ["k0supdate", "airgapupdate"].map(|name| &command[name]["version"]));
-        if last.data["status"]["state"] != "Completed" || versions.any(|version| *version == index.version) {
-            return Ok(());
-        }
-        plan.metadata = last.metadata.clone();
-    }
-    if offered <= Release::own() {
-        return Ok(());
-    }
-    plan.annotations_mut().extend(
-        config.annotations().get_key_value(TIMEOUT).map(|(name, value)| (name.clone(), value.clone())),
-    );
-    let commands = commands(&config.data["spec"]["planSpec"], &index, source);
-    plan.data = json!({"spec": {"id": index.version, "timestamp": signal::now(), "commands": commands}});
-    tracing::info!("{source} offers {}: making a Plan for it", index.version);
-    match last {
-        Some(_) => plans.replace(NAME, &PostParams::default(), &plan).await,
-        None => plans.create(&PostParams::default(), &plan).await,
-    }
-    .map(drop)
-    .map_err(reason)
+fn may_replace(last: &Plan, version: &str) -> bool {
+    let has_it = |command: &Command| {
+        command.k0supdate.iter().any(|update| update.version == version)
+            || command.airgapupdate.iter().any(|update| update.version == version)
+    };
+    last.status.as_ref().is_some_and(|status| status.state == State::Completed)
+        && !last.spec.commands.iter().any(has_it)
 }
 
 /// The commands of `planSpec` with the files of the release. Without any, all machines are upgraded.
-fn commands(plan_spec: &Value, index: &Index, source: &Source) -> Vec<Value> {
-    let all = json!({"discovery": {"selector": {}}});
-    let given = plan_spec["commands"].as_array().filter(|commands| !commands.is_empty()).cloned();
-    let mut commands = given
-        .unwrap_or_else(|| vec![json!({"k0supdate": {"targets": {"controllers": all, "workers": all}}})]);
+fn commands(mut commands: Vec<Command>, index: &Index, source: &Source) -> Vec<Command> {
+    if commands.is_empty() {
+        let all = Some(Machines {
+            discovery: Discovery { selector: Some(Selector::default()), r#static: None },
+            limits: None,
+        });
+        let update =
+            K0sUpdate { targets: Roles { controllers: all.clone(), workers: all }, ..K0sUpdate::default() };
+        commands.push(Command { k0supdate: Some(update), airgapupdate: None });
+    }
+    let offer = |url: &str, sha256: &str| -> (String, Platforms) {
+        let download = |file: &BTreeMap<String, String>| {
+            let download = Download {
+                url: source.resolve(file.get(url)?),
+                sha256: file.get(sha256).cloned().unwrap_or_default(),
+            };
+            Some((format!("{}-{}", file.get("os")?, file.get("arch")?), download))
+        };
+        (index.version.clone(), index.files.iter().filter_map(download).collect())
+    };
     for command in &mut commands {
-        for (name, url, sha256) in
-            [("k0supdate", "k0s", "k0sSha256"), ("airgapupdate", "airgapBundle", "airgapSha256")]
-        {
-            let Some(command) = command.get_mut(name).filter(|command| command.is_object()) else { continue };
-            (command["version"], command["platforms"]) = (index.version.as_str().into(), json!({}));
-            for file in &index.files {
-                let (Some(os), Some(arch), Some(url)) = (file.get("os"), file.get("arch"), file.get(url))
-                else {
-                    continue;
-                };
-                command["platforms"][format!("{os}-{arch}")] =
-                    json!({"url": source.resolve(url), "sha256": file.get(sha256)});
-            }
+        if let Some(update) = &mut command.k0supdate {
+            (update.version, update.platforms) = offer("k0s", "k0sSha256");
+        }
+        if let Some(update) = &mut command.airgapupdate {
+            (update.version, update.platforms) = offer("airgapBundle", "airgapSha256");
         }
     }
     commands
@@ -245,7 +305,12 @@ mod tests {
     #[test]
     fn a_window_begins_on_its_days_and_may_reach_past_midnight() {
         let periodic = json!({"days": ["saturday"], "startTime": "23:00", "length": "2h"});
-        let at = |time: &str| is_in_window(&periodic, &format!("2026-12-{time}[UTC]").parse().unwrap());
+        let at = |time: &str| {
+            is_in_window(
+                &Periodic::deserialize(&periodic).unwrap(),
+                &format!("2026-12-{time}[UTC]").parse().unwrap(),
+            )
+        };
         let found =
             ["26T22:59", "26T23:00", "27T00:59", "27T01:00", "27T23:30"].map(|time| at(time).unwrap());
         assert_eq!(found, [false, true, true, false, false]);
@@ -253,21 +318,63 @@ mod tests {
         {
             let mut wrong = periodic.clone();
             wrong[field] = value;
-            assert!(is_in_window(&wrong, &Zoned::now()).unwrap_err().contains(field));
+            assert!(
+                is_in_window(&Periodic::deserialize(wrong).unwrap(), &Zoned::now())
+                    .unwrap_err()
+                    .contains(field)
+            );
         }
     }
 
     #[test]
     fn files_may_be_named_relative_to_the_channel_and_upstreams_server_is_refused() {
-        let source = index_of(&json!({"updateServer": "https://example.com/k0s/"})).unwrap();
+        let source = index_of("https://example.com/k0s/", "").unwrap();
         let text = "{version: v1, downloadURLs: [{os: linux, arch: arm, k0s: ../k0s-arm, k0sSha256: ab}]}";
-        let commands = commands(&Value::Null, &serde_saphyr::from_str(text).unwrap(), &source);
+        let commands = commands(Vec::new(), &serde_saphyr::from_str(text).unwrap(), &source);
         assert_eq!(
-            commands[0]["k0supdate"]["platforms"],
+            json!(commands)[0]["k0supdate"]["platforms"],
             json!({"linux-arm": {"url": "https://example.com/k0s/k0s-arm", "sha256": "ab"}})
         );
-        for spec in [json!({}), json!({"updateServer": format!("https://{UPSTREAM_SERVER}")})] {
-            assert!(index_of(&spec).unwrap_err().contains("there is no default"));
+        for server in ["", &format!("https://{UPSTREAM_SERVER}")] {
+            assert!(index_of(server, "").unwrap_err().contains("there is no default"));
+        }
+    }
+
+    #[test]
+    fn the_server_is_asked_until_it_answers_but_only_at_the_allowed_times() {
+        let at = |time: &str| {
+            format!("2026-12-26T{time}")
+                .parse::<jiff::civil::DateTime>()
+                .unwrap()
+                .to_zoned(jiff::tz::TimeZone::UTC)
+                .unwrap()
+        };
+        for (kind, answered, now, expected) in [
+            ("cron", None, "02:59", &[][..]),
+            ("cron", None, "03:04", &["Ask("]),
+            ("cron", Some("03:01"), "03:04", &[]),
+            ("cron", None, "03:06", &[]),
+            ("periodic", None, "02:59", &[]),
+            ("periodic", Some("03:00"), "03:09", &[]),
+            ("periodic", Some("03:00"), "03:10", &["Ask("]),
+            ("daily", None, "03:00", &["must be periodic or cron"]),
+        ] {
+            let strategy = json!({"type": kind, "cron": "*/15 * * * *", "periodic": {"startTime": "03:00", "length": "1h"}});
+            let spec = Spec::deserialize(
+                json!({"updateServer": "https://example.com", "upgradeStrategy": strategy}),
+            )
+            .unwrap();
+            let followed = Followed {
+                config: Config { spec, ..Config::default() },
+                since: at("02:50").timestamp(),
+                answered: answered.map(|time| at(time).timestamp()),
+            };
+            Decision::of::<Channels>(Facts {
+                followed: [("a".to_owned(), followed)].into(),
+                period: ASK_EVERY,
+                now: at(now),
+            })
+            .assert(expected);
         }
     }
 }
