@@ -4,286 +4,235 @@
 //! UpdateConfig ─► channel ─► Plan ─► targets ─► signals to the machines (`upgrade::agent` follows them) ─► drain ─► uncordon
 //! ```
 //! Invariant: all state is in the Plan and in the signals, so another leader goes on where this one has stopped. Before a Plan gets its
-//! last state, no node is left cordoned by it. `upgrade::plan` decides, and this file does it.
+//! last state, no node is left cordoned by it. `next` decides; this file observes and acts.
 
 mod channel;
 mod drain;
+mod next;
 mod rights;
-mod schema;
 mod targets;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt;
-use kube::api::{DynamicObject, ListParams, Patch, PatchParams};
-use kube::runtime::{WatchStreamExt, watcher};
-use kube::{Api, Client, ResourceExt};
+use kube::api::{ListParams, ObjectMeta};
+use kube::{Api, ResourceExt};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use worker::role::controller_health::Pace;
-use worker::status::problems::{Reporter, Severity};
 
 pub use self::channel::Channels;
-use super::{Settings, api, control_node};
+use self::next::{Change, Facts, Id, Machine, Record, Step};
+use super::context::Context;
+use super::control_node;
 use crate::api_client;
 use crate::config::join_host_port;
 use crate::datastore::condition::laggards;
-use crate::upgrade::plan::{self, ATTEMPT, Action, NAME, Plan, State, Status, Target, TargetState};
-use crate::upgrade::signal::{self, OPEN, Phase, Role, Signal};
+use crate::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, api, named};
+use crate::resources::control_node::ControlNode;
+use crate::resources::plan as resource;
+use crate::upgrade::plan::{self, ATTEMPT, NAME, Plan};
+use crate::upgrade::signal::{self, OPEN, Role, Signal};
 
-const ROUND_EVERY: Duration = Duration::from_secs(2);
 const PACE: Pace = Pace { ask_every: Duration::from_secs(1), healthy_within: Duration::from_secs(5) };
 
-struct Pilot<'a> {
-    client: &'a Client,
-    settings: &'a Settings,
-    api_port: u16,
-    plans: Api<DynamicObject>,
-    /// Since when this leader has seen each machine as it is now. Times in the objects are from other clocks.
-    seen: BTreeMap<(Role, String), (Option<Signal>, Instant)>,
-    problem: Reporter,
+pub struct Pilot {
+    cx: Context,
+    plans: Api<resource::Plan>,
+    control_nodes: Api<ControlNode>,
+    seen: Memory<BTreeMap<Id, Seen>>,
 }
 
-pub async fn run(client: &Client, settings: &Settings, api_port: u16) -> Infallible {
-    for definition in [schema::PLAN, control_node::DEFINITION] {
-        definition.establish(client).await;
+/// A machine, as long as its signal stays the same.
+struct Seen {
+    signal: Option<Signal>,
+    since: Instant,
+    obstacle: Option<String>,
+}
+
+impl Part for Pilot {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning(next::SUBJECT)
     }
-    let (plans, problem) = (schema::PLAN.objects(client), Reporter::new("Plan autopilot"));
-    let mut changes = pin!(watcher::watch_object(plans.clone(), NAME).default_backoff());
-    let mut pilot = Pilot { client, settings, api_port, plans, seen: BTreeMap::new(), problem };
-    let follow = async {
-        loop {
-            let is_busy = pilot.round().await.unwrap_or_else(|error| {
-                if !api::is_conflict(&error) {
-                    pilot.problem.report(Severity::Warning, api::reason(&error), "");
-                }
-                true
-            });
-            tokio::select! {
-                Some(_) = changes.next() => {}
-                () = sleep(ROUND_EVERY), if is_busy => {}
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let (client, object) = (&self.cx.client, self.plans.get_opt(NAME).await?);
+        let (mut machines, mut discovered) = (BTreeMap::new(), None);
+        for role in [Role::Controller, Role::Worker] {
+            for machine in targets::list(client, role, ListParams::default().labels(OPEN)).await? {
+                machines.insert((role, machine.name.clone().unwrap_or_default()), machine);
             }
         }
-    };
-    follow.await
+        if let Some(object) = &object
+            && let plan = Plan::of(object)
+            && let Some(status) = next::stored(object, &plan)
+            && let Some(at) = next::current(&plan, &status)
+        {
+            let (command, progress) = (&plan.commands[at], &status.commands[at]);
+            if !progress.has_targets() {
+                discovered = Some(targets::discover(client, command).await?);
+            }
+            for (role, n) in progress.due(command.concurrent()) {
+                let id = (role, progress.targets(role)[n].name.clone());
+                if !machines.contains_key(&id) {
+                    machines.extend(targets::get(client, role, &id.1).await?.map(|machine| (id, machine)));
+                }
+            }
+        }
+        Ok(Facts { object, discovered, machines: self.remember(machines), now: signal::now() })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<Step>) {
+        next::decide(&facts, decision);
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        match step {
+            Step::Record(record) => Ok(self.record(record).await?),
+            Step::Machine(change, id, signals) => Ok(self.change(change, id, signals).await?),
+        }
+    }
 }
 
-impl Pilot<'_> {
-    /// Returns true if there is more to do without a change of the Plan.
-    async fn round(&mut self) -> kube::Result<bool> {
-        let object = self.plans.get_opt(NAME).await?;
-        let plan = object.as_ref().map(Plan::of);
-        let (Some(object), Some(plan)) = (object, plan) else {
-            self.problem.resolve();
-            return self.close_other_signals(None).await;
+impl Pilot {
+    pub fn new(cx: Context, watches: &mut Watches) -> Pilot {
+        let (plans, control_nodes) = (cx.define(watches), cx.define(watches));
+        watches.changes(plans.clone(), named(NAME));
+        Pilot { cx, plans, control_nodes, seen: Memory::default() }
+    }
+
+    fn remember(&self, machines: BTreeMap<Id, ObjectMeta>) -> BTreeMap<Id, Machine> {
+        let mut all = self.seen.get();
+        all.retain(|id, seen| machines.get(id).is_some_and(|machine| Signal::of(machine) == seen.signal));
+        let known = |(id, machine): (Id, ObjectMeta)| {
+            let seen = all.entry(id.clone()).or_insert_with(|| Seen {
+                signal: Signal::of(&machine),
+                since: Instant::now(),
+                obstacle: None,
+            });
+            let (platform, is_open) =
+                (targets::platform(&machine), machine.labels.is_some_and(|labels| labels.contains_key(OPEN)));
+            (
+                id,
+                Machine {
+                    platform,
+                    is_open,
+                    signal: seen.signal.clone(),
+                    waited: seen.since.elapsed(),
+                    obstacle: seen.obstacle.clone(),
+                },
+            )
         };
-        let stored: Option<Status> = serde_json::from_value(object.data["status"].clone()).ok();
-        let is_current = match object.annotations().get(ATTEMPT) {
-            Some(attempt) => *attempt == plan.attempt,
-            // A Plan that upstream k0s has ended stays so.
-            None => stored.as_ref().is_some_and(|status| status.state.is_final()),
-        };
-        let stored = stored.filter(|_| is_current);
-        let is_running = stored.as_ref().is_some_and(|status| !status.state.is_final());
-        if self.close_other_signals(Some(&plan.attempt).filter(|_| is_running)).await? {
-            return Ok(true);
+        machines.into_iter().map(known).collect()
+    }
+
+    /// Holds come before the status that lets their machines begin, and the attempt after the status that is about it.
+    async fn record(&self, Record { object, status, holds }: &Record) -> kube::Result<()> {
+        let (plan, mut version) = (Plan::of(object), object.resource_version());
+        if !holds.is_empty() {
+            let holds: BTreeMap<_, _> = holds.iter().map(|hold| (hold, &plan.attempt)).collect();
+            let patch = json!({"metadata": {"resourceVersion": version, "annotations": holds}});
+            version = api::merge(&self.plans, NAME, patch).await?.resource_version();
         }
-        let status = match stored.clone() {
-            None => plan.begin(),
-            Some(status) if is_running => self.advance(&plan, status).await?,
-            Some(status) => status,
-        };
-        if Some(&status) != stored.as_ref() {
-            let patch = json!({"metadata": {"resourceVersion": object.resource_version()}, "status": status});
-            self.plans.patch_status(NAME, &PatchParams::default(), &Patch::Merge(patch)).await?;
-            if stored.is_none_or(|stored| stored.state != status.state) {
+        if object.status.as_ref() != Some(status) {
+            api::merge_status(
+                &self.plans,
+                NAME,
+                json!({"metadata": {"resourceVersion": version}, "status": status}),
+            )
+            .await?;
+            if next::stored(object, &plan).is_none_or(|stored| stored.state != status.state) {
                 tracing::info!("the Plan {} is in the state {:?}", plan.id, status.state);
             }
         }
         if object.annotations().get(ATTEMPT) != Some(&plan.attempt) {
             self.annotate(ATTEMPT, Some(&plan.attempt)).await?;
         }
-        match status.failure() {
-            Some(reason) => self.problem.report(
-                Severity::Error,
-                reason,
-                "remove the cause, then change the Plan or its id; deleting it lets an UpdateConfig go on",
-            ),
-            None => self.problem.resolve(),
-        }
-        Ok(!status.state.is_final())
+        Ok(())
     }
 
-    /// Sets or removes an annotation of the Plan. After a change, this round's status is in conflict, and the next round writes it.
     async fn annotate(&self, name: &str, value: Option<&str>) -> kube::Result<()> {
-        let patch = Patch::Merge(json!({"metadata": {"annotations": {name: value}}}));
-        api::optional(self.plans.patch(NAME, &PatchParams::default(), &patch).await).map(drop)
+        api::optional(
+            api::merge(&self.plans, NAME, json!({"metadata": {"annotations": {name: value}}})).await,
+        )
+        .map(drop)
     }
 
-    /// Withdraws the signals of a Plan that has changed, ended or gone. Returns true while a machine is on trial for one.
-    async fn close_other_signals(&mut self, attempt: Option<&String>) -> kube::Result<bool> {
-        let mut is_any_on_trial = false;
-        for role in [Role::Controller, Role::Worker] {
-            for machine in role.objects(self.client).list(&ListParams::default().labels(OPEN)).await? {
-                let signal = Signal::of(&machine.metadata).unwrap_or_default();
-                if Some(&signal.attempt) == attempt {
-                    continue;
-                }
-                let is_on_trial = matches!(signal.phase(), Some(Phase::ApplyingUpdate | Phase::Restart));
-                if is_on_trial && self.waited(role, &machine) < plan::limit(&signal) {
-                    is_any_on_trial = true;
-                    continue;
-                }
-                let closed = match signal.phase() {
-                    Some(Phase::UnCordoning) => signal.in_phase(Phase::Completed, ""),
-                    Some(Phase::Completed | Phase::Failed | Phase::FailedDownload) => signal,
-                    _ => signal.in_phase(Phase::Failed, "the Plan was changed or deleted"),
-                };
-                self.close(role, &machine, &closed).await?;
-            }
-        }
-        Ok(is_any_on_trial)
-    }
-
-    async fn close(&mut self, role: Role, machine: &DynamicObject, last: &Signal) -> kube::Result<()> {
-        if let Some(node) = node_of(role, machine) {
-            drain::uncordon(self.client, &node).await?;
-        }
-        let objects = role.objects(self.client);
-        // Uncordoning has changed a Node.
-        let now = objects.get_metadata(&machine.name_any()).await?.metadata;
-        self.seen.remove(&(role, machine.name_any()));
-        last.write(&objects, &now, Some(false)).await?;
-        self.annotate(&plan::hold(role, &machine.name_any()), None).await
-    }
-
-    fn waited(&mut self, role: Role, machine: &DynamicObject) -> Duration {
-        let now = (Signal::of(&machine.metadata), Instant::now());
-        let seen = self.seen.entry((role, machine.name_any())).or_insert_with(|| now.clone());
-        if seen.0 != now.0 {
-            *seen = now;
-        }
-        seen.1.elapsed()
-    }
-
-    /// Takes the next steps of the first command that is not completed.
-    async fn advance(&mut self, plan: &Plan, mut status: Status) -> kube::Result<Status> {
-        let Some(at) = status.commands.iter().position(|command| command.state != State::Completed) else {
-            return Ok(status);
+    /// Writes no signal if the machine has changed its own meanwhile.
+    async fn change(
+        &self,
+        change: &Change,
+        id: &Id,
+        (old, new): &(Option<Signal>, Signal),
+    ) -> kube::Result<()> {
+        let (client, (role, name)) = (&self.cx.client, id);
+        let node = match role {
+            Role::Controller => control_node::node_of(&self.control_nodes.get(name).await?.metadata),
+            Role::Worker => Some(name.clone()),
         };
-        let (command, progress) = (&plan.commands[at], &mut status.commands[at]);
-        if !progress.has_targets() {
-            targets::discover(self.client, command, progress).await?;
-        }
-        let controllers: Vec<String> =
-            progress.targets(Role::Controller).iter().map(|target| target.name.clone()).collect();
-        let mut notes = Vec::new();
-        for (role, n) in progress.due(command.concurrent) {
-            let target = &mut progress.targets_mut(role)[n];
-            let note = match role.objects(self.client).get_opt(&target.name).await? {
-                None => Err("its object was deleted".to_owned()),
-                Some(machine) => self.step((plan, at), (role, &machine), target, &controllers).await?,
-            };
-            let name = target.name.clone();
-            match note {
-                Ok(note) => notes.extend(note.map(|note| format!("{name}: {note}"))),
-                Err(reason) => {
-                    target.set(TargetState::SignalApplyFailed);
-                    progress.fail(&name, &reason);
+        let is_open = match change {
+            Change::Open => {
+                if *role == Role::Worker {
+                    rights::grant(client).await?;
                 }
+                Some(true)
             }
-        }
-        progress.settle(&notes);
-        status.settle();
-        Ok(status)
-    }
-
-    /// Returns what the machine does or waits for, or the reason why it has failed.
-    async fn step(
-        &mut self,
-        (plan, at): (&Plan, usize),
-        (role, machine): (Role, &DynamicObject),
-        target: &mut Target,
-        controllers: &[String],
-    ) -> kube::Result<Result<Option<String>, String>> {
-        let (objects, waited) = (role.objects(self.client), self.waited(role, machine));
-        let Some(planned) = plan.signal(at, &targets::platform(machine)) else {
-            return Ok(Err("the Plan has no file for its platform".to_owned()));
+            Change::Clear(controllers) => {
+                if let Some(obstacle) = self.obstacle(controllers, node).await? {
+                    self.seen.get().entry(id.clone()).and_modify(|seen| seen.obstacle = Some(obstacle));
+                    return Ok(());
+                }
+                self.annotate(&plan::hold(*role, name), None).await?;
+                None
+            }
+            Change::Close => {
+                if let Some(node) = node {
+                    drain::uncordon(client, &node).await?;
+                }
+                Some(false)
+            }
         };
-        let hold = plan::hold(role, &target.name);
-        if target.state == TargetState::SignalPending {
-            self.annotate(&hold, Some(&plan.attempt)).await?;
-            // The machine follows its signal only if the Plan's status has this, so the signal waits for the next round.
-            target.set(TargetState::SignalSent);
-            return Ok(Ok(None));
-        }
-        let Some(signal) = Signal::of(&machine.metadata).filter(|signal| signal.asks_the_same_as(&planned))
+        let Some(machine) =
+            targets::get(client, *role, name).await?.filter(|machine| Signal::of(machine) == *old)
         else {
-            if role == Role::Worker {
-                rights::grant(self.client).await?;
-            }
-            Signal { created: signal::now(), ..planned }
-                .write(&objects, &machine.metadata, Some(true))
-                .await?;
-            return Ok(Ok(None));
+            return Ok(());
         };
-        let (action, mut obstacle) = (plan::next(&signal, waited), None);
-        if signal.phase() == Some(Phase::Cordoning) {
-            if role == Role::Controller {
-                obstacle = self.unhealthy_controller(controllers).await?;
-            }
-            if let (None, Some(node)) = (&obstacle, node_of(role, machine)) {
-                obstacle = drain::step(self.client, &node).await?;
-            }
+        new.write(&role.objects(client), &machine, is_open).await?;
+        if matches!(change, Change::Close) {
+            self.annotate(&plan::hold(*role, name), None).await?;
         }
-        Ok(match action {
-            Action::Wait => Ok(signal.phase().map(|phase| format!("{phase:?}"))),
-            Action::Clear if obstacle.is_some() => {
-                Ok(obstacle.map(|obstacle| format!("waits, because {obstacle}")))
-            }
-            Action::Clear => {
-                self.annotate(&hold, None).await?;
-                let now = objects.get_metadata(&target.name).await?.metadata;
-                signal.in_phase(Phase::ApplyingUpdate, "").write(&objects, &now, None).await?;
-                Ok(None)
-            }
-            Action::Complete => {
-                self.close(role, machine, &signal.in_phase(Phase::Completed, "")).await?;
-                target.set(TargetState::SignalCompleted);
-                Ok(None)
-            }
-            Action::Fail(reason) => {
-                let reason = obstacle.map_or(reason.clone(), |obstacle| format!("{reason}: {obstacle}"));
-                self.close(role, machine, &signal.in_phase(Phase::Failed, &reason)).await?;
-                Err(reason)
-            }
-        })
+        Ok(())
+    }
+
+    /// Drains the node when these controllers are healthy. Returns what is still to be waited for.
+    async fn obstacle(&self, controllers: &[String], node: Option<String>) -> kube::Result<Option<String>> {
+        let unhealthy =
+            if controllers.is_empty() { None } else { self.unhealthy_controller(controllers).await? };
+        match (unhealthy, node) {
+            (None, Some(node)) => drain::step(&self.cx.client, &node).await,
+            (unhealthy, _) => Ok(unhealthy),
+        }
     }
 
     /// The reason why no controller may restart now.
     async fn unhealthy_controller(&self, names: &[String]) -> kube::Result<Option<String>> {
         for name in names {
-            let controller = Role::Controller.objects(self.client).get_opt(name).await?;
-            let Some(address) = controller.as_ref().and_then(control_node::address_of) else { continue };
-            let url = format!("https://{}", join_host_port(address, self.api_port));
-            if !PACE.is_healthy(&mut api_client::readyz(&self.settings.paths, url)).await {
+            let controller = self.control_nodes.get_opt(name).await?;
+            let Some(address) = controller.and_then(|controller| controller.status.address()) else {
+                continue;
+            };
+            let url = format!("https://{}", join_host_port(address, self.cx.own.spec.api.port.get()));
+            if !PACE.is_healthy(&mut api_client::readyz(&self.cx.settings.paths, url)).await {
                 return Ok(Some(format!("the API of the controller {name} is not ready")));
             }
         }
-        let Some(members) = &self.settings.members else { return Ok(None) };
+        let Some(members) = &self.cx.settings.members else { return Ok(None) };
         Ok(match tokio::try_join!(members.progress(), members.known()) {
             Ok((progress, group)) => laggards(&progress, &group).into_iter().next(),
             Err(_) => Some("the datastore has no leader".to_owned()),
         })
-    }
-}
-
-fn node_of(role: Role, machine: &DynamicObject) -> Option<String> {
-    match role {
-        Role::Controller => control_node::node_of(machine),
-        Role::Worker => Some(machine.name_any()),
     }
 }

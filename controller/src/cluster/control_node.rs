@@ -5,8 +5,8 @@ use std::future::pending;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use kube::api::{DynamicObject, Patch, PatchParams};
-use kube::{Client, ResourceExt};
+use kube::Client;
+use kube::api::{ObjectMeta, Patch, PatchParams};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use worker::status::problems::{Reporter, Severity};
@@ -36,15 +36,10 @@ fn schema() -> Value {
 }
 
 /// Name of the Node of a controller that runs pods.
-pub fn node_of(controller: &DynamicObject) -> Option<String> {
-    let annotations = controller.annotations();
-    let name = annotations.get(NODE).cloned().unwrap_or_else(|| controller.name_any());
-    annotations.get(MODE).is_some_and(|mode| mode == WITH_PODS).then_some(name)
-}
-
-pub fn address_of(controller: &DynamicObject) -> Option<IpAddr> {
-    let mut addresses = controller.data["status"]["addresses"].as_array()?.iter();
-    addresses.find(|address| address["type"] == "InternalIP")?["address"].as_str()?.parse().ok()
+pub fn node_of(controller: &ObjectMeta) -> Option<String> {
+    let annotations = controller.annotations.as_ref()?;
+    annotations.get(MODE).filter(|mode| *mode == WITH_PODS)?;
+    annotations.get(NODE).or(controller.name.as_ref()).cloned()
 }
 
 /// Writes it once at each start.

@@ -39,12 +39,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     leader.add("stacks", stacks::Stacks::new, true);
     leader.add("helm", helm::Charts::new, runs("helm"));
     leader.add("channels", autopilot::Channels::new, runs("autopilot"));
-    // autopilot
-    if runs("autopilot") {
-        leader.work(|cx| async move {
-            autopilot::run(&cx.client, &cx.settings, cx.own.spec.api.port.get()).await
-        });
-    }
+    leader.add("autopilot", autopilot::Pilot::new, runs("autopilot"));
     leader.add("node-roles", node_roles::NodeRoles::new, runs("node-role"));
     leader.add("approvals", approvals::Approvals::new, runs("csr-approver"));
     leader.add("node-names", node_names::NodeNames::new, runs("system-rbac"));

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use kube::api::DynamicObject;
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 use tokio::time::sleep;
 
-use super::plan::{self, ATTEMPT, Plan, Status, TargetState};
+use super::plan::{self, ATTEMPT, Plan};
 use super::signal::{Phase, Role, Signal};
 use crate::release;
+use crate::resources::plan::{self as resource, TargetState};
 
 /// Looks at the Plan before a signal is refused. The right to read it takes a moment to reach an API server, and a leader of release 100
 /// writes the status after the signal.
@@ -38,7 +38,7 @@ pub async fn confirm(
     name: &str,
     signal: &Signal,
 ) -> kube::Result<Result<Signal, Refusal>> {
-    let (plans, mut looks) = (Api::all_with(client.clone(), &plan::resource()), 1);
+    let (plans, mut looks) = (resource::Plan::api(client), 1);
     loop {
         let verdict = match plans.get(plan::NAME).await {
             Ok(object) => check(&object, role, name, signal),
@@ -53,12 +53,12 @@ pub async fn confirm(
     }
 }
 
-fn check(object: &DynamicObject, role: Role, name: &str, signal: &Signal) -> Result<Signal, Refusal> {
+fn check(object: &resource::Plan, role: Role, name: &str, signal: &Signal) -> Result<Signal, Refusal> {
     let (plan, at) = (Plan::of(object), signal.command.id);
     let planned = plan.signal(at, &format!("linux-{}", release::architecture()));
     let planned = planned.filter(|planned| planned.asks_the_same_as(signal)).ok_or(Refusal::OtherCommand)?;
     let is_set = |annotation: &str| object.annotations().get(annotation) == Some(&plan.attempt);
-    let status: Status = serde_json::from_value(object.data["status"].clone()).unwrap_or_default();
+    let status = object.status.clone().unwrap_or_default();
     let mut targets = status.commands.get(at).into_iter().flat_map(|command| command.targets(role));
     let is_sent = targets.any(|target| target.name == name && target.state == TargetState::SignalSent);
     if !is_set(ATTEMPT) || status.state.is_final() || !is_sent {
@@ -77,15 +77,17 @@ mod tests {
     use super::*;
 
     /// A Plan that upgrades the worker `due` now, and its signal.
-    fn running() -> (DynamicObject, Signal) {
+    fn running() -> (resource::Plan, Signal) {
         let platform = format!("linux-{}", release::architecture());
         let command =
             json!({"k0supdate": {"platforms": {&platform: {"url": "file:///k0s", "sha256": "00"}}}});
         let workers = [("done", "SignalCompleted"), ("due", "SignalSent"), ("later", "SignalPending")]
             .map(|(name, state)| json!({"name": name, "state": state, "lastUpdatedTimestamp": ""}));
         let status = json!({"state": "SchedulableWait", "commands": [{"k0supdate": {"workers": workers}}]});
-        let mut object = DynamicObject::new(plan::NAME, &plan::resource())
-            .data(json!({"spec": {"id": "a", "commands": [command]}, "status": status}));
+        let mut object = serde_json::from_value::<resource::Plan>(
+            json!({"spec": {"id": "a", "commands": [command]}, "status": status}),
+        )
+        .unwrap();
         let plan = Plan::of(&object);
         object.annotations_mut().insert(ATTEMPT.to_owned(), plan.attempt.clone());
         (object, plan.signal(0, &platform).unwrap())
@@ -103,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_signal_that_differs_from_the_running_plan_is_refused() {
-        let changed = |change: fn(&mut DynamicObject, &mut Signal)| {
+        let changed = |change: fn(&mut resource::Plan, &mut Signal)| {
             let (mut object, mut signal) = running();
             change(&mut object, &mut signal);
             check(&object, Role::Worker, "due", &signal)
@@ -117,7 +119,7 @@ mod tests {
             assert_eq!(refused, Err(Refusal::OtherCommand));
         }
         assert_eq!(
-            changed(|object, _| object.data["status"]["state"] = "ApplyFailed".into()),
+            changed(|object, _| object.status.as_mut().unwrap().state = resource::State::ApplyFailed),
             Err(Refusal::NotDue)
         );
         assert_eq!(changed(|object, _| object.annotations_mut().clear()), Err(Refusal::NotDue));

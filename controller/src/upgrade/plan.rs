@@ -1,4 +1,4 @@
-//! A Plan and its status, in upstream's form, and the decisions about them.
+//! The commands of a Plan in their order, and the rules for its status.
 //!
 //! Pure. Controllers come before workers, and one at a time. After a failure no further machine begins, and the command fails when
 //! those in flight have ended.
@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use kube::ResourceExt;
-use kube::api::{DynamicObject, GroupVersionKind};
-use kube::discovery::ApiResource;
-use serde_json::Value;
+use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use crate::config::GoDuration;
 use crate::release::Release;
-pub use crate::resources::plan::{Progress, State, Status, Target, TargetState, Targets};
+use crate::resources::plan::{
+    self as resource, Platforms, Progress, Roles, State, Status, Target, TargetState,
+};
 use crate::upgrade::HEALTHY_WITHIN;
 use crate::upgrade::download::Source;
 use crate::upgrade::signal::{self, File, Phase, Role, Signal};
@@ -43,10 +43,10 @@ pub struct Plan {
 
 pub struct Command {
     pub is_airgap: bool,
-    /// `k0supdate` or `airgapupdate` as the user wrote it.
-    pub spec: Value,
-    /// Workers at a time.
-    pub concurrent: usize,
+    version: String,
+    is_forced: bool,
+    platforms: Platforms,
+    pub targets: Roles,
 }
 
 /// The leader's next step for a machine that has its signal.
@@ -57,10 +57,6 @@ pub enum Action {
     Clear,
     Complete,
     Fail(String),
-}
-
-pub fn resource() -> ApiResource {
-    ApiResource::from_gvk(&GroupVersionKind::gvk(signal::GROUP, signal::VERSION, "Plan"))
 }
 
 /// Annotation of the Plan that forbids a machine to restart before the leader has drained it. Its value is the attempt.
@@ -94,27 +90,37 @@ pub fn next(signal: &Signal, waited: Duration) -> Action {
 }
 
 impl Plan {
-    pub fn of(object: &DynamicObject) -> Plan {
-        let spec = &object.data["spec"];
+    pub fn of(object: &resource::Plan) -> Plan {
         let mut commands = Vec::new();
-        for command in spec["commands"].as_array().into_iter().flatten() {
+        for command in object.spec.commands.iter().cloned() {
             // A node that is upgraded needs its images first.
-            for (name, workers) in [("airgapupdate", "/workers"), ("k0supdate", "/targets/workers")] {
-                let Some(spec) = command.get(name).filter(|spec| spec.is_object()) else { continue };
-                let concurrent = spec
-                    .pointer(&format!("{workers}/limits/concurrent"))
-                    .and_then(Value::as_u64)
-                    .unwrap_or(1);
+            if let Some(resource::AirgapUpdate { version, platforms, workers }) = command.airgapupdate {
                 commands.push(Command {
-                    is_airgap: name == "airgapupdate",
-                    spec: spec.clone(),
-                    concurrent: concurrent.max(1) as usize,
+                    is_airgap: true,
+                    version,
+                    is_forced: false,
+                    platforms,
+                    targets: Roles { controllers: None, workers },
+                });
+            }
+            if let Some(resource::K0sUpdate { version, forceupdate, platforms, targets }) = command.k0supdate
+            {
+                commands.push(Command {
+                    is_airgap: false,
+                    version,
+                    is_forced: forceupdate == Some(true),
+                    platforms,
+                    targets,
                 });
             }
         }
-        let attempt = hex::encode(&Sha256::digest(format!("{:?} {spec}", object.uid()))[..8]);
-        let id = spec["id"].as_str().unwrap_or_default().to_owned();
-        Plan { id, attempt, commands, timeout: object.annotations().get(TIMEOUT).cloned() }
+        let attempt = hex::encode(&Sha256::digest(format!("{:?} {}", object.uid(), json!(object.spec)))[..8]);
+        Plan {
+            id: object.spec.id.clone(),
+            attempt,
+            commands,
+            timeout: object.annotations().get(TIMEOUT).cloned(),
+        }
     }
 
     fn timeout(&self) -> Result<Duration, String> {
@@ -160,22 +166,25 @@ impl Plan {
 
 impl Command {
     pub fn file(&self, platform: &str) -> Option<File> {
-        let (file, text) = (self.spec["platforms"].get(platform)?, |value: &Value| {
-            value.as_str().unwrap_or_default().trim().to_owned()
-        });
-        let forceupdate = self.spec["forceupdate"] == true;
-        Some(File {
-            url: text(&file["url"]),
-            sha256: text(&file["sha256"]),
-            version: text(&self.spec["version"]),
-            forceupdate,
-        })
+        let download = self.platforms.get(platform)?;
+        let [url, sha256, version] =
+            [&download.url, &download.sha256, &self.version].map(|text| text.trim().to_owned());
+        Some(File { url, sha256, version, forceupdate: self.is_forced })
+    }
+
+    /// Workers at a time.
+    pub fn concurrent(&self) -> usize {
+        let limit = self
+            .targets
+            .workers
+            .as_ref()
+            .and_then(|workers| workers.limits.as_ref()?.concurrent?.try_into().ok());
+        limit.unwrap_or(1).max(1)
     }
 
     fn check(&self) -> Result<(), String> {
         let name = if self.is_airgap { "airgapupdate" } else { "k0supdate" };
-        for platform in self.spec["platforms"].as_object().into_iter().flat_map(|platforms| platforms.keys())
-        {
+        for platform in self.platforms.keys() {
             let File { url, sha256, version, forceupdate } =
                 self.file(platform).expect("it is one of the keys");
             if !self.is_airgap && !forceupdate && Release::parse(&version).is_none() {
@@ -201,18 +210,6 @@ impl Command {
 impl State {
     pub fn is_final(self) -> bool {
         self != State::SchedulableWait
-    }
-}
-
-impl Target {
-    pub fn new(name: String, state: TargetState) -> Target {
-        Target { name, state, last_updated_timestamp: signal::now() }
-    }
-
-    pub fn set(&mut self, state: TargetState) {
-        if self.state != state {
-            *self = Target::new(self.name.clone(), state);
-        }
     }
 }
 
@@ -305,18 +302,20 @@ impl Progress {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::TargetState::{
         SignalApplyFailed as Failed, SignalCompleted as Done, SignalPending as Pending, SignalSent as Sent,
     };
     use super::*;
 
     fn progress(controllers: &[TargetState], workers: &[TargetState]) -> Progress {
-        let targets =
-            |states: &[TargetState]| states.iter().map(|state| Target::new(String::new(), *state)).collect();
+        let targets = |states: &[TargetState]| {
+            states.iter().map(|state| Target { state: *state, ..Target::default() }).collect()
+        };
         let mut progress = Progress {
-            k0supdate: Some(Targets { controllers: targets(controllers), workers: targets(workers) }),
+            k0supdate: Some(resource::Targets {
+                controllers: targets(controllers),
+                workers: targets(workers),
+            }),
             ..Progress::default()
         };
         progress.settle(&[]);
@@ -373,11 +372,21 @@ mod tests {
                 {"airgapupdate": {"platforms": {"linux-amd64": right}}},
                 {"k0supdate": {"version": version, "platforms": {"linux-amd64": file}}},
             ]);
-            let object =
-                DynamicObject::new("autopilot", &resource()).data(json!({"spec": {"commands": commands}}));
+            let object = serde_json::from_value(json!({"spec": {"commands": commands}})).unwrap();
             let status = Plan::of(&object).begin();
             assert_eq!(status.state, State::ApplyFailed);
             assert!(status.failure().unwrap().contains(expected), "{status:?}");
         }
+    }
+
+    /// Machines of different releases compare it during an upgrade.
+    #[test]
+    fn the_attempt_is_a_digest_of_the_specification_as_it_was_written() {
+        let spec = r#"{"commands":[{"k0supdate":{"ofTheFuture":1}}],"id":"a"}"#;
+        let object = serde_json::from_str(&format!(r#"{{"metadata":{{"uid":"u"}},"spec":{spec}}}"#)).unwrap();
+        assert_eq!(
+            Plan::of(&object).attempt,
+            hex::encode(&Sha256::digest(format!("Some(\"u\") {spec}"))[..8])
+        );
     }
 }

@@ -16,8 +16,10 @@ use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub const GROUP: &str = "autopilot.k0sproject.io";
-pub const VERSION: &str = "v1beta2";
+use crate::resources::AUTOPILOT;
+
+pub const GROUP: &str = AUTOPILOT.0;
+pub const VERSION: &str = AUTOPILOT.1;
 const FORM: &str = "k0sproject.io/autopilot-signal-version";
 const DATA: &str = "k0sproject.io/autopilot-signal-data";
 /// Label of a machine whose signal the leader has not closed, so that it need not list all nodes.
@@ -109,8 +111,12 @@ impl Signal {
     }
 
     pub fn in_phase(&self, status: Phase, message: &str) -> Signal {
+        self.in_phase_at(status, message, &now())
+    }
+
+    pub(crate) fn in_phase_at(&self, status: Phase, message: &str, now: &str) -> Signal {
         Signal {
-            status: Some(Progress { status, timestamp: now(), message: message.to_owned() }),
+            status: Some(Progress { status, timestamp: now.to_owned(), message: message.to_owned() }),
             ..self.clone()
         }
     }

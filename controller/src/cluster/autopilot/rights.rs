@@ -3,18 +3,16 @@
 //! The objects are in no stack: a leader of release 100 would prune them in the middle of a Plan.
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
-use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::json;
 
-use crate::cluster::applier::FIELD_MANAGER;
+use crate::reconcile::api;
 use crate::upgrade::{plan, signal};
 
 const NAME: &str = "k0s:autopilot:plan-reader";
 const RBAC: &str = "rbac.authorization.k8s.io";
 
 pub async fn grant(client: &Client) -> kube::Result<()> {
-    let parameters = PatchParams::apply(FIELD_MANAGER).force();
     let role = json!({
         "apiVersion": format!("{RBAC}/v1"),
         "kind": "ClusterRole",
@@ -28,9 +26,6 @@ pub async fn grant(client: &Client) -> kube::Result<()> {
         "roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": NAME},
         "subjects": [{"apiGroup": RBAC, "kind": "Group", "name": "system:nodes"}],
     });
-    Api::<ClusterRole>::all(client.clone()).patch(NAME, &parameters, &Patch::Apply(role)).await?;
-    Api::<ClusterRoleBinding>::all(client.clone())
-        .patch(NAME, &parameters, &Patch::Apply(binding))
-        .await
-        .map(drop)
+    api::apply(&Api::<ClusterRole>::all(client.clone()), &role).await?;
+    api::apply(&Api::<ClusterRoleBinding>::all(client.clone()), &binding).await.map(drop)
 }

@@ -2,35 +2,44 @@
 
 use std::collections::BTreeMap;
 
-use kube::api::{DynamicObject, ListParams};
-use kube::{Client, ResourceExt};
-use serde_json::Value;
+use kube::Client;
+use kube::api::{ListParams, ObjectMeta};
 
-use crate::cluster::{api, control_node};
-use crate::upgrade::plan::{Command, Progress, State, Target, TargetState, Targets};
+use crate::cluster::control_node;
+use crate::reconcile::api;
+use crate::resources::plan::{Discovery, Machines, Progress, State, Target, TargetState, Targets};
+use crate::upgrade::plan::Command;
 use crate::upgrade::signal::Role;
-
-/// Machines in one reply.
-const PAGE: u32 = 250;
 
 /// The platform of each machine, by its name; `None` if it does not exist.
 type Found = BTreeMap<String, Option<String>>;
 
+/// The controllers and the workers, or the mistake in a selector.
+pub type Discovered = Result<(Found, Found), String>;
+
 /// As in `platforms`: `linux-amd64`.
-pub fn platform(machine: &DynamicObject) -> String {
-    let label = |name: &str| machine.labels().get(name).map_or("", String::as_str);
+pub fn platform(machine: &ObjectMeta) -> String {
+    let label =
+        |name: &str| machine.labels.as_ref().and_then(|labels| labels.get(name)).map_or("", String::as_str);
     format!("{}-{}", label("kubernetes.io/os"), label("kubernetes.io/arch"))
 }
 
+pub async fn discover(client: &Client, command: &Command) -> kube::Result<Discovered> {
+    match find_both(client, command).await {
+        Err(kube::Error::Api(status)) if status.code == 400 => Ok(Err(status.message)),
+        found => found.map(Ok),
+    }
+}
+
 /// Gives the command its targets. It fails if one is missing, or has no file.
-pub async fn discover(client: &Client, command: &Command, progress: &mut Progress) -> kube::Result<()> {
-    let (controllers, workers) = match find_both(client, command).await {
-        Err(kube::Error::Api(status)) if status.code == 400 => {
+pub fn enter(discovered: Discovered, command: &Command, progress: &mut Progress, now: &str) {
+    let (controllers, workers) = match discovered {
+        Ok(found) => found,
+        Err(mistake) => {
             (progress.state, progress.description) =
-                (State::IncompleteTargets, format!("discovery.selector: {}", status.message));
-            return Ok(());
+                (State::IncompleteTargets, format!("discovery.selector: {mistake}"));
+            return;
         }
-        found => found?,
     };
     let mut problems = Vec::new();
     let mut targets = |found: Found, kind: &str| -> Vec<Target> {
@@ -44,7 +53,7 @@ pub async fn discover(client: &Client, command: &Command, progress: &mut Progres
                 Some(_) => (TargetState::SignalPending, None),
             };
             problems.extend(problem);
-            Target::new(name, state)
+            Target { name, state, last_updated_timestamp: now.to_owned() }
         };
         found.into_iter().map(target).collect()
     };
@@ -58,44 +67,53 @@ pub async fn discover(client: &Client, command: &Command, progress: &mut Progres
         (progress.state, progress.description) = (State::IncompleteTargets, problems.join("; "));
     }
     *if command.is_airgap { &mut progress.airgapupdate } else { &mut progress.k0supdate } = Some(targets);
-    Ok(())
 }
 
 /// A controller that runs pods is upgraded as a controller: a selector of workers leaves it out, and a list of them moves it.
 async fn find_both(client: &Client, command: &Command) -> kube::Result<(Found, Found)> {
+    let discovery = |machines: &Option<Machines>| machines.clone().unwrap_or_default().discovery;
+    let of_workers = discovery(&command.targets.workers);
+    let mut workers = find(client, Role::Worker, &of_workers).await?;
     if command.is_airgap {
-        return Ok((Found::new(), find(client, Role::Worker, &command.spec["workers"]).await?));
+        return Ok((Found::new(), workers));
     }
-    let targets = &command.spec["targets"];
-    let mut controllers = find(client, Role::Controller, &targets["controllers"]).await?;
-    let mut workers = find(client, Role::Worker, &targets["workers"]).await?;
-    for controller in Role::Controller.objects(client).list(&ListParams::default()).await? {
+    let mut controllers = find(client, Role::Controller, &discovery(&command.targets.controllers)).await?;
+    for controller in list(client, Role::Controller, ListParams::default()).await? {
         let is_among_workers =
             control_node::node_of(&controller).is_some_and(|node| workers.remove(&node).is_some());
-        if is_among_workers && targets["workers"]["discovery"]["static"].is_object() {
-            controllers.insert(controller.name_any(), Some(platform(&controller)));
+        if is_among_workers && of_workers.r#static.is_some() {
+            controllers.extend([entry(&controller)]);
         }
     }
     Ok((controllers, workers))
 }
 
-async fn find(client: &Client, role: Role, target: &Value) -> kube::Result<Found> {
-    let (objects, discovery, mut found) = (role.objects(client), &target["discovery"], Found::new());
-    if let Some(names) = discovery["static"]["nodes"].as_array() {
-        for name in names.iter().filter_map(Value::as_str).filter(|name| !name.is_empty()) {
-            let machine = api::optional(objects.get(&api::path_segment(name)).await)?;
-            found.insert(name.to_owned(), machine.as_ref().map(platform));
+async fn find(client: &Client, role: Role, discovery: &Discovery) -> kube::Result<Found> {
+    let mut found = Found::new();
+    if let Some(names) = discovery.r#static.as_ref().and_then(|names| names.nodes.as_ref()) {
+        for name in names.iter().filter(|name| !name.is_empty()) {
+            found.insert(name.clone(), get(client, role, name).await?.as_ref().map(platform));
         }
-    } else if discovery["selector"].is_object() {
-        let selector = |name: &str| discovery["selector"][name].as_str().unwrap_or_default();
-        let mut parameters =
-            ListParams::default().labels(selector("labels")).fields(selector("fields")).limit(PAGE);
-        loop {
-            let page = objects.list(&parameters).await?;
-            found.extend(page.items.iter().map(|machine| (machine.name_any(), Some(platform(machine)))));
-            let Some(token) = page.metadata.continue_.filter(|token| !token.is_empty()) else { break };
-            parameters = parameters.continue_token(&token);
-        }
+    } else if let Some(selector) = &discovery.selector {
+        let selection = ListParams::default().labels(&selector.labels).fields(&selector.fields);
+        found.extend(list(client, role, selection).await?.iter().map(entry));
     }
     Ok(found)
+}
+
+fn entry(machine: &ObjectMeta) -> (String, Option<String>) {
+    (machine.name.clone().unwrap_or_default(), Some(platform(machine)))
+}
+
+pub async fn get(client: &Client, role: Role, name: &str) -> kube::Result<Option<ObjectMeta>> {
+    Ok(api::optional(role.objects(client).get_metadata(&api::path_segment(name)).await)?
+        .map(|machine| machine.metadata))
+}
+
+pub async fn list(client: &Client, role: Role, selection: ListParams) -> kube::Result<Vec<ObjectMeta>> {
+    api::list(&role.objects(client), selection, |machine| ObjectMeta {
+        managed_fields: None,
+        ..machine.metadata
+    })
+    .await
 }
