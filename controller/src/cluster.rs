@@ -38,7 +38,6 @@ mod recorded_release;
 mod rotation;
 mod settings;
 mod stacks;
-mod untyped;
 mod worker_config;
 
 use std::future::pending;
@@ -53,7 +52,6 @@ use crate::api_client;
 use crate::config::ClusterConfig;
 use crate::monitoring::Activity;
 use crate::reconcile::{self, Memory};
-use crate::reconcile::{api, leadership};
 use context::{Context, Controller};
 pub use desired::Desired;
 use desired::{Census, ObjectState};

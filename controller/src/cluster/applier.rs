@@ -25,10 +25,8 @@ use kube::{Api, Client, ResourceExt};
 use tokio::time::timeout;
 
 use super::addons::CALICO_DEFINITIONS;
-use super::api;
 use super::objects::{Manifest, STACK};
-use crate::reconcile::Failure;
-pub use crate::reconcile::api::FIELD_MANAGER;
+use crate::reconcile::{Failure, api};
 use kinds::{Kind, Kinds};
 use ledger::{Id, Ledger};
 use write::Written;

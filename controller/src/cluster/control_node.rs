@@ -1,38 +1,31 @@
 //! This controller's ControlNode: the object by which Plans and Cluster API know it.
 
-use std::convert::Infallible;
-use std::future::pending;
-use std::net::IpAddr;
-use std::time::Duration;
+use std::collections::BTreeMap;
 
-use kube::Client;
-use kube::api::{ObjectMeta, Patch, PatchParams};
-use serde_json::{Value, json};
-use tokio::time::sleep;
-use worker::status::problems::{Reporter, Severity};
+use kube::api::ObjectMeta;
+use kube::{Api, ResourceExt};
+use serde_json::json;
 
+use super::context::Context;
 use super::leases::NODE;
-use super::untyped::{Definition, list, object};
-use super::{Settings, api, applier::FIELD_MANAGER};
+use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
 use crate::release;
-use crate::upgrade::signal::{GROUP, VERSION};
+use crate::resources::control_node::{ControlNode, Status};
 
-const RETRY_AFTER: Duration = Duration::from_secs(5);
 const MODE: &str = "k0sproject.io/autopilot.mode";
 const WITH_PODS: &str = "controller+worker";
+const LABEL_BYTES_MAX: usize = 63;
 
-pub const DEFINITION: Definition = Definition {
-    group: GROUP,
-    version: VERSION,
-    kind: "ControlNode",
-    is_namespaced: false,
-    columns: &[("Address", ".status.addresses[0].address"), ("Version", ".status.k0sVersion")],
-    schema,
-};
+pub struct OwnControlNode {
+    objects: Api<ControlNode>,
+    wanted: ControlNode,
+    has_written: Memory<bool>,
+}
 
-fn schema() -> Value {
-    let addresses = list(object(&["type", "address"], json!({})));
-    object(&[], json!({"status": object(&["k0sVersion"], json!({"addresses": addresses}))}))
+pub struct Facts {
+    wanted: ControlNode,
+    found: Option<ControlNode>,
+    has_written: bool,
 }
 
 /// Name of the Node of a controller that runs pods.
@@ -42,34 +35,114 @@ pub fn node_of(controller: &ObjectMeta) -> Option<String> {
     annotations.get(NODE).or(controller.name.as_ref()).cloned()
 }
 
-/// Writes it once at each start.
-pub async fn run(client: &Client, settings: &Settings, address: IpAddr) -> Infallible {
-    DEFINITION.establish(client).await;
-    let problem = Reporter::new("ControlNode");
-    while let Err(error) = write(client, settings, address).await {
-        let remedy = "if the name is refused, give another in the variable AUTOPILOT_HOSTNAME";
-        problem.report(Severity::Warning, format!("cannot write it: {}", api::reason(&error)), remedy);
-        sleep(RETRY_AFTER).await;
-    }
-    problem.resolve();
-    pending().await
+fn subject() -> Subject {
+    Subject::warning("ControlNode")
+        .remedy("if the name is refused, give another in the variable AUTOPILOT_HOSTNAME")
 }
 
-async fn write(client: &Client, settings: &Settings, address: IpAddr) -> kube::Result<()> {
-    /// Of the value of a label.
-    const LENGTH_MAX: usize = 63;
-    let (objects, name) = (DEFINITION.objects(client), settings.control_node());
-    let host_name = name[..name.floor_char_boundary(LENGTH_MAX)].trim_end_matches(['-', '.']);
-    let labels = json!({"kubernetes.io/hostname": host_name, "kubernetes.io/os": "linux", "kubernetes.io/arch": release::architecture()});
-    let annotations =
-        json!({MODE: if settings.runs_pods { WITH_PODS } else { "controller" }, NODE: settings.node_name});
-    let metadata = json!({"name": name, "labels": labels, "annotations": annotations});
-    let object =
-        json!({"apiVersion": format!("{GROUP}/{VERSION}"), "kind": DEFINITION.kind, "metadata": metadata});
-    let path = api::path_segment(&name);
-    objects.patch(&path, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(object)).await?;
-    let addresses =
-        json!([{"type": "InternalIP", "address": address}, {"type": "Hostname", "address": name}]);
-    let status = json!({"status": {"addresses": addresses, "k0sVersion": release::K0S}});
-    objects.patch_status(&path, &PatchParams::default(), &Patch::Merge(status)).await.map(drop)
+impl OwnControlNode {
+    pub fn new(cx: Context, watches: &mut Watches) -> OwnControlNode {
+        let (objects, settings, name) = (cx.define(watches), &cx.settings, cx.settings.control_node());
+        watches.changes(objects.clone(), named(&name));
+        let host_name = name[..name.floor_char_boundary(LABEL_BYTES_MAX)].trim_end_matches(['-', '.']);
+        let labels = [
+            ("kubernetes.io/hostname", host_name),
+            ("kubernetes.io/os", "linux"),
+            ("kubernetes.io/arch", release::architecture()),
+        ];
+        let annotations =
+            [(MODE, if settings.runs_pods { WITH_PODS } else { "controller" }), (NODE, &settings.node_name)];
+        let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
+        let mut wanted = ControlNode::new(&name, ());
+        wanted.labels_mut().extend(labels.map(owned));
+        wanted.annotations_mut().extend(annotations.map(owned));
+        wanted.status = Status::new(&name, cx.own.spec.api.address, release::K0S);
+        OwnControlNode { objects, wanted, has_written: Memory::default() }
+    }
+}
+
+impl Part for OwnControlNode {
+    type Facts = Facts;
+    type Step = ();
+
+    fn subject(&self) -> Subject {
+        subject()
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        // In this order, or an object from before the first write could be taken for another controller's.
+        let has_written = *self.has_written.get();
+        let found = self
+            .objects
+            .get_opt(&api::path_segment(&self.wanted.name_any()))
+            .await
+            .describe("cannot read it")?;
+        Ok(Facts { wanted: self.wanted.clone(), found, has_written })
+    }
+
+    fn decide(Facts { wanted, found, has_written }: Facts, decision: &mut Decision<()>) {
+        let found = found.unwrap_or_default();
+        let has_all = |of: fn(&ControlNode) -> &BTreeMap<String, String>| {
+            of(&wanted).iter().all(|(key, value)| of(&found).get(key) == Some(value))
+        };
+        // Two controllers of one name would take it from each other without end.
+        if let Some(other) =
+            found.status.address().filter(|other| has_written && Some(*other) != wanted.status.address())
+        {
+            let subject = subject().remedy(
+                "give each controller its own name in the variable AUTOPILOT_HOSTNAME, and restart k0s",
+            );
+            decision.problem(
+                subject,
+                format!(
+                    "{} has the address {other}, so a Plan does not tell this controller from that one",
+                    wanted.name_any()
+                ),
+            );
+        } else if !(has_written
+            && found.status == wanted.status
+            && has_all(ControlNode::labels)
+            && has_all(ControlNode::annotations))
+        {
+            decision.step(subject(), ());
+        }
+    }
+
+    async fn act(&self, (): &()) -> Result<(), Failure> {
+        api::apply(&self.objects, &json!(self.wanted)).await.describe("cannot write it")?;
+        api::merge_status(&self.objects, &self.wanted.name_any(), json!({"status": self.wanted.status}))
+            .await
+            .describe("cannot write it")?;
+        *self.has_written.get() = true;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_object_is_restored_unless_another_controller_has_taken_it() {
+        let object = |(address, version): (&str, &str)| {
+            let mut object = ControlNode::new("a", ());
+            object.status = Status::new("a", address.parse().unwrap(), version);
+            object
+        };
+        let own = ("10.0.0.1", "v1");
+        for (found, has_written, expected) in [
+            (Some(own), true, &[][..]),
+            (None, true, &["()"]),
+            (Some((own.0, "v0")), true, &["()"]),
+            (Some(("10.0.0.2", "v1")), false, &["()"]),
+            (Some(("10.0.0.2", "v1")), true, &["has the address 10.0.0.2"]),
+        ] {
+            Decision::of::<OwnControlNode>(Facts {
+                wanted: object(own),
+                found: found.map(object),
+                has_written,
+            })
+            .assert(expected);
+        }
+    }
 }

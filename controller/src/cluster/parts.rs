@@ -23,12 +23,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     each.add("controllers", controllers::Controllers::new, settings.has_peers);
     each.add("configuration", configuration::Configuration::new, true);
     each.add("ranges", ranges::Ranges::new, true);
-    // control_node
-    if runs("autopilot") {
-        each.work(
-            |cx| async move { control_node::run(&cx.client, &cx.settings, cx.own.spec.api.address).await },
-        );
-    }
+    each.add("control-node", control_node::OwnControlNode::new, runs("autopilot"));
     each.add("members", members::EtcdMembers::new, settings.has_peers && settings.members.is_some());
     each.add("release", recorded_release::RecordedRelease::new, cx.setup.kubernetes.is_some());
     leader.add("first-configuration", configuration::FirstConfiguration::new, settings.has_dynamic_config);

@@ -9,7 +9,7 @@ use kube::core::gvk::GroupVersion;
 use kube::discovery::{self, ApiResource, Scope};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::api;
+use crate::reconcile::api;
 
 /// The API server publishes a new kind a moment after its definition is established.
 const PUBLISHED_WITHIN: Duration = Duration::from_secs(5);

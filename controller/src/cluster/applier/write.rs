@@ -7,9 +7,8 @@ use kube::Api;
 use kube::api::{DynamicObject, ObjectMeta, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
-use super::FIELD_MANAGER;
-use crate::cluster::api;
 use crate::cluster::objects::{CHECKSUM, LAST_APPLIED, Manifest};
+use crate::reconcile::api::{self, FIELD_MANAGER};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Written {

@@ -8,7 +8,7 @@ use kube::api::{EvictParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 
-use crate::cluster::api;
+use crate::reconcile::api;
 
 const CORDONED: &str = "autopilot.k0sproject.io/cordoned";
 /// Nodes among which one is sought that can take the pods.

@@ -9,8 +9,8 @@ use kube::{Api, Client};
 use serde_json::json;
 
 use super::program::Home;
-use crate::cluster::api;
 use crate::config::Repository;
+use crate::reconcile::api;
 use crate::resources::chart::{Chart, NAMESPACE, SecretRef};
 
 /// Helm's name of the repository. The user's name of it could be that of a directory, too.

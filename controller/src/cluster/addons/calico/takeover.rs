@@ -11,8 +11,8 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::cluster::api;
 use crate::cluster::objects::LAST_APPLIED;
+use crate::reconcile::api;
 
 /// Annotation of a workload, with the digest of our template that its own stands for.
 const STANDS_FOR: &str = "k0s.k0sproject.io/template-digest";
