@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::desired::Census;
 use super::settings::Settings;
+use crate::reconcile::Memory;
 use crate::reconcile::leadership::{NAMESPACE, Sighting, WATCH_FOR, holder};
 
 /// Upstream's name of the lease whose holder leads; its first user was the endpoint reconciler.
@@ -58,8 +59,8 @@ pub fn lease(identity: &str) -> String {
 pub struct Roster {
     own: String,
     has_peers: bool,
-    others: BTreeMap<String, Sighting>,
-    first_look: Option<Instant>,
+    others: Memory<BTreeMap<String, Sighting>>,
+    first_look: Memory<Option<Instant>>,
 }
 
 impl Roster {
@@ -67,8 +68,8 @@ impl Roster {
         Roster {
             own: lease(&settings.identity(address)),
             has_peers: settings.has_peers,
-            others: BTreeMap::new(),
-            first_look: None,
+            others: Memory::default(),
+            first_look: Memory::default(),
         }
     }
 
@@ -77,15 +78,15 @@ impl Roster {
     }
 
     /// `None` until every controller has had the time to renew its lease, which shows that it runs whatever its clock says.
-    pub async fn others(&mut self, client: &Client) -> kube::Result<Option<Vec<String>>> {
+    pub async fn others(&self, client: &Client) -> kube::Result<Option<Vec<String>>> {
         if !self.has_peers {
             return Ok(Some(Vec::new()));
         }
         let (all, now) = (list(&Api::namespaced(client.clone(), NAMESPACE)).await?, Instant::now());
-        count(&all, &self.own, &mut self.others, (Timestamp::now(), now));
-        let running =
-            self.others.iter().filter(|(_, sighting)| sighting.is_held() && now < sighting.expires());
-        Ok((now > *self.first_look.get_or_insert(now) + WATCH_FOR)
+        let mut others = self.others.get();
+        count(&all, &self.own, &mut others, (Timestamp::now(), now));
+        let running = others.iter().filter(|(_, sighting)| sighting.is_held() && now < sighting.expires());
+        Ok((now > *self.first_look.get().get_or_insert(now) + WATCH_FOR)
             .then(|| running.map(|(name, _)| name.clone()).collect()))
     }
 }

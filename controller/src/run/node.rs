@@ -210,11 +210,11 @@ impl Node {
         }
         let (has_peers, owner) = (facts.has_peers, facts.accounts.owner(Account::KubeApiserver));
         let roster = Roster::new(&settings, config.spec.api.address);
-        let rotation = Rotation { paths: options.paths.clone(), api: config.spec.api.clone(), owner, roster };
+        let rotation = Rotation::new(options.paths.clone(), config.spec.api.clone(), owner, roster);
         let (handle, reconciler) = cluster::with_setup(config, settings, setup, self.activity.clone());
         self.tasks.spawn(CLUSTER, reconciler);
 
-        let Node { group, worker, tasks, cluster, .. } = self;
+        let Node { group, worker, tasks, cluster, activity, .. } = self;
         let cluster = cluster.insert(handle);
         let pods = async {
             match &kubelet {
@@ -251,11 +251,17 @@ impl Node {
                 are_ready.send(()).ok();
             };
             let has_keyring = !is_external
-                && secrets::prepare(&options.paths, rotation.api.encrypt_secrets, !has_peers, owner).await;
+                && secrets::prepare(
+                    &options.paths,
+                    options.config.spec.api.encrypt_secrets,
+                    !has_peers,
+                    owner,
+                )
+                .await;
             prepared.facts.has_keyring = has_keyring;
             tokio::select! {
                 ended = components::run(group, cluster, options, prepared, &ports, &elections, ready) => ended,
-                never = Box::pin(rotation.run()), if has_keyring => match never {},
+                never = Box::pin(rotation.run(&activity.driver)), if has_keyring => match never {},
             }
         };
         tokio::select! {
