@@ -205,7 +205,8 @@ impl Node {
                 configuration,
             );
             for agent in options.worker.iter().map(Agent::of_node).chain([own]) {
-                self.tasks.spawn("upgrade agent", async { match agent.run().await {} });
+                let agent = agent.run_on(self.activity.driver.clone());
+                self.tasks.spawn("upgrade agent", async { match agent.await {} });
             }
         }
         let (has_peers, owner) = (facts.has_peers, facts.accounts.owner(Account::KubeApiserver));

@@ -4,15 +4,11 @@
 //! downloaded or executed unless `authority` has found the signal in the Plan, and a command that the record names is only reported.
 
 use std::convert::Infallible;
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::future::BoxFuture;
-use kube::api::DynamicObject;
-use kube::runtime::{WatchStreamExt, watcher};
-use kube::{Api, Client};
-use tokio::time::{sleep, timeout};
+use kube::Client;
+use tokio::time::sleep;
 use worker::host::causes::with_causes;
 use worker::host::files::{self, Access};
 use worker::host::paths::Paths;
@@ -20,17 +16,16 @@ use worker::role::{self, profile};
 
 use super::download::{self, Source};
 use super::signal::{File, Phase, Role, Signal};
-use super::{Record, State, Upgrade, Wanted, authority, guard, illness};
+use super::{Record, State, Upgrade, Wanted, authority, guard, illness, plan};
+use crate::reconcile::{
+    Cache, Connect, Decision, Describe, Driver, Failure, Memory, Part, Subject, Watches, named,
+};
 use crate::release::Release;
 
-const RETRY_AFTER: Duration = Duration::from_secs(2);
-/// Time after which the watch begins anew, with the newest certificate.
-const WATCH_FOR: Duration = Duration::from_secs(1800);
+const SUBJECT: &str = "upgrade of this machine";
+const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Time for a machine to be healthy before its upgrade. The trial of another release could not be judged otherwise.
 const HEALTHY_BEFORE_WITHIN: Duration = Duration::from_secs(120);
-
-/// Returns a client with this machine's newest credentials, if it has any.
-type Connect = Box<dyn Fn() -> BoxFuture<'static, Option<Client>> + Send + Sync>;
 
 pub struct Agent {
     role: Role,
@@ -44,7 +39,7 @@ pub struct Agent {
     /// The configuration for the backup; `None` takes none.
     configuration: Option<String>,
     /// The file that was examined, with the id of its signal.
-    prepared: Option<(String, Upgrade)>,
+    prepared: Memory<Option<(String, Upgrade)>>,
 }
 
 /// The phase that a step leads to, or the failure with its reason. `None`: the machine waits.
@@ -54,18 +49,123 @@ fn failed(reason: impl ToString) -> (Phase, String) {
     (Phase::Failed, reason.to_string())
 }
 
-/// Waits until this machine's object has another signal, or none.
-async fn withdrawal(objects: &Api<DynamicObject>, name: &str, signal: &Signal) {
-    loop {
-        sleep(RETRY_AFTER).await;
-        if objects
-            .get_metadata(name)
-            .await
-            .is_ok_and(|now| Signal::of(&now.metadata).as_ref() != Some(signal))
-        {
+/// The agent as a part.
+struct Follower {
+    agent: Agent,
+    signal: Cache<Signal>,
+}
+
+struct Facts {
+    signal: Option<Signal>,
+    record: Result<Option<Record>, String>,
+}
+
+#[derive(Debug)]
+enum Step {
+    /// Does what the signal asks for, if the Plan confirms it.
+    Obey(Signal),
+    Report(Outcome, Signal),
+    /// Restarts k0s for the trial of this release.
+    Restart(String),
+    /// Drops a file that was prepared, and so cancels a download.
+    Forget,
+}
+
+impl Part for Follower {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        // The cache may lack this machine's last report, and no step must be taken twice.
+        let signal = match self.signal.only()? {
+            Some(_) => {
+                let objects = self.agent.role.objects(&self.agent.client().await?);
+                Signal::of(
+                    &objects
+                        .get_metadata(&self.agent.name)
+                        .await
+                        .describe("cannot read its signal")?
+                        .metadata,
+                )
+            }
+            None => None,
+        };
+        Ok(Facts { signal, record: Record::read(&self.agent.paths).map_err(|error| with_causes(&error)) })
+    }
+
+    fn decide(Facts { signal, record }: Facts, decision: &mut Decision<Step>) {
+        let subject = Subject::warning(SUBJECT);
+        let Some(signal) = signal else {
+            decision.step(subject, Step::Forget);
             return;
+        };
+        let (phase, id, within) = (signal.phase(), signal.id(), plan::limit(&signal));
+        let record = record.map(|record| record.filter(|record| record.id.starts_with(&signal.order())));
+        let step = match (phase, record) {
+            (Some(Phase::Cordoning), _) => return,
+            (Some(Phase::UnCordoning | Phase::Completed | Phase::Failed | Phase::FailedDownload), _) => {
+                Step::Forget
+            }
+            (_, Err(reason)) => Step::Report(Err(failed(reason)), signal),
+            (Some(Phase::Restart), Ok(record)) => {
+                // The guard writes the record, and no watch tells of that.
+                decision.again_after = Some(LOOK_EVERY);
+                let Some(step) = follow_trial(signal, record) else { return };
+                step
+            }
+            (_, Ok(Some(_))) => Step::Report(Ok(Some(Phase::Restart)), signal),
+            (_, Ok(None)) => Step::Obey(signal),
+        };
+        let task = decision.step(subject, step).within(within);
+        if phase == Some(Phase::Downloading) {
+            task.edition(id);
         }
     }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        let agent = &self.agent;
+        match step {
+            Step::Obey(signal) => {
+                let verdict =
+                    authority::confirm(&agent.client().await?, agent.role, &agent.name, signal).await;
+                let outcome = match verdict.describe("cannot read the Plan")? {
+                    Ok(confirmed) => agent.obey(&confirmed).await,
+                    Err(refusal) => Err(failed(format!("the signal is refused, because {refusal}"))),
+                };
+                agent.report(signal, &outcome).await.describe("cannot report its state")
+            }
+            Step::Report(outcome, signal) => {
+                agent.report(signal, outcome).await.describe("cannot report its state")
+            }
+            Step::Restart(release) => {
+                tracing::info!("restarting to try {release}");
+                super::restart(std::process::id()).describe("cannot restart")
+            }
+            Step::Forget => {
+                *agent.prepared.get() = None;
+                Ok(())
+            }
+        }
+    }
+}
+
+fn follow_trial(signal: Signal, record: Option<Record>) -> Option<Step> {
+    let file = signal.command.k0supdate.as_ref()?;
+    let outcome = match record {
+        Some(Record { state: State::Trial, starts, to, .. }) => {
+            return (starts == 0).then_some(Step::Restart(to));
+        }
+        Some(Record { state: State::Installed, .. }) => Ok(Some(Phase::UnCordoning)),
+        Some(Record { from, reason, .. }) => Err(failed(format!("went back to {from}: {reason}"))),
+        // Upstream's Autopilot has installed this file.
+        None if Release::parse(&file.version) == Some(Release::own()) => Ok(Some(Phase::UnCordoning)),
+        None => Err(failed("it has no record of this upgrade")),
+    };
+    Some(Step::Report(outcome, signal))
 }
 
 impl Agent {
@@ -77,7 +177,7 @@ impl Agent {
     ) -> Agent {
         let (own, api) = (paths.clone(), api.clone());
         let connect: Connect =
-            Box::new(move || Box::pin(std::future::ready(crate::api_client::admin(&own, &api).ok())));
+            Arc::new(move || Box::pin(std::future::ready(crate::api_client::admin(&own, &api).ok())));
         Agent {
             role: Role::Controller,
             name,
@@ -86,13 +186,13 @@ impl Agent {
             profile: None,
             takes_k0s: true,
             configuration,
-            prepared: None,
+            prepared: Memory::default(),
         }
     }
 
     pub fn of_node(options: &role::Options) -> Agent {
         let (paths, kubeconfig) = (options.paths.clone(), options.paths.kubelet_kubeconfig_in_use());
-        let connect: Connect = Box::new(move || {
+        let connect: Connect = Arc::new(move || {
             let kubeconfig = kubeconfig.clone();
             Box::pin(async move { role::api_client::of_file(&kubeconfig).await.ok() })
         });
@@ -111,83 +211,51 @@ impl Agent {
             profile: Some(profile),
             takes_k0s,
             configuration: None,
-            prepared: None,
+            prepared: Memory::default(),
         }
     }
 
-    pub async fn run(mut self) -> Infallible {
-        loop {
-            if let Some(client) = (self.connect)().await
-                && let Err(error) = self.follow(&client).await
-            {
-                tracing::debug!("cannot follow this machine's signal: {error}");
+    pub async fn run(self) -> Infallible {
+        self.run_on(Driver::default()).await
+    }
+
+    pub(crate) async fn run_on(self, driver: Driver) -> Infallible {
+        let new = |watches: &mut Watches| {
+            let (role, connect) = (self.role, Arc::clone(&self.connect));
+            let signal = watches.reconnecting(
+                connect,
+                move |client| role.objects(&client),
+                named(&self.name),
+                |machine| Signal::of(&machine.metadata),
+            );
+            Follower { agent: self, signal }
+        };
+        driver.run("upgrade", new).await
+    }
+
+    async fn client(&self) -> Result<Client, Failure> {
+        (self.connect)().await.ok_or_else(|| Failure::Transient("this machine has no credentials".to_owned()))
+    }
+
+    async fn report(&self, signal: &Signal, outcome: &Outcome) -> Result<(), Failure> {
+        let next = match outcome {
+            Ok(None) => return Ok(()),
+            Ok(Some(phase)) => signal.in_phase(*phase, ""),
+            Err((phase, reason)) => {
+                tracing::error!("the Plan {} has failed on this machine: {reason}", signal.plan_id);
+                signal.in_phase(*phase, reason)
             }
-            sleep(RETRY_AFTER).await;
+        };
+        // The step may have taken long.
+        let objects = self.role.objects(&self.client().await?);
+        let now = objects.get_metadata(&self.name).await?.metadata;
+        if Signal::of(&now).as_ref() == Some(signal) {
+            next.write(&objects, &now, None).await?;
         }
+        Ok(())
     }
 
-    /// Takes the steps that are due, and then waits for a change of the signal.
-    async fn follow(&mut self, client: &Client) -> kube::Result<()> {
-        let objects = &self.role.objects(client);
-        loop {
-            let seen = Signal::of(&objects.get_metadata(&self.name).await?.metadata);
-            if let Some(signal) = &seen {
-                let is_download = signal.phase() == Some(Phase::Downloading);
-                let name = self.name.clone();
-                let outcome = tokio::select! {
-                    outcome = self.step(client, signal) => outcome?,
-                    () = withdrawal(objects, &name, signal), if is_download => continue,
-                };
-                let next = match outcome {
-                    Ok(phase) => phase.map(|phase| signal.in_phase(phase, "")),
-                    Err((phase, reason)) => {
-                        tracing::error!("the Plan {} has failed on this machine: {reason}", signal.plan_id);
-                        Some(signal.in_phase(phase, &reason))
-                    }
-                };
-                if let Some(next) = next {
-                    // The step may have taken long.
-                    let now = objects.get_metadata(&self.name).await?.metadata;
-                    if Signal::of(&now) == seen {
-                        next.write(objects, &now, None).await?;
-                    }
-                    continue;
-                }
-                if signal.phase() == Some(Phase::Restart) {
-                    // The guard writes the record.
-                    return Ok(());
-                }
-            }
-            if seen.as_ref().and_then(Signal::phase) != Some(Phase::Cordoning) {
-                self.prepared = None;
-            }
-            let mut changes = pin!(watcher::watch_object(objects.clone(), &self.name).default_backoff());
-            let changed = async {
-                while let Some(Ok(Some(object))) = changes.next().await
-                    && Signal::of(&object.metadata) == seen
-                {}
-            };
-            if timeout(WATCH_FOR, changed).await.is_err() {
-                return Ok(());
-            }
-        }
-    }
-
-    async fn step(&mut self, client: &Client, signal: &Signal) -> kube::Result<Outcome> {
-        Ok(match (signal.phase(), &signal.command.k0supdate) {
-            (None | Some(Phase::Downloading | Phase::ApplyingUpdate), _) => match self.record(signal) {
-                Ok(None) => match authority::confirm(client, self.role, &self.name, signal).await? {
-                    Ok(confirmed) => self.obey(&confirmed).await,
-                    Err(refusal) => Err(failed(format!("the signal is refused, because {refusal}"))),
-                },
-                recorded => recorded.map(|_| Some(Phase::Restart)),
-            },
-            (Some(Phase::Restart), Some(file)) => self.follow_trial(signal, file),
-            _ => Ok(None),
-        })
-    }
-
-    async fn obey(&mut self, signal: &Signal) -> Outcome {
+    async fn obey(&self, signal: &Signal) -> Outcome {
         let is_allowed =
             |source: &profile::Source| source.cached().is_some_and(|profile| profile.accepts_upgrades);
         match (signal.phase(), &signal.command.k0supdate, &signal.command.airgapupdate) {
@@ -223,11 +291,11 @@ impl Agent {
         })
     }
 
-    async fn prepare(&mut self, signal: &Signal, file: &File) -> Result<(), (Phase, String)> {
-        if self.prepared.as_ref().is_some_and(|(id, _)| *id == signal.id()) {
+    async fn prepare(&self, signal: &Signal, file: &File) -> Result<(), (Phase, String)> {
+        if self.prepared.get().as_ref().is_some_and(|(id, _)| *id == signal.id()) {
             return Ok(());
         }
-        self.prepared = None;
+        *self.prepared.get() = None;
         if !self.takes_k0s {
             return Err(failed("this node is a controller: name it among the controllers"));
         }
@@ -240,7 +308,7 @@ impl Agent {
                 let is_download = matches!(error, super::UpgradeError::Download(_));
                 (if is_download { Phase::FailedDownload } else { Phase::Failed }, with_causes(&error))
             })?;
-        self.prepared = Some((signal.id(), upgrade));
+        *self.prepared.get() = Some((signal.id(), upgrade));
         Ok(())
     }
 
@@ -250,40 +318,19 @@ impl Agent {
             if begun.elapsed() > HEALTHY_BEFORE_WITHIN {
                 return Err(failed(format!("it is not healthy before the upgrade: {reason}")));
             }
-            sleep(RETRY_AFTER).await;
+            sleep(LOOK_EVERY).await;
         }
         Ok(())
     }
 
-    fn record(&self, signal: &Signal) -> Result<Option<Record>, (Phase, String)> {
-        let record = Record::read(&self.paths).map_err(|error| failed(with_causes(&error)))?;
-        Ok(record.filter(|record| record.id.starts_with(&signal.order())))
-    }
-
-    async fn apply(&mut self, signal: &Signal, file: &File) -> Outcome {
+    async fn apply(&self, signal: &Signal, file: &File) -> Outcome {
         self.prepare(signal, file).await?;
-        let (id, upgrade) = self.prepared.take().expect("it was just prepared");
+        let (id, upgrade) = self.prepared.get().take().expect("it was just prepared");
         if let Some(configuration) = self.configuration.clone() {
             upgrade.take_backup(configuration).await.map_err(|error| failed(with_causes(&error)))?;
         }
         upgrade.begin_trial(&id, signal.healthy_within()).map_err(|error| failed(with_causes(&error)))?;
         Ok(Some(Phase::Restart))
-    }
-
-    fn follow_trial(&self, signal: &Signal, file: &File) -> Outcome {
-        match self.record(signal)? {
-            Some(Record { state: State::Trial, starts: 0, to, .. }) => {
-                tracing::info!("restarting to try {to}");
-                super::restart(std::process::id()).map_err(failed)?;
-                Ok(None)
-            }
-            Some(Record { state: State::Trial, .. }) => Ok(None),
-            Some(Record { state: State::Installed, .. }) => Ok(Some(Phase::UnCordoning)),
-            Some(Record { from, reason, .. }) => Err(failed(format!("went back to {from}: {reason}"))),
-            // Upstream's Autopilot has installed this file.
-            None if Release::parse(&file.version) == Some(Release::own()) => Ok(Some(Phase::UnCordoning)),
-            None => Err(failed("it has no record of this upgrade")),
-        }
     }
 
     /// Puts a bundle where the worker imports it.
@@ -299,5 +346,38 @@ impl Agent {
             Ok(super::rename(&partial, &bundle)?)
         };
         get.await.map_err(|error: super::UpgradeError| (Phase::FailedDownload, with_causes(&error)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_is_obeyed_once_and_then_only_reported() {
+        let mut signal = Signal::default();
+        signal.command.k0supdate = Some(File::default());
+        let record = |(state, starts)| {
+            let [from, to, reason] = ["old", "new", "ill"].map(str::to_owned);
+            Record { id: signal.id(), installed: "/k0s".into(), from, to, seconds: 1, starts, state, reason }
+        };
+        for (phase, recorded, expected) in [
+            (Phase::Downloading, None, &["Obey("][..]),
+            (Phase::Cordoning, None, &[]),
+            (Phase::ApplyingUpdate, None, &["Obey("]),
+            (Phase::ApplyingUpdate, Some((State::Installed, 1)), &["Report(Ok(Some(Restart))"]),
+            (Phase::Restart, Some((State::Trial, 0)), &["Restart(\"new\")"]),
+            (Phase::Restart, Some((State::Trial, 1)), &[]),
+            (Phase::Restart, Some((State::Installed, 1)), &["UnCordoning"]),
+            (Phase::Restart, Some((State::RolledBack, 1)), &["went back to old: ill"]),
+            (Phase::Restart, None, &["it has no record"]),
+            (Phase::Failed, None, &["Forget"]),
+        ] {
+            Decision::of::<Follower>(Facts {
+                signal: Some(signal.in_phase(phase, "")),
+                record: Ok(recorded.map(record)),
+            })
+            .assert(expected);
+        }
     }
 }
