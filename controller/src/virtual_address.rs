@@ -12,6 +12,7 @@ mod link;
 pub mod packet;
 mod proxy;
 mod router;
+mod servers;
 
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use tokio::task::JoinSet;
 use worker::host::paths::Paths;
 
 use crate::config::Spec;
+use crate::reconcile::Driver;
 
 /// Time for the proxy's connections to close while their address still exists. Afterwards a client would wait for its own time limit.
 const CLOSED_WITHIN: Duration = Duration::from_millis(20);
@@ -34,6 +36,10 @@ pub struct VirtualAddresses {
 impl VirtualAddresses {
     /// Starts nothing if the configuration has no such address. Errors are reported as problems, and tried again.
     pub fn start(spec: &Spec, paths: &Paths) -> VirtualAddresses {
+        VirtualAddresses::start_on(spec, paths, Driver::default())
+    }
+
+    pub(crate) fn start_on(spec: &Spec, paths: &Paths, driver: Driver) -> VirtualAddresses {
         let mut started = VirtualAddresses::default();
         let Some(settings) = spec.network.keepalived() else { return started };
         let (readiness, is_ready) = watch::channel(false);
@@ -44,7 +50,7 @@ impl VirtualAddresses {
         let probe = proxy::follow_readiness(paths.clone(), spec.api.local_url(), readiness);
         started.routers.spawn(async { match probe.await {} });
         if !settings.disable_load_balancer {
-            let run = proxy::run(spec.clone(), paths.clone(), is_ready);
+            let run = proxy::run(spec.clone(), paths.clone(), is_ready, driver);
             started.proxy.spawn(async { match run.await {} });
         }
         started

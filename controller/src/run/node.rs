@@ -160,7 +160,8 @@ impl Node {
             self.launcher.reclaim(spec).await?;
         }
         ports::check(&plan.ports)?;
-        self.virtual_addresses = VirtualAddresses::start(&options.config.spec, &options.paths);
+        self.virtual_addresses =
+            VirtualAddresses::start_on(&options.config.spec, &options.paths, self.activity.driver.clone());
         let start_options = StartOptions {
             paths: &options.paths,
             accounts: &facts.accounts,

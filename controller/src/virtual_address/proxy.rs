@@ -5,36 +5,30 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::fchown;
-use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::future::{join_all, join3};
-use k8s_openapi::api::core::v1::Endpoints;
-use kube::Api;
-use kube::runtime::{WatchStreamExt, watcher};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use worker::host::paths::Paths;
 use worker::role::controller_health::{self, Pace};
-use worker::role::load_balancer::{First, LoadBalancer, Servers};
+use worker::role::load_balancer::{First, LoadBalancer};
 use worker::status::problems::{Reporter, Severity};
 
+use super::servers::ServerList;
 use crate::accounts::{Account, Accounts};
-use crate::api_client::{self, readyz};
-use crate::api_servers;
+use crate::api_client::readyz;
 use crate::config::{Spec, join_host_port};
+use crate::reconcile::Driver;
 
 /// A controller that has lost its cable is avoided by the time that its address has moved.
 const PACE: Pace =
     Pace { ask_every: Duration::from_millis(500), healthy_within: Duration::from_millis(2500) };
 const LISTEN_AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Time after which the watch of the API servers begins anew, with the newest certificate.
-const WATCH_FOR: Duration = Duration::from_secs(600);
 const BACKLOG: i32 = 1024;
 
 /// Keeps in `readiness` whether the API server at `url` is ready.
@@ -48,7 +42,12 @@ pub async fn follow_readiness(paths: Paths, url: String, readiness: watch::Sende
     }
 }
 
-pub async fn run(spec: Spec, paths: Paths, mut is_ready: watch::Receiver<bool>) -> Infallible {
+pub async fn run(
+    spec: Spec,
+    paths: Paths,
+    mut is_ready: watch::Receiver<bool>,
+    driver: Driver,
+) -> Infallible {
     // kube-apiserver takes its port first: if that can't be shared, the proxy is the one that fails.
     is_ready.wait_for(|is_ready| *is_ready).await.map(drop).ok();
     let own = join_host_port(spec.api.address, spec.api.port.get());
@@ -70,33 +69,9 @@ pub async fn run(spec: Spec, paths: Paths, mut is_ready: watch::Receiver<bool>) 
     }
     let probe = |server: &str| readyz(&paths, format!("https://{server}"));
     let health = controller_health::follow(servers.subscribe(), &servers, &avoided, PACE, probe);
-    join3(health, follow_servers(&spec, &paths, &servers), join_all(balancers)).await.0
-}
-
-async fn follow_servers(spec: &Spec, paths: &Paths, servers: &watch::Sender<Servers>) -> Infallible {
-    // A list that an operator has written may lead back here.
-    let shared: Vec<IpAddr> = spec.network.virtual_addresses();
-    let is_real =
-        |server: &String| server.parse().is_ok_and(|server: SocketAddr| !shared.contains(&server.ip()));
-    loop {
-        if let Ok(client) = api_client::admin(paths, &spec.api) {
-            let endpoints: Api<Endpoints> = Api::namespaced(client, "default");
-            let changes = watcher::watch_object(endpoints, "kubernetes").default_backoff();
-            let mut changes = pin!(changes);
-            let follow = async {
-                while let Some(change) = changes.next().await {
-                    let mut found =
-                        change.ok().flatten().map(|found| api_servers::addresses(&found)).unwrap_or_default();
-                    found.retain(is_real);
-                    servers.send_if_modified(|last| {
-                        !found.is_empty() && std::mem::replace(last, found.clone()) != found
-                    });
-                }
-            };
-            timeout(WATCH_FOR, follow).await.ok();
-        }
-        sleep(PACE.ask_every).await;
-    }
+    let list =
+        driver.run("virtual-address", |watches| ServerList::new(&spec, &paths, servers.clone(), watches));
+    join3(health, list, join_all(balancers)).await.0
 }
 
 async fn listen_patiently(address: SocketAddr, spec: &Spec) -> TcpListener {
