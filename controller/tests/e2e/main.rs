@@ -18,6 +18,7 @@ mod monitoring;
 mod node_names;
 mod one_file;
 mod ordinary_user;
+mod parts;
 mod pods;
 mod programs;
 mod reconciled;

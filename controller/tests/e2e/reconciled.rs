@@ -96,7 +96,7 @@ spec:
     schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}
 ";
 
-fn write(path: &Path, content: &str) {
+pub fn write(path: &Path, content: &str) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, content).unwrap();
 }
@@ -125,6 +125,21 @@ fn a_kubelet_joins(cluster: &Cluster) {
 
 /// Requests a certificate of node `n1`, and waits until it is approved and signed.
 fn certificate(cluster: &Cluster, signer: &str, usages: &[&str], names: &[&str], identity: &[&str]) {
+    let name = request(cluster, signer, usages, names, identity);
+    until("the certificate", || {
+        let request = cluster.kubectl_json(&["get", "csr", name]);
+        request["status"]["certificate"].as_str().map(drop)
+    });
+}
+
+/// Returns the request's name.
+pub fn request<'a>(
+    cluster: &Cluster,
+    signer: &'a str,
+    usages: &[&str],
+    names: &[&str],
+    identity: &[&str],
+) -> &'a str {
     let mut params =
         CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
     params.distinguished_name.remove(DnType::CommonName);
@@ -149,10 +164,7 @@ fn certificate(cluster: &Cluster, signer: &str, usages: &[&str], names: &[&str],
         kubectl.stdin.take().unwrap().write_all(object.to_string().as_bytes()).unwrap();
         kubectl.wait().unwrap().success().then_some(())
     });
-    until("the certificate", || {
-        let request = cluster.kubectl_json(&["get", "csr", name]);
-        request["status"]["certificate"].as_str().map(drop)
-    });
+    name
 }
 
 fn base64(text: &str) -> String {
