@@ -16,7 +16,7 @@ use crate::go_command::go_command;
 use crate::versions::{Group, KUBERNETES, Versions};
 
 /// Document that shows the Kubernetes release. (k0s itself reads `versions.toml` when it is built.)
-const SHOWS_KUBERNETES: &str = "README.md";
+const SHOWS_KUBERNETES: &str = "docs/start.md";
 
 #[derive(Args)]
 pub struct Options {

@@ -117,11 +117,11 @@ fn upgrade_of_kubernetes_changes_every_file_that_names_its_release() {
     fixture.pin("kubernetes", &["k8s.io/kubernetes v1.37.3"], library);
     fixture.pin("pods", &["k8s.io/kubernetes v1.37.3", "example.com/coredns v1.14.6"], library);
     fixture.write("checkout/upstream/versions.toml", VERSIONS);
-    fixture.write("checkout/README.md", "box   Ready   v1.37.3\n");
+    fixture.write("checkout/docs/start.md", "box   Ready   v1.37.3\n");
 
     fixture.upgrade("kubernetes", "v1.38.1");
     assert_eq!(fixture.read("checkout/upstream/versions.toml"), VERSIONS.replace("1.37.3", "1.38.1"));
-    assert_eq!(fixture.read("checkout/README.md"), "box   Ready   v1.38.1\n");
+    assert_eq!(fixture.read("checkout/docs/start.md"), "box   Ready   v1.38.1\n");
     let go_mods =
         ["kubernetes", "pods"].map(|name| fixture.read(&format!("checkout/upstream/{name}/go.mod")));
     for go_mod in &go_mods {
