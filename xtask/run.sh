@@ -58,18 +58,25 @@ stop_jobs() {
 }
 trap stop_jobs EXIT
 
+early_build='' early_log=$K0S_CACHE_DIR/build-k0s.log
+finish_k0s() {
+    [ -z "$early_build" ] || tail --pid="$early_build" --sleep-interval=0.2 --follow --bytes=200 "$early_log" >&2 || true
+    "${build[@]}" k0s
+}
+
 step 1/$steps "Compiling the build tool" "${build[@]}" xtask
 if [ "$(awk '/^MemAvailable:/ { print $2 }' /proc/meminfo)" -gt "$BOTH_KB" ] && [ "$programs" = built ]; then
     # Go leaves a processor idle while it downloads and links. With a lower priority this build lasts long enough to fill these times.
     # The build in the foreground, below, goes on from there and prints the errors.
-    nice -n 3 "${build[@]}" k0s --quiet 2>/dev/null &
+    CARGO_TERM_PROGRESS_WHEN=always CARGO_TERM_PROGRESS_WIDTH=80 nice -n 3 "${build[@]}" k0s 2>"$early_log" &
+    early_build=$!
 fi
 case $programs in
     built) bin_dir=$(step 2/$steps "Compiling Kubernetes" "${xtask[@]}" groups kubernetes) ;;
     published) bin_dir=$(step 2/$steps "Downloading Kubernetes, containerd, runc and Helm" "${xtask[@]}" published ${MIRROR:+"--mirror=$MIRROR"}) ;;
     given) echo "[2/$steps] Using the programs in $bin_dir" >&2 ;;
 esac
-step 3/$steps "Compiling k0s" "${build[@]}" k0s
+step 3/$steps "Compiling k0s" finish_k0s
 
 if [ -n "$needed" ]; then
     echo "[4/4] Starting the control plane. This cluster runs no pods: they need $needed." >&2
