@@ -56,7 +56,15 @@ stop_jobs() {
     kill $(jobs -p) 2>/dev/null || true
     wait
 }
-trap stop_jobs EXIT
+
+# A signal to this script alone does not reach the compilers of the step in progress.
+stop_descendants() {
+    local child children
+    children=$(cat "/proc/$1"/task/*/children 2>/dev/null) || true
+    [ "$1" = $$ ] || kill "$1" 2>/dev/null || true
+    for child in $children; do stop_descendants "$child"; done
+}
+trap 'stop_jobs; stop_descendants $$' EXIT
 
 early_build='' early_log=$K0S_CACHE_DIR/build-k0s.log
 finish_k0s() {
