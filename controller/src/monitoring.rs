@@ -17,8 +17,8 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
+use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::{TcpListener, TcpStream};
@@ -107,14 +107,11 @@ impl Service {
     /// Has the API server's certificate, which is renewed while k0s runs. Clients are those of the cluster's own CA, not of its chain.
     fn tls(&self) -> Result<ServerConfig, BoxError> {
         let pki = |file| self.sources.paths.pki(file);
-        let certificates =
-            CertificateDer::pem_file_iter(pki("server.crt"))?.collect::<Result<Vec<_>, _>>()?;
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let mut ca = RootCertStore::empty();
-        ca.add(CertificateDer::from_pem_file(pki("ca.crt"))?)?;
-        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(ca), Arc::clone(&provider));
-        Ok(ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
+        let certificates = tls_setup::certificates(&pki("server.crt"))?;
+        let ca = tls_setup::roots(vec![CertificateDer::from_pem_file(pki("ca.crt"))?])?;
+        let clients =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(ca), Arc::new(tls_setup::provider()));
+        Ok(tls_setup::server()
             .with_client_cert_verifier(clients.allow_unauthenticated().build()?)
             .with_single_cert(certificates, PrivateKeyDer::from_pem_file(pki("server.key"))?)?)
     }

@@ -23,7 +23,7 @@ fn one_place_sets_up_tls() {
     check(
         &["default_provider", "ClientConfig::builder", "ServerConfig::builder", "load_native_certs"],
         home,
-        &["controller/src/monitoring.rs"],
+        &[],
     );
     // Database servers show certificates of version 1, whose keys rustls cannot read.
     check(&["ServerCertVerifier for"], home, &["kine-rs/src/backend/sql/dial/trust.rs"]);
@@ -57,8 +57,6 @@ fn one_place_backs_off() {
     let exceptions = [
         // A timetable that all members share, not pauses after failures.
         "raftstore/src/machine/elections.rs",
-        "controller/src/backup/scheduler.rs",
-        "controller/src/cluster/",
     ];
     let doublings = ["pause * 2", "2 * pause", "pause *= 2", "delay * 2", "after * 2", "saturating_pow("];
     check(&doublings, "internal/backoff/", &exceptions);
@@ -71,7 +69,7 @@ fn one_place_downloads() {
     let bucket = "controller/src/backup/target/bucket.rs";
     check(&["https::client("], download, &[bucket]);
     check(&["reqwest::Client", "reqwest::get", "Client::builder"], "controller/src/https.rs", &[bucket]);
-    check(&["client::conn::"], "worker/src/host/http.rs", &["controller/src/monitoring/sources.rs"]);
+    check(&["client::conn::"], "worker/src/host/http.rs", &[]);
 }
 
 #[test]

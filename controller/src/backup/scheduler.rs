@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{self, Seek};
 use std::time::Duration;
 
+use backoff::Backoff;
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
@@ -24,8 +25,7 @@ use super::{encryption, reader, recorder, take};
 use crate::blocking::blocking;
 use crate::config::{Backup, Location, Schedule};
 
-/// The pause after a failure doubles from the first to the second.
-const RETRY_AFTER: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(300)];
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// The target is searched for missing files this often.
 const CHECK_EVERY: Duration = Duration::from_secs(3600);
 /// The clock may be set, so it is read this often.
@@ -81,7 +81,7 @@ impl Scheduled {
     /// `series` is the one that the changes go to. It is empty while there is none.
     async fn take_archives(&self, mut series: watch::Receiver<String>, in_charge: &InCharge) -> Infallible {
         let problem = Reporter::new("backup");
-        let (mut pause, mut unverified) = (RETRY_AFTER[0], None);
+        let (mut retry, mut unverified) = (RETRY, None);
         if self.settings.continuous {
             series.wait_for(|series| !series.is_empty()).await.ok();
         }
@@ -90,7 +90,7 @@ impl Scheduled {
             match self.round(&current, &mut unverified, in_charge).await {
                 Ok(due) => {
                     problem.resolve();
-                    pause = RETRY_AFTER[0];
+                    retry.reset();
                     tokio::select! {
                         _ = timeout(CHECK_EVERY, until(due)) => {}
                         Ok(()) = series.changed() => {}
@@ -99,8 +99,7 @@ impl Scheduled {
                 Err(error) => {
                     let message = format!("cannot save an archive to {}: {error}", self.settings.target);
                     problem.report(Severity::Error, message, "see spec.backup; k0s tries again");
-                    sleep(pause).await;
-                    pause = (2 * pause).min(RETRY_AFTER[1]);
+                    sleep(retry.next_pause()).await;
                 }
             }
         }

@@ -4,14 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty};
 use hyper::Request;
-use hyper::header::HOST;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tower::BoxError;
+use worker::host::http;
 use worker::host::paths::Paths;
 use worker::host::ports::PortClaim;
 use worker::supervise::ComponentStatus;
@@ -23,6 +22,7 @@ use crate::config::Api;
 const PATH: &str = "/metrics";
 const DATASTORE: &str = "/metrics/etcd";
 const API_SERVER: &str = "/metrics/kube-apiserver";
+const DATASTORE_BYTES_MAX: usize = 16 << 20;
 /// Below the 10 s after which Prometheus gives up, so that it gets the reason.
 const READ_WITHIN: Duration = Duration::from_secs(9);
 
@@ -75,16 +75,7 @@ impl Sources {
 
     async fn of_datastore(&self) -> Result<Bytes, BoxError> {
         let socket = UnixStream::connect(self.paths.datastore_socket()).await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
-        let exchange = async move {
-            let request = Request::get(PATH).header(HOST, "localhost").body(Empty::<Bytes>::new())?;
-            let response = sender.send_request(request).await?;
-            if !response.status().is_success() {
-                return Err(format!("the datastore answers {}", response.status()).into());
-            }
-            Ok(response.into_body().collect().await?.to_bytes())
-        };
-        // The connection ends when the exchange drops its sender.
-        tokio::join!(exchange, connection).0
+        let (status, body) = http::get(TokioIo::new(socket), PATH, DATASTORE_BYTES_MAX).await?;
+        if status.is_success() { Ok(body) } else { Err(format!("the datastore answers {status}").into()) }
     }
 }
