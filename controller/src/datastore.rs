@@ -40,6 +40,7 @@ use self::shared_database::{Expected, SharedDatabaseError};
 use self::upstream_etcd::TakeoverError;
 use crate::accounts::{Account, Accounts};
 use crate::blocking::blocking;
+pub use crate::compat::datastore::*;
 use crate::config::{self, ExternalCluster};
 
 const SOCKET_MODE: u32 = 0o600;
@@ -66,9 +67,6 @@ pub struct Datastore {
     removal: Removal,
     suggestions: Suggestions,
 }
-
-/// Earlier name of [`StartOptions`].
-pub type Surroundings<'a> = StartOptions<'a>;
 
 /// What a datastore needs from its controller to start.
 pub struct StartOptions<'a> {

@@ -11,6 +11,7 @@ pub mod backup;
 mod blocking;
 pub mod cli;
 pub mod cluster;
+mod compat;
 pub mod config;
 pub mod datastore;
 pub mod election;
