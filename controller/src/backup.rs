@@ -21,6 +21,7 @@ mod gzip;
 pub(crate) mod reader;
 mod recorder;
 mod restore;
+mod scheduled;
 mod scheduler;
 mod take;
 pub(crate) mod target;
@@ -30,7 +31,7 @@ mod unpack;
 
 pub(crate) use recorder::SEND_QUIET_AFTER;
 pub use restore::{Interrupted, Restore, RestoreError, check_complete};
-pub use scheduler::Scheduled;
+pub use scheduled::Scheduled;
 pub use take::{BackupError, check_current, configuration, write, write_without_images};
 pub use unpack::UnpackError;
 pub(crate) use unpack::unpack;

@@ -24,7 +24,7 @@ use super::catalog::{Catalog, Changes, cluster_of};
 use super::changes::{self, Revision, revision_of};
 use super::condition::InCharge;
 use super::encryption;
-use super::scheduler::Scheduled;
+use super::scheduled::Scheduled;
 use crate::blocking::blocking;
 use crate::datastore::client::{self, Client};
 

@@ -15,15 +15,15 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use worker::host::causes::with_causes;
-use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
 use super::catalog::{self, Archive, Catalog, Changes, Stored, cluster_of};
 use super::condition::{InCharge, Monitor};
+use super::scheduled::Scheduled;
 use super::target::Target;
 use super::{encryption, reader, recorder, take};
 use crate::blocking::blocking;
-use crate::config::{Backup, Location, Schedule};
+use crate::config::{Location, Schedule};
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// The target is searched for missing files this often.
@@ -32,15 +32,6 @@ const CHECK_EVERY: Duration = Duration::from_secs(3600);
 const CLOCK_EVERY: Duration = Duration::from_secs(30);
 /// Younger changes stay, because the next controller finds its series by them.
 const CHANGES_KEPT_MIN: SignedDuration = SignedDuration::from_mins(10);
-
-/// Everything that a controller needs to take backups.
-#[derive(Debug, Clone)]
-pub struct Scheduled {
-    pub paths: Paths,
-    pub settings: Backup,
-    /// The file `k0s.yaml` of each archive.
-    pub configuration: String,
-}
 
 impl Scheduled {
     pub async fn run(&self) -> Infallible {
@@ -60,22 +51,6 @@ impl Scheduled {
             never = self.take_archives(series, &in_charge) => never,
             never = recorder::run(self, &announcer, &in_charge), if self.settings.continuous => never,
         }
-    }
-
-    /// Reads the credentials anew.
-    pub(super) fn target(&self) -> io::Result<Target> {
-        Target::open(&self.settings.target.parse::<Location>().map_err(io::Error::other)?, &self.settings.s3)
-    }
-
-    /// Names the cluster by its CA's key, which stays through restores.
-    pub(super) fn cluster(&self) -> io::Result<String> {
-        let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(self.paths.pki("ca.crt"))?)
-            .map_err(io::Error::other)?;
-        Ok(hex::encode(&Sha256::digest(pem.parse_x509().map_err(io::Error::other)?.public_key().raw)[..4]))
-    }
-
-    pub(super) fn new_series(&self) -> io::Result<String> {
-        Ok(format!("{}-{:08x}", self.cluster()?, rand::random::<u32>()))
     }
 
     /// `series` is the one that the changes go to. It is empty while there is none.

@@ -7,13 +7,9 @@ use std::net::IpAddr;
 
 use worker::host::ports::PortClaim;
 
+use super::kube_controller_manager::{NODE_BITS_MAX, NODE_MASKS};
 use super::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER, Plan, last_value};
 use crate::config::{Cidr, ClusterConfig, Provider};
-
-/// kube-controller-manager divides an IPv6 range into at most 2^16 parts.
-pub(super) const NODE_BITS_MAX: u8 = 16;
-pub(super) const NODE_MASKS: [&str; 3] =
-    ["node-cidr-mask-size", "node-cidr-mask-size-ipv4", "node-cidr-mask-size-ipv6"];
 
 /// Messages that name a setting and its remedy.
 #[derive(Debug, Default)]

@@ -5,12 +5,15 @@ use std::path::PathBuf;
 use worker::host::arguments::{Arguments, Overridden};
 use worker::host::paths::Paths;
 
-use super::check::{NODE_BITS_MAX, NODE_MASKS};
 use super::{Facts, Process};
 use crate::accounts::Account;
 use crate::config::{ClusterConfig, Spec};
 
 pub const NAME: &str = "kube-controller-manager";
+/// kube-controller-manager divides an IPv6 range into at most 2^16 parts.
+pub(super) const NODE_BITS_MAX: u8 = 16;
+pub(super) const NODE_MASKS: [&str; 3] =
+    ["node-cidr-mask-size", "node-cidr-mask-size-ipv4", "node-cidr-mask-size-ipv6"];
 
 const SECURE_PORT: u16 = 10257;
 const NODE_MASK_IPV4: u8 = 24;

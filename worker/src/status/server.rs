@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::host::accept;
-use crate::role::readiness::Refresh;
 use crate::supervise::{ComponentStatus, State};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -26,6 +25,7 @@ use time::OffsetDateTime;
 use tokio::net::UnixListener;
 
 use super::problems::{self, Problem, Severity};
+use super::refresh::Refresh;
 use super::{Backup, Components, ConnectionStatus, Database, Datastore, Status, connection};
 
 /// As upstream's socket; only the owner may write to it, which connecting needs.
