@@ -34,7 +34,7 @@ FUZZ_SECONDS ?= 20
 # make install: the file goes to $(DESTDIR)$(PREFIX)/bin.
 PREFIX ?= /usr/local
 
-# make test-long: the parts to run, by default all. xtask/test-long.sh lists them.
+# make test-long: the parts to run, by default all. PART=--list shows them.
 PART ?=
 
 .PHONY: help run build install release test test-long check mine lint deny unit fuzz upstream bench docs
