@@ -134,6 +134,8 @@ impl Part for Charts {
         let limit = usize::try_from(helm.concurrency_level).unwrap_or(1).clamp(1, OPERATIONS_MAX);
         for &chart in &due {
             let name = format!("chart {}", chart.name_any());
+            // An operation in flight may wait for what new settings mend.
+            let edition = (chart.uid(), chart.metadata.generation);
             if chart.is_deleted() || Some(chart.spec.order) == lowest {
                 let operation = Operation {
                     chart: chart.clone(),
@@ -142,12 +144,11 @@ impl Part for Charts {
                 };
                 let within = operation.within();
                 let task = decision.step(Subject::error(name), Step::Operate(Box::new(operation)));
-                // An operation in flight may wait for what new settings mend.
-                task.edition((chart.uid(), chart.metadata.generation))
-                    .retry(RETRY)
-                    .within(within)
-                    .in_flight_max(limit);
-            } else if let Some(blocker) = blocker {
+                task.edition(edition).retry(RETRY).within(within).in_flight_max(limit);
+                continue;
+            }
+            decision.postpone(Subject::error(&name)).edition(edition);
+            if let Some(blocker) = blocker {
                 decision.problem(
                     Subject::warning(name),
                     format!("waits for {}, which has a lower order", blocker.name_any()),

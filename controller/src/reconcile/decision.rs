@@ -50,9 +50,10 @@ impl<S> Decision<S> {
         self.add(subject, Work::Failed(failure));
     }
 
-    /// The subject's step is not due now, and its last failure stays shown. Otherwise a failure ends when its step is no longer decided.
-    pub fn postpone(&mut self, subject: Subject) {
-        self.add(subject, Work::Postponed);
+    /// The subject's step is not due now, and its last failure with this edition stays shown.
+    /// Otherwise a failure ends when its step is no longer decided.
+    pub fn postpone(&mut self, subject: Subject) -> &mut Task {
+        self.add(subject, Work::Postponed)
     }
 
     /// A fault that no step can mend. It is shown until a decision no longer has it.

@@ -29,7 +29,7 @@ struct InFlight<'a> {
     task: Task,
     begun: Instant,
     outcome: MaybeDone<BoxFuture<'a, Result<(), Failure>>>,
-    /// True if newer facts have led to a step for the same subject.
+    /// True if a round has seen a change meanwhile. Its decision, also one for no step, did not count on this step's effect.
     has_missed_news: bool,
 }
 
@@ -63,14 +63,19 @@ impl<'a> Steps<'a> {
     }
 
     pub fn plan(&mut self, tasks: Vec<(Task, Work<Job<'a>>)>, has_news: bool) {
+        self.in_flight.iter_mut().for_each(|step| step.has_missed_news |= has_news);
         let mut subjects = BTreeSet::new();
         for (task, work) in tasks.into_iter().filter(|(task, _)| subjects.insert(task.subject.clone())) {
+            let is_outdated = |old: &Task| {
+                old.subject == task.subject && old.edition.is_some() && old.edition != task.edition
+            };
+            self.in_flight.retain(|step| !is_outdated(&step.task));
             match work {
-                Work::Step(job) => self.enqueue(task, job, has_news),
-                Work::Failed(failure) => {
-                    self.enqueue(task, Box::new(|_| ready(Err(failure)).boxed()), has_news)
-                }
-                Work::Postponed => {}
+                Work::Step(job) => self.enqueue(task, job),
+                Work::Failed(failure) => self.enqueue(task, Box::new(|_| ready(Err(failure)).boxed())),
+                Work::Postponed => self
+                    .failed
+                    .retain(|subject, failed| *subject != task.subject || failed.edition == task.edition),
             }
         }
         subjects.extend(self.in_flight.iter().map(|step| step.task.subject.clone()));
@@ -82,12 +87,8 @@ impl<'a> Steps<'a> {
             .sort_by_key(|(task, _)| self.failed.get(&task.subject).map(|failed| failed.streak.retry.peek()));
     }
 
-    fn enqueue(&mut self, task: Task, job: Job<'a>, has_news: bool) {
-        let is_outdated =
-            |old: &Task| old.subject == task.subject && old.edition.is_some() && old.edition != task.edition;
-        self.in_flight.retain(|step| !is_outdated(&step.task));
-        if let Some(step) = self.in_flight.iter_mut().find(|step| step.task.subject == task.subject) {
-            step.has_missed_news |= has_news;
+    fn enqueue(&mut self, task: Task, job: Job<'a>) {
+        if self.in_flight.iter().any(|step| step.task.subject == task.subject) {
             return;
         }
         match self.failed.get_mut(&task.subject) {

@@ -35,6 +35,10 @@ impl Part for &Fake {
 
     fn decide(wanted: Vec<Wish>, decision: &mut Decision<Wish>) {
         for wish in wanted {
+            if wish.1 == "later" {
+                decision.postpone(Subject::warning(wish.0)).edition(2);
+                continue;
+            }
             let task = decision.step(Subject::warning(wish.0), wish);
             match wish.1 {
                 "hangs" => task.edition(1),
@@ -145,6 +149,27 @@ async fn facts_that_cannot_be_read_are_shown_and_read_again() {
         fake.gate.send_replace(true);
         until(|| fake.attempts("i") == 1).await;
         assert!(!is_shown("fake: cannot read"));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_round_follows_a_step_that_was_no_longer_wanted_when_it_ended() {
+    Fake::run(&[("j", "waits")], async |fake| {
+        until(|| fake.attempts("j") == 1).await;
+        fake.want(&[]).await;
+        fake.gate.send_replace(true);
+        until(|| fake.driver.rounds.with_label_values(&["fake"]).get() == 3).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_postponed_step_for_another_input_ends_the_old_step_and_its_failure() {
+    Fake::run(&[("k", "hangs"), ("l", "refused")], async |fake| {
+        until(|| is_shown("l: no")).await;
+        fake.want(&[("k", "later"), ("l", "later"), ("m", "alone")]).await;
+        until(|| fake.attempts("m") > 0 && !is_shown("l: no")).await;
     })
     .await;
 }

@@ -170,7 +170,9 @@ impl Part for Channels {
                     let retry = Backoff::new(RETRY_AFTER.min(period), period.min(CRON_WINDOW));
                     decision.step(subject, Step::Ask(name, Box::new(followed))).edition(since).retry(retry);
                 }
-                Ok(false) => decision.postpone(subject),
+                Ok(false) => {
+                    decision.postpone(subject).edition(since);
+                }
                 Err(mistake) => decision.problem(subject, mistake),
             }
         }
