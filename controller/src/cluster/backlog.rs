@@ -39,6 +39,8 @@ pub enum Edition {
     BuiltIn,
     Files([u8; 32]),
     Gone,
+    /// Its files have disappeared together with the directory of all manifests.
+    Away,
 }
 
 impl Stack {
@@ -75,6 +77,15 @@ impl Backlog {
                     false => ledger.declare_more(&name, &content.manifests),
                 }
                 stacks.insert(name, Stack::new(number, edition, content));
+            }
+        });
+    }
+
+    /// Keeps the stacks that were read from being taken for removed.
+    pub fn mark_away(&self) {
+        self.stacks.send_modify(|stacks| {
+            for stack in stacks.values_mut().filter(|stack| matches!(stack.edition, Edition::Files(_))) {
+                stack.edition = Edition::Away;
             }
         });
     }

@@ -159,6 +159,8 @@ fn every_part_shows_a_refused_write_and_repeats_it() {
     made(cluster, &("", "-n kube-system configmaps", "k0s-kubernetes-"), "");
     assert!(kubectl(cluster, "-n kube-system get deployment coredns -o yaml").contains("replicas: 7"));
 
+    assert!(!cluster.log().contains("deleted ConfigMap default/free"));
+
     let mut curl = Command::new("curl");
     curl.current_dir(cluster.data_dir().join("pki")).args([
         "-sSf",
@@ -214,6 +216,11 @@ fn an_own_manifest_comes_back(cluster: &Cluster) {
     until("the failure", || cluster.k0s(&["status"]).contains("Problem: manifests of k0s").then_some(()));
     fs::remove_dir(&file).unwrap();
     until("the manifest", || file.is_file().then_some(()));
+
+    let applied = || cluster.log().matches("stack kuberouter has").count();
+    let before = applied();
+    fs::rename(cluster.data_dir().join("manifests"), cluster.dir().join("away")).unwrap();
+    until("a new directory of manifests", || (applied() > before).then_some(()));
 }
 
 fn shown_and_repeated(cluster: &Cluster, writes: &[Write]) {

@@ -144,6 +144,10 @@ impl Part for Sources {
     async fn act(&self, step: &Step) -> Result<(), Failure> {
         match step {
             Step::Write(files) => {
+                // Writing makes it anew, without the stacks of the user.
+                if !self.cx.settings.paths.manifests_dir().exists() {
+                    self.cx.backlog.mark_away();
+                }
                 let files = files.clone();
                 let written: Vec<_> = blocking(move || {
                     files.iter().map(|file| manifests::write(&file.path, file.text.as_deref())).collect()
@@ -187,7 +191,8 @@ fn from_files(
     if own.is_some_and(|own| own.runs_calico) {
         stacks.push((CALICO_DEFINITIONS.to_owned(), Source::BuiltIn(calico::definitions)));
     }
-    let seen = declared.iter().filter(|(name, stack)| stack.edition != Edition::BuiltIn && !is_own(name));
+    let seen =
+        declared.iter().filter(|(name, stack)| matches!(stack.edition, Edition::Files(_)) && !is_own(name));
     let gone = seen
         .map(|(name, _)| name.as_str())
         .chain(own.into_iter().flat_map(|own| own.turned_off.iter().map(|name| &**name)));
