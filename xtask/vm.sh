@@ -55,6 +55,6 @@ else
     rm -rf --one-file-system "$dir/host"
     # The machine's clock counts instructions, so it has one core of 1 GHz however slow the emulator is. By the real clock, probes and
     # statistics alone would fill the processor, and containers would not start within the kubelet's time limit.
-    "$here/host.sh" "$dir" "$here/vm-small.sh" "$kind" "$k0s" "$dir" "${boot[@]}" -icount shift=0
+    K0S_HOST_NAME=controller "$here/host.sh" "$dir" "$here/vm-small.sh" "$kind" "$k0s" "$dir" "${boot[@]}" -icount shift=0
 fi </dev/null | tee "$dir/log"
 grep -q '^all checks passed' "$dir/log" || { echo "failed; the machine's disk and console are in $dir" >&2 && exit 1; }
