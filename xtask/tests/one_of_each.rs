@@ -78,8 +78,12 @@ fn one_place_makes_a_kubernetes_client() {
 }
 
 #[test]
-fn the_controller_does_not_call_the_json_gateway() {
-    check(&["\"/v3/", "gateway::"], "controller/src/datastore/gateway.rs", &["kine-rs/"]);
+fn only_a_learner_calls_the_json_gateway() {
+    check(
+        &["\"/v3/", "gateway::"],
+        "controller/src/datastore/gateway.rs",
+        &["kine-rs/", "controller/src/datastore/members/learner.rs"],
+    );
 }
 
 /// Fails if one of `signs` is outside of `home` and `exceptions`, which are beginnings of paths, or if `home` has none.
