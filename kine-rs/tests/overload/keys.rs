@@ -18,6 +18,13 @@ pub async fn put_all(kv: &mut KvClient<Channel>, puts: impl Iterator<Item = PutR
     let mut puts = puts.map(|put| RequestOp { request: Some(Op::RequestPut(put)) }).peekable();
     while puts.peek().is_some() {
         let success = puts.by_ref().take(KEYS_PER_TXN).collect();
-        kv.txn(TxnRequest { success, ..Default::default() }).await.expect("put");
+        let (request, begun) = (TxnRequest { success, ..Default::default() }, std::time::Instant::now());
+        // On a busy machine, a server with a short limit for stalls cuts this client off, too. It has executed nothing then.
+        while let Err(status) = kv.txn(request.clone()).await {
+            assert!(
+                status.code() == tonic::Code::ResourceExhausted && begun.elapsed() < crate::http2::DEADLINE,
+                "put: {status:?}"
+            );
+        }
     }
 }
