@@ -4,8 +4,6 @@
 //! change the membership, and the leader refuses what would cost the group its quorum. Called by the start of a controller, the
 //! join API and `k0s etcd`.
 
-mod learner;
-
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -230,12 +228,9 @@ impl Members {
     pub async fn alarms(&self) -> Result<Vec<Alarm>, MembersError> {
         let request =
             wire::AlarmRequest { action: wire::alarm_request::AlarmAction::Get.into(), ..Default::default() };
+        let request = details::also_for_learner(request);
         let reply =
-            self.call(|channel| async move { MaintenanceClient::new(channel).alarm(request).await }).await;
-        if self.is_refused_as_learner(&reply).await {
-            return learner::alarms(&self.socket).await;
-        }
-        let reply = reply?;
+            self.call(|channel| async move { MaintenanceClient::new(channel).alarm(request).await }).await?;
         let raised = reply.get_ref().alarms.iter();
         Ok(raised
             .map(|one| Alarm { member_id: one.member_id, kind: one.alarm().as_str_name().to_owned() })
@@ -248,11 +243,9 @@ impl Members {
     }
 
     async fn group(&self, request: wire::MemberListRequest) -> Result<Group, MembersError> {
+        let request = details::also_for_learner(request);
         let reply =
             self.call(|channel| async move { ClusterClient::new(channel).member_list(request).await }).await;
-        if self.is_refused_as_learner(&reply).await {
-            return learner::group(&self.socket, request.linearizable).await;
-        }
         Ok(Group { members: reply?.into_inner().members.into_iter().map(Member::of).collect() })
     }
 
@@ -280,20 +273,12 @@ impl Members {
 
     /// [`Self::remove`] with an error that tells a refusal from a lost answer.
     pub(crate) async fn try_remove(&self, id: u64) -> Result<(), CallError> {
-        let request = wire::MemberRemoveRequest { id };
+        let request = details::also_for_learner(wire::MemberRemoveRequest { id });
         match self
             .call(|channel| async move { ClusterClient::new(channel).member_remove(request).await })
             .await
         {
             Err(error) if error.has_code(Code::NotFound) => Ok(()),
-            refused if self.is_refused_as_learner(&refused).await => {
-                // The gateway does not tell a refusal from a lost answer.
-                learner::change(&self.socket, "remove", id).await.map_err(|error| match error {
-                    MembersError::Ask(error) => CallError::Connection(error),
-                    MembersError::Refused(text) => CallError::Answered(tonic::Status::unavailable(text)),
-                    error => CallError::Answered(tonic::Status::unavailable(error.to_string())),
-                })
-            }
             removed => removed.map(drop),
         }
     }
@@ -364,7 +349,9 @@ impl Members {
         let group = self.list().await?;
         let own = group.member(id).ok_or_else(|| MembersError::Refused("member not found".to_owned()))?;
         if own.is_learner {
-            learner::change(&self.socket, "promote", id).await?;
+            let request = details::also_for_learner(wire::MemberPromoteRequest { id });
+            self.call(|channel| async move { ClusterClient::new(channel).member_promote(request).await })
+                .await?;
             tracing::info!("this controller's member of the datastore has caught up and is now a voter");
         }
         if own.peer_urls == [peer_url] {
@@ -393,11 +380,6 @@ impl Members {
         let request = wire::MemberUpdateRequest { id, peer_ur_ls: vec![peer_url.to_owned()] };
         self.call(|channel| async move { ClusterClient::new(channel).member_update(request).await }).await?;
         Ok(())
-    }
-
-    async fn is_refused_as_learner<T>(&self, reply: &Result<T, CallError>) -> bool {
-        reply.as_ref().is_err_and(|error| error.has_code(Code::FailedPrecondition))
-            && self.status().await.is_ok_and(|status| status.is_learner)
     }
 
     async fn call<T, Reply: Future<Output = Result<T, tonic::Status>>>(

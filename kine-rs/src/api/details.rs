@@ -2,12 +2,20 @@
 
 use proto::etcdserverpb::AlarmType;
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 /// On an error with the code `Unavailable`, which etcd uses both for refusals and for lost answers.
 const REFUSED: &str = "kine-refused";
 /// On the reply to `Status`, once for each raised alarm. The call `Alarm` lists them, too, but needs a leader.
 const ALARM: &str = "kine-alarm";
+/// On a request that a learner shall answer, as its JSON gateway does. k0s promotes its own member so.
+pub(crate) const FOR_LEARNER: &str = "kine-for-learner";
+
+pub fn also_for_learner<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(FOR_LEARNER, MetadataValue::from_static("true"));
+    request
+}
 
 /// An error with the code `Unavailable` for a change of members that was not proposed.
 pub(super) fn refused_for_now(text: &str) -> Status {

@@ -9,6 +9,7 @@ use super::http::{self, allow_origin, metrics, peers, plain, preflight, redirect
 use super::requests::Admitted;
 use crate::api::Api;
 use crate::api::caller::CertificateName;
+use crate::api::details::FOR_LEARNER;
 use crate::api::error::TOO_MANY_REQUESTS;
 use crate::config::{Http, Serves};
 use ::http::{Request, Response, StatusCode, Version, header::CONTENT_TYPE};
@@ -129,8 +130,7 @@ impl hyper::service::Service<Request<Incoming>> for Router {
                 if let Some(name) = &self.services().client.certificate_name {
                     request.extensions_mut().insert(name.clone());
                 }
-                // Not through the gateway, which k0s uses to promote its own member.
-                if self.services().api.store.is_learner() {
+                if self.services().api.store.is_learner() && !request.headers().contains_key(FOR_LEARNER) {
                     return self.calls.on_learner(request, admitted);
                 }
                 self.calls.grpc(request, Some(admitted))
