@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::desired::Census;
 use super::settings::Settings;
-use crate::reconcile::Memory;
 use crate::reconcile::leadership::{NAMESPACE, Sighting, WATCH_FOR, holder};
+use crate::reconcile::{Memory, api};
 
 /// Upstream's name of the lease whose holder leads; its first user was the endpoint reconciler.
 pub const LEADER: &str = "k0s-endpoint-reconciler";
@@ -122,8 +122,8 @@ pub fn count(
 /// Gives the lease up, so that the others notice at once that this controller has stopped.
 pub async fn release(client: &Client, identity: &str) {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
-    let patch = Patch::Merge(json!({"spec": {"holderIdentity": null, "renewTime": null}}));
-    if let Err(error) = leases.patch(&lease(identity), &PatchParams::default(), &patch).await {
+    let patch = json!({"spec": {"holderIdentity": null, "renewTime": null}});
+    if let Err(error) = api::merge(&leases, &lease(identity), patch).await {
         tracing::debug!("cannot release this controller's lease: {error}");
     }
 }

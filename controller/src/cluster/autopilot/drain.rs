@@ -4,7 +4,7 @@
 //! cordoned stays so.
 
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::{EvictParams, ListParams, Patch, PatchParams};
+use kube::api::{EvictParams, ListParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 
@@ -29,7 +29,7 @@ pub async fn step(client: &Client, name: &str) -> kube::Result<Option<String>> {
     if node.spec.as_ref().and_then(|spec| spec.unschedulable) != Some(true) {
         let metadata = json!({"annotations": {CORDONED: "true"}, "resourceVersion": node.resource_version()});
         let patch = json!({"metadata": metadata, "spec": {"unschedulable": true}});
-        nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+        api::merge(&nodes, name, patch).await?;
         tracing::info!("draining the node {name} for its upgrade");
     }
     let on_node = ListParams::default()
@@ -69,7 +69,7 @@ pub async fn uncordon(client: &Client, name: &str) -> kube::Result<()> {
     let nodes: Api<Node> = Api::all(client.clone());
     if nodes.get_metadata_opt(name).await?.is_some_and(|node| node.annotations().contains_key(CORDONED)) {
         let patch = json!({"metadata": {"annotations": {CORDONED: null}}, "spec": {"unschedulable": null}});
-        nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+        api::merge(&nodes, name, patch).await?;
     }
     Ok(())
 }
