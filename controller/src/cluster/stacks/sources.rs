@@ -68,6 +68,8 @@ impl Sources {
         let directory = self.cx.settings.paths.manifests_dir();
         let found = blocking(move || manifests::read(&directory))
             .await
+            // It may come back without the stacks of the user.
+            .inspect_err(|_| self.cx.backlog.mark_away())
             .map_err(|error| format!("{error}: {}", error.source))?;
         let mut ignored = self.ignored.get();
         for (path, why) in found.ignored.iter().filter(|(path, _)| !ignored.contains(*path)) {
