@@ -376,13 +376,17 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
         // Agents of konnectivity are not ready while they look for their server.
         until("the same containers to be ready", || (containers(&controller, "") == running).then_some(()));
     }
-    let survivors =
-        workers_survive_the_controller_that_they_joined_through(&network, controller, &mut workers);
-    a_renamed_worker_joins_again(&survivors[1], &mut workers[1]);
+    let controllers: Vec<Cluster> = match effort::is_long() {
+        true => {
+            workers_survive_the_controller_that_they_joined_through(&network, controller, &mut workers).into()
+        }
+        false => vec![controller],
+    };
+    a_renamed_worker_joins_again(controllers.last().unwrap(), &mut workers[1]);
     a_reset_removes_the_ways_to_other_nodes(&mut workers[1]);
 }
 
-/// Its token names the controller that is gone. It has not rebooted, so its bridge and its pods have addresses of the old node's range.
+/// In `make test-long` its token names the controller that is gone. It has not rebooted, so its bridge and its pods have addresses of the old node's range.
 fn a_renamed_worker_joins_again(controller: &Cluster, worker: &mut Cluster) {
     worker.kill();
     worker.host().run("hostname renamed");
@@ -403,7 +407,7 @@ fn a_renamed_worker_joins_again(controller: &Cluster, worker: &mut Cluster) {
     });
 }
 
-/// Two more controllers join, in `make test-long` one of them with pods, and the first one is killed. The configuration says nothing about
+/// Two more controllers join, one of them with pods, and the first one is killed. The configuration says nothing about
 /// load balancing.
 fn workers_survive_the_controller_that_they_joined_through(
     network: &Network,
@@ -420,9 +424,7 @@ fn workers_survive_the_controller_that_they_joined_through(
         fs::copy(first.config(), other.config()).unwrap();
         other
     });
-    if effort::is_long() {
-        others[0].arguments.push("--enable-worker".to_owned());
-    }
+    others[0].arguments.push("--enable-worker".to_owned());
     others.iter_mut().for_each(Cluster::start);
     others.iter_mut().for_each(Cluster::wait_until_up);
     let logs_are_shown = |controller: &Cluster| {
@@ -432,18 +434,16 @@ fn workers_survive_the_controller_that_they_joined_through(
         })
     };
     others.iter().for_each(logs_are_shown);
-    if effort::is_long() {
-        until("the controller with pods to be a node that is ready", || {
-            let node = first.try_kubectl(&["get", "node", "controller-2", "--no-headers"]).stdout;
-            String::from_utf8(node)
-                .unwrap()
-                .split_whitespace()
-                .skip(1)
-                .take(2)
-                .eq(["Ready", "control-plane"])
-                .then_some(())
-        });
-    }
+    until("the controller with pods to be a node that is ready", || {
+        let node = first.try_kubectl(&["get", "node", "controller-2", "--no-headers"]).stdout;
+        String::from_utf8(node)
+            .unwrap()
+            .split_whitespace()
+            .skip(1)
+            .take(2)
+            .eq(["Ready", "control-plane"])
+            .then_some(())
+    });
     first.kubectl(&["rollout", "status", "-n", "kube-system", "daemonset/kube-proxy", "--timeout=240s"]);
 
     // It still accepts connections.
