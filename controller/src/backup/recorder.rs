@@ -160,7 +160,7 @@ impl<'a> Recorder<'a> {
         queue: mpsc::Sender<File>,
         in_charge: &'a InCharge,
     ) -> io::Result<Recorder<'a>> {
-        let (cluster, mut ends) = (scheduled.cluster()?, BTreeMap::new());
+        let (cluster, mut ends) = (scheduled.cluster().await?, BTreeMap::new());
         let note = |file: &Changes| {
             if cluster_of(&file.series) == cluster {
                 note_end(&mut ends, file);
@@ -172,7 +172,7 @@ impl<'a> Recorder<'a> {
         let current = datastore.revision().await?;
         let (series, revision, tail) = match continued(ends, current) {
             Some(file) => (file.series, file.last, Some(file.tail)),
-            None => (scheduled.new_series()?, current, None),
+            None => (scheduled.new_series().await?, current, None),
         };
         let has_file = tail.is_some();
         Ok(Recorder {
@@ -235,7 +235,7 @@ impl<'a> Recorder<'a> {
 
     async fn begin_series(&mut self) -> io::Result<()> {
         self.flush().await?;
-        (self.revision, self.series) = (self.datastore.revision().await?, self.scheduled.new_series()?);
+        (self.revision, self.series) = (self.datastore.revision().await?, self.scheduled.new_series().await?);
         (self.tail, self.has_file) = (None, false);
         tracing::info!(
             "the datastore cannot go on from the changes in the target: beginning the series {}",

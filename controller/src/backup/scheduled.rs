@@ -7,6 +7,10 @@ use worker::host::paths::Paths;
 
 use super::target::Target;
 use crate::config::{Backup, Location};
+use crate::datastore::client::Client;
+
+/// Key of the cluster's name in the datastore.
+const IDENTITY: &str = "/k0s/identity";
 
 /// Everything that a controller needs to take backups.
 #[derive(Debug, Clone)]
@@ -23,14 +27,26 @@ impl Scheduled {
         Target::open(&self.settings.target.parse::<Location>().map_err(io::Error::other)?, &self.settings.s3)
     }
 
-    /// Names the cluster by its CA's key, which stays through restores.
-    pub(super) fn cluster(&self) -> io::Result<String> {
+    /// Names the cluster, through restores and whatever key is replaced.
+    pub(super) async fn cluster(&self) -> io::Result<String> {
+        let datastore = Client::of(&self.paths.datastore_socket())?;
+        if let Some(stored) = datastore.get(IDENTITY).await? {
+            return Ok(String::from_utf8_lossy(&stored.value).into_owned());
+        }
+        // Every controller would write the same.
+        let name = self.name_of_ca()?;
+        datastore.replace(IDENTITY, 0, name.clone().into()).await?;
+        Ok(name)
+    }
+
+    /// The name under which release 100 has written to the target.
+    fn name_of_ca(&self) -> io::Result<String> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(self.paths.pki("ca.crt"))?)
             .map_err(io::Error::other)?;
         Ok(hex::encode(&Sha256::digest(pem.parse_x509().map_err(io::Error::other)?.public_key().raw)[..4]))
     }
 
-    pub(super) fn new_series(&self) -> io::Result<String> {
-        Ok(format!("{}-{:08x}", self.cluster()?, rand::random::<u32>()))
+    pub(super) async fn new_series(&self) -> io::Result<String> {
+        Ok(format!("{}-{:08x}", self.cluster().await?, rand::random::<u32>()))
     }
 }

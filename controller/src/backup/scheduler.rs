@@ -87,7 +87,7 @@ impl Scheduled {
         unverified: &mut Option<String>,
         in_charge: &InCharge,
     ) -> io::Result<Timestamp> {
-        let (target, cluster) = (self.target()?, self.cluster()?);
+        let (target, cluster) = (self.target()?, self.cluster().await?);
         if let Some(name) = unverified {
             target.delete(name).await?;
             *unverified = None;
@@ -109,7 +109,7 @@ impl Scheduled {
             }
         }
 
-        let series = if series.is_empty() { self.new_series()? } else { series.to_owned() };
+        let series = if series.is_empty() { self.new_series().await? } else { series.to_owned() };
         take::check_current(&self.paths).await.map_err(|error| io::Error::other(with_causes(&error)))?;
         let own = self.clone();
         let (archive, content) = blocking(move || own.write(series)).await?;
