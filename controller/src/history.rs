@@ -20,7 +20,7 @@ use proto::mvccpb::event::EventType;
 use crate::backup::catalog::{Catalog, Point};
 use crate::backup::reader::Reader;
 use crate::backup::{ETCD_SNAPSHOT, KEYS, unpack};
-use crate::secrets::{KEYRING, Keyring, Seal};
+use crate::secrets::{KEYRING, Keyring, Seals};
 pub use decoder::Decoder;
 pub use names::{Name, Selection};
 
@@ -49,12 +49,12 @@ pub fn state(
     scratch: &Path,
 ) -> anyhow::Result<State> {
     let chain = catalog.route(point, from).map_err(anyhow::Error::msg).context("cannot use the target")?;
-    let (archive, mut values, mut sealed) = (&chain.archive.file, BTreeMap::new(), None);
+    let (archive, mut values, mut sealed) = (&chain.archive.file, BTreeMap::new(), Vec::new());
     let mut take =
         |pair: KeyValue, is_deleted: bool| match Name::of(&pair.key).filter(|name| selection.has(name)) {
             Some(name) if is_deleted => drop(values.remove(&name)),
             Some(name) => drop(values.insert(name, Bytes::copy_from_slice(&pair.value))),
-            None if pair.key == KEYRING && !is_deleted => sealed = Some(pair.value),
+            None if pair.key == KEYRING && !is_deleted => sealed.push(pair.value.to_vec()),
             None => {}
         };
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
@@ -70,9 +70,9 @@ pub fn state(
         while let Some(record) = records.next()? {
             take(KeyValue::decode(record.value)?, record.key.tombstone);
         }
-        anyhow::Ok(Seal::of(&unpacked.path().join(KEYS).join("sa.key"))?)
+        anyhow::Ok(Seals::of(&unpacked.path().join(KEYS))?)
     };
-    let seal = read_archive().with_context(|| format!("cannot use {}", archive.name))?;
+    let seals = read_archive().with_context(|| format!("cannot use {}", archive.name))?;
     drop(unpacked);
     let mut reached = Default::default();
     for revision in reader.replay(&chain, point, &mut reached) {
@@ -81,8 +81,8 @@ pub fn state(
             take(event.kv.unwrap_or_default(), is_deleted);
         }
     }
-    // Without it, only Secrets are missing.
-    let keyring = sealed.and_then(|sealed| seal.open(&sealed).ok()).unwrap_or_default();
+    // Without it, only Secrets are missing. A rotation may have sealed the same keys anew since the archive.
+    let keyring = sealed.iter().rev().find_map(|sealed| Some(seals.open(sealed).ok()?.0)).unwrap_or_default();
     Ok(State { values, keyring, reached })
 }
 

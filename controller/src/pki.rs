@@ -12,6 +12,7 @@ pub mod authorities;
 pub mod certificate;
 pub mod leaves;
 pub mod names;
+pub(crate) mod seal;
 
 use std::collections::BTreeSet;
 use std::fs;

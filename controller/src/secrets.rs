@@ -1,6 +1,6 @@
 //! Encryption of Secrets in the datastore.
 //!
-//! The cluster's [`Keyring`] is in the datastore, sealed with `pki/sa.key`, which every controller and every backup has. So a controller
+//! The cluster's [`Keyring`] is in the datastore, under a seal that every controller and every backup has. So a controller
 //! that joins, comes back or is restored to any time finds the keys that fit its data. Each controller writes them to a file that its API
 //! server reloads, and notes in the datastore when that has happened.
 //!
@@ -8,6 +8,7 @@
 //! controller takes the next step that is due; each step replaces the keyring only if nobody else has changed it.
 
 mod keyring;
+mod seals;
 
 use std::io;
 use std::time::Duration;
@@ -17,8 +18,10 @@ use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
 use crate::datastore::client::Client;
+use crate::pki::seal::Seal;
 use crate::plan::encryption_file;
-pub use keyring::{Keyring, Seal, key_name};
+pub use keyring::{Keyring, key_name};
+pub use seals::{SEAL_FILE, Seals};
 
 /// Key of the keyring in the datastore.
 pub const KEYRING: &str = "/k0s/secrets-encryption";
@@ -40,12 +43,36 @@ impl Store {
     /// With the revision of its last change.
     pub async fn read(&self) -> io::Result<Option<(Keyring, i64)>> {
         let Some(stored) = self.datastore.get(KEYRING).await? else { return Ok(None) };
-        Ok(Some((self.seal()?.open(&stored.value)?, stored.mod_revision)))
+        Ok(Some((self.seals()?.open(&stored.value)?.0, stored.mod_revision)))
     }
 
     /// Returns false if the keyring was changed after `revision`.
     pub async fn replace(&self, revision: i64, keyring: &Keyring) -> io::Result<bool> {
-        self.datastore.replace(KEYRING, revision, self.seal()?.close(keyring)?).await
+        let sealed = self.seal_in_use(&self.seals()?).await?.close(keyring)?;
+        self.datastore.replace(KEYRING, revision, sealed).await
+    }
+
+    /// Lets this controller open the keyring whatever becomes of `sa.key`.
+    pub async fn keep_seal(&self) -> io::Result<()> {
+        let seals = self.seals()?;
+        seals.keep(self.seal_in_use(&seals).await?)
+    }
+
+    /// Takes the keyring away from an earlier `sa.key`. Every controller that runs must have the new one.
+    pub async fn seal_anew(&self) -> io::Result<()> {
+        let Some((keyring, revision)) = self.read().await? else { return Ok(()) };
+        let is_written =
+            self.datastore.replace(KEYRING, revision, self.seals()?.derived.close(&keyring)?).await?;
+        is_written
+            .then_some(())
+            .ok_or_else(|| io::Error::other("the keys of the Secrets were changed at the same moment"))
+    }
+
+    async fn seal_in_use<'a>(&self, seals: &'a Seals) -> io::Result<&'a Seal> {
+        match self.datastore.get(KEYRING).await? {
+            Some(stored) => Ok(seals.open(&stored.value)?.1),
+            None => Ok(&seals.derived),
+        }
     }
 
     /// Calls `visit` with `namespace/name` of each Secret, and the key that it is encrypted with.
@@ -60,8 +87,8 @@ impl Store {
         Ok(())
     }
 
-    fn seal(&self) -> io::Result<Seal> {
-        Seal::of(&self.paths.pki("sa.key"))
+    fn seals(&self) -> io::Result<Seals> {
+        Seals::of(&self.paths.pki_dir())
     }
 
     pub fn write_file(&self, keyring: &Keyring, owner: Option<Owner>) -> io::Result<()> {
@@ -81,6 +108,10 @@ impl Store {
                         tracing::warn!(
                             "spec.api.encryptSecrets has no effect after a disable: run `k0s secrets-encrypt rotate`, or remove it"
                         );
+                    }
+                    // The API must start on a full disk.
+                    if let Err(error) = self.keep_seal().await {
+                        tracing::warn!("cannot write pki/{SEAL_FILE}: {error}");
                     }
                     return self.write_file(&keyring, owner).map(|()| true);
                 }

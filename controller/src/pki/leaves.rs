@@ -294,7 +294,9 @@ pub fn issue_client(
 
 fn is_free_file_name(user: &str) -> bool {
     const OF_UPSTREAM: &str = "apiserver-etcd-client";
-    let mut taken =
-        authorities::NAMES.into_iter().chain(LEAVES.iter().map(|leaf| leaf.name)).chain([OF_UPSTREAM]);
+    let mut taken = authorities::NAMES
+        .into_iter()
+        .chain(LEAVES.iter().map(|leaf| leaf.name))
+        .chain([OF_UPSTREAM, "keyring"]);
     !user.starts_with('.') && !user.contains(['/', '\0']) && taken.all(|name| name != user)
 }

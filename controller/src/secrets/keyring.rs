@@ -1,21 +1,12 @@
-//! The keys of a cluster's Secrets, the stage of their rotation, and their sealed form.
+//! The keys of a cluster's Secrets, and the stage of their rotation.
 
-use std::io;
-use std::path::Path;
-
-use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use rustls_pki_types::PrivateKeyDer;
-use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// An encrypted value begins with this, the name of its key, and a colon.
 const PREFIX: &[u8] = b"k8s:enc:secretbox:v1:";
-/// First bytes of a sealed keyring. The nonce and the JSON under AES-256-GCM follow.
-const FORMAT: &[u8] = b"k0s-keyring-1:";
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Key {
@@ -83,42 +74,6 @@ impl Keyring {
     pub fn key_of<'a>(&self, value: &'a [u8]) -> Option<(&str, &'a [u8])> {
         let key = self.keys.iter().find(|key| Some(key.name.as_str()) == key_name(value))?;
         Some((&key.secret, value.get(PREFIX.len() + key.name.len() + 1..)?))
-    }
-}
-
-pub struct Seal(LessSafeKey);
-
-impl Seal {
-    pub fn of(service_account_key: &Path) -> io::Result<Seal> {
-        let key = PrivateKeyDer::from_pem_file(service_account_key).map_err(|_| {
-            io::Error::other(format!("cannot read the key in {}", service_account_key.display()))
-        })?;
-        let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.secret_der()), FORMAT);
-        Ok(Seal(LessSafeKey::new(
-            UnboundKey::new(&AES_256_GCM, derived.as_ref()).expect("both have 32 bytes"),
-        )))
-    }
-
-    pub fn close(&self, keyring: &Keyring) -> io::Result<Vec<u8>> {
-        let (nonce, mut text) = (rand::random::<[u8; NONCE_LEN]>(), serde_json::to_vec(keyring)?);
-        self.0
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut text)
-            .map_err(io::Error::other)?;
-        Ok([FORMAT, &nonce, &text].concat())
-    }
-
-    pub fn open(&self, sealed: &[u8]) -> io::Result<Keyring> {
-        let opened =
-            sealed.strip_prefix(FORMAT).and_then(<[u8]>::split_first_chunk).and_then(|(nonce, text)| {
-                serde_json::from_slice(
-                    self.0
-                        .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), &mut text.to_vec())
-                        .ok()?,
-                )
-                .ok()
-            });
-        let message = "pki/sa.key does not open the keys of the Secrets: put back the file that the cluster had when they were made";
-        opened.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, message))
     }
 }
 

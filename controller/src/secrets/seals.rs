@@ -1,0 +1,64 @@
+//! The keys that may open the keyring.
+//!
+//! `pki/keyring.key` keeps the one that did, so `sa.key` can be replaced. A new seal is always derived from `sa.key`, as release 100
+//! expects it: a controller can go back to that release before and after a rotation.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use worker::host::files::{self, Access};
+
+use super::keyring::Keyring;
+use crate::pki::seal::Seal;
+
+pub const SEAL_FILE: &str = "keyring.key";
+const FORMAT: &[u8] = b"k0s-keyring-1:";
+
+pub struct Seals {
+    pub derived: Seal,
+    kept: Option<Seal>,
+    file: PathBuf,
+}
+
+impl Seals {
+    pub fn of(pki_dir: &Path) -> io::Result<Seals> {
+        let file = pki_dir.join(SEAL_FILE);
+        let kept = fs::read(&file).ok().and_then(|text| hex::decode(text.trim_ascii()).ok()?.try_into().ok());
+        let derived = Seal::derived(FORMAT, &[pki_dir.join("sa.key")])?;
+        Ok(Seals { derived, kept: kept.map(|secret| Seal { format: FORMAT, secret }), file })
+    }
+
+    /// With the seal that has opened it.
+    pub fn open(&self, sealed: &[u8]) -> io::Result<(Keyring, &Seal)> {
+        let opened =
+            self.kept.iter().chain([&self.derived]).find_map(|seal| Some((seal.open(sealed)?, seal)));
+        let message = "pki/sa.key does not open the keys of the Secrets, nor does pki/keyring.key: put back the files that the cluster had \
+                       when they were made";
+        opened.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, message))
+    }
+
+    pub fn keep(&self, seal: &Seal) -> io::Result<()> {
+        files::ensure(&self.file, hex::encode(seal.secret).as_bytes(), Access::new(0o600))
+            .map_err(|error| error.source)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kept_seal_opens_the_keyring_after_sa_key_was_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let with_new_key = || {
+            fs::write(dir.path().join("sa.key"), rcgen::KeyPair::generate().unwrap().serialize_pem())
+                .unwrap();
+            Seals::of(dir.path()).unwrap()
+        };
+        let first = with_new_key();
+        let sealed = first.derived.close(&Keyring::default()).unwrap();
+        assert!(with_new_key().open(&sealed).is_err());
+        first.keep(&first.derived).unwrap();
+        assert!(with_new_key().open(&sealed).is_ok());
+    }
+}
