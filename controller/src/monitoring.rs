@@ -31,6 +31,8 @@ use self::access::{Access, Caller, Verdict};
 pub(crate) use self::own::Activity;
 pub use self::sources::Sources;
 use crate::https::{self, PerAddress};
+use crate::pki::journal::Journal;
+use crate::pki::succession::Key;
 
 pub const DEFAULT_PORT: u16 = 9444;
 /// Connections at a time; more wait in the kernel's queue.
@@ -108,7 +110,15 @@ impl Service {
     fn tls(&self) -> Result<ServerConfig, BoxError> {
         let pki = |file| self.sources.paths.pki(file);
         let certificates = tls_setup::certificates(&pki("server.crt"))?;
-        let ca = tls_setup::roots(vec![CertificateDer::from_pem_file(pki("ca.crt"))?])?;
+        let change = Journal::read(&self.sources.paths.pki_dir())?
+            .and_then(|mut journal| journal.changes.remove(&Key::Cluster));
+        let own = match change {
+            Some(change) => vec![change.old, change.new.public],
+            None => vec![std::fs::read_to_string(pki("ca.crt"))?],
+        };
+        let ca = tls_setup::roots(
+            own.iter().flat_map(|chain| CertificateDer::from_pem_slice(chain.as_bytes())).collect(),
+        )?;
         let clients =
             WebPkiClientVerifier::builder_with_provider(Arc::new(ca), Arc::new(tls_setup::provider()));
         Ok(tls_setup::server()

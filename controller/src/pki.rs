@@ -1,18 +1,20 @@
 //! The cluster's certificates, keys and kubeconfigs below `<data>/pki`.
 //!
 //! ```text
-//! authorities: ca, front-proxy-ca, sa, etcd/ca    created once, or imported when the controller joins; never replaced
+//! authorities: ca, front-proxy-ca, sa, etcd/ca    created once, or imported when the controller joins; `journal` replaces them
 //!      └─► leaves: server, admin, ...            issued at every start and again while running, with the kubeconfigs that embed them
 //! ```
 //! Invariant: every file is replaced atomically, a key before its certificate, so that a start completes what an interrupted one
-//! has left. Files that a user put there (a CA, a service-account key) are used and never replaced. It starts nothing and reads
+//! has left. Files that a user put there (a CA, a service-account key) are used until a rotation. It starts nothing and reads
 //! no configuration.
 
 pub mod authorities;
 pub mod certificate;
+pub(crate) mod journal;
 pub mod leaves;
 pub mod names;
 pub(crate) mod seal;
+pub(crate) mod succession;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -25,6 +25,7 @@ use super::{CONFIGURATION, ETCD_SNAPSHOT, KEYS, KINE_DATABASE, SHARED};
 use crate::config::{self, Datastore, HostAddresses, Overrides, ParseError, StorageType};
 use crate::datastore::existing::{self, Held};
 use crate::pki::authorities;
+use crate::pki::journal::Journal;
 use crate::reset::directories;
 
 const RESTORING: &str = "restoring";
@@ -215,6 +216,8 @@ fn check_own(paths: &Paths) -> Result<(), RestoreError> {
 
 /// Checks that an unpacked archive has everything, and returns its configuration. What a cluster can do without is named in a warning.
 fn check_contents(directory: &Path) -> Result<Option<Vec<u8>>, RestoreError> {
+    // The archive may have been written between two files of a rotation.
+    Journal::complete(&directory.join(KEYS))?;
     let mut problems = authorities::problems(&directory.join(KEYS));
     let kine = directory.join(KINE_DATABASE);
     if !(directory.join(ETCD_SNAPSHOT).is_file() || kine.is_file() && sqlite_has_data(&kine)) {

@@ -1,7 +1,7 @@
 //! The keys that all controllers of a cluster share: the cluster's CA, the CA of front proxies, the service-account key, and the CA
 //! of the datastore's members.
 //!
-//! Invariant: they are created once in the life of a cluster. A controller that joins imports them and never creates one by
+//! Invariant: only the first controller creates them. A controller that joins imports them and never creates one by
 //! itself, not even after an import that was interrupted. They are never replaced or renewed here.
 
 use std::path::{Path, PathBuf};
@@ -166,7 +166,9 @@ impl AuthorityFile {
         };
         if authority.not_after() < now + END_ANNOUNCED {
             let (path, end) = (files.certificate.display(), authority.not_after());
-            tracing::warn!("the CA {path} expires on {end}; replace it before then");
+            tracing::warn!(
+                "the CA {path} expires on {end}; replace it before then with `k0s certificate rotate --ca`"
+            );
         }
         let owners = PairOwners { key: self.key_owner, certificate: Account::Root };
         files.write(&authority.pem, &request.accounts, owners)?;

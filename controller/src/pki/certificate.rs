@@ -7,13 +7,14 @@ use std::fmt;
 use std::time::Duration;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, PKCS_RSA_SHA256, PublicKeyData, RsaKeySize, SanType,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_RSA_SHA256, PublicKeyData, RsaKeySize, SanType,
 };
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject;
 use time::OffsetDateTime;
-use x509_parser::prelude::{FromDer, Pem, X509Certificate, X509Name};
+use x509_parser::asn1_rs::Tag;
+use x509_parser::prelude::{FromDer, ParsedExtension, Pem, X509Certificate, X509Name};
 
 use super::names::Name;
 
@@ -166,6 +167,45 @@ impl Authority {
         let certificate = params.signed_by(&read_key(&key_pem)?, &self.issuer)?.pem();
         Ok(CertifiedKey { certificate, key: key_pem })
     }
+
+    /// Signs the name and the key of another CA.
+    pub(super) fn cross_sign(
+        &self,
+        other: &X509Certificate<'_>,
+        key: &KeyPair,
+        now: OffsetDateTime,
+    ) -> Result<String, CertificateError> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name =
+            same_name(other.subject()).ok_or(rcgen::Error::CouldNotParseCertificate)?;
+        (params.not_before, params.not_after) = (now - BACKDATED, self.not_after);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        params.use_authority_key_identifier_extension = true;
+        for extension in other.iter_extensions() {
+            if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
+                params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
+            }
+        }
+        Ok(params.signed_by(key, &self.issuer)?.pem())
+    }
+}
+
+/// Clients compare names by their bytes, so each text keeps its encoding.
+fn same_name(name: &X509Name<'_>) -> Option<DistinguishedName> {
+    let mut same = DistinguishedName::new();
+    for attribute in name.iter_attributes() {
+        let text = str::from_utf8(attribute.as_slice()).ok()?;
+        let value = match attribute.attr_value().tag() {
+            Tag::Utf8String => DnValue::from(text),
+            Tag::PrintableString => DnValue::PrintableString(text.try_into().ok()?),
+            Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
+            Tag::TeletexString => DnValue::TeletexString(text.try_into().ok()?),
+            _ => return None,
+        };
+        same.push(DnType::from_oid(&attribute.attr_type().iter()?.collect::<Vec<_>>()), value);
+    }
+    Some(same)
 }
 
 fn params(subject: &Subject, now: OffsetDateTime, not_after: OffsetDateTime) -> CertificateParams {

@@ -14,18 +14,14 @@ use worker::host::kubeconfig::Kubeconfig;
 
 use super::authorities::{self, Signers};
 use super::certificate::{self, Authority, BACKDATED, CertifiedKey, LeafSpec, Subject};
+use super::journal::Journal;
 use super::names::Name;
+use super::succession::Key;
 use super::{CERTIFICATE_MODE, PairFiles, PairOwners, PkiError, Request, SECRET_MODE, read};
 use crate::accounts::Account;
 
 /// Lifetime that is assumed for certificates that could not be replaced.
 const KEPT_FOR: Duration = Duration::from_secs(6 * 3600);
-#[derive(Clone, Copy)]
-enum Signer {
-    Cluster,
-    FrontProxy,
-    Datastore,
-}
 
 /// Names and addresses in a certificate.
 #[derive(Clone, Copy)]
@@ -38,7 +34,7 @@ enum Names {
 
 struct Leaf {
     name: &'static str,
-    signer: Signer,
+    signer: Key,
     common_name: &'static str,
     organization: &'static str,
     names: Names,
@@ -50,7 +46,7 @@ struct Leaf {
 const LEAVES: [Leaf; 9] = [
     Leaf {
         name: "front-proxy-client",
-        signer: Signer::FrontProxy,
+        signer: Key::FrontProxy,
         common_name: "front-proxy-client",
         organization: "front-proxy-client",
         names: Names::None,
@@ -59,7 +55,7 @@ const LEAVES: [Leaf; 9] = [
     },
     Leaf {
         name: "apiserver-kubelet-client",
-        signer: Signer::Cluster,
+        signer: Key::Cluster,
         common_name: "apiserver-kubelet-client",
         organization: "system:masters",
         names: Names::None,
@@ -68,7 +64,7 @@ const LEAVES: [Leaf; 9] = [
     },
     Leaf {
         name: "server",
-        signer: Signer::Cluster,
+        signer: Key::Cluster,
         common_name: "kubernetes",
         organization: "kubernetes",
         names: Names::ApiServer,
@@ -77,7 +73,7 @@ const LEAVES: [Leaf; 9] = [
     },
     Leaf {
         name: "admin",
-        signer: Signer::Cluster,
+        signer: Key::Cluster,
         common_name: "kubernetes-admin",
         organization: "system:masters",
         names: Names::None,
@@ -86,7 +82,7 @@ const LEAVES: [Leaf; 9] = [
     },
     Leaf {
         name: "ccm",
-        signer: Signer::Cluster,
+        signer: Key::Cluster,
         common_name: "system:kube-controller-manager",
         organization: "system:kube-controller-manager",
         names: Names::None,
@@ -95,7 +91,7 @@ const LEAVES: [Leaf; 9] = [
     },
     Leaf {
         name: "scheduler",
-        signer: Signer::Cluster,
+        signer: Key::Cluster,
         common_name: "system:kube-scheduler",
         organization: "system:kube-scheduler",
         names: Names::None,
@@ -104,7 +100,7 @@ const LEAVES: [Leaf; 9] = [
     },
     Leaf {
         name: JOIN_API,
-        signer: Signer::Cluster,
+        signer: Key::Cluster,
         common_name: "k0s-api",
         organization: "kubernetes",
         names: Names::ApiServer,
@@ -113,7 +109,7 @@ const LEAVES: [Leaf; 9] = [
     },
     Leaf {
         name: "etcd/peer",
-        signer: Signer::Datastore,
+        signer: Key::Datastore,
         common_name: "",
         organization: "etcd-peer",
         names: Names::Peer,
@@ -123,7 +119,7 @@ const LEAVES: [Leaf; 9] = [
     // Shown to the agents on the nodes, too: the server runs as a user who may not read the API server's key.
     Leaf {
         name: "konnectivity",
-        signer: Signer::Cluster,
+        signer: Key::Cluster,
         common_name: "system:konnectivity-server",
         organization: "kubernetes",
         names: Names::ApiServer,
@@ -165,7 +161,11 @@ pub fn issue(
     complete_keys(dir, request)?;
     let lifetime =
         needed(request).map(|leaf| leaf.lifetime(request)).min().expect("every node has certificates");
-    match needed(request).try_for_each(|leaf| write(leaf, dir, signers, request, now)) {
+    let renew = |leaf: &Leaf| {
+        let key = read(&PairFiles::new(dir, leaf.name).key)?.unwrap_or_default();
+        write((leaf, key), dir, signers, request, now)
+    };
+    match needed(request).try_for_each(renew) {
         // The API must start on a full disk, so that objects can be deleted.
         Err(PkiError::File(error))
             if error.source.kind() == io::ErrorKind::StorageFull
@@ -178,16 +178,31 @@ pub fn issue(
     }
 }
 
+/// Gives new keys to the certificates that these CAs sign. The components must restart afterwards.
+pub(crate) fn replace_keys(
+    dir: &Path,
+    signers: &Signers,
+    request: &Request,
+    of: &BTreeSet<Key>,
+) -> Result<(), PkiError> {
+    let leaves: Vec<_> = needed(request).filter(|leaf| of.contains(&leaf.signer)).collect();
+    let keys = certificate::generate_keys(leaves.len())?;
+    let mut pairs = leaves.into_iter().zip(keys.iter().map(rcgen::KeyPair::serialize_pem));
+    pairs.try_for_each(|pair| write(pair, dir, signers, request, OffsetDateTime::now_utc()))
+}
+
 fn write(
-    leaf: &Leaf,
+    (leaf, key): (&Leaf, String),
     dir: &Path,
     signers: &Signers,
     request: &Request,
     now: OffsetDateTime,
 ) -> Result<(), PkiError> {
     let files = PairFiles::new(dir, leaf.name);
-    let key = read(&files.key)?.unwrap_or_default();
-    let pair = signers.of(leaf.signer).issue(&leaf.spec(request), key, now)?;
+    let mut pair = signers.of(leaf.signer).issue(&leaf.spec(request), key, now)?;
+    if let Some(journal) = Journal::read(dir)? {
+        pair.certificate += journal.bridge(leaf.signer);
+    }
     let owners = PairOwners { key: leaf.owner, certificate: leaf.owner };
     files.write(&pair, &request.accounts, owners)?;
     if let Some(kubeconfig) = leaf.kubeconfig {
@@ -202,7 +217,7 @@ fn write(
 /// The certificates of this node.
 fn needed(request: &Request) -> impl Iterator<Item = &'static Leaf> {
     LEAVES.iter().filter(|leaf| match leaf.signer {
-        Signer::Datastore => request.peer.is_some(),
+        Key::Datastore => request.peer.is_some(),
         _ => leaf.name != JOIN_API || request.serves_join_api,
     })
 }
@@ -223,11 +238,12 @@ fn complete_keys(dir: &Path, request: &Request) -> Result<(), PkiError> {
 }
 
 impl Signers {
-    fn of(&self, signer: Signer) -> &Authority {
+    fn of(&self, signer: Key) -> &Authority {
         match signer {
-            Signer::Cluster => &self.cluster,
-            Signer::FrontProxy => &self.front_proxy,
-            Signer::Datastore => self.datastore.as_ref().expect("it was established for the same request"),
+            Key::Cluster => &self.cluster,
+            Key::FrontProxy => &self.front_proxy,
+            Key::Datastore => self.datastore.as_ref().expect("it was established for the same request"),
+            Key::ServiceAccount => unreachable!("it signs no certificate"),
         }
     }
 }

@@ -1,0 +1,346 @@
+//! Makes the key that follows one of the cluster's four, or checks the user's. No files and no clock.
+//!
+//! A client that still trusts only the old CA accepts the new one through a *bridge*: a certificate that servers send after their own.
+
+use std::fmt;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use rcgen::PublicKeyData;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::server::ParsedCertificate;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, UnixTime};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use time::OffsetDateTime;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+use super::certificate::{self, Authority, CertificateError, CertifiedKey, LeafSpec, Subject};
+use super::names::Name;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Key {
+    Cluster,
+    FrontProxy,
+    Datastore,
+    ServiceAccount,
+}
+
+/// PEM texts.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Successor {
+    /// The CA's certificate with its chain, or a public key.
+    pub public: String,
+    pub key: String,
+    /// Empty if none is needed.
+    pub bridge: String,
+}
+
+/// A consequence of a new CA that the operator must accept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Caveat {
+    #[error(
+        "the old CA may not sign other CAs (pathlen:0), so kubeconfigs and older pods that know only it lose the API as soon as the new \
+         CA is in use"
+    )]
+    NoBridge,
+    #[error(
+        "the new chain has a certificate that has signed the old CA, so the old CA's certificates stay valid after the drop; to lock \
+         them out, leave the chain out of the file"
+    )]
+    CommonRoot,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum Unfit {
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
+    #[error(
+        "\"{subject}\" is valid from {from} to {to}: check this machine's clock, or have it issued again"
+    )]
+    Time { subject: String, from: OffsetDateTime, to: OffsetDateTime },
+    #[error("\"{0}\" is not in this CA's chain: leave it out, or add the certificate that links it")]
+    Foreign(String),
+    #[error(
+        "its key usages or name constraints do not let it sign the certificates of Kubernetes' servers and clients"
+    )]
+    Restricted,
+}
+
+impl Key {
+    pub const ALL: [Key; 4] = [Key::Cluster, Key::FrontProxy, Key::Datastore, Key::ServiceAccount];
+
+    /// The public and the private file, below `pki`.
+    pub fn files(self) -> (&'static str, &'static str) {
+        match self {
+            Key::Cluster => ("ca.crt", "ca.key"),
+            Key::FrontProxy => ("front-proxy-ca.crt", "front-proxy-ca.key"),
+            Key::Datastore => ("etcd/ca.crt", "etcd/ca.key"),
+            Key::ServiceAccount => ("sa.pub", "sa.key"),
+        }
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Key::Cluster => "the cluster's CA",
+            Key::FrontProxy => "the front proxy's CA",
+            Key::Datastore => "the datastore's CA",
+            Key::ServiceAccount => "the service-account key",
+        })
+    }
+}
+
+/// Names a private key by its public half, as the `kid` of Kubernetes' tokens does.
+pub fn fingerprint(key: &str) -> Result<String, CertificateError> {
+    Ok(URL_SAFE_NO_PAD.encode(Sha256::digest(certificate::read_key(key)?.subject_public_key_info())))
+}
+
+/// The certificates in a PEM text.
+pub fn certificates(text: &str) -> Vec<CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(text.as_bytes()).map_while(Result::ok).collect()
+}
+
+impl Successor {
+    pub fn generate(
+        kind: Key,
+        lifetime: Duration,
+        now: OffsetDateTime,
+    ) -> Result<Successor, CertificateError> {
+        let pair = certificate::generate_keys(1)?.remove(0);
+        // A name of its own lets every client tell it from the old CA.
+        let ca = |name: &str| {
+            Authority::create(
+                &format!("{name}-{}", now.unix_timestamp()),
+                pair.serialize_pem(),
+                lifetime,
+                now,
+            )
+        };
+        let public = match kind {
+            Key::Cluster => ca("kubernetes-ca")?.pem.certificate,
+            Key::FrontProxy => ca("kubernetes-front-proxy-ca")?.pem.certificate,
+            Key::Datastore => ca("etcd-ca")?.pem.certificate,
+            Key::ServiceAccount => pair.public_key_pem(),
+        };
+        Ok(Successor { public, key: pair.serialize_pem(), bridge: String::new() })
+    }
+
+    /// The user's CA. The chain may be in any order. Only the cluster's CA keeps it: any certificate of the same root would otherwise be a
+    /// member of the datastore, or a front proxy.
+    pub fn given(kind: Key, files: &CertifiedKey, now: OffsetDateTime) -> Result<Successor, Unfit> {
+        let (all, key) =
+            (certificates(&files.certificate), certificate::read_key(&files.key)?.subject_public_key_info());
+        let mut rest = parsed(&all)?;
+        if rest.is_empty() || rest.len() != files.certificate.matches("BEGIN CERTIFICATE").count() {
+            return Err(CertificateError::NotACertificate.into());
+        }
+        let own = rest
+            .iter()
+            .position(|found| found.public_key().raw == key)
+            .ok_or(CertificateError::KeyMismatch)?;
+        let mut chain = vec![rest.remove(own)];
+        while let Some(next) =
+            rest.iter().position(|issuer| chain.iter().any(|link| has_signed(issuer, link)))
+        {
+            chain.push(rest.remove(next));
+        }
+        if let Some(foreign) = rest.first() {
+            return Err(Unfit::Foreign(foreign.subject().to_string()));
+        }
+        for link in &chain {
+            let (from, to) =
+                (link.validity().not_before.to_datetime(), link.validity().not_after.to_datetime());
+            if !(from..to).contains(&now) {
+                return Err(Unfit::Time { subject: link.subject().to_string(), from, to });
+            }
+        }
+        let kept = if kind == Key::Cluster { &chain[..] } else { &chain[..1] };
+        let new = Successor {
+            public: kept.iter().map(pem).collect(),
+            key: files.key.clone(),
+            bridge: String::new(),
+        };
+        try_out(&Authority::load(new.pair(), now)?, &chain[0], now)?;
+        Ok(new)
+    }
+
+    /// Makes the bridge from the CA that this one replaces.
+    pub fn follow(
+        &mut self,
+        old: &Authority,
+        now: OffsetDateTime,
+    ) -> Result<Option<Caveat>, CertificateError> {
+        let (trusted, chain) = (certificates(&old.pem.certificate), certificates(&self.public));
+        let (trusted, chain) = (parsed(&trusted)?, parsed(&chain)?);
+        let (Some(before), Some(new)) = (trusted.first(), chain.first()) else {
+            return Err(CertificateError::NotACertificate);
+        };
+        if before.public_key() == new.public_key() && before.subject() == new.subject() {
+            return Ok(None);
+        }
+        let signs_any = |issuers: &[X509Certificate<'_>], links: &[X509Certificate<'_>]| {
+            issuers.iter().any(|issuer| links.iter().any(|link| has_signed(issuer, link)))
+        };
+        let common = signs_any(&chain, &trusted).then_some(Caveat::CommonRoot);
+        if signs_any(&trusted, &chain) {
+            self.bridge.clone_from(&self.public);
+            return Ok(common);
+        }
+        self.bridge = old.cross_sign(new, &certificate::read_key(&self.key)?, now)?;
+        let depth =
+            before.basic_constraints().ok().flatten().and_then(|found| found.value.path_len_constraint);
+        Ok((depth == Some(0)).then_some(Caveat::NoBridge).or(common))
+    }
+
+    fn pair(&self) -> CertifiedKey {
+        CertifiedKey { certificate: self.public.clone(), key: self.key.clone() }
+    }
+}
+
+/// Checks that clients would accept what the CA signs.
+fn try_out(ca: &Authority, own: &X509Certificate<'_>, now: OffsetDateTime) -> Result<(), Unfit> {
+    let may_sign = own.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
+    let purposes = own.extended_key_usage().map_err(|_| Unfit::Restricted)?.map(|found| found.value);
+    let is_for_both = purposes.is_none_or(|named| named.any || named.server_auth && named.client_auth);
+    let is_accepted = accepts(&pem(own), &sample(ca, now)?, now).is_some();
+    (may_sign && is_for_both && is_accepted).then_some(()).ok_or(Unfit::Restricted)
+}
+
+/// A certificate like that of an API server.
+fn sample(ca: &Authority, now: OffsetDateTime) -> Result<String, CertificateError> {
+    let spec = LeafSpec {
+        subject: Subject { common_name: "kubernetes".to_owned(), organization: None },
+        names: ["kubernetes.default.svc", "localhost", "127.0.0.1"].map(Name::parse).into(),
+        lifetime: certificate::BACKDATED,
+    };
+    Ok(ca.issue(&spec, rcgen::KeyPair::generate()?.serialize_pem(), now)?.certificate)
+}
+
+fn accepts(trusted: &str, sent: &str, now: OffsetDateTime) -> Option<()> {
+    let (roots, sent) = (tls_setup::roots(certificates(trusted)).ok()?, certificates(sent));
+    let (leaf, now) = (
+        ParsedCertificate::try_from(sent.first()?).ok()?,
+        Duration::from_secs(now.unix_timestamp().try_into().ok()?),
+    );
+    let algorithms = tls_setup::provider().signature_verification_algorithms.all;
+    verify_server_cert_signed_by_trust_anchor(
+        &leaf,
+        &roots,
+        &sent[1..],
+        UnixTime::since_unix_epoch(now),
+        algorithms,
+    )
+    .ok()
+}
+
+fn parsed<'a>(all: &'a [CertificateDer<'_>]) -> Result<Vec<X509Certificate<'a>>, CertificateError> {
+    all.iter()
+        .map(|der| Ok(X509Certificate::from_der(der).map_err(|_| CertificateError::NotACertificate)?.1))
+        .collect()
+}
+
+fn has_signed(issuer: &X509Certificate<'_>, subject: &X509Certificate<'_>) -> bool {
+    subject.issuer().as_raw() == issuer.subject().as_raw()
+        && subject.verify_signature(Some(issuer.public_key())).is_ok()
+}
+
+/// Written anew, because the user's file may have the private key, too.
+fn pem(certificate: &X509Certificate<'_>) -> String {
+    let lines: String = certificate.as_raw().chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
+    format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{
+        BasicConstraints, CertificateParams, DnType, GeneralSubtree, IsCa, Issuer, KeyPair, NameConstraints,
+    };
+
+    use super::*;
+
+    fn now() -> OffsetDateTime {
+        OffsetDateTime::now_utc()
+    }
+
+    /// With its chain.
+    fn ca(name: &str, parent: Option<&CertifiedKey>, change: fn(&mut CertificateParams)) -> CertifiedKey {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        params.distinguished_name.push(DnType::CommonName, name);
+        params
+            .distinguished_name
+            .push(DnType::CountryName, rcgen::DnValue::PrintableString("FI".try_into().unwrap()));
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        change(&mut params);
+        let certificate = match parent {
+            None => params.self_signed(&key).unwrap().pem(),
+            Some(parent) => {
+                let issuer =
+                    Issuer::from_ca_cert_pem(&parent.certificate, KeyPair::from_pem(&parent.key).unwrap())
+                        .unwrap();
+                params.signed_by(&key, &issuer).unwrap().pem() + &parent.certificate
+            }
+        };
+        CertifiedKey { certificate, key: key.serialize_pem() }
+    }
+
+    #[test]
+    fn a_client_of_the_old_ca_accepts_the_new_one_only_through_the_bridge() {
+        let root = ca("root", None, |_| {});
+        let limited =
+            ca("old", Some(&root), |params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
+        for (old, new, caveat) in [
+            (&root, ca("new", None, |_| {}), None),
+            (&root, ca("root", None, |_| {}), None),
+            (&limited, ca("new", Some(&root), |_| {}), Some(Caveat::CommonRoot)),
+            (&limited, ca("new", None, |_| {}), Some(Caveat::NoBridge)),
+        ] {
+            let mut successor = Successor::given(Key::Cluster, &new, now()).unwrap();
+            assert_eq!(
+                successor.follow(&Authority::load(old.clone(), now()).unwrap(), now()).unwrap(),
+                caveat
+            );
+            let leaf = sample(&Authority::load(new, now()).unwrap(), now()).unwrap();
+            assert_eq!(accepts(&old.certificate, &leaf, now()), None);
+            assert_eq!(accepts(&old.certificate, &(leaf + &successor.bridge), now()), Some(()));
+        }
+    }
+
+    #[test]
+    fn a_ca_that_would_not_work_is_refused() {
+        let (sound, other) = (ca("sound", None, |_| {}), ca("other", None, |_| {}));
+        let ended = ca("ended", None, |params| params.not_after = now() - time::Duration::DAY);
+        let narrow = ca("narrow", None, |params| {
+            let permitted_subtrees = vec![GeneralSubtree::DnsName("example.com".to_owned())];
+            params.name_constraints =
+                Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+        });
+        for (files, expected) in [
+            (CertifiedKey { key: other.key, ..sound.clone() }, "does not belong"),
+            (
+                CertifiedKey { certificate: other.certificate + &sound.certificate, ..sound },
+                "not in this CA's chain",
+            ),
+            (ca("below", Some(&ended), |_| {}), "CN=ended"),
+            (ended, "is valid from"),
+            (ca("leaf", None, |params| params.is_ca = IsCa::NoCa), "not a CA"),
+            (narrow, "name constraints"),
+        ] {
+            let refusal = Successor::given(Key::Cluster, &files, now()).err().unwrap().to_string();
+            assert!(refusal.contains(expected), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn neither_a_key_nor_a_root_of_members_is_published() {
+        let mut files = ca("new", Some(&ca("root", None, |_| {})), |_| {});
+        let chain = files.certificate.clone();
+        files.certificate.insert_str(0, &files.key);
+        assert_eq!(Successor::given(Key::Cluster, &files, now()).unwrap().public, chain);
+        assert_eq!(certificates(&Successor::given(Key::Datastore, &files, now()).unwrap().public).len(), 1);
+    }
+}
