@@ -24,7 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use worker::host::accept;
 use worker::host::join_token::BootstrapToken;
 
-use super::documents::{Authorities, CA_PATH, MEMBERS_PATH, MemberAnswer, MemberRequest};
+use super::documents::{Authorities, CA_PATH, FURTHER_FILES, MEMBERS_PATH, MemberAnswer, MemberRequest};
 use super::token;
 use crate::api_client::ClientError;
 use crate::config::{self, DatastoreKind};
@@ -177,7 +177,12 @@ impl Service {
             Ok(bundle) => {
                 tracing::info!(%client, token = token.id(), "sending the CAs to a joining controller");
                 let now = OffsetDateTime::now_utc().unix_timestamp();
-                json(&Authorities::new(bundle, self.settings.storage, now))
+                let mut answer = Authorities::new(bundle, self.settings.storage, now);
+                let read = |name: &str| {
+                    Some((name.to_owned(), std::fs::read_to_string(self.settings.pki_dir.join(name)).ok()?))
+                };
+                answer.files = FURTHER_FILES.into_iter().filter_map(read).collect();
+                json(&answer)
             }
             Err(error) => {
                 tracing::error!(%error, "the join API cannot read the CAs");

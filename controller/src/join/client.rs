@@ -25,7 +25,7 @@ use tokio_rustls::TlsConnector;
 use worker::host::http;
 use worker::host::join_token::JoinToken;
 
-use super::documents::{Authorities, CA_PATH, MEMBERS_PATH, MemberAnswer, MemberRequest};
+use super::documents::{Authorities, CA_PATH, Files, MEMBERS_PATH, MemberAnswer, MemberRequest};
 use crate::config::{DatastoreKind, join_host_port};
 use crate::datastore::members::Place;
 use crate::pki::Bundle;
@@ -68,7 +68,7 @@ pub enum JoinError {
     )]
     Unauthorised { server: String },
     #[error(
-        "the certificate of {server} is not signed by the CA in the join token: was the token made on this cluster?"
+        "the certificate of {server} is not signed by the CA in the join token: was the token made on this cluster, and since its CA was last replaced?"
     )]
     OtherCluster { server: String },
     #[error(
@@ -106,6 +106,13 @@ enum Failure {
 
 /// Asks a running controller for the cluster's authorities and a place in its datastore. May be repeated at any time.
 pub async fn join(token: &JoinToken, newcomer: &Newcomer) -> Result<Joined, JoinError> {
+    Ok(join_with_files(token, newcomer).await?.0)
+}
+
+pub(super) async fn join_with_files(
+    token: &JoinToken,
+    newcomer: &Newcomer,
+) -> Result<(Joined, Files), JoinError> {
     let api = Api::new(token)?;
     let deadline = Instant::now() + JOINED_WITHIN;
     let mut retry = RETRY;
@@ -152,8 +159,9 @@ impl Api<'_> {
         Ok(Api { token, host, port: uri.port_u16().unwrap_or(PORT), tls })
     }
 
-    async fn join(&self, newcomer: &Newcomer) -> Result<Joined, Failure> {
-        let authorities: Authorities = self.ask(Request::get(CA_PATH), Bytes::new()).await?;
+    async fn join(&self, newcomer: &Newcomer) -> Result<(Joined, Files), Failure> {
+        let mut authorities: Authorities = self.ask(Request::get(CA_PATH), Bytes::new()).await?;
+        let files = std::mem::take(&mut authorities.files);
         self.check_clock(authorities.time)?;
         let Newcomer { node, storage, peer_address } = newcomer;
         if authorities.storage != storage.to_string() {
@@ -161,13 +169,19 @@ impl Api<'_> {
             return Err(Failure::Final(JoinError::OtherStorage { here: *storage, there }));
         }
         let Some(peer_address) = peer_address else {
-            return Ok(Joined { authorities: authorities.into_bundle(None), place: None });
+            return Ok((Joined { authorities: authorities.into_bundle(None), place: None }, files));
         };
         let request = MemberRequest { node: node.clone(), peer_address: peer_address.clone() };
         let body = serde_json::to_vec(&request).expect("two texts can be written as JSON");
         let builder = Request::post(MEMBERS_PATH).header(CONTENT_TYPE, "application/json");
         let answer: MemberAnswer = self.ask(builder, body.into()).await?;
-        Ok(Joined { authorities: authorities.into_bundle(Some(answer.ca.into())), place: Some(answer.place) })
+        Ok((
+            Joined {
+                authorities: authorities.into_bundle(Some(answer.ca.into())),
+                place: Some(answer.place),
+            },
+            files,
+        ))
     }
 
     /// Certificates are valid from a few minutes before they were made, so that clocks may differ by as much.

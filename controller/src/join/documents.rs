@@ -1,16 +1,24 @@
 //! The documents of the join API: upstream's, with fields of our own that upstream's clients ignore.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::config::DatastoreKind;
 use crate::datastore::members::Place;
-use crate::pki::Bundle;
 use crate::pki::certificate::CertifiedKey;
+use crate::pki::{Bundle, journal};
+use crate::secrets;
 
 pub const CA_PATH: &str = "/v1beta1/ca";
 pub const MEMBERS_PATH: &str = "/v1beta1/etcd/members";
+/// Files of `pki` that a controller needs beside the authorities.
+pub(super) const FURTHER_FILES: [&str; 3] = [journal::FILE, journal::FORMER, secrets::SEAL_FILE];
+
+/// Texts by their names.
+pub(super) type Files = BTreeMap<String, String>;
 
 /// A PEM text, which JSON has in Base64.
 pub struct Pem(String);
@@ -61,6 +69,9 @@ pub struct Authorities {
     pub storage: String,
     /// Not in upstream: the controller's clock, in seconds since 1970.
     pub time: i64,
+    /// Not in upstream: those of [`FURTHER_FILES`] that exist.
+    #[serde(default)]
+    pub(super) files: Files,
 }
 
 impl Authorities {
@@ -73,6 +84,7 @@ impl Authorities {
             front_proxy: front_proxy_ca.into(),
             storage: storage.to_string(),
             time,
+            files: Files::new(),
         }
     }
 

@@ -15,15 +15,16 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use worker::host::files::FileError;
+use worker::host::files::{self, Access, FileError};
 use worker::host::join_token::{JoinToken, Role, TokenError};
 use worker::host::paths::Paths;
 use worker::host::text;
 
 use super::client::{self, JoinError, Joined, Newcomer};
+use super::documents::FURTHER_FILES;
 use crate::config::{Datastore, Secret};
 use crate::datastore::{self, DatastoreError, Standing};
-use crate::pki::authorities;
+use crate::pki::{authorities, journal};
 
 /// A token has about 2 KiB.
 const TOKEN_BYTES_MAX: u64 = 1024 * 1024;
@@ -96,10 +97,7 @@ pub async fn enter(
         (Standing::Left, _) => Err(EntryError::HasLeft { data_dir: data_dir() }),
         (Standing::Belongs, Some(token)) if !was_joining => {
             // It founded its cluster. A token of this very cluster does no harm.
-            let is_own = |token: &JoinToken| {
-                fs::read_to_string(paths.pki("ca.crt"))
-                    .is_ok_and(|ca| ca.trim() == token.ca_certificate.trim())
-            };
+            let is_own = |token: &JoinToken| journal::is_own_ca(&paths.pki_dir(), &token.ca_certificate);
             match token.read(Role::Controller) {
                 Ok(token) if !is_own(&token) => Err(EntryError::OwnCluster { data_dir: data_dir() }),
                 _ => Ok(None),
@@ -122,7 +120,16 @@ pub async fn enter(
             tracing::info!("joining the cluster of {}", token.server);
             let newcomer =
                 Newcomer { node: datastore::member_name(), storage: datastore.kind(), peer_address };
-            Ok(Some(client::join(&token, &newcomer).await?))
+            let (joined, texts) = client::join_with_files(&token, &newcomer).await?;
+            let dir = paths.pki_dir();
+            // The import refuses any other directory.
+            if authorities::are_imported(&dir) || journal::is_own_ca(&dir, &joined.authorities.ca.certificate)
+            {
+                for (name, text) in texts.iter().filter(|(name, _)| FURTHER_FILES.contains(&name.as_str())) {
+                    files::replace(&dir.join(name), text.as_bytes(), Access::new(0o600))?;
+                }
+            }
+            Ok(Some(joined))
         }
     }
 }
