@@ -30,6 +30,7 @@ pub mod readiness;
 mod resolv_conf;
 mod runtime;
 mod system_images;
+mod trust;
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -37,6 +38,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use backoff::Backoff;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, sleep};
 
@@ -63,6 +65,7 @@ use network::{Family, MissingFamily};
 use profile::{Profile, ProfileError, Source};
 use readiness::Refresh;
 use runtime::{Runtime, RuntimeError};
+use trust::{Restart, Trust};
 
 /// Time after which the watch of the worker profile begins anew, with the node's newest certificate.
 const PROFILE_EVERY: Duration = Duration::from_secs(10 * 60);
@@ -278,14 +281,17 @@ impl Worker {
             components: group.board(),
             runtime: Client::new(Path::new(runtime_endpoint(options).trim_start_matches("unix://"))),
         };
+        let ((restarts, asked), renewed) = (mpsc::channel(1), Notify::new());
+        let trust = Trust { options, connection: &connection, claim: &claim, name: &name, restarts };
         tokio::select! {
             ended = joined => ended,
+            never = Box::pin(trust.follow()) => match never {},
             never = deprecations => match never {},
             never = system_images::report(options, &connection, &name) => match never {},
             never = health => match never {},
             never = readiness::follow(node, readiness, refresh) => match never {},
-            never = follow_profile(&connection, &source, controllers, profile.clone()) => match never {},
-            never = follow_machine(group, runtime, machine, &plan) => match never {},
+            never = follow_profile((&connection, &renewed), &source, controllers, profile.clone()) => match never {},
+            never = follow_machine(group, runtime, machine, &plan, (asked, &renewed)) => match never {},
         }
     }
 
@@ -367,7 +373,7 @@ impl KubeletPlan<'_> {
 
 /// Follows changes of the cluster's controllers, and of the ports that lead to them. All else in the profile counts from the next start.
 async fn follow_profile(
-    connection: &Connection,
+    (connection, renewed): (&Connection, &Notify),
     source: &Source,
     controllers: &mut ControllerPorts,
     mut profile: Profile,
@@ -392,22 +398,29 @@ async fn follow_profile(
         tokio::select! {
             Some(new) = async { source.changed(client?, &profile).await } => profile = new,
             () = sleep(pause) => {}
+            () = renewed.notified() => {}
         }
     }
 }
 
-/// Restarts containerd when its configuration has changed, and the kubelet when the machine has.
+/// Restarts containerd when its configuration has changed, and the kubelet when the machine or its certificates have.
 async fn follow_machine(
     group: &mut Group,
     mut runtime: Option<Runtime>,
     mut machine: Machine<'_>,
     plan: &KubeletPlan<'_>,
+    (mut asked, renewed): (mpsc::Receiver<Restart>, &Notify),
 ) -> Infallible {
     let mut looks = tokio::time::interval(MACHINE_LOOK_EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             Some(runtime) = changed(runtime.as_mut()) => runtime.follow_change(group).await,
+            Some(answer) = asked.recv() => {
+                tracing::info!("restarting the kubelet, because its certificates or the cluster's CAs have changed; pods keep running");
+                renewed.notify_one();
+                answer.send(restart_kubelet(group, plan.on(&machine)).await.map_err(|error| with_causes(&error))).ok();
+            }
             _ = looks.tick() => {
                 if let Some(runtime) = &mut runtime
                     && choose_pause_image(runtime, Some(plan.profile), plan.options).await

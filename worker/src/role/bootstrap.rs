@@ -11,14 +11,13 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kube::config::{AuthInfo, Cluster, Context, Kubeconfig, KubeconfigError};
 use kube::config::{NamedAuthInfo, NamedCluster, NamedContext};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
 
 use super::api_client;
 #[doc(hidden)]
@@ -75,7 +74,7 @@ pub struct ApiAccess {
     /// URL that the node was given.
     server: String,
     /// Base64 of the PEM text, as kubeconfigs have it.
-    ca: String,
+    ca: Arc<Mutex<String>>,
     /// May request a certificate. `None` once the node has joined.
     bootstrap: Option<Kubeconfig>,
     /// File with these credentials that stays where it is, as a controller's `admin.conf` does. k0s renews the certificate in it.
@@ -104,8 +103,12 @@ impl ApiAccess {
                 let access = ApiAccess::of(admin_kubeconfig, read(admin_kubeconfig)?, kubelet_dir)?;
                 let earlier =
                     read(&joined).and_then(|kubeconfig| ApiAccess::of(&joined, kubeconfig, kubelet_dir));
-                // A controller whose `pki` was made anew has another CA, which does not accept the old certificate.
-                if earlier.is_ok_and(|earlier| !earlier.shares_a_ca_with(&access)) {
+                // The controller's `pki` was made anew, or the CA of the old certificate was dropped.
+                let accepts =
+                    |by: &ApiAccess| certificates::is_signed_by(&by.certificate(), &by.ca_certificate());
+                if earlier.is_ok_and(|earlier| {
+                    !earlier.shares_a_ca_with(&access) || accepts(&earlier) && !accepts(&access)
+                }) {
                     tracing::warn!("the cluster's CA has changed: this node requests a new certificate");
                     access.forget_certificates(paths)?;
                 }
@@ -164,7 +167,7 @@ impl ApiAccess {
         };
         Ok(ApiAccess {
             server: cluster.server.ok_or_else(incomplete)?,
-            ca,
+            ca: Arc::new(ca.into()),
             bootstrap: Some(kubeconfig),
             bootstrap_file: None,
             kubelet_dir: kubelet_dir.to_owned(),
@@ -174,11 +177,26 @@ impl ApiAccess {
 
     /// True if both trust a common CA. While a CA is replaced, a file has the old one and the new one.
     pub(super) fn shares_a_ca_with(&self, other: &ApiAccess) -> bool {
-        let trusted = |access: &ApiAccess| -> Vec<_> {
-            CertificateDer::pem_slice_iter(&access.ca_certificate()).flatten().collect()
+        let (own, others) = (self.ca_certificate(), other.ca_certificate());
+        own == others || !certificates::all_in(&own).is_disjoint(&certificates::all_in(&others))
+    }
+
+    /// Trusts these CAs from now on, in all clones and at the next start. The node of a controller takes those of its controller.
+    pub(super) async fn trust(&self, cas: &[u8], server: &str, paths: &Paths) -> Result<(), AccessError> {
+        let new = match &self.bootstrap_file {
+            Some(file) => ApiAccess::of(file, read(file)?, &self.kubelet_dir)?,
+            None => ApiAccess { ca: Arc::new(STANDARD.encode(cas).into()), ..self.clone() },
         };
-        let others = trusted(other);
-        self.ca == other.ca || trusted(self).iter().any(|ca| others.contains(ca))
+        if new.ca_certificate().trim_ascii() != self.ca_certificate().trim_ascii() {
+            new.client(server)
+                .await?
+                .list_core_api_versions()
+                .await
+                .map_err(|error| AccessError::Client(Box::new(error)))?;
+            new.joined(paths).await?;
+            self.encoded_ca().clone_from(&new.encoded_ca());
+        }
+        Ok(())
     }
 
     /// Makes this a node that has not joined. The record of the join goes first, so that a crash leaves no node without credentials.
@@ -280,7 +298,7 @@ impl ApiAccess {
         let certificate = Some(self.certificate().display().to_string());
         let cluster = Cluster {
             server: Some(server.to_owned()),
-            certificate_authority_data: Some(self.ca.clone()),
+            certificate_authority_data: Some(self.encoded_ca().clone()),
             ..Cluster::default()
         };
         let user = AuthInfo {
@@ -315,7 +333,11 @@ impl ApiAccess {
 
     /// PEM text of the CA, which also signs the certificates of the kubelet's clients.
     pub fn ca_certificate(&self) -> Vec<u8> {
-        STANDARD.decode(&self.ca).unwrap_or_default()
+        STANDARD.decode(&*self.encoded_ca()).unwrap_or_default()
+    }
+
+    fn encoded_ca(&self) -> MutexGuard<'_, String> {
+        self.ca.lock().expect("no holder of the CA panics")
     }
 }
 
@@ -402,7 +424,7 @@ mod tests {
     fn port_of_a_server_without_one_is_that_of_https() {
         let access = |server: &str| ApiAccess {
             server: server.to_owned(),
-            ca: String::new(),
+            ca: Arc::new(String::new().into()),
             bootstrap: None,
             bootstrap_file: None,
             kubelet_dir: PathBuf::new(),

@@ -2,6 +2,7 @@
 //!
 //! The kubelet requests and renews both. It compares neither with the node's name, and does not start with a damaged one.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -45,6 +46,32 @@ pub fn store_first_certificate(kubelet_dir: &Path, certificate: &[u8], key: &str
 
 pub(super) fn serving_file(kubelet_dir: &Path) -> PathBuf {
     certificate_dir(kubelet_dir).join("kubelet-server-current.pem")
+}
+
+/// The certificates of a PEM text, in DER.
+pub(super) fn all_in(pem: &[u8]) -> BTreeSet<Vec<u8>> {
+    CertificateDer::pem_slice_iter(pem).flatten().map(|der| der.to_vec()).collect()
+}
+
+pub(super) fn end_of_first(pem: &[u8]) -> Option<OffsetDateTime> {
+    Some(
+        X509Certificate::from_der(&CertificateDer::from_pem_slice(pem).ok()?)
+            .ok()?
+            .1
+            .validity()
+            .not_after
+            .to_datetime(),
+    )
+}
+
+/// True if one of the CAs has signed the certificate in the file.
+pub(super) fn is_signed_by(file: &Path, cas: &[u8]) -> bool {
+    let Ok(der) = CertificateDer::from_pem_file(file) else { return false };
+    let Ok((_, leaf)) = X509Certificate::from_der(&der) else { return false };
+    all_in(cas)
+        .iter()
+        .flat_map(|ca| X509Certificate::from_der(ca))
+        .any(|(_, ca)| leaf.verify_signature(Some(ca.public_key())).is_ok())
 }
 
 impl Certificate {

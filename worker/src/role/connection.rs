@@ -60,8 +60,8 @@ impl Connection {
                 if offered.is_none() || !stored.is_rejected().await {
                     if offered.is_some() && !is_same_cluster {
                         tracing::warn!(
-                            "the join token is for another cluster than this node's, and is ignored: to move the node there, run `k0s reset` \
-                             first"
+                            "the join token is for another cluster than this node's, or older than its CA, and is ignored: to move the node \
+                             to another cluster, run `k0s reset` first"
                         );
                     }
                     return Ok(stored);

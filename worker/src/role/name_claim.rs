@@ -75,7 +75,8 @@ impl<'a> NameClaim<'a> {
         let requests = Api::all(self.connection.client().await?);
         let mut rejections = 0;
         let certificate = loop {
-            let outcome = self.request(&requests, problem).await.map_err(|error| Failure::of(&error));
+            let outcome =
+                self.request(&requests, &self.key, problem).await.map_err(|error| Failure::of(&error));
             rejections = if outcome == Err(Failure::Unauthorized) { rejections + 1 } else { 0 };
             match outcome {
                 Ok(Some(certificate)) => break certificate,
@@ -97,12 +98,13 @@ impl<'a> NameClaim<'a> {
     }
 
     /// Makes one request and waits for its end. `None` if it was denied.
-    async fn request(
+    pub async fn request(
         &self,
         requests: &Api<CertificateSigningRequest>,
+        key: &KeyPair,
         problem: &Reporter,
     ) -> kube::Result<Option<ByteString>> {
-        let name = requests.create(&PostParams::default(), &self.new_request()).await?.name_any();
+        let name = requests.create(&PostParams::default(), &self.new_request(key)).await?.name_any();
         let (mut looks, begun) = (LOOK_AFTER, Instant::now());
         loop {
             sleep(looks.next_pause()).await;
@@ -131,11 +133,11 @@ impl<'a> NameClaim<'a> {
         }
     }
 
-    fn new_request(&self) -> CertificateSigningRequest {
+    fn new_request(&self, key: &KeyPair) -> CertificateSigningRequest {
         let mut subject = CertificateParams::default();
         subject.distinguished_name.push(DnType::OrganizationName, "system:nodes");
         subject.distinguished_name.push(DnType::CommonName, format!("system:node:{}", self.name));
-        let pem = subject.serialize_request(&self.key).and_then(|request| request.pem());
+        let pem = subject.serialize_request(key).and_then(|request| request.pem());
         CertificateSigningRequest {
             metadata: ObjectMeta { generate_name: Some("csr-".to_owned()), ..ObjectMeta::default() },
             spec: CertificateSigningRequestSpec {

@@ -1,0 +1,179 @@
+//! Follows the cluster's CAs, and replaces the kubelet's keys when a rotation asks for that.
+//!
+//! The leader keeps both in a ConfigMap (`cluster::certificates` in crate `controller`). During a rotation, that names a step and the nodes
+//! whose turn it is; a node answers with an annotation. Invariant: other CAs are taken only from a server that the current ones vouch for,
+//! and only if they vouch for it, too.
+
+use std::convert::Infallible;
+use std::fs;
+use std::pin::pin;
+use std::time::Duration;
+
+use backoff::Backoff;
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use kube::api::{Patch, PatchParams};
+use kube::runtime::watcher::watch_object;
+use kube::{Api, ResourceExt};
+use rcgen::KeyPair;
+use serde_json::json;
+use time::OffsetDateTime;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use tower::BoxError;
+
+use super::bootstrap::Join;
+use super::connection::Connection;
+use super::name_claim::NameClaim;
+use super::{Options, certificates};
+use crate::host::causes::with_causes;
+use crate::status::problems::{Reporter, Severity};
+
+const CONFIG_MAP: &str = "k0s-certificates";
+/// Annotation of the Node: the last step that it has taken.
+const ANNOTATION: &str = "k0s.k0sproject.io/certificates";
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
+/// A client keeps the certificate that it was made with.
+const RECONNECT_EVERY: Duration = Duration::from_secs(1800);
+const STEP_WITHIN: Duration = Duration::from_secs(300);
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CLOCK_EVERY: Duration = Duration::from_secs(10);
+const CA_ENDS_SOON: time::Duration = time::Duration::days(180);
+
+/// Asks for a restart of the kubelet, and takes the result.
+pub(super) type Restart = oneshot::Sender<Result<(), String>>;
+
+pub(super) struct Trust<'a> {
+    pub options: &'a Options,
+    pub connection: &'a Connection,
+    pub claim: &'a NameClaim<'a>,
+    pub name: &'a str,
+    pub restarts: mpsc::Sender<Restart>,
+}
+
+/// The content of the ConfigMap, for this node.
+#[derive(PartialEq, Eq)]
+struct Wanted {
+    cas: String,
+    /// Empty outside of a rotation.
+    step: String,
+    has_turn: bool,
+    needs_new_keys: bool,
+}
+
+impl Trust<'_> {
+    pub async fn follow(&self) -> Infallible {
+        futures::future::join(self.follow_cluster(), self.report_end()).await.0
+    }
+
+    async fn follow_cluster(&self) -> Infallible {
+        let (problem, mut retry) = (Reporter::new("certificates of this node"), RETRY);
+        let (mut followed, mut of_kubelet) = (None, self.connection.access.ca_certificate());
+        loop {
+            // The node's readiness says why the API is unreachable. Controllers of release 100 have no such object.
+            if let Ok(Some(wanted)) = timeout(RECONNECT_EVERY, self.next(followed.as_ref(), &mut retry)).await
+            {
+                // A node that was off may need the CAs to become ready, and so to get its turn.
+                let is_due = wanted.step.is_empty() || wanted.has_turn || followed.is_none();
+                let taken = if is_due {
+                    timeout(STEP_WITHIN, self.take(&wanted, &mut of_kubelet)).await
+                } else {
+                    Ok(Ok(()))
+                };
+                match taken.unwrap_or_else(|_| {
+                    Err("the cluster has not issued them: see `k0s kubectl get csr`".into())
+                }) {
+                    Ok(()) => {
+                        problem.resolve();
+                        followed = Some(wanted);
+                    }
+                    Err(error) => {
+                        problem.report(
+                            Severity::Warning,
+                            format!("cannot follow the cluster: {}", with_causes(&*error)),
+                            "",
+                        );
+                        sleep(CLOCK_EVERY).await;
+                    }
+                }
+            }
+            sleep(retry.next_pause()).await;
+        }
+    }
+
+    /// Waits until the ConfigMap differs from `known`. `None` after any failure.
+    async fn next(&self, known: Option<&Wanted>, retry: &mut Backoff) -> Option<Wanted> {
+        let maps = Api::<ConfigMap>::namespaced(self.connection.client().await.ok()?, "kube-system");
+        let mut maps = pin!(watch_object(maps, CONFIG_MAP));
+        loop {
+            let Some(mut data) = maps.next().await?.ok()?.and_then(|map| map.data) else { continue };
+            retry.reset();
+            let mut field = |name: &str| data.remove(name).unwrap_or_default();
+            let has_turn = field("nodes").split(',').any(|node| node == self.name);
+            let wanted = Wanted {
+                cas: field("ca.crt"),
+                step: field("step"),
+                has_turn,
+                needs_new_keys: field("newKeys") == "true",
+            };
+            if Some(&wanted) != known {
+                return Some(wanted);
+            }
+        }
+    }
+
+    /// `of_kubelet` has the CAs that the kubelet was started with.
+    async fn take(&self, wanted: &Wanted, of_kubelet: &mut Vec<u8>) -> Result<(), BoxError> {
+        let (Connection { access, server, .. }, kubelet_dir) =
+            (self.connection, &self.options.kubelet.root_dir);
+        access.trust(wanted.cas.as_bytes(), server, &self.options.paths).await?;
+        let nodes = Api::<Node>::all(self.connection.client().await?);
+        let is_asked = wanted.has_turn
+            && nodes.get_metadata(self.name).await?.annotations().get(ANNOTATION) != Some(&wanted.step);
+        let renews = is_asked && wanted.needs_new_keys;
+        let (serving, mut awaits_serving) = (certificates::serving_file(kubelet_dir), false);
+        if renews {
+            let (key, requests) = (KeyPair::generate()?, Api::all(self.connection.client().await?));
+            let progress = Reporter::new("kubelet's new certificate");
+            let certificate =
+                self.claim.request(&requests, &key, &progress).await?.ok_or("its request was denied")?;
+            certificates::store_first_certificate(kubelet_dir, &certificate.0, &key.serialize_pem())?;
+            awaits_serving = fs::remove_file(&serving).is_ok();
+        }
+        // A kubelet that starts also gets new tokens for all its pods.
+        if renews || *of_kubelet != access.ca_certificate() {
+            let (restart, restarted) = oneshot::channel();
+            self.restarts.send(restart).await?;
+            restarted.await??;
+            *of_kubelet = access.ca_certificate();
+        }
+        while awaits_serving && !serving.exists() {
+            sleep(LOOK_EVERY).await;
+        }
+        if is_asked {
+            let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: wanted.step}}}));
+            nodes.patch_metadata(self.name, &PatchParams::default(), &patch).await?;
+        }
+        Ok(())
+    }
+
+    /// A controller reports the end of its CAs itself.
+    async fn report_end(&self) {
+        let Join::Cluster(_) = self.options.join else { return };
+        let problem = Reporter::new("CA");
+        loop {
+            let now = OffsetDateTime::now_utc();
+            match certificates::end_of_first(&self.connection.access.ca_certificate())
+                .filter(|end| *end - now < CA_ENDS_SOON)
+            {
+                Some(end) => problem.report(
+                    if end < now { Severity::NotReady } else { Severity::Warning },
+                    format!("the cluster's CA, as this node has it, is valid until {}", end.date()),
+                    "check the clock, or run `k0s certificate rotate --ca` on a controller",
+                ),
+                None => problem.resolve(),
+            }
+            sleep(CLOCK_EVERY).await;
+        }
+    }
+}
