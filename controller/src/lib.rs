@@ -20,6 +20,7 @@ mod generated_page;
 mod history;
 mod https;
 pub mod join;
+mod key_rotation;
 pub mod monitoring;
 pub mod pki;
 pub mod plan;

@@ -21,6 +21,7 @@ mod kubelet;
 mod kubelet_certificate;
 mod node;
 mod options;
+mod own_keys;
 mod prepare;
 mod status;
 mod tasks;

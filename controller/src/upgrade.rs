@@ -131,7 +131,7 @@ impl Upgrade {
         installed: Installed,
         wanted: &Wanted,
     ) -> Result<Upgrade, UpgradeError> {
-        let lock = lock(&installed)?;
+        let lock = lock(&installed, paths)?;
         if Record::read(paths)?.is_some_and(|record| record.state == State::Trial) {
             return Err(UpgradeError::Refused(
                 "another upgrade is on trial: wait for its end, or end it with `k0s upgrade --rollback`"
@@ -192,7 +192,12 @@ impl Drop for Upgrade {
     }
 }
 
-fn lock(installed: &Installed) -> Result<File, UpgradeError> {
+fn lock(installed: &Installed, paths: &Paths) -> Result<File, UpgradeError> {
+    if paths.pki(crate::pki::journal::FILE).exists() {
+        return Err(UpgradeError::Refused(
+            "a rotation of keys is in flight: end it first, as `k0s certificate status` shows".to_owned(),
+        ));
+    }
     let file = File::open(&installed.0).map_err(FileError::on("open", &installed.0))?;
     file.try_lock()
         .map_err(|_| UpgradeError::Refused("another upgrade of this machine is in flight".to_owned()))?;
@@ -201,7 +206,7 @@ fn lock(installed: &Installed) -> Result<File, UpgradeError> {
 
 /// Ends a trial, or else puts the previous file back. A running k0s must be restarted afterwards.
 pub fn roll_back(paths: &Paths, installed: &Installed) -> Result<(), UpgradeError> {
-    let _lock = lock(installed)?;
+    let _lock = lock(installed, paths)?;
     let record = Record::read(paths)?;
     if let Some(Record { state: State::RolledBack, from, to, .. }) = &record {
         return Err(UpgradeError::Refused(format!("this machine has already gone back from {to} to {from}")));

@@ -1,6 +1,6 @@
 //! Takes the archives of `spec.backup`, and deletes old files.
 //!
-//! Invariant: the target alone says what is due, so any controller can go on after a kill. Nothing is deleted before a new archive was
+//! Invariant: the target and the datastore say what is due, so any controller can go on after a kill. Nothing is deleted before a new archive was
 //! read back, and no file of another cluster or with another kind of name ever is.
 
 use std::collections::BTreeMap;
@@ -24,12 +24,15 @@ use super::target::Target;
 use super::{encryption, reader, recorder, take};
 use crate::blocking::blocking;
 use crate::config::{Location, Schedule};
+use crate::key_rotation::Store;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// The target is searched for missing files this often.
 const CHECK_EVERY: Duration = Duration::from_secs(3600);
 /// The clock may be set, so it is read this often.
 const CLOCK_EVERY: Duration = Duration::from_secs(30);
+/// Pause between two looks for a rotation of keys.
+const KEYS_EVERY: Duration = Duration::from_secs(10);
 /// Younger changes stay, because the next controller finds its series by them.
 const CHANGES_KEPT_MIN: SignedDuration = SignedDuration::from_mins(10);
 
@@ -69,6 +72,7 @@ impl Scheduled {
                     tokio::select! {
                         _ = timeout(CHECK_EVERY, until(due)) => {}
                         Ok(()) = series.changed() => {}
+                        () = self.until_keys_change() => {}
                     }
                 }
                 Err(error) => {
@@ -77,6 +81,13 @@ impl Scheduled {
                     sleep(retry.next_pause()).await;
                 }
             }
+        }
+    }
+
+    async fn until_keys_change(&self) {
+        while !Store::in_datastore(&self.paths).read().await.is_ok_and(|(rotation, _)| rotation.lacks_archive)
+        {
+            sleep(KEYS_EVERY).await;
         }
     }
 
@@ -99,7 +110,11 @@ impl Scheduled {
         // One from the future was taken with another clock.
         let newest = catalog.archives.iter().rfind(|archive| archive.time <= Timestamp::now()).cloned();
         in_charge.note(|condition| condition.last_archive = newest.as_ref().map(|archive| archive.time));
-        if let Some(newest) = newest.filter(|newest| next(newest.time) > Timestamp::now()) {
+        let rotations = Store::in_datastore(&self.paths);
+        let (rotation, _) = rotations.read().await?;
+        if let Some(newest) =
+            newest.filter(|newest| next(newest.time) > Timestamp::now() && !rotation.lacks_archive)
+        {
             if series.is_empty() {
                 return Ok(next(newest.time));
             }
@@ -119,6 +134,9 @@ impl Scheduled {
         *unverified = None;
         tracing::info!("saved the archive {} to {}", archive.file.name, self.settings.target);
         in_charge.note(|condition| condition.last_archive = Some(archive.time));
+        if rotation.lacks_archive {
+            rotations.update(&rotation, |rotation| rotation.lacks_archive = false).await?;
+        }
         catalog.archives.push(archive.clone());
         self.prune(&target, catalog, &archive)
             .await

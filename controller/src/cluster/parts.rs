@@ -1,7 +1,7 @@
 //! The table of parts: who runs each, and when.
 //!
-//! Three further parts must run while this machine's API server does not, so `run` starts them: the rotation of keys, the agent of upgrades
-//! and the list of servers behind a virtual address.
+//! Four further parts must run while this machine's API server does not, so `run` starts them: the keys of Secrets, its own keys, the agent
+//! of upgrades and the list of servers behind a virtual address.
 
 use std::convert::Infallible;
 use std::future::pending;

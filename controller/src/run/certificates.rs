@@ -1,17 +1,23 @@
 //! The certificates of a running node: issued at its start, renewed while it runs.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use time::OffsetDateTime;
 use tokio::time::Instant;
 use worker::host::causes::with_causes;
+use worker::host::files::{self, Access};
+use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
 use crate::blocking::blocking;
+use crate::key_rotation::Record;
 use crate::pki::authorities::Signers;
 use crate::pki::certificate::Authority;
+use crate::pki::journal::Journal;
+use crate::pki::succession::Key;
 use crate::pki::{Authorities, Issued, PkiError, Request, leaves};
+use crate::plan;
 
 /// Time before the end of a CA from which on it is reported. No certificate outlives its CA.
 const CA_ENDS_SOON: time::Duration = time::Duration::days(180);
@@ -25,27 +31,66 @@ pub struct Certificates {
 }
 
 struct Source {
-    directory: PathBuf,
+    paths: Paths,
     request: Request,
-    /// Kept since the start: a CA that the user replaces takes effect with the next one, when every component reads it.
+    /// Kept since the start: a CA that the user replaces by hand takes effect with the next one, when every component reads it.
     signers: Signers,
+}
+
+/// One stage of a rotation on this controller.
+pub struct Change {
+    pub record: Record,
+    /// The CAs whose certificates get new keys.
+    pub new_leaves: BTreeSet<Key>,
+}
+
+impl Source {
+    fn issue(
+        authorities: &Authorities,
+        paths: Paths,
+        request: Request,
+    ) -> Result<(Arc<Source>, Issued), PkiError> {
+        let (directory, now) = (paths.pki_dir(), OffsetDateTime::now_utc());
+        Journal::complete(&directory)?;
+        let signers = authorities.establish(&directory, &request, now)?;
+        let issued = leaves::issue(&directory, &signers, &request, now)?;
+        let first = signers
+            .cluster
+            .pem
+            .certificate
+            .split_inclusive("-----END CERTIFICATE-----")
+            .next()
+            .unwrap_or_default();
+        files::ensure(
+            &plan::signing_certificate(&paths),
+            format!("{first}\n").as_bytes(),
+            Access::new(0o644),
+        )?;
+        Ok((Arc::new(Source { paths, request, signers }), issued))
+    }
 }
 
 impl Certificates {
     pub async fn issue(
         authorities: Authorities,
-        directory: PathBuf,
+        paths: Paths,
         request: Request,
     ) -> Result<Certificates, PkiError> {
-        blocking(move || {
-            let now = OffsetDateTime::now_utc();
-            let signers = authorities.establish(&directory, &request, now)?;
-            let issued = leaves::issue(&directory, &signers, &request, now)?;
-            let source = Arc::new(Source { directory, request, signers });
-            let (renewal, ca) = (Reporter::new("certificates"), Reporter::new("CA"));
-            Ok(Certificates { source, issued, checked: Instant::now(), renewal, ca })
-        })
-        .await
+        let (source, issued) = blocking(move || Source::issue(&authorities, paths, request)).await?;
+        let (renewal, ca) = (Reporter::new("certificates"), Reporter::new("CA"));
+        Ok(Certificates { source, issued, checked: Instant::now(), renewal, ca })
+    }
+
+    pub async fn change(&mut self, Change { record, new_leaves }: Change) -> Result<(), String> {
+        let (paths, request) = (self.source.paths.clone(), self.source.request.clone());
+        let change = move || {
+            record.apply(&paths.pki_dir())?;
+            let (source, issued) = Source::issue(&Authorities::Create, paths, request)?;
+            leaves::replace_keys(&source.paths.pki_dir(), &source.signers, &source.request, &new_leaves)?;
+            Ok::<_, tower::BoxError>((source, issued))
+        };
+        (self.source, self.issued) = blocking(change).await.map_err(|error| with_causes(&*error))?;
+        Ok(())
     }
 
     pub fn cluster_ca(&self) -> &Authority {
@@ -63,8 +108,10 @@ impl Certificates {
                 continue;
             }
             let source = Arc::clone(&self.source);
-            match blocking(move || leaves::issue(&source.directory, &source.signers, &source.request, now))
-                .await
+            match blocking(move || {
+                leaves::issue(&source.paths.pki_dir(), &source.signers, &source.request, now)
+            })
+            .await
             {
                 Ok(issued) => {
                     tracing::info!("renewed the certificates");
@@ -82,14 +129,14 @@ impl Certificates {
     }
 
     fn examine_cas(&self, now: OffsetDateTime) {
-        let Source { directory, signers, .. } = &*self.source;
+        let Source { paths, signers, .. } = &*self.source;
         let all = [
             ("ca.crt", Some(&signers.cluster)),
             ("front-proxy-ca.crt", Some(&signers.front_proxy)),
             ("etcd/ca.crt", signers.datastore.as_ref()),
         ];
         for (name, ca) in all.into_iter().filter_map(|(name, ca)| Some((name, ca?))) {
-            let file = directory.join(name);
+            let file = paths.pki(name);
             let (shown, ends) = (file.display(), ca.not_after());
             if std::fs::read_to_string(&file).is_ok_and(|text| text.trim() != ca.pem.certificate.trim()) {
                 return self.ca.report(
@@ -107,7 +154,7 @@ impl Certificates {
                 return self.ca.report(
                     severity,
                     message,
-                    "check the clock, or replace the CA as the manual's page on security describes",
+                    "check the clock, or replace the CA: see `k0s certificate rotate --help`",
                 );
             }
         }

@@ -6,16 +6,18 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use worker::host::executables::MissingExecutable;
 use worker::host::ports::PortClaim;
 use worker::supervise::{ComponentSpec, Group, StartError};
 
+use super::own_keys::Order;
 use super::prepare::{Prepared, planned};
 use super::{Options, RunError};
 use crate::cluster;
 use crate::config::ClusterConfig;
 use crate::election::Elections;
+use crate::pki::succession::Key;
 use crate::plan::{self, Facts};
 
 /// Starts kube-apiserver, then its clients with the cluster's configuration, calls `ready`, and applies every change from then on.
@@ -23,7 +25,7 @@ pub(super) async fn run(
     group: &mut Group,
     cluster: &mut cluster::Handle,
     options: &Options,
-    prepared: Prepared,
+    (prepared, mut orders): (Prepared, mpsc::Receiver<Order>),
     ports: &watch::Sender<Vec<PortClaim>>,
     elections: &Elections,
     ready: impl FnOnce(),
@@ -61,6 +63,16 @@ pub(super) async fn run(
                 facts.renewals += 1;
                 cluster.use_new_credentials();
             }
+            Some((change, answer)) = orders.recv() => {
+                // The datastore reads its files again by itself.
+                let needs_restart = !change.record.keys.keys().eq([&Key::Datastore]);
+                let mut outcome = certificates.change(change).await;
+                if outcome.is_ok() && needs_restart {
+                    outcome = restart(group, stages(&config, &facts)?).await.map_err(|error| error.to_string());
+                    cluster.use_new_credentials();
+                }
+                answer.send(outcome).ok();
+            }
             desired = cluster.changed() => wanted = desired.config,
             () = elections.requested() => {
                 tracing::info!("a second controller joins: the components elect their leaders from now on");
@@ -79,6 +91,13 @@ pub(super) async fn run(
             elections.confirm();
         }
     }
+}
+
+/// kube-apiserver reads the service-account keys, and the CA of kubelets, only when it starts.
+async fn restart(group: &mut Group, stages: Vec<Vec<ComponentSpec>>) -> Result<(), StartError> {
+    tracing::info!("restarting the components, because their keys have changed");
+    group.apply(Vec::new()).await?;
+    group.apply(stages).await
 }
 
 async fn start_api_server(

@@ -20,6 +20,7 @@ use worker::supervise::{CgroupUse, Group, Launcher, LauncherConfig};
 
 use super::announce::{self, Announcement};
 use super::kubelet::Fitted;
+use super::own_keys::OwnKeys;
 use super::prepare::{Prepared, authorities, prepare};
 use super::status::{invocation_id, status_source};
 use super::tasks::Tasks;
@@ -212,6 +213,7 @@ impl Node {
         }
         let (has_peers, owner) = (facts.has_peers, facts.accounts.owner(Account::KubeApiserver));
         let roster = Roster::new(&settings, config.spec.api.address);
+        let (own_keys, orders) = OwnKeys::new(&options.paths, &config.spec, roster.own());
         let rotation = Rotation::new(options.paths.clone(), config.spec.api.clone(), owner, roster);
         let (handle, reconciler) = cluster::with_setup(config, settings, setup, self.activity.clone());
         self.tasks.spawn(CLUSTER, reconciler);
@@ -252,6 +254,7 @@ impl Node {
                 starting.resolve();
                 are_ready.send(()).ok();
             };
+            own_keys.catch_up(&mut prepared.certificates).await;
             let has_keyring = !is_external
                 && secrets::prepare(
                     &options.paths,
@@ -262,7 +265,8 @@ impl Node {
                 .await;
             prepared.facts.has_keyring = has_keyring;
             tokio::select! {
-                ended = components::run(group, cluster, options, prepared, &ports, &elections, ready) => ended,
+                ended = components::run(group, cluster, options, (prepared, orders), &ports, &elections, ready) => ended,
+                never = Box::pin(activity.driver.run("own-keys", |_| own_keys)) => match never {},
                 never = Box::pin(rotation.run(&activity.driver)), if has_keyring => match never {},
             }
         };

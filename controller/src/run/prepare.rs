@@ -2,7 +2,6 @@
 //!
 //! Invariant: every step can be repeated, so the next start completes one that was interrupted. `--init-only` runs these steps alone.
 
-use std::fs;
 use std::path::Path;
 
 use worker::host::executables::{self, MissingExecutable, SearchPath};
@@ -96,9 +95,8 @@ pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Resu
         // Members of the datastore get their certificate with their place.
         request.peer = None;
     }
-    let certificates = Certificates::issue(authorities, options.paths.pki_dir(), request).await?;
+    let certificates = Certificates::issue(authorities, options.paths.clone(), request).await?;
     facts.accounts.check_access(&options.paths.pki_dir())?;
-    write_signing_certificate(&options.paths)?;
     prepare_audit_log(&plan, &facts)?;
     for warning in super::check::settings(options).warnings {
         tracing::warn!("{warning}");
@@ -107,17 +105,6 @@ pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Resu
         prepare_konnectivity(&options.paths, &facts.accounts)?;
     }
     Ok(Prepared { certificates, plan, facts, search, of_api_server: options.config.clone() })
-}
-
-fn write_signing_certificate(paths: &Paths) -> Result<(), FileError> {
-    let ca = paths.pki("ca.crt");
-    let chain = fs::read_to_string(&ca).map_err(FileError::on("read", &ca))?;
-    let first = chain.split_inclusive("-----END CERTIFICATE-----").next().unwrap_or_default();
-    files::ensure(
-        &plan::signing_certificate(paths),
-        format!("{first}\n").as_bytes(),
-        Access::new(CONFIGURATION_MODE),
-    )
 }
 
 /// Makes a missing directory of the audit log, which kube-apiserver's user could not make. An existing one keeps its owner.

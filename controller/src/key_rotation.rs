@@ -1,0 +1,237 @@
+//! The record of the last rotation of certificates and keys.
+//!
+//! ```text
+//! rotate ─► Trust ──────► Issue ──────► Renew ──────► Waiting ─► drop-old ─► Drop ──────► Done
+//!           controllers,  controllers   system pods,  machines               controllers,
+//!           nodes                       nodes         that return            nodes
+//! ```
+//! `k0s certificate` writes it and watches. The leader gives one machine after the other its turn (`cluster::certificates`); a controller
+//! follows in `run::own_keys`, and a node in `worker::role::trust`.
+//!
+//! Invariant: nothing is signed with a new key before every controller that runs trusts it, and a controller that starts catches up before
+//! its API server does. Only the operator begins the drop.
+
+mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use worker::host::causes::with_causes;
+
+pub use self::store::{Store, Version};
+use crate::pki::journal::{Id, Journal, Stage};
+use crate::pki::seal::Seal;
+use crate::pki::succession::{Key, Successor, fingerprint};
+
+pub const SUBJECT: &str = "rotation of keys";
+const FORMAT: &[u8] = b"k0s-rotation-1:";
+/// The way out for a controller that is meant to run with a dropped key.
+const ACCEPT: &str = "K0S_ACCEPT_DROPPED_KEYS";
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Phase {
+    Trust,
+    Issue,
+    Renew,
+    Waiting,
+    Drop,
+    #[default]
+    Done,
+}
+
+/// The default stands for a cluster that has had no rotation. Times are seconds since 1970.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Record {
+    pub id: Id,
+    pub phase: Phase,
+    /// Fingerprints of the new keys. Empty if only leaves are replaced.
+    pub keys: BTreeMap<Key, String>,
+    /// Fingerprints of the keys that they replace, and of all that were dropped.
+    old: BTreeSet<String>,
+    dropped: BTreeSet<String>,
+    /// The successors in hex, sealed with the old `ca.key` and `sa.key`. The drop removes them.
+    sealed: String,
+    /// By the names of the controllers' leases.
+    pub reached: BTreeMap<String, Stage>,
+    /// The controller whose turn it is, and its last sign of life.
+    pub controller: Option<(String, i64)>,
+    /// The nodes whose turn it is, and since when.
+    pub nodes: BTreeMap<String, i64>,
+    pub pod: Option<Replaced>,
+    /// Pods that were made earlier have started with the old keys.
+    pub issued_at: i64,
+    /// True until a scheduled backup has the keys as they are now.
+    pub lacks_archive: bool,
+    /// The work in flight, for people.
+    pub activity: String,
+}
+
+/// A system pod whose replacement is not ready yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replaced {
+    pub name: String,
+    pub node: String,
+    pub workload: String,
+    /// The workload's ready pods before, this one included.
+    pub ready: BTreeSet<String>,
+}
+
+impl Phase {
+    pub fn stage(self) -> Stage {
+        match self {
+            Phase::Trust => Stage::Trust,
+            Phase::Issue | Phase::Renew | Phase::Waiting => Stage::Issue,
+            Phase::Drop | Phase::Done => Stage::Drop,
+        }
+    }
+
+    pub fn meaning(self) -> &'static str {
+        match self {
+            Phase::Trust => "machines learn to trust the new keys",
+            Phase::Issue => "controllers begin to use the new keys",
+            Phase::Renew => "system pods and nodes get new credentials",
+            Phase::Waiting => "the new keys are in use, and the old ones are still trusted",
+            Phase::Drop => "machines drop the old keys",
+            Phase::Done => "done",
+        }
+    }
+}
+
+impl Record {
+    /// The record of the next rotation. `dir` has the keys in use.
+    pub fn begin(&self, dir: &Path, successors: &BTreeMap<Key, Successor>) -> io::Result<Record> {
+        let mut next = Record {
+            id: Id { number: self.id.number + 1, random: rand::random() },
+            phase: if successors.is_empty() { Phase::Issue } else { Phase::Trust },
+            dropped: self.dropped.clone(),
+            sealed: hex::encode(seal(dir)?.close(successors)?),
+            ..Record::default()
+        };
+        for (kind, successor) in successors {
+            let new = fingerprint(&successor.key).map_err(io::Error::other)?;
+            next.old.extend(in_use(dir, *kind).filter(|old| *old != new));
+            next.dropped.remove(&new);
+            next.keys.insert(*kind, new);
+        }
+        Ok(next)
+    }
+
+    pub fn enter(&mut self, phase: Phase) {
+        (self.phase, self.controller, self.pod) = (phase, None, None);
+        self.activity.clear();
+        if phase != Phase::Waiting {
+            self.nodes.clear();
+        }
+        if phase >= Phase::Drop {
+            self.sealed.clear();
+            self.dropped.append(&mut self.old);
+        }
+    }
+
+    pub fn replaces(&self, kind: Key) -> bool {
+        self.keys.contains_key(&kind)
+    }
+
+    /// True if pods are given one of the keys, or something that it has signed.
+    pub fn concerns_pods(&self) -> bool {
+        self.replaces(Key::Cluster) || self.replaces(Key::ServiceAccount)
+    }
+
+    pub fn has_reached(&self, controller: &str, stage: Stage) -> bool {
+        self.reached.get(controller) >= Some(&stage)
+    }
+
+    /// The text with which nodes report this stage. `None` if they have nothing to do in it.
+    pub fn step_of_nodes(&self, stage: Stage) -> Option<String> {
+        let has_work = self.replaces(Key::Cluster)
+            || stage == Stage::Issue && (self.concerns_pods() || self.keys.is_empty());
+        has_work.then(|| format!("{}-{:08x}-{stage:?}", self.id.number, self.id.random))
+    }
+
+    /// Brings the files of the four keys to this record's stage. Blocks.
+    pub fn apply(&self, dir: &Path) -> io::Result<()> {
+        let failed = |error| io::Error::other(with_causes(&error));
+        match Journal::read(dir).map_err(failed)? {
+            Some(own) if own.id == self.id => return own.advance(dir, self.phase.stage()).map_err(failed),
+            Some(earlier) if earlier.id.number < self.id.number => {
+                earlier.advance(dir, Stage::Drop).map_err(failed)?
+            }
+            // The datastore went back to before that rotation. Both keys stay trusted.
+            Some(_) => Journal::remove(dir).map_err(failed)?,
+            None => {}
+        }
+        self.check_dropped(dir)?;
+        if self.sealed.is_empty() || self.keys.is_empty() {
+            return Ok(());
+        }
+        let successors = seal(dir)?.open(&hex::decode(&self.sealed).unwrap_or_default()).ok_or_else(|| {
+            let message = "pki/ca.key and pki/sa.key are not those that the rotation began with: copy pki from another controller";
+            io::Error::new(io::ErrorKind::InvalidData, message)
+        })?;
+        Journal::begin(dir, self.id, successors)
+            .and_then(|journal| journal.advance(dir, self.phase.stage()))
+            .map_err(failed)
+    }
+
+    /// Fails for a controller that has missed a whole rotation. The old keys would open its API server.
+    pub fn check_dropped(&self, dir: &Path) -> io::Result<()> {
+        if self.dropped.is_empty() || std::env::var_os(ACCEPT).is_some_and(|value| value == "1") {
+            return Ok(());
+        }
+        let is_dropped = |kind: &Key| in_use(dir, *kind).is_some_and(|key| self.dropped.contains(&key));
+        let Some((_, file)) = Key::ALL.into_iter().find(is_dropped).map(Key::files) else { return Ok(()) };
+        let message = format!(
+            "the cluster has dropped the key in pki/{file}: copy pki from another controller or restore a later archive, and restart k0s; \
+             to use this key again, set {ACCEPT}=1"
+        );
+        Err(io::Error::new(io::ErrorKind::InvalidData, message))
+    }
+}
+
+/// The fingerprint of a key in `dir`.
+pub fn in_use(dir: &Path, kind: Key) -> Option<String> {
+    fingerprint(&fs::read_to_string(dir.join(kind.files().1)).ok()?).ok()
+}
+
+fn seal(dir: &Path) -> io::Result<Seal> {
+    Seal::derived(FORMAT, &[Key::Cluster, Key::ServiceAccount].map(|kind| dir.join(kind.files().1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_controller_catches_up_unless_it_was_off_from_before_the_start_until_the_drop() {
+        let key = || rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let (old, new) = (key(), Successor { public: String::new(), key: key(), bridge: String::new() });
+        let [early, late, too_late] = [(); 3].map(|()| {
+            let dir = tempfile::tempdir().unwrap();
+            ["ca.key", "sa.key"].iter().for_each(|name| fs::write(dir.path().join(name), &old).unwrap());
+            dir
+        });
+        let both = [(Key::Cluster, new.clone()), (Key::ServiceAccount, new)].into();
+        let mut record = Record::default().begin(early.path(), &both).unwrap();
+        assert!(!serde_json::to_string(&record).unwrap().contains("PRIVATE"));
+        record.apply(early.path()).unwrap();
+        assert_eq!(in_use(early.path(), Key::Cluster), fingerprint(&old).ok());
+        record.enter(Phase::Waiting);
+        record.apply(late.path()).unwrap();
+        record.enter(Phase::Drop);
+
+        let next = record.begin(late.path(), &BTreeMap::new()).unwrap();
+        next.apply(early.path()).unwrap();
+        for dir in [early, late] {
+            assert_eq!(in_use(dir.path(), Key::Cluster).as_ref(), record.keys.get(&Key::Cluster));
+        }
+        assert!(
+            next.apply(too_late.path())
+                .unwrap_err()
+                .to_string()
+                .contains("has dropped the key in pki/ca.key")
+        );
+    }
+}
