@@ -15,10 +15,11 @@ use tokio::time::Instant;
 
 use super::context::Context;
 use super::desired::Census;
-use super::leases::{self, ADDRESS, NODE, SEVERAL};
+use super::leases::{self, ADDRESS, NODE, ON_TRIAL, SEVERAL};
 use super::{helm, objects};
 use crate::reconcile::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting};
 use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
+use crate::upgrade::Record;
 
 const SUBJECT: &str = "lease of this controller";
 
@@ -52,6 +53,7 @@ impl Controllers {
     fn lease(&self, census: Census) -> Value {
         let (machine, charts) = (self.cx.machine(), helm::summary(&self.cx.own.spec.extensions.helm));
         let mut annotations = BTreeMap::from([(NODE, machine.node), (helm::ANNOTATION, charts)]);
+        annotations.insert(ON_TRIAL, Record::is_on_trial(&self.cx.settings.paths).to_string());
         annotations.extend(machine.address.map(|address| (ADDRESS, address.to_string())));
         annotations.extend(census.has_had_several.then(|| (SEVERAL, "true".to_owned())));
         json!({

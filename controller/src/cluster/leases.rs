@@ -31,6 +31,8 @@ pub const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
 /// Annotations with the name that the controller's machine has as a node, and with its `spec.api.address`.
 pub const NODE: &str = "k0s.k0sproject.io/node";
 pub const ADDRESS: &str = "k0s.k0sproject.io/address";
+/// Annotation that says whether the controller is trying an upgrade. Release 100 does not write it.
+pub const ON_TRIAL: &str = "k0s.k0sproject.io/on-trial";
 
 /// The machine of a controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,6 +77,16 @@ impl Roster {
 
     pub fn own(&self) -> &str {
         &self.own
+    }
+
+    /// As `others`, with this controller as the last. It does not wait if no lease looks expired.
+    pub async fn running(&self, client: &Client) -> kube::Result<Option<Vec<String>>> {
+        let others = self.others(client).await?.or_else(|| {
+            let others = self.others.get();
+            let held = others.iter().filter(|(_, sighting)| sighting.is_held());
+            held.map(|(name, sighting)| (Instant::now() < sighting.expires()).then(|| name.clone())).collect()
+        });
+        Ok(others.map(|others| others.into_iter().chain([self.own.clone()]).collect()))
     }
 
     /// `None` until every controller has had the time to renew its lease, which shows that it runs whatever its clock says.

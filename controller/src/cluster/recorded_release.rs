@@ -19,7 +19,7 @@ use crate::config::Datastore;
 use crate::reconcile::leadership::NAMESPACE;
 use crate::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api, named};
 use crate::skew;
-use crate::upgrade::{Record, State};
+use crate::upgrade::Record;
 
 const SUBJECT: &str = "release of the cluster";
 /// Annotation of a controller's lease.
@@ -101,10 +101,7 @@ impl Part for RecordedRelease {
     async fn observe(&self) -> Result<Facts, Failure> {
         Ok(Facts {
             minor: self.minor,
-            is_on_trial: matches!(
-                Record::read(&self.cx.settings.paths),
-                Ok(Some(Record { state: State::Trial, .. }))
-            ),
+            is_on_trial: Record::is_on_trial(&self.cx.settings.paths),
             own_lease: self.cx.own_lease(),
             leases: self.leases.as_ref().map(Cache::read).transpose()?,
         })

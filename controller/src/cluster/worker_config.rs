@@ -151,6 +151,11 @@ fn objects(config: &ClusterConfig, api_servers: &[String], has_konnectivity: boo
                 "resources": ["configmaps"],
                 "resourceNames": names,
                 "verbs": ["get", "list", "watch"],
+            }, {
+                "apiGroups": [""],
+                "resources": ["configmaps"],
+                "resourceNames": [super::certificates::OF_NODES],
+                "verbs": ["get", "list", "watch"],
             }],
         }),
         json!({

@@ -63,6 +63,10 @@ impl Record {
         }
     }
 
+    pub(crate) fn is_on_trial(paths: &Paths) -> bool {
+        matches!(Record::read(paths), Ok(Some(Record { state: State::Trial, .. })))
+    }
+
     pub(super) fn write(&self, paths: &Paths) -> Result<(), FileError> {
         let mut record = self.clone();
         record.reason.truncate(record.reason.floor_char_boundary(REASON_BYTES_MAX));

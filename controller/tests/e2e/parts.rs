@@ -70,7 +70,11 @@ const ANSWERS: [Write; 7] = [
     ("system images", "-n kube-system configmap k0s-images", "creationTimestamp"),
 ];
 /// Objects that come back after a deletion, each with an edit that is undone.
-const KEPT: [(Write, Option<&str>); 9] = [
+const KEPT: [(Write, Option<&str>); 10] = [
+    (
+        ("certificates of the cluster", "-n kube-system configmap k0s-certificates", "BEGIN CERTIFICATE"),
+        Some(r#"{"data":null}"#),
+    ),
     (("spec.api.externalAddress", "endpoints kubernetes", "192.0.2.7"), Some(r#"{"subsets":null}"#)),
     (("spec.api.externalAddress", "endpointslice kubernetes", "192.0.2.7"), Some(r#"{"endpoints":[]}"#)),
     (
@@ -101,8 +105,8 @@ const KEPT: [(Write, Option<&str>); 9] = [
     (("definition of UpdateConfig", "crd updateconfigs.autopilot.k0sproject.io", "updateServer"), None),
     (("service k0s-metrics", "-n kube-system endpoints k0s-metrics", "ip: "), Some(r#"{"subsets":null}"#)),
 ];
-/// The first two write nothing, and the last only at the start.
-const NOT_REFUSED: [&str; 3] = ["inventory", "ranges", "first-configuration"];
+/// The first three write no object, and the last only at the start.
+const NOT_REFUSED: [&str; 4] = ["own-keys", "inventory", "ranges", "first-configuration"];
 
 #[test]
 fn every_part_shows_a_refused_write_and_repeats_it() {
