@@ -4,6 +4,7 @@
 
 mod airgap;
 mod backup;
+mod certificate;
 mod config;
 mod controller;
 mod ctr;
@@ -139,6 +140,9 @@ enum Command {
     /// Manage the encryption of Secrets in the datastore
     #[command(subcommand_required = true, arg_required_else_help = true)]
     SecretsEncrypt(secrets_encrypt::SecretsEncrypt),
+    /// List the certificates of this machine, and replace those of the cluster
+    #[command(subcommand_required = true, arg_required_else_help = true)]
+    Certificate(certificate::Certificate),
     /// Replace k0s on this machine by another release, and go back if that is not healthy
     Upgrade(upgrade::Upgrade),
     /// Get Kubernetes and the system images for a k0s that has none inside
@@ -284,6 +288,7 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
         Command::Restore(restore) => restore.run(),
         Command::History(history) => history.run(),
         Command::SecretsEncrypt(secrets) => secrets.run(),
+        Command::Certificate(certificate) => certificate.run(),
         Command::Upgrade(upgrade) => upgrade.run(),
         Command::Fetch(fetch) => fetch.run(),
         Command::Reset(reset) => reset.run(),

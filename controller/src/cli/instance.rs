@@ -99,6 +99,15 @@ impl Located {
         Ok(loaded.context("cannot read the configuration of the running k0s")?.config)
     }
 
+    /// That of the running instance, else that of the service.
+    pub fn kubelet_dir(&self) -> PathBuf {
+        let of_service = || {
+            service::value(&Service::installed()?.arguments().ok()?, "kubelet-root-dir").map(PathBuf::from)
+        };
+        let running = self.running.as_ref().map(|running| running.k0s_vars.kubelet_root_dir.clone());
+        running.or_else(of_service).unwrap_or_else(|| self.paths.kubelet_dir())
+    }
+
     /// The configuration of a file, whatever runs.
     pub fn config_of(&self, source: &Source) -> anyhow::Result<ClusterConfig> {
         Ok(config::load(source, &self.overrides(), &HostAddresses::detect()?)?.config)

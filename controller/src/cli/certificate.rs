@@ -1,0 +1,165 @@
+//! `k0s certificate`. The commands of a rotation only write its record and watch it; the controllers do the work.
+
+mod list;
+mod report;
+mod rotate;
+
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+use worker::host::paths::Paths;
+
+use self::report::{Kind, Report};
+use super::instance::{self, Located};
+use super::status::{self, Format};
+use super::{LogFlags, PathFlags, print};
+use crate::api_client;
+use crate::config::{Source, Spec};
+use crate::key_rotation::{Phase, Record, Store};
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Time without progress after which the command gives up. The rotation goes on.
+const STALLED_AFTER: Duration = Duration::from_secs(600);
+/// Time for the datastore or the API server of this controller to answer again.
+const SILENT_MAX: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Args)]
+pub struct Certificate {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    paths: PathFlags,
+    #[command(flatten)]
+    logs: LogFlags,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Show every certificate of this machine with its end
+    List(Output),
+    /// Replace the certificates and keys of all machines, or a CA, or the service-account key; or wait for the rotation in flight
+    Rotate(rotate::Rotate),
+    /// Show the phase of the rotation, and what still depends on the old keys
+    Status(Output),
+    /// End the trust in the keys that a rotation has replaced; there is no way back
+    DropOld {
+        /// Drop them although these still depend on them
+        #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
+        ignore: Vec<Kind>,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Output {
+    /// Output format; without it plain text
+    #[arg(short, long, alias = "output", value_name = "FORMAT")]
+    out: Option<Format>,
+}
+
+/// The controller that runs on this machine.
+struct Controller {
+    paths: Paths,
+    spec: Spec,
+    store: Store,
+}
+
+impl Certificate {
+    pub fn run(self) -> anyhow::Result<()> {
+        self.logs.install();
+        let located = instance::locate(self.paths.choices())?;
+        match self.command {
+            Command::List(output) => {
+                let entries = list::entries(&located)?;
+                output.print(&entries, list::table(&entries))
+            }
+            Command::Rotate(rotate) => Controller::with(&located, async |controller| {
+                rotate.begin(controller).await?;
+                controller.wait().await
+            }),
+            Command::Status(output) => Controller::with(&located, async |controller| {
+                let report = Report::of(controller, &controller.store.read().await?.0).await?;
+                output.print(&report, report.to_string())
+            }),
+            Command::DropOld { ignore } => {
+                Controller::with(&located, async |controller| controller.drop_old(&ignore).await)
+            }
+        }
+    }
+}
+
+impl Output {
+    fn print(&self, document: &impl Serialize, text: String) -> anyhow::Result<()> {
+        print(&match self.out {
+            None => text,
+            Some(Format::Json) => serde_json::to_string_pretty(document)? + "\n",
+            Some(Format::Yaml) => serde_saphyr::to_string(document)?,
+        })
+    }
+}
+
+impl Controller {
+    fn with(
+        located: &Located,
+        work: impl AsyncFnOnce(&Controller) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        ensure!(
+            status::of(located)?.role == "controller",
+            "run this command on a controller; it concerns all machines"
+        );
+        let (paths, spec) = (located.paths.clone(), located.config(&Source::Default)?.spec);
+        super::runtime()?.block_on(work(&Controller { store: Store::of(&paths, &spec), paths, spec }))
+    }
+
+    fn client(&self) -> anyhow::Result<kube::Client> {
+        Ok(api_client::admin(&self.paths, &self.spec.api)?)
+    }
+
+    async fn drop_old(&self, ignored: &[Kind]) -> anyhow::Result<()> {
+        let (record, _) = self.store.read().await?;
+        ensure!(record.id.number > 0, "no key was replaced: see `k0s certificate rotate --help`");
+        ensure!(
+            record.phase >= Phase::Waiting,
+            "the new keys are not in use everywhere yet: see `k0s certificate status`"
+        );
+        if record.phase == Phase::Waiting {
+            Report::of(self, &record).await?.check(ignored)?;
+            self.store.update(&record, |record| record.enter(Phase::Drop)).await?;
+        }
+        self.wait().await
+    }
+
+    /// Shows the progress until the rotation is done or waits for the operator, and then its status.
+    async fn wait(&self) -> anyhow::Result<()> {
+        const GOES_ON: &str = "the rotation goes on without this command";
+        let (mut last, mut moved, mut answered) = (Record::default(), Instant::now(), Instant::now());
+        while moved.elapsed() < STALLED_AFTER {
+            match self.store.read().await {
+                Ok((record, _))
+                    if matches!(record.phase, Phase::Waiting | Phase::Done) && record.activity.is_empty() =>
+                {
+                    return print(&Report::of(self, &record).await?.to_string());
+                }
+                Ok((record, _)) => {
+                    if record.phase != last.phase {
+                        eprintln!("{:?}: {}", record.phase, record.phase.meaning());
+                    }
+                    if record.activity != last.activity && !record.activity.is_empty() {
+                        eprintln!("  {}", record.activity);
+                        moved = Instant::now();
+                    }
+                    (last, answered) = (record, Instant::now());
+                }
+                Err(error) if answered.elapsed() > SILENT_MAX => return Err(error).context(GOES_ON),
+                Err(_) => {}
+            }
+            sleep(LOOK_EVERY).await;
+        }
+        bail!(
+            "no progress for {} minutes: see `k0s status` on the machines; {GOES_ON}",
+            STALLED_AFTER.as_secs() / 60
+        )
+    }
+}
