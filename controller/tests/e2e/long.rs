@@ -9,3 +9,4 @@ mod networks;
 mod official;
 mod point_in_time;
 mod release;
+mod rotation;

@@ -23,6 +23,7 @@ mod pods;
 mod programs;
 mod reconciled;
 mod refusals;
+mod rotation;
 mod scheduled;
 mod service;
 mod storage;

@@ -32,7 +32,7 @@ spec:
 /// `hunter2` in Base64.
 pub const PASSWORD: &str = "aHVudGVyMg==";
 
-fn configure(cluster: &Cluster, backup: &Value) {
+pub fn configure(cluster: &Cluster, backup: &Value) {
     let config =
         fs::read_to_string(cluster.config()).unwrap().replace("api: {", "api: {encryptSecrets: true, ");
     fs::write(cluster.config(), format!("{config}  backup: {backup}\n")).unwrap();

@@ -87,6 +87,11 @@ fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
         error_of(cluster.command(&["etcd", "member-list"]))
             .contains("does not support external etcd cluster")
     );
+    // The record of a rotation is a Secret here.
+    if testkit::effort::is_long() {
+        cluster.k0s(&["certificate", "rotate", "--ca", "--service-account"]);
+        assert!(cluster.k0s(&["certificate", "drop-old"]).contains("Phase: Done"));
+    }
     cluster.signal("TERM");
     assert!(cluster.wait_until_ended().0.success(), "{}", cluster.log());
 
