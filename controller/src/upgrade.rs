@@ -11,6 +11,7 @@ pub mod agent;
 mod authority;
 pub mod download;
 mod examine;
+pub(crate) mod expected;
 pub mod guard;
 pub(crate) mod plan;
 mod record;
@@ -32,6 +33,7 @@ use crate::blocking::blocking;
 pub use crate::signals::RESTART;
 use crate::{backup, release};
 use download::{DownloadError, Source};
+use expected::{Expected, Older};
 pub use record::{Record, State};
 
 /// Time in which a new release must become healthy, unless the user gives another.
@@ -131,6 +133,21 @@ impl Upgrade {
         installed: Installed,
         wanted: &Wanted,
     ) -> Result<Upgrade, UpgradeError> {
+        Upgrade::prepare_with(
+            paths,
+            installed,
+            wanted,
+            Older::by_version(wanted.version.as_deref().unwrap_or_default()),
+        )
+        .await
+    }
+
+    pub(crate) async fn prepare_with(
+        paths: &Paths,
+        installed: Installed,
+        wanted: &Wanted,
+        older: Older,
+    ) -> Result<Upgrade, UpgradeError> {
         let lock = lock(&installed, paths)?;
         if Record::read(paths)?.is_some_and(|record| record.state == State::Trial) {
             return Err(UpgradeError::Refused(
@@ -143,7 +160,13 @@ impl Upgrade {
         download::verified(&wanted.source, wanted.sha256.as_deref(), &paths.release_key(), &file).await?;
         let mode = fs::metadata(old).map_err(FileError::on("read", old))?.permissions();
         fs::set_permissions(&file, mode).map_err(FileError::on("write", &file))?;
-        let examined = examine::new_file(&file, wanted.version.as_deref(), paths).await;
+        let releases = wanted
+            .version
+            .iter()
+            .cloned()
+            .chain(expected::named_release(&wanted.source, "k0s", paths))
+            .collect();
+        let examined = examine::new_file(&file, &Expected { releases, older }, paths).await;
         upgrade.version =
             examined.map_err(|reason| UpgradeError::Refused(format!("{} {reason}", wanted.source)))?;
         Ok(upgrade)

@@ -15,6 +15,7 @@ use worker::host::paths::Paths;
 use super::{LogFlags, PathFlags};
 use crate::release;
 use crate::upgrade::download::{self, Source};
+use crate::upgrade::expected;
 
 /// The crate that this program was built from. `cargo install --git` keeps it among cargo's own files.
 const SOURCE_DIR: &str = env!("K0S_SOURCE_DIR");
@@ -66,12 +67,27 @@ impl Fetch {
 async fn from_release(address: &Source, paths: &Paths, dir: &Path) -> anyhow::Result<()> {
     let get = async |name: &str, to: &Path| {
         let source = address.child(&format!("{name}-{}-{}", release::K0S, release::architecture()));
-        download::verified(&source, Some(&source.published_checksum().await?), &paths.release_key(), to).await
+        download::verified(&source, Some(&source.published_checksum().await?), &paths.release_key(), to)
+            .await
+            .map(|()| source)
     };
     let bundle = dir.with_file_name("k0s");
-    get("k0s", &bundle).await?;
+    let source = get("k0s", &bundle).await?;
     Payload::open(&bundle)?.context("the k0s of this release has no programs inside")?.unpack(dir)?;
-    Ok(get("k0s-airgap-bundle", &dir.join(IMAGES)).await?)
+    let version = Command::new(dir.join(payload::PROGRAM))
+        .arg("version")
+        .output()
+        .with_context(|| format!("cannot run {source}"))?;
+    let version = String::from_utf8_lossy(&version.stdout);
+    ensure!(
+        version.trim() == release::K0S,
+        "{source} is {:?}, not the release of its name: check the address",
+        version.trim()
+    );
+    let images = dir.join(IMAGES);
+    expected::bundle(&get("k0s-airgap-bundle", &images).await?, &images, paths)
+        .await
+        .map_err(anyhow::Error::msg)
 }
 
 fn build(dir: &Path) -> anyhow::Result<()> {

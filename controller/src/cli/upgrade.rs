@@ -15,6 +15,7 @@ use crate::config::{self, GoDuration, HostAddresses};
 use crate::programs::Program;
 use crate::skew::Evidence;
 use crate::upgrade::download::Source;
+use crate::upgrade::expected::Older;
 use crate::upgrade::{self, Installed, Record, State, Wanted, guard};
 use crate::{backup, release};
 
@@ -40,6 +41,9 @@ pub struct Upgrade {
     /// Install the new k0s at once, without a backup and without going back; for a machine that is not healthy
     #[arg(long)]
     no_trial: bool,
+    /// Accept a file of an older release
+    #[arg(long)]
+    allow_downgrade: bool,
     /// Go back to the k0s from before the last upgrade
     #[arg(long, conflicts_with_all = ["source", "sha256", "no_trial"])]
     rollback: bool,
@@ -102,9 +106,14 @@ impl Upgrade {
             }
             (given, _) => given.clone(),
         };
-        let upgrade =
-            upgrade::Upgrade::prepare(paths, installed.clone(), &Wanted { source, sha256, version: None })
-                .await?;
+        let older = if self.allow_downgrade { Older::Allowed } else { Older::Refused };
+        let upgrade = upgrade::Upgrade::prepare_with(
+            paths,
+            installed.clone(),
+            &Wanted { source, sha256, version: None },
+            older,
+        )
+        .await?;
         let version = upgrade.version.clone();
         if self.no_trial || !paths.data_dir.exists() {
             upgrade.install_without_trial()?;

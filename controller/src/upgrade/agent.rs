@@ -15,6 +15,7 @@ use worker::host::paths::Paths;
 use worker::role::{self, profile};
 
 use super::download::{self, Source};
+use super::expected::{self, Older};
 use super::signal::{File, Phase, Role, Signal};
 use super::{Record, State, Upgrade, Wanted, authority, guard, illness, plan};
 use crate::reconcile::{
@@ -303,11 +304,17 @@ impl Agent {
             .ok_or_else(|| failed("this k0s has read standard input, so it cannot restart"))?;
         self.wait_until_healthy().await?;
         tracing::info!("getting {} for the Plan {}", file.version, signal.plan_id);
-        let upgrade =
-            Upgrade::prepare(&self.paths, installed, &Agent::wanted(file)?).await.map_err(|error| {
-                let is_download = matches!(error, super::UpgradeError::Download(_));
-                (if is_download { Phase::FailedDownload } else { Phase::Failed }, with_causes(&error))
-            })?;
+        let upgrade = Upgrade::prepare_with(
+            &self.paths,
+            installed,
+            &Agent::wanted(file)?,
+            Older::by_version(&file.version),
+        )
+        .await
+        .map_err(|error| {
+            let is_download = matches!(error, super::UpgradeError::Download(_));
+            (if is_download { Phase::FailedDownload } else { Phase::Failed }, with_causes(&error))
+        })?;
         *self.prepared.get() = Some((signal.id(), upgrade));
         Ok(())
     }
@@ -343,6 +350,10 @@ impl Agent {
         let get = async {
             files::ensure_directory(&self.paths.images_dir(), Access::new(0o755))?;
             download::verified(&source, sha256.as_deref(), &self.paths.release_key(), &partial).await?;
+            if let Err(reason) = expected::bundle(&source, &partial, &self.paths).await {
+                super::remove(&partial)?;
+                return Err(super::UpgradeError::Refused(reason));
+            }
             Ok(super::rename(&partial, &bundle)?)
         };
         get.await.map_err(|error: super::UpgradeError| (Phase::FailedDownload, with_causes(&error)))

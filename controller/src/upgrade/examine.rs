@@ -12,8 +12,9 @@ use worker::host::causes::with_causes;
 use worker::host::instance::{self, Instance};
 use worker::host::paths::Paths;
 
+use super::expected::Expected;
 use super::guard;
-use crate::release::{self, Release};
+use crate::release::Release;
 
 const COMMAND_WITHIN: Duration = Duration::from_secs(300);
 /// Room that must be left for the datastore and the logs.
@@ -21,7 +22,7 @@ const SPARE_BYTES: u64 = 100_000_000;
 const OUTPUT_BYTES_MAX: usize = 500;
 
 /// Returns the file's release, or the end of a sentence about the file.
-pub async fn new_file(file: &Path, expected: Option<&str>, paths: &Paths) -> Result<String, String> {
+pub async fn new_file(file: &Path, expected: &Expected, paths: &Paths) -> Result<String, String> {
     let unpacked_bytes =
         Payload::open(file).map_err(|error| format!("is damaged: {}", with_causes(&error)))?;
     let unpacked_bytes = unpacked_bytes.map(|payload| payload.unpacked_bytes());
@@ -30,7 +31,7 @@ pub async fn new_file(file: &Path, expected: Option<&str>, paths: &Paths) -> Res
     }
     let version = run(Command::new(file).arg("version"), b"").await;
     let version = version.map_err(|reason| format!("does not run on this machine: {reason}"))?;
-    check_release(&version, expected, Release::own())?;
+    expected.check(&version, Release::own())?;
     check_room(paths, unpacked_bytes.unwrap_or(0) + SPARE_BYTES)?;
     if let Ok(Instance::Running(running)) = instance::of_running_instance(paths)
         && !running.node_config.is_null()
@@ -47,21 +48,6 @@ pub async fn new_file(file: &Path, expected: Option<&str>, paths: &Paths) -> Res
         validated.map_err(|reason| format!("refuses this controller's configuration: {reason}"))?;
     }
     Ok(version)
-}
-
-fn check_release(version: &str, expected: Option<&str>, own: Release) -> Result<(), String> {
-    let new = Release::parse(version).ok_or_else(|| format!("is not k0s: its version is {version:?}"))?;
-    if let Some(expected) = expected.filter(|expected| Release::parse(expected) != Some(new)) {
-        return Err(format!("is {version}, not {expected}: correct the version or the URL"));
-    }
-    let ([major, minor, _], [own_major, own_minor, _]) = (new.kubernetes, own.kubernetes);
-    if major != own_major || minor.abs_diff(own_minor) > 1 {
-        return Err(format!(
-            "is {version}, and this is {}: Kubernetes allows one minor release at a time",
-            release::K0S
-        ));
-    }
-    Ok(())
 }
 
 fn check_room(paths: &Paths, needed: u64) -> Result<(), String> {
@@ -100,24 +86,5 @@ async fn run(command: &mut Command, input: &[u8]) -> Result<String, String> {
     match output.status.success() {
         true => Ok(end_of(&output.stdout)),
         false => Err(format!("{} ({})", end_of(&output.stderr), output.status).trim().to_owned()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_release_must_be_the_expected_one_and_skip_no_minor_release() {
-        let check =
-            |version, expected| check_release(version, expected, Release::parse("v1.37.3+k0s.100").unwrap());
-        for version in ["v1.37.3+k0s.100", "v1.38.0+k0s.101", "v1.36.9+k0s.0"] {
-            assert_eq!(check(version, Some(&version[1..])), Ok(()));
-        }
-        assert!(check("v1.39.0+k0s.120", None).unwrap_err().contains("one minor release at a time"));
-        assert!(
-            check("v1.37.4+k0s.101", Some("v1.37.4+k0s.102")).unwrap_err().contains("not v1.37.4+k0s.102")
-        );
-        assert!(check("GNU bash", None).unwrap_err().contains("is not k0s"));
     }
 }

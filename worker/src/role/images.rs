@@ -40,6 +40,13 @@ const UNFINISHED: [&str; 4] = ["partial", "part", "crdownload", "filepart"];
 /// Endings of files that are meant as bundles.
 const ARCHIVES: [&str; 10] = ["tar", "gz", "tgz", "zst", "xz", "txz", "bz2", "lz4", "zip", "7z"];
 
+/// The names of the images in a bundle. Blocks.
+#[doc(hidden)]
+pub fn names_in(file: &Path) -> io::Result<Vec<String>> {
+    let format = archive::Format::of(file)?.ok_or_else(|| io::Error::other("it is no archive"))?;
+    Ok(format.contents(fs::File::open(file)?)?.names.into_iter().collect())
+}
+
 /// Time of modification of each file.
 type Files = BTreeMap<PathBuf, String>;
 
