@@ -6,6 +6,7 @@
 # Variables: K0S_INSTALL_PATH  directory for k0s (/usr/local/bin)
 #            K0S_DATA_DIR      data directory, which gets the images (/var/lib/k0s); empty: no images
 #            K0S_RELEASE_KEY   public key to trust (/etc/k0s/release.pub). If that file does not exist, it gets the key below.
+#            K0S_ALLOW_DOWNGRADE  1: replace a k0s of a newer release
 set -eu
 
 release='@RELEASE@'
@@ -45,6 +46,24 @@ verified() {
     fail "$1 is not signed with the trusted key, so nothing was installed"
 }
 
+# The key signs every file of every release, so kind and release are read from the signed bytes.
+check_contents() {
+    # A shell would take any other file for a script.
+    case $(head -c4 "$k0s.partial" | tr -d '\000') in
+        ?ELF | '#!'*) found=$("$k0s.partial" version </dev/null) || found="no k0s that runs here" ;;
+        *) found="no program" ;;
+    esac
+    [ "$found" = "$release" ] || fail "k0s-$release-$arch is $found, so nothing was installed"
+    [ -z "$images" ] || tar -xOf "$images.partial" index.json 2>/dev/null | grep -qF "/kube-proxy:$(echo "$release" | tr + -)-" ||
+        fail "k0s-airgap-bundle-$release-$arch does not have the images of this release, so nothing was installed"
+}
+
+# is_newer A B: for two names of releases.
+is_newer() {
+    printf '%s\n' "$1" "$2" | sed 's/-[^+]*//; s/k0s//' |
+        awk -F'[^0-9]+' '{ rank[NR] = sprintf("v%09d%09d%09d%09d", $2, $3, $4, $5) } END { exit !(rank[1] > rank[2]) }'
+}
+
 main() {
     [ $# -eq 1 ] || fail "give the URL or the directory of the release: sh install.sh ADDRESS"
     address=${1%/}
@@ -63,9 +82,15 @@ main() {
     trap 'rm -rf "$scratch" "$k0s.partial" ${images:+"$images.partial"}' EXIT
     { cat "$key_file" 2>/dev/null || echo "$key"; } | awk -v to="$scratch/key." '/BEGIN/ { n++ } n { print >(to n) }'
 
+    installed=$("$k0s" version 2>/dev/null </dev/null) || installed=
+    if is_newer "$installed" "$release" && [ "${K0S_ALLOW_DOWNGRADE:-}" != 1 ]; then
+        fail "$k0s is $installed, and $release is older: to go back, set K0S_ALLOW_DOWNGRADE=1"
+    fi
     verified "k0s-$release-$arch" "$k0s"
     [ -z "$images" ] || verified "k0s-airgap-bundle-$release-$arch" "$images"
     chmod 755 "$k0s.partial"
+    check_contents
+    [ -z "$installed" ] || [ "$installed" = "$release" ] || ln -f "$k0s" "$k0s.previous" 2>/dev/null || cp -p "$k0s" "$k0s.previous"
     sync
     [ -e "$key_file" ] || echo "$key" >"$key_file"
     [ -z "$images" ] || mv -f "$images.partial" "$images"
