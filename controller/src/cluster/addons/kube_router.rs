@@ -39,7 +39,7 @@ const HOLD_BACK: &str =
 pub fn objects(inputs: &Inputs<'_>) -> Vec<Value> {
     vec![
         super::service_account("kube-router"),
-        cluster_role(),
+        cluster_role(&inputs.config.spec.network.kube_router),
         super::cluster_role_binding("kube-router", "kube-router", "kube-router"),
         config_map(&inputs.config.spec.network.kube_router),
         daemon_set(inputs),
@@ -73,19 +73,23 @@ fn hairpin(router: &KubeRouter) -> (bool, bool) {
     }
 }
 
-fn cluster_role() -> Value {
+fn cluster_role(router: &KubeRouter) -> Value {
     let read = ["get", "list", "watch"];
+    let mut rules = vec![
+        json!({"apiGroups": [""], "resources": ["namespaces", "pods", "services", "nodes", "endpoints"], "verbs": read}),
+        json!({"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": read}),
+        json!({"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": read}),
+    ];
+    // Every node has this account, and Leases decide who leads and who has a node's name. A patch may add the flag, too.
+    if format!("{router:?}").contains("run-loadbalancer") {
+        rules.push(json!({"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["get", "create", "update"]}));
+        rules.push(json!({"apiGroups": [""], "resources": ["services/status"], "verbs": ["update"]}));
+    }
     json!({
         "apiVersion": "rbac.authorization.k8s.io/v1",
         "kind": "ClusterRole",
         "metadata": {"name": "kube-router"},
-        "rules": [
-            {"apiGroups": [""], "resources": ["namespaces", "pods", "services", "nodes", "endpoints"], "verbs": read},
-            {"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": read},
-            {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": read},
-            {"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["get", "create", "update"]},
-            {"apiGroups": [""], "resources": ["services/status"], "verbs": ["update"]},
-        ],
+        "rules": rules,
     })
 }
 
