@@ -175,7 +175,7 @@ fn base64(text: &str) -> String {
 fn nodes_get_their_role_and_more_of_them_more_dns(cluster: &Cluster) {
     let node = |name: &str| {
         json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {
-            "node.k0sproject.io/role": "control-plane", "kubernetes.io/os": "linux",
+            "node.k0sproject.io/role": "edge", "kubernetes.io/os": "linux",
         }}})
     };
     let file = cluster.dir().join("nodes.json");
@@ -183,14 +183,8 @@ fn nodes_get_their_role_and_more_of_them_more_dns(cluster: &Cluster) {
     fs::write(&file, list.to_string()).unwrap();
     cluster.kubectl(&["create", "-f", file.to_str().unwrap()]);
     until("the role of the nodes", || {
-        let found = cluster.kubectl(&[
-            "get",
-            "nodes",
-            "-l",
-            "node-role.kubernetes.io/control-plane=true",
-            "-o",
-            "name",
-        ]);
+        let found =
+            cluster.kubectl(&["get", "nodes", "-l", "node-role.kubernetes.io/edge=true", "-o", "name"]);
         (found.lines().count() == 2).then_some(())
     });
     until("a second replica of CoreDNS", || {
