@@ -2,7 +2,7 @@
 //!
 //! kube-apiserver reaches it on a Unix socket. Agents on the nodes show the token of their service account.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use futures::future::BoxFuture;
@@ -43,7 +43,7 @@ pub(super) fn process(config: &ClusterConfig, facts: &Facts, konnectivity: &Konn
         account: Account::Konnectivity,
         argv: arguments(config, facts, konnectivity).into_argv(&[]),
         ports: vec![
-            claim(None, settings.agent_port.get(), "spec.konnectivity.agentPort"),
+            claim(agent_address(config), settings.agent_port.get(), "spec.konnectivity.agentPort"),
             claim(loopback, settings.admin_port.get(), "spec.konnectivity.adminPort"),
             claim(loopback, HEALTH_PORT, "--disable-components=konnectivity-server"),
         ],
@@ -51,6 +51,12 @@ pub(super) fn process(config: &ClusterConfig, facts: &Facts, konnectivity: &Konn
         stop_grace: worker::supervise::STOP_GRACE,
         files_generation: facts.renewals,
     }
+}
+
+/// Agents may also come by a virtual address, or by one that the user has named for them.
+fn agent_address(ClusterConfig { spec, .. }: &ClusterConfig) -> Option<IpAddr> {
+    let has_other = spec.network.keepalived().is_some() || spec.konnectivity.external_address.is_some();
+    (spec.api.only_bind_to_address && !has_other).then_some(spec.api.address)
 }
 
 fn arguments(config: &ClusterConfig, facts: &Facts, konnectivity: &Konnectivity) -> Arguments {
@@ -65,6 +71,9 @@ fn arguments(config: &ClusterConfig, facts: &Facts, konnectivity: &Konnectivity)
     set.set("cipher-suites", CIPHER_SUITES);
     set.set("kubeconfig", pki("konnectivity.conf"));
     set.set("agent-port", config.spec.konnectivity.agent_port);
+    if let Some(address) = agent_address(config) {
+        set.set("agent-bind-address", address);
+    }
     set.set("admin-port", config.spec.konnectivity.admin_port);
     set.set("health-port", HEALTH_PORT);
     set.set("health-bind-address", Ipv4Addr::LOCALHOST);
