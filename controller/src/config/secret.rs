@@ -4,7 +4,9 @@
 //! The schema marks it with OpenAPI's format for passwords, by which [`hide`] finds it in a document.
 
 use std::fmt;
+use std::sync::LazyLock;
 
+use regex::Regex;
 use serde_json::{Value, json};
 
 use super::field::Field;
@@ -13,16 +15,46 @@ use super::problem::{FieldPath, Report};
 /// Replaces a secret in a message.
 pub const HIDDEN: &str = "<hidden>";
 const FORMAT: &str = "password";
+/// The password of a URL, or the value of a flag.
+static IN_TEXT: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(r"(?<user>://[^/:@ ]*:)[^/ ]+(?<at>@)|(?<flag>(passwords?|secret|secret-key|token)=).*")
+        .expect("it is valid")
+});
 
 /// Replaces every secret in a document with this schema.
 pub fn hide(document: &mut Value, schema: &Value) {
     match document {
         Value::String(text) if schema["format"] == FORMAT && !text.is_empty() => *text = HIDDEN.to_owned(),
-        Value::Array(items) => items.iter_mut().for_each(|item| hide(item, &schema["items"])),
+        Value::String(text) => {
+            *text = IN_TEXT.replace_all(text, format!("${{user}}${{flag}}{HIDDEN}${{at}}")).into_owned()
+        }
+        Value::Array(items) => {
+            let mut flag = String::new();
+            for item in items {
+                let next = item
+                    .as_str()
+                    .filter(|text| text.starts_with('-') && !text.contains('='))
+                    .unwrap_or_default()
+                    .to_owned();
+                hide_named(&std::mem::replace(&mut flag, next), item, &schema["items"]);
+            }
+        }
         Value::Object(fields) => {
-            fields.iter_mut().for_each(|(name, value)| hide(value, &schema["properties"][name]));
+            fields.iter_mut().for_each(|(name, value)| hide_named(name, value, &schema["properties"][name]))
         }
         _ => {}
+    }
+}
+
+/// The values of a chart may have any secret, and so may an argument with such a name.
+fn hide_named(name: &str, value: &mut Value, schema: &Value) {
+    match value {
+        Value::String(text)
+            if !text.is_empty() && (name == "values" || IN_TEXT.is_match(&format!("{name}="))) =>
+        {
+            *text = HIDDEN.to_owned()
+        }
+        value => hide(value, schema),
     }
 }
 
@@ -101,5 +133,19 @@ mod tests {
         let shown = config.to_shown_document().to_string();
         assert_eq!((shown.matches("hunter2").count(), shown.matches(HIDDEN).count()), (0, 3), "{shown}");
         assert!(shown.contains(r#""username":"me""#), "{shown}");
+    }
+
+    #[test]
+    fn passwords_in_urls_arguments_and_values_are_hidden() {
+        let document = |secret: &str| {
+            json!({
+                "values": secret, "chartname": format!("https://me:{secret}@host:1/a.tgz"), "url": "https://host:1/a@b",
+                "extraArgs": {"peer-router-passwords": secret, "token-auth-file": "/a"},
+                "rawArgs": [format!("--s3-secret-key={secret}"), "--password", secret, "--v", "2"],
+            })
+        };
+        let mut shown = document("p@ss");
+        hide(&mut shown, &Value::Null);
+        assert_eq!(shown, document(HIDDEN));
     }
 }
