@@ -225,6 +225,7 @@ pub fn parse(text: &[u8], overrides: &Overrides<'_>, host: &HostAddresses) -> Re
     let root = FieldPath::root();
     config.read(document.root, &root, &mut report);
     config.spec.network.settle();
+    config.spec.extensions.helm.repositories.iter_mut().for_each(Repository::settle);
     config.spec.api.settle(&mut report);
     if let Some(storage) = overrides.storage {
         config.spec.storage.choose(storage, &FieldPath::from("spec.storage"), &mut report);

@@ -7,6 +7,7 @@
 
 mod chart;
 mod declared;
+pub mod passwords;
 mod program;
 mod release;
 mod repository;
@@ -92,8 +93,11 @@ impl Part for Charts {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let helm = self.cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?.spec.extensions.helm;
+        let mut helm = self.cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?.spec.extensions.helm;
         let (secrets, written) = (self.secrets.read()?, self.written.borrow().clone());
+        if self.cx.settings.has_dynamic_config && secrets.contains_key(passwords::SECRET) {
+            passwords::fill_in(&self.cx, &mut helm).await?;
+        }
         let (objects, settings) = (self.objects.list(&ListParams::default()).await?.items, &self.cx.settings);
         let others = match settings.has_peers && !settings.has_dynamic_config && !objects.is_empty() {
             true => Some(declared::other_files(&self.cx).await?),

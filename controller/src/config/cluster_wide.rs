@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::field::Field;
 use super::problem::{FieldPath, Report};
-use super::{ClusterConfig, DualStack, Spec};
+use super::{ClusterConfig, DualStack, Repository, Spec};
 
 /// Sections and fields of `spec` that are read from each controller's file.
 const NODE_OWN: [&str; 8] = [
@@ -34,6 +34,7 @@ pub fn merged(own: &ClusterConfig, object: &Value, report: &mut Report) -> Clust
     config.spec.read(spec, &FieldPath::from("spec"), report);
     let Spec { api, storage, install_config, network, backup, .. } = own.spec.clone();
     config.spec.backup = backup;
+    config.spec.extensions.helm.repositories.iter_mut().for_each(Repository::settle);
     (config.spec.api, config.spec.storage, config.spec.install_config) = (api, storage, install_config);
     let merged = &mut config.spec.network;
     merged.cluster_domain = network.cluster_domain;

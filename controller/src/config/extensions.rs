@@ -93,6 +93,19 @@ impl Helm {
 }
 
 impl Repository {
+    /// Moves a login out of the URL, which is written to objects.
+    pub(super) fn settle(&mut self) {
+        let Ok(mut url) = reqwest::Url::parse(&self.url) else { return };
+        let decoded = |text| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let Some(password) = url.password().map(decoded) else { return };
+        if self.password.is_empty() {
+            (self.username, self.password) = (decoded(url.username()), password.into());
+        }
+        if url.set_password(None).and(url.set_username("")).is_ok() {
+            self.url = url.into();
+        }
+    }
+
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         for (name, value) in [("name", &self.name), ("url", &self.url)] {
             if value.is_empty() {

@@ -6,9 +6,11 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::PostParams;
 use kube::runtime::wait::{Condition, conditions};
 
-use super::{SUBJECT, objects};
+use super::{NAME, SUBJECT, objects};
 use crate::cluster::context::Context;
-use crate::reconcile::{Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
+use crate::cluster::helm::passwords;
+use crate::config::ClusterConfig;
+use crate::reconcile::{Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, named};
 
 pub struct FirstConfiguration {
     cx: Context,
@@ -51,12 +53,16 @@ impl Part for FirstConfiguration {
     }
 
     async fn act(&self, (): &()) -> Result<(), Failure> {
-        let object =
-            serde_json::from_value(self.cx.own.to_cluster_wide()).expect("it has the form of every object");
-        match objects(&self.cx.client).create(&PostParams::default(), &object).await {
-            Ok(_) => tracing::info!("created the ClusterConfig object from this controller's configuration"),
-            Err(error) if api::is_conflict(&error) => {}
-            Err(error) => return Err(error).describe("cannot create it"),
+        let objects = objects(&self.cx.client);
+        if objects.get_opt(NAME).await.describe("cannot read it")?.is_none() {
+            let mut config = ClusterConfig::clone(&self.cx.own);
+            passwords::move_out(&self.cx, &mut config.spec.extensions.helm)
+                .await
+                .describe("cannot store its passwords")?;
+            let object =
+                serde_json::from_value(config.to_cluster_wide()).expect("it has the form of every object");
+            objects.create(&PostParams::default(), &object).await.describe("cannot create it")?;
+            tracing::info!("created the ClusterConfig object from this controller's configuration");
         }
         *self.has_existed.get() = true;
         Ok(())
