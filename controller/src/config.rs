@@ -22,6 +22,7 @@ mod field;
 mod images;
 mod kube_proxy;
 mod kubelet;
+mod later;
 mod load_balancing;
 mod network;
 mod patches;
@@ -75,6 +76,7 @@ pub use worker::host::addresses::{HostAddresses, HostError, Interface, Interface
 pub use worker_profiles::WorkerProfile;
 
 use field::{Field, choice, section};
+use later::Later;
 use problem::{Report, rendered};
 
 section! {
@@ -212,7 +214,7 @@ pub enum ParseError {
 /// # Errors
 /// See [`load`].
 pub fn parse(text: &[u8], overrides: &Overrides<'_>, host: &HostAddresses) -> Result<Loaded, ParseError> {
-    let document = document::parse(text)?;
+    let mut document = document::parse(text)?;
     let mut default = ClusterConfig::default_on(host);
     if overrides.storage.is_none() {
         default.spec.storage.kind = overrides.default_storage;
@@ -223,7 +225,9 @@ pub fn parse(text: &[u8], overrides: &Overrides<'_>, host: &HostAddresses) -> Re
         report.warn("only the first YAML document was read; what follows the second `---` was not");
     }
     let root = FieldPath::root();
+    let later = document.root.get_mut("spec").map(|spec| Later::take(spec, &mut report));
     config.read(document.root, &root, &mut report);
+    config.set_later(&later.unwrap_or_default());
     config.spec.network.settle();
     config.spec.extensions.helm.repositories.iter_mut().for_each(Repository::settle);
     config.spec.api.settle(&mut report);
@@ -259,12 +263,12 @@ impl ClusterConfig {
 
     /// As a JSON document with every default filled in. Contains secrets if the configuration does.
     pub fn to_document(&self) -> Value {
-        self.write()
+        self.write_all()
     }
 
     /// Like `to_document`, with every secret hidden.
     pub fn to_shown_document(&self) -> Value {
-        let mut document = self.write();
+        let mut document = self.write_all();
         secret::hide(&mut document, &Self::schema());
         document
     }
@@ -288,7 +292,7 @@ impl ClusterConfig {
 
     /// As a file, keys in alphabetical order as upstream prints them. Contains secrets if the configuration does.
     pub fn to_yaml(&self, images: ShowImages) -> String {
-        let mut config = self.write();
+        let mut config = self.write_all();
         if images == ShowImages::No {
             images::without_images(&mut config);
         }
@@ -299,7 +303,7 @@ impl ClusterConfig {
     /// Contains secrets if the configuration does.
     pub fn to_portable_yaml(&self, host: &HostAddresses) -> String {
         let default = Self::default_on(host).write();
-        let changed = cluster_wide::without_defaults(&self.write(), &default).unwrap_or_default();
+        let changed = cluster_wide::without_defaults(&self.write_all(), &default).unwrap_or_default();
         let mut document = changed.as_object().cloned().unwrap_or_default();
         document.insert("apiVersion".to_owned(), self.api_version.as_str().into());
         document.insert("kind".to_owned(), self.kind.as_str().into());

@@ -6,6 +6,7 @@
 //! The datastore is not in the plan: it is part of this process and starts before the first stage.
 
 pub mod check;
+pub(crate) mod hardening;
 mod konnectivity_server;
 mod kube_apiserver;
 mod kube_controller_manager;

@@ -48,7 +48,7 @@ pub struct Facts {
     /// This controller's name as a node.
     own: String,
     controllers: Vec<Lease>,
-    /// `--strict-node-names`.
+    /// `--strict-node-names`, or `spec.hardening`.
     is_strict: bool,
     pending: Vec<Pending>,
 }
@@ -151,7 +151,7 @@ impl Part for NodeNames {
         Ok(Facts {
             own: self.cx.settings.node_name.clone(),
             controllers,
-            is_strict: self.cx.setup.has_strict_node_names,
+            is_strict: self.cx.setup.has_strict_node_names || self.cx.own.is_hardened(),
             pending,
         })
     }

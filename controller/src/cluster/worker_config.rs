@@ -234,6 +234,14 @@ fn kubelet_configuration(config: &ClusterConfig) -> Value {
     if !gates.is_empty() {
         kubelet["featureGates"] = json!(gates);
     }
+    if config.is_hardened() {
+        // The benchmark knows the others by earlier names only.
+        let ciphers: Vec<_> = CIPHER_SUITES.split(',').filter(|name| name.contains("GCM")).collect();
+        json_patch::merge(
+            &mut kubelet,
+            &json!({"podPidsLimit": 4096, "seccompDefault": true, "tlsCipherSuites": ciphers}),
+        );
+    }
     kubelet
 }
 

@@ -6,6 +6,7 @@
 use serde_json::{Map, Value, json};
 
 use super::field::Field;
+use super::later::Later;
 use super::problem::{FieldPath, Report};
 use super::{ClusterConfig, DualStack, Repository, Spec};
 
@@ -31,6 +32,10 @@ pub fn merged(own: &ClusterConfig, object: &Value, report: &mut Report) -> Clust
         remove(&mut spec, path);
     }
     let mut config = ClusterConfig::default();
+    if ![Later::default(), own.later()].contains(&Later::take(&mut spec, report)) {
+        report.warn("spec.hardening is read from the file of each controller, not from this object");
+    }
+    config.set_later(&own.later());
     config.spec.read(spec, &FieldPath::from("spec"), report);
     let Spec { api, storage, install_config, network, backup, .. } = own.spec.clone();
     config.spec.backup = backup;
@@ -91,6 +96,8 @@ pub(super) fn without_defaults(value: &Value, default: &Value) -> Option<Value> 
 
 /// The CustomResourceDefinition of the object.
 pub fn definition() -> Value {
+    let mut spec = Spec::schema();
+    json_patch::merge(&mut spec, &Later::schema());
     json!({
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
@@ -115,7 +122,7 @@ pub fn definition() -> Value {
                         "apiVersion": {"type": "string"},
                         "kind": {"type": "string"},
                         "metadata": {"type": "object"},
-                        "spec": Spec::schema(),
+                        "spec": spec,
                         "status": {"type": "object"},
                     },
                 }},

@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::Spec;
 use super::field::{Described, Field};
+use super::later::Later;
 use super::support::{NEED_KEEPALIVED, WITHOUT_EFFECT};
 use crate::generated_page::{self, inline};
 
@@ -57,6 +58,10 @@ fn the_reference_of_the_configuration_is_up_to_date() {
                 &format!("\n## {section}\n\n{doc}| field | type | default | meaning |\n|---|---|---|---|\n");
         }
     }
+    let mut later = Vec::new();
+    Later::default().describe("spec", &mut later);
+    page += "\n## Further fields of spec\n\n| field | type | default | meaning |\n|---|---|---|---|\n";
+    page.extend(later.iter().map(|field| row(field, field.path.trim_start_matches("spec."))));
     generated_page::check("k0s-yaml.md", &page);
 }
 

@@ -9,7 +9,7 @@ use worker::host::ports::PortClaim;
 
 use super::kube_controller_manager::{NODE_BITS_MAX, NODE_MASKS};
 use super::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER, Plan, last_value};
-use crate::config::{Cidr, ClusterConfig, Provider};
+use crate::config::{Cidr, ClusterConfig, Provider, PullPolicy};
 
 /// Messages that name a setting and its remedy.
 #[derive(Debug, Default)]
@@ -22,7 +22,10 @@ pub fn arguments(config: &ClusterConfig, plan: &Plan) -> Findings {
     let mut findings = Findings::default();
     for spec in plan.stages.iter().flatten() {
         match spec.name.as_str() {
-            KUBE_APISERVER => api_server(&spec.args, &mut findings),
+            KUBE_APISERVER => {
+                api_server(&spec.args, &mut findings);
+                admission(config, &spec.args, &mut findings);
+            }
             KUBE_CONTROLLER_MANAGER => {
                 listener("spec.controllerManager", &spec.args, &mut findings);
                 pod_ranges(config, &spec.args, &mut findings);
@@ -57,6 +60,20 @@ fn api_server(args: &[String], findings: &mut Findings) {
     }
     if has("audit-log-path") && !has("audit-policy-file") {
         let warning = "spec.api.extraArgs[audit-log-path]: the audit log stays empty without a policy: set audit-policy-file, too";
+        findings.warnings.push(warning.to_owned());
+    }
+}
+
+fn admission(config: &ClusterConfig, args: &[String], findings: &mut Findings) {
+    let is_on = |plugin| {
+        args.iter()
+            .any(|argument| argument.contains(super::kube_apiserver::PLUGINS) && argument.contains(plugin))
+    };
+    if !is_on("NodeRestriction") {
+        findings.warnings.push("spec.api disables the admission plugin NodeRestriction: every kubelet may change all nodes and pods".to_owned());
+    }
+    if is_on("AlwaysPullImages") && config.spec.images.default_pull_policy != PullPolicy::Always {
+        let warning = "spec.api enables AlwaysPullImages, and no registry has the bundled system images: set spec.images.default_pull_policy to Always";
         findings.warnings.push(warning.to_owned());
     }
 }

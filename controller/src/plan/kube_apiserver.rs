@@ -10,7 +10,7 @@ use worker::host::ports::PortClaim;
 use worker::supervise::Readiness;
 use worker::supervise::health::{Credentials, HealthProbe, Trust};
 
-use super::{Facts, Process};
+use super::{Facts, Process, hardening};
 use crate::accounts::Account;
 use crate::config::{CUSTOM_CERTIFICATE, ClusterConfig, Datastore, ExternalCluster, GoDuration, Spec};
 
@@ -20,6 +20,7 @@ pub const NAME: &str = "kube-apiserver";
 pub const CIPHER_SUITES: &str = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,\
     TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,\
     TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256";
+pub(super) const PLUGINS: &str = "enable-admission-plugins";
 const ISSUER: &str = "https://kubernetes.default.svc";
 /// Audience of the tokens of konnectivity's agents.
 pub const KONNECTIVITY_AUDIENCE: &str = "system:konnectivity-server";
@@ -37,6 +38,7 @@ pub(super) fn process(config: &ClusterConfig, facts: &Facts, overridden: &mut Ve
     let mut arguments = arguments(config, facts);
     let mut extra_args = api.extra_args.clone();
     let custom_certificate = CUSTOM_CERTIFICATE.map(|argument| extra_args.remove(argument));
+    extra_args.remove(PLUGINS);
     overridden.extend(arguments.override_with(NAME, &extra_args, "spec.api.extraArgs"));
     super::set_feature_gates(&mut arguments, NAME, &config.spec);
     let stop_timeout = facts.api_server_stop_timeout.unwrap_or_else(|| derived_stop_timeout(&arguments));
@@ -118,7 +120,10 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
     if !api.extra_args.contains_key(by_file) && super::last_value(&api.raw_args, by_file).is_none() {
         set.set("authorization-mode", "Node,RBAC");
     }
-    set.set("enable-admission-plugins", "NodeRestriction");
+    set.set(PLUGINS, admission_plugins(config).join(","));
+    if config.is_hardened() {
+        hardening::set_arguments(&mut set, &facts.paths);
+    }
     set.set("enable-bootstrap-token-auth", true);
     set.set("allow-privileged", true);
     set.set("profiling", false);
@@ -172,6 +177,24 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
     }
     set.set("v", facts.log_levels.of(NAME));
     set
+}
+
+/// Ours and the user's. One of ours is left out only if the user disables it by name.
+fn admission_plugins(config: &ClusterConfig) -> Vec<&str> {
+    const DISABLED: &str = "disable-admission-plugins";
+    let api = &config.spec.api;
+    let listed = |flag: &str| {
+        api.extra_args
+            .get(flag)
+            .into_iter()
+            .flat_map(|list| list.split(','))
+            .map(str::trim)
+            .filter(|name| !name.is_empty())
+    };
+    let raw = super::last_value(&api.raw_args, DISABLED).unwrap_or_default().split(',');
+    let named: Vec<_> = listed(PLUGINS).chain(listed(DISABLED)).chain(raw).collect();
+    let ours = ["NodeRestriction"].into_iter().chain(hardening::admission_plugins(config));
+    ours.filter(|name| !named.contains(name)).chain(listed(PLUGINS)).collect()
 }
 
 fn set_external_etcd(set: &mut Arguments, external: &ExternalCluster) {

@@ -258,7 +258,7 @@ impl Node {
             let has_keyring = !is_external
                 && secrets::prepare(
                     &options.paths,
-                    options.config.spec.api.encrypt_secrets,
+                    plan::hardening::encrypts_secrets(&options.config),
                     !has_peers,
                     owner,
                 )

@@ -98,6 +98,11 @@ pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Resu
     let certificates = Certificates::issue(authorities, options.paths.clone(), request).await?;
     facts.accounts.check_access(&options.paths.pki_dir())?;
     prepare_audit_log(&plan, &facts)?;
+    for (file, content) in
+        plan::hardening::files(&options.paths).iter().filter(|_| options.config.is_hardened())
+    {
+        files::ensure(file, content.to_string().as_bytes(), Access::new(CONFIGURATION_MODE))?;
+    }
     for warning in super::check::settings(options).warnings {
         tracing::warn!("{warning}");
     }

@@ -6,14 +6,17 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use super::Inputs;
-use crate::config::document;
+use crate::config::{KubeProxy, document};
 
 const CONFIG_DIR: &str = "/var/lib/kube-proxy";
 const ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 pub fn objects(inputs: &Inputs<'_>) -> Vec<Value> {
     let config_map = config_map(inputs);
-    let daemon_set = daemon_set(inputs, &config_map["data"]);
+    let mut daemon_set = daemon_set(inputs, &config_map["data"]);
+    if inputs.config.is_hardened() {
+        daemon_set["spec"]["template"]["spec"]["volumes"][0]["configMap"]["defaultMode"] = 0o600.into();
+    }
     vec![
         super::service_account("kube-proxy"),
         json!({
@@ -70,6 +73,10 @@ fn configuration(inputs: &Inputs<'_>) -> Value {
         "mode": proxy.mode.as_str(),
         "nodePortAddresses": proxy.node_port_addresses,
     });
+    if inputs.config.is_hardened() && proxy.metrics_bind_address == KubeProxy::default().metrics_bind_address
+    {
+        configuration["metricsBindAddress"] = "127.0.0.1:10249".into();
+    }
     for (mode, settings) in proxy.mode_settings() {
         configuration[mode] = settings;
     }

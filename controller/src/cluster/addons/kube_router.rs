@@ -140,6 +140,10 @@ fn arguments(inputs: &Inputs<'_>) -> Vec<String> {
         ("hairpin-mode", hairpin.to_string()),
         ("service-cluster-ip-range", crate::plan::joined(&cidrs)),
     ];
+    if inputs.config.is_hardened() {
+        // Every user of the machine could change its routes there.
+        ours.push(("gobgp-admin-port", "0".to_owned()));
+    }
     if spec.primary_address_family() == AddressFamily::Ipv6 {
         // A router is named by an IPv4 address, which such a node may not have.
         ours.push(("router-id", "generate".to_owned()));
@@ -159,7 +163,10 @@ fn daemon_set(inputs: &Inputs<'_>) -> Value {
     let router_image = images.reference(&images.kube_router.cni);
     let is_tested = images.kube_router.cni.version == Images::default().kube_router.cni.version
         || router_image.starts_with(image_choice::OWN);
-    let install = INSTALL_CONFIGURATION.replace("HOLD_BACK", if is_tested { HOLD_BACK } else { "" });
+    let mut install = INSTALL_CONFIGURATION.replace("HOLD_BACK", if is_tested { HOLD_BACK } else { "" });
+    if inputs.config.is_hardened() {
+        install.insert_str(0, "umask 077\n");
+    }
     let pull_policy = images.default_pull_policy.as_str();
     let metrics_port = inputs.config.spec.network.kube_router.metrics_port;
     let annotations = match metrics_port {

@@ -1,0 +1,69 @@
+//! The fields of `spec` that [`Spec`](super::Spec) cannot have, because a public struct must not grow.
+//!
+//! A file has them beside the others. In a [`ClusterConfig`] they travel in an annotation, as Kubernetes keeps fields that an older version
+//! of a type lacks. Each controller reads them from its own file.
+
+use serde_json::{Map, Value};
+
+use super::ClusterConfig;
+use super::field::{Field, choice, section};
+use super::problem::{FieldPath, Report};
+
+const ANNOTATION: &str = "k0s.k0sproject.io/later-fields";
+
+section! {
+    pub struct Later {
+        /// `cis` applies the settings of the CIS Kubernetes Benchmark. The same on all controllers.
+        hardening "hardening" (zero_is_default): Option<Hardening> = None,
+    }
+}
+
+choice! {
+    pub enum Hardening {
+        Cis = "cis",
+    }
+}
+
+impl Later {
+    /// Removes them from a document's `spec`.
+    pub fn take(spec: &mut Value, report: &mut Report) -> Later {
+        let (mut later, schema, mut own) = (Later::default(), Later::schema(), Map::new());
+        if let Value::Object(fields) = spec {
+            let is_own = |name: &String| {
+                schema["properties"]
+                    .as_object()
+                    .is_some_and(|all| all.keys().any(|known| known.eq_ignore_ascii_case(name)))
+            };
+            (own, *fields) = std::mem::take(fields).into_iter().partition(|(name, _)| is_own(name));
+        }
+        later.read(own.into(), &FieldPath::from("spec"), report);
+        later
+    }
+}
+
+impl ClusterConfig {
+    pub(crate) fn is_hardened(&self) -> bool {
+        self.later().hardening.is_some()
+    }
+
+    pub(super) fn later(&self) -> Later {
+        let kept = self.metadata.annotations.get(ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
+        Later::take(&mut kept.unwrap_or_default(), &mut Report::default())
+    }
+
+    pub(super) fn set_later(&mut self, later: &Later) {
+        self.metadata.annotations.remove(ANNOTATION);
+        self.metadata
+            .annotations
+            .extend((*later != Later::default()).then(|| (ANNOTATION.to_owned(), later.write().to_string())));
+    }
+
+    /// As a file has it.
+    pub(super) fn write_all(&self) -> Value {
+        let mut plain = self.clone();
+        plain.set_later(&Later::default());
+        let mut document = plain.write();
+        json_patch::merge(&mut document["spec"], &self.later().write());
+        document
+    }
+}

@@ -1,0 +1,89 @@
+//! kube-apiserver under `spec.hardening: cis`: its arguments, and the files that they name. The user's own arguments win.
+//!
+//! `docs/operating/hardening.md` has the items of the benchmark, also those of the kubelet and the add-ons.
+
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+use worker::host::arguments::Arguments;
+use worker::host::paths::Paths;
+
+use crate::config::{ClusterConfig, PullPolicy};
+
+const ADMISSION: &str = "admission-control-config-file";
+
+pub(super) fn set_arguments(set: &mut Arguments, paths: &Paths) {
+    let [(admission, _), (audit, _)] = files(paths);
+    set.set(ADMISSION, admission.display());
+    set.set("audit-policy-file", audit.display());
+    set.set("audit-log-path", paths.data_dir.join("audit/audit.log").display());
+    set.set("audit-log-maxage", 30);
+    set.set("audit-log-maxbackup", 10);
+    set.set("audit-log-maxsize", 100);
+    set.set("audit-log-compress", true);
+    set.set("service-account-extend-token-expiration", false);
+}
+
+pub(super) fn admission_plugins(config: &ClusterConfig) -> Vec<&'static str> {
+    let wanted = [
+        ("DenyServiceExternalIPs", true),
+        // It does not start without its settings.
+        ("EventRateLimit", !is_given(config, ADMISSION)),
+        // No pod could use the images of a bundle.
+        ("AlwaysPullImages", config.spec.images.default_pull_policy == PullPolicy::Always),
+    ];
+    wanted.into_iter().filter(|(_, fits)| *fits && config.is_hardened()).map(|(name, _)| name).collect()
+}
+
+pub fn encrypts_secrets(config: &ClusterConfig) -> bool {
+    config.spec.api.encrypt_secrets || config.is_hardened() && !is_given(config, "encryption-provider-config")
+}
+
+fn is_given(config: &ClusterConfig, flag: &str) -> bool {
+    config.spec.api.extra_args.contains_key(flag)
+        || super::last_value(&config.spec.api.raw_args, flag).is_some()
+}
+
+pub fn files(paths: &Paths) -> [(PathBuf, Value); 2] {
+    [
+        (paths.run_dir.join("admission.json"), admission()),
+        (paths.run_dir.join("audit-policy.json"), audit_policy()),
+    ]
+}
+
+fn admission() -> Value {
+    let events = json!({
+        "apiVersion": "eventratelimit.admission.k8s.io/v1alpha1",
+        "kind": "Configuration",
+        "limits": [{"type": "Namespace", "qps": 50, "burst": 500}, {"type": "Server", "qps": 500, "burst": 5000}],
+    });
+    let pods = json!({
+        "apiVersion": "pod-security.admission.config.k8s.io/v1",
+        "kind": "PodSecurityConfiguration",
+        "defaults": {"enforce": "baseline", "warn": "restricted", "audit": "restricted"},
+        "exemptions": {"namespaces": ["kube-system"]},
+    });
+    json!({
+        "apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "AdmissionConfiguration",
+        "plugins": [{"name": "EventRateLimit", "configuration": events}, {"name": "PodSecurity", "configuration": pods}],
+    })
+}
+
+/// Who has asked for what, and never a body, which could have a password. Only probes and heartbeats are left out.
+fn audit_policy() -> Value {
+    let leases = json!([{"group": "coordination.k8s.io", "resources": ["leases"]}]);
+    let components = ["system:apiserver", "system:kube-controller-manager", "system:kube-scheduler"];
+    json!({
+        "apiVersion": "audit.k8s.io/v1",
+        "kind": "Policy",
+        "omitStages": ["RequestReceived"],
+        "rules": [
+            {"level": "None", "nonResourceURLs": ["/healthz*", "/livez*", "/readyz*"]},
+            {"level": "None", "resources": leases, "verbs": ["get", "list"]},
+            {"level": "None", "resources": leases, "userGroups": ["system:nodes"]},
+            {"level": "None", "resources": leases, "users": components},
+            {"level": "Metadata"},
+        ],
+    })
+}
