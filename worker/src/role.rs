@@ -29,6 +29,7 @@ pub mod profile;
 pub mod readiness;
 mod resolv_conf;
 mod runtime;
+mod selinux;
 mod system_images;
 mod trust;
 
@@ -142,6 +143,7 @@ pub struct Worker {
     /// Has a problem from the first start on, until the node is ready.
     readiness: Reporter,
     refresh: Refresh,
+    has_selinux: bool,
 }
 
 /// Everything that the kubelet's process depends on and that stays the same while it runs.
@@ -162,7 +164,14 @@ impl Worker {
             tasks: JoinSet::new(),
             readiness: Reporter::new("node"),
             refresh: Refresh::default(),
+            has_selinux: false,
         }
+    }
+
+    /// `--selinux`. [`Options`] is public, so it cannot gain a field.
+    #[doc(hidden)]
+    pub fn set_selinux(&mut self, is_on: bool) {
+        self.has_selinux = is_on;
     }
 
     /// Lets the status have the node's readiness examined.
@@ -191,6 +200,10 @@ impl Worker {
         let search = SearchPath::of(paths);
         search.find(kubelet::NAME)?;
         let environment = search.in_environment(options.environment.clone());
+        match self.has_selinux {
+            true => selinux::turn_on(paths, &search)?,
+            false => selinux::turn_off(paths)?,
+        }
         kernel::prepare();
         iptables::provide(options.iptables_mode, &search, &paths.staged_bin_dir())?;
 

@@ -117,6 +117,7 @@ impl Controller {
         let ignore_checks = self.ignore_pre_flight_checks;
         let setup = Setup {
             has_strict_node_names: self.strict_node_names,
+            has_selinux: self.node.selinux,
             is_sole: self.sole_controller,
             kubernetes: None,
         };

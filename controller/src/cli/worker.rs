@@ -16,6 +16,7 @@ use worker::role::kubelet::{KubeletOptions, Taint};
 use worker::role::{self, labels};
 
 use super::{LongRunningLogFlags, PathFlags};
+use crate::cluster::Setup;
 use crate::config::{Image, Images};
 use crate::join::entry::TokenSource;
 use crate::plan::log_levels::{ComponentLevel, LogLevels};
@@ -76,6 +77,9 @@ pub struct NodeFlags {
     /// Container runtime to use instead of containerd: remote:unix:///path/to/socket
     #[arg(long, value_name = "remote:URL")]
     cri_socket: Option<String>,
+    /// Confine containers by SELinux; needs the policy container-selinux
+    #[arg(long, conflicts_with = "cri_socket")]
+    pub(super) selinux: bool,
     /// Where iptables keeps its rules: nft, legacy or auto
     #[arg(long, value_name = "MODE", default_value = "auto")]
     iptables_mode: ModeChoice,
@@ -92,6 +96,7 @@ impl Worker {
         self.logs.install();
         worker::host::files::use_usual_umask();
         let ignore_checks = self.ignore_pre_flight_checks;
+        let setup = Setup { has_selinux: self.node.selinux, ..Setup::default() };
         let token = token_source(self.join_token.take(), self.token_file.take())?;
         let mut options = self.options(started)?;
         let has_joined = options.role.paths.kubelet_kubeconfig().exists();
@@ -104,7 +109,7 @@ impl Worker {
         options.token = token;
         let roles = Roles { controller: false, worker: true };
         preflight::before_start(roles, &options.role.paths.data_dir, ignore_checks)?;
-        super::long_running(run::worker::run(&options))
+        super::long_running(run::worker::with_setup(&options, setup))
     }
 
     /// Reads everything that a start is decided by, except for the join token: a service may be installed before its token exists.
@@ -150,6 +155,11 @@ impl NodeFlags {
         pause: &Image,
         levels: &LogLevels,
     ) -> anyhow::Result<role::Options> {
+        // containerd would go on without it.
+        ensure!(
+            !self.selinux || std::path::Path::new("/sys/fs/selinux/enforce").exists(),
+            "--selinux: SELinux is disabled on this machine: enable it, or leave out the flag"
+        );
         for label in &self.labels {
             labels::check_label(label).map_err(|rule| anyhow!("--labels: {label:?} {rule}"))?;
         }

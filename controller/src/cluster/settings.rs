@@ -43,6 +43,8 @@ pub struct Settings {
 pub(crate) struct Setup {
     /// `--strict-node-names`.
     pub has_strict_node_names: bool,
+    /// `--selinux`.
+    pub has_selinux: bool,
     /// No second controller can exist: the datastore is SQLite, or `--sole-controller` is given.
     pub is_sole: bool,
     /// The release that kube-apiserver has named. Without it, k0s assumes the one that it was built for.

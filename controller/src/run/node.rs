@@ -118,6 +118,7 @@ impl Node {
 
     /// Starts everything and keeps it running. When this is dropped, the next start completes what it has left.
     pub(super) async fn run(&mut self, options: &Options, setup: Setup) -> Result<Infallible, RunError> {
+        self.worker.set_selinux(setup.has_selinux);
         let starting = Reporter::new("controller");
         starting.report(Severity::Waiting, "starting", "");
         let (are_ready, ready) = oneshot::channel();

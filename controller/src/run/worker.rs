@@ -18,6 +18,7 @@ use super::prepare::claim_directories;
 use super::status::{self, invocation_id};
 use super::tasks::Tasks;
 use super::{RunError, STOP_WITHIN, Serves};
+use crate::cluster::Setup;
 use crate::join::entry::TokenSource;
 use crate::signals::Signals;
 use crate::systemd::feed_watchdog;
@@ -41,6 +42,10 @@ struct Alone<'a> {
 
 /// Runs a worker until a signal asks it to stop. That is the only way to return without an error.
 pub async fn run(options: &Options) -> Result<(), RunError> {
+    with_setup(options, Setup::default()).await
+}
+
+pub(crate) async fn with_setup(options: &Options, setup: Setup) -> Result<(), RunError> {
     let (paths, is_repeatable) = (&options.role.paths, !matches!(options.token, Some(TokenSource::Stdin)));
     guard::run(paths).await.map_err(RunError::Upgrade)?;
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
@@ -53,7 +58,8 @@ pub async fn run(options: &Options) -> Result<(), RunError> {
     lock.publish(RuntimeConfigSpec { node_config, k0s_vars: k0s_vars.clone() })?;
     let state_dir = paths.processes_dir();
     let launcher = Launcher::open(LauncherConfig { state_dir, cgroups: CgroupUse::WherePossible })?;
-    let worker = Worker::new(launcher);
+    let mut worker = Worker::new(launcher);
+    worker.set_selinux(setup.has_selinux);
     let mut tasks = Tasks::default();
     let status = StatusServer::bind(&paths.status_socket)?;
     tasks.spawn("status socket", status.run(status_source(options, k0s_vars, &worker)));
