@@ -37,7 +37,7 @@ pub fn of_plan(options: &Options, accounts: Accounts) -> plan::Facts {
 /// False if the file can't be read, too: kube-apiserver reports that.
 fn anonymous_by_file(options: &Options) -> bool {
     let file = options.config.spec.api.extra_args.get("authentication-config");
-    let text = file.and_then(|file| fs::read_to_string(file).ok());
+    let text = file.and_then(|file| fs::read_to_string(options.paths.data_dir.join(file)).ok());
     let document: Option<serde_json::Value> = text.and_then(|text| serde_saphyr::from_str(&text).ok());
     document.is_some_and(|document| !document["anonymous"].is_null())
 }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: every step can be repeated, so the next start completes one that was interrupted. `--init-only` runs these steps alone.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use worker::host::executables::{self, MissingExecutable, SearchPath};
@@ -97,6 +98,7 @@ pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Resu
     }
     let certificates = Certificates::issue(authorities, options.paths.clone(), request).await?;
     facts.accounts.check_access(&options.paths.pki_dir())?;
+    open_own_files(&options.config, &facts)?;
     prepare_audit_log(&plan, &facts)?;
     for (file, content) in
         plan::hardening::files(&options.paths).iter().filter(|_| options.config.is_hardened())
@@ -110,6 +112,24 @@ pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Resu
         prepare_konnectivity(&options.paths, &facts.accounts)?;
     }
     Ok(Prepared { certificates, plan, facts, search, of_api_server: options.config.clone() })
+}
+
+/// Gives kube-apiserver's user the private files in `pki` that `spec.api.extraArgs` names. A restore leaves them with root.
+fn open_own_files(config: &ClusterConfig, Facts { paths, accounts, .. }: &Facts) -> Result<(), FileError> {
+    let named = config.spec.api.extra_args.values().map(|value| paths.data_dir.join(value));
+    for file in named.filter(|file| file.parent() == Some(&paths.pki_dir())) {
+        if let Some(found) = file
+            .symlink_metadata()
+            .ok()
+            .filter(|found| found.is_file() && found.uid() == 0 && found.mode() & 0o004 == 0)
+        {
+            files::set_access(
+                &file,
+                Access::owned_by(found.mode() & 0o777, accounts.owner(Account::KubeApiserver)),
+            )?;
+        }
+    }
+    Ok(())
 }
 
 /// Makes a missing directory of the audit log, which kube-apiserver's user could not make. An existing one keeps its owner.
