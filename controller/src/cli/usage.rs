@@ -19,7 +19,8 @@ pub fn as_upstream(command: Command) -> Command {
 fn any_value(arg: Arg) -> Arg {
     let takes_next_word =
         !arg.is_positional() && arg.get_action().takes_values() && !arg.is_require_equals_set();
-    arg.allow_hyphen_values(takes_next_word)
+    let may_stand_alone = arg.get_num_args().is_some_and(|values| values.min_values() == 0);
+    arg.allow_hyphen_values(takes_next_word && !may_stand_alone)
 }
 
 /// Moves the command before the flags that precede it: `k0s --data-dir d status` is `k0s status --data-dir d`. Every flag there but
