@@ -11,7 +11,7 @@ cd "$(dirname "$0")"
 export SECONDS_EACH=${1:-20}
 shift || true
 targets=("$@")
-[ ${#targets[@]} -gt 0 ] || targets=(requests database snapshot takeover gateway image message log rows batch endpoint archive vrrp)
+[ ${#targets[@]} -gt 0 ] || mapfile -t targets < <(basename -s .rs targets/*.rs)
 
 target_dir=${CARGO_TARGET_DIR:-$PWD/../target}
 # Of the whole workspace, so that the dependencies are those that the tests have already: only our crates are compiled

@@ -66,3 +66,15 @@ pub fn batch(program: &[Command]) -> Batch {
 pub fn directory() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory")
 }
+
+/// Stands between the two parts of an input.
+const SEPARATOR: &[u8] = b"\n--\n";
+
+pub fn join(first: impl AsRef<[u8]>, second: impl AsRef<[u8]>) -> Vec<u8> {
+    [first.as_ref(), SEPARATOR, second.as_ref()].concat()
+}
+
+pub fn split(input: &[u8]) -> (&[u8], &[u8]) {
+    let at = input.windows(SEPARATOR.len()).position(|window| window == SEPARATOR);
+    at.map_or((input, &[]), |at| (&input[..at], &input[at + SEPARATOR.len()..]))
+}

@@ -17,6 +17,8 @@ pub(crate) mod catalog;
 mod changes;
 pub(crate) mod condition;
 pub(crate) mod encryption;
+#[doc(hidden)]
+pub mod fuzzing;
 mod gzip;
 pub(crate) mod reader;
 mod recorder;

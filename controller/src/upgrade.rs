@@ -12,6 +12,8 @@ mod authority;
 pub mod download;
 mod examine;
 pub(crate) mod expected;
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod guard;
 pub(crate) mod plan;
 mod record;

@@ -41,3 +41,4 @@ macro_rules! targets {
 }
 
 targets! { requests database snapshot takeover gateway image message log rows batch endpoint archive vrrp }
+targets! { login certificate forward changes signal documents }

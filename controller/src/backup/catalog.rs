@@ -118,7 +118,7 @@ impl Archive {
         format!("{ARCHIVE}{time}_{series}_{revision}_{}.tar.gz{suffix}", checksum(sha256))
     }
 
-    fn parse(file: &Stored) -> Option<Archive> {
+    pub(super) fn parse(file: &Stored) -> Option<Archive> {
         let [time, series, number, _] = fields(&file.name, ARCHIVE, ".tar.gz")?;
         Some(Archive {
             time: time.parse().ok()?,
@@ -142,7 +142,7 @@ impl Changes {
         format!("{CHANGES}{series}_{first:012}_{last:012}_{time}_{tail}_{}.zst{suffix}", checksum(sha256))
     }
 
-    fn parse(file: &Stored) -> Option<Changes> {
+    pub(super) fn parse(file: &Stored) -> Option<Changes> {
         let [series, first, last, time, tail, _] = fields(&file.name, CHANGES, ".zst")?;
         let (first, last, time) = (revision(first)?, revision(last)?, time.parse().ok()?);
         Some(Changes {

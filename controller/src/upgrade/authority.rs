@@ -53,7 +53,12 @@ pub async fn confirm(
     }
 }
 
-fn check(object: &resource::Plan, role: Role, name: &str, signal: &Signal) -> Result<Signal, Refusal> {
+pub(super) fn check(
+    object: &resource::Plan,
+    role: Role,
+    name: &str,
+    signal: &Signal,
+) -> Result<Signal, Refusal> {
     let (plan, at) = (Plan::of(object), signal.command.id);
     let planned = plan.signal(at, &format!("linux-{}", release::architecture()));
     let planned = planned.filter(|planned| planned.asks_the_same_as(signal)).ok_or(Refusal::OtherCommand)?;

@@ -1,6 +1,7 @@
-//! Entry for the fuzz target of row files, which are private to the raft backend.
+//! Entries for the fuzz targets of row files and of logins, which are private to their backends.
 
 use super::raft::rowfiles;
+pub use super::sql::fuzzing::{accepts, log_in};
 use super::summary::Summary;
 use std::error::Error;
 use std::path::Path;

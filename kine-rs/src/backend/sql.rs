@@ -31,6 +31,7 @@ mod tend;
 mod turns;
 
 pub use address::{Address, AddressError, Tls};
+pub use dial::fuzzing;
 pub use failure::Failure;
 pub use fill::Filler;
 pub use health::{Health, HealthReport, OutageReport};

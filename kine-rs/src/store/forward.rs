@@ -6,6 +6,8 @@
 //! `execute` serves a request, `link` carries it to another member, and `wire` encodes it. `server::members` receives it there.
 
 mod execute;
+#[doc(hidden)]
+pub mod fuzzing;
 pub(crate) mod legacy;
 mod link;
 mod request;

@@ -3,6 +3,7 @@
 //!
 //! Passwords and certificates are read from their files each time, so they can be renewed while the process runs.
 
+pub mod fuzzing;
 mod keys;
 mod mysql;
 mod plugins;
