@@ -25,6 +25,7 @@ fn calico_follows_its_settings_and_keeps_definitions_and_provider() {
     let existing = install_definitions_as_upstream(&cluster);
     vxlan_gets_its_settings(&cluster);
     the_programs_have_their_rights(&cluster);
+    crate::powers::calico_has_what_the_page_says(&cluster);
     for provider in [Value::Null, json!("custom")] {
         change(&cluster, json!({"network": {"provider": provider, "calico": null}}));
         let refusal = format!(
