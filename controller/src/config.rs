@@ -469,4 +469,19 @@ mod tests {
         assert_eq!(family("2001:db8::1", Some("lb.example.com")), AddressFamily::Ipv4);
         assert_eq!(family("192.0.2.1", Some("[2001:db8::1]:443")), AddressFamily::Ipv6);
     }
+
+    #[test]
+    fn hardening_stays_through_a_backup_and_a_dynamic_configuration() {
+        let config = loaded("spec: {hardening: cis}").unwrap();
+        let saved = config.to_portable_yaml(&host("192.0.2.10"));
+        assert!(loaded(&saved).unwrap().is_hardened() && !saved.contains("annotations"), "{saved}");
+        assert!(
+            config
+                .with_cluster_wide(&config.to_cluster_wide(), Path::new("/data"))
+                .unwrap()
+                .config
+                .is_hardened()
+        );
+        assert!(loaded("spec: {hardening: stig}").unwrap_err().contains("spec.hardening"));
+    }
 }

@@ -306,3 +306,21 @@ fn authorization_file_replaces_the_mode() {
     let plan = plan("spec: {api: {extraArgs: {authorization-config: /a.yaml}}}");
     assert_eq!(value(&plan, KUBE_APISERVER, "authorization-mode"), None);
 }
+
+#[test]
+fn admission_plugins_add_to_ours_unless_one_is_disabled_by_name() {
+    for (spec, expected) in [
+        ("api: {extraArgs: {enable-admission-plugins: 'A, B'}}", "NodeRestriction,A,B"),
+        ("api: {extraArgs: {enable-admission-plugins: 'A,NodeRestriction'}}", "A,NodeRestriction"),
+        ("api: {extraArgs: {enable-admission-plugins: A, disable-admission-plugins: NodeRestriction}}", "A"),
+        (
+            "hardening: cis, images: {default_pull_policy: Always}, api: {rawArgs: [--admission-control-config-file=/own]}",
+            "NodeRestriction,DenyServiceExternalIPs,AlwaysPullImages",
+        ),
+    ] {
+        assert_eq!(
+            value(&plan(&format!("spec: {{{spec}}}")), KUBE_APISERVER, "enable-admission-plugins"),
+            Some(expected)
+        );
+    }
+}
