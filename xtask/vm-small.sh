@@ -80,4 +80,8 @@ if grep -E 'Evicted|EvictionThresholdMet|SystemOOM' "$dir/events" || grep -i 'ou
     echo "the machine has run out of memory" >&2
     exit 1
 fi
+if grep 'Kernel panic' "$dir/console"; then
+    echo "the machine has rebooted, so this run shows nothing about its memory" >&2
+    exit 1
+fi
 echo "all checks passed"
