@@ -63,7 +63,9 @@ pub enum CertificateError {
     NotACertificate,
     #[error("its key is not a PEM private key")]
     NotAKey(#[source] rustls_pki_types::pem::Error),
-    #[error("its key cannot be used: it must be RSA, ECDSA or Ed25519")]
+    #[error(
+        "its key cannot be used: it must be RSA from 2048 bits, ECDSA on P-256, P-384 or P-521, or Ed25519"
+    )]
     UnusableKey(#[source] rcgen::Error),
     #[error("the key does not belong to the certificate")]
     KeyMismatch,

@@ -8,17 +8,14 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use rcgen::PublicKeyData;
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::server::ParsedCertificate;
+use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, ParsedExtension, X509Certificate};
 
-use super::certificate::{self, Authority, CertificateError, CertifiedKey, LeafSpec, Subject};
-use super::names::Name;
+use super::certificate::{self, Authority, CertificateError, CertifiedKey};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -65,9 +62,9 @@ pub enum Unfit {
     #[error("\"{0}\" is not in this CA's chain: leave it out, or add the certificate that links it")]
     Foreign(String),
     #[error(
-        "its key usages or name constraints do not let it sign the certificates of Kubernetes' servers and clients"
+        "\"{subject}\" has {flaw}, which would lock out parts of Kubernetes: have it issued again without"
     )]
-    Restricted,
+    Flaw { subject: String, flaw: &'static str },
 }
 
 impl Key {
@@ -165,7 +162,10 @@ impl Successor {
             key: files.key.clone(),
             bridge: String::new(),
         };
-        try_out(&Authority::load(new.pair(), now)?, &chain[0], now)?;
+        Authority::load(new.pair(), now)?;
+        if let Some((link, flaw)) = kept.iter().find_map(|link| Some((link, flaw(link)?))) {
+            return Err(Unfit::Flaw { subject: link.subject().to_string(), flaw });
+        }
         Ok(new)
     }
 
@@ -202,40 +202,26 @@ impl Successor {
     }
 }
 
-/// Checks that clients would accept what the CA signs.
-fn try_out(ca: &Authority, own: &X509Certificate<'_>, now: OffsetDateTime) -> Result<(), Unfit> {
-    let may_sign = own.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
-    let purposes = own.extended_key_usage().map_err(|_| Unfit::Restricted)?.map(|found| found.value);
-    let is_for_both = purposes.is_none_or(|named| named.any || named.server_auth && named.client_auth);
-    let is_accepted = accepts(&pem(own), &sample(ca, now)?, now).is_some();
-    (may_sign && is_for_both && is_accepted).then_some(()).ok_or(Unfit::Restricted)
-}
-
-/// A certificate like that of an API server.
-fn sample(ca: &Authority, now: OffsetDateTime) -> Result<String, CertificateError> {
-    let spec = LeafSpec {
-        subject: Subject { common_name: "kubernetes".to_owned(), organization: None },
-        names: ["kubernetes.default.svc", "localhost", "127.0.0.1"].map(Name::parse).into(),
-        lifetime: certificate::BACKDATED,
-    };
-    Ok(ca.issue(&spec, rcgen::KeyPair::generate()?.serialize_pem(), now)?.certificate)
-}
-
-fn accepts(trusted: &str, sent: &str, now: OffsetDateTime) -> Option<()> {
-    let (roots, sent) = (tls_setup::roots(certificates(trusted)).ok()?, certificates(sent));
-    let (leaf, now) = (
-        ParsedCertificate::try_from(sent.first()?).ok()?,
-        Duration::from_secs(now.unix_timestamp().try_into().ok()?),
-    );
-    let algorithms = tls_setup::provider().signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(
-        &leaf,
-        &roots,
-        &sent[1..],
-        UnixTime::since_unix_epoch(now),
-        algorithms,
-    )
-    .ok()
+/// The reason why Go's programs would refuse this CA, or what is signed below it.
+fn flaw(ca: &X509Certificate<'_>) -> Option<&'static str> {
+    if ca.raw_serial().first().is_some_and(|first| first & 0x80 != 0) {
+        return Some("a negative serial number");
+    }
+    ca.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+        // The names and addresses of machines that join later are not known.
+        ParsedExtension::NameConstraints(_) => Some("name constraints"),
+        ParsedExtension::KeyUsage(usage) => {
+            (!usage.key_cert_sign()).then_some("key usages without keyCertSign")
+        }
+        ParsedExtension::ExtendedKeyUsage(usage) => (!(usage.any || usage.server_auth && usage.client_auth))
+            .then_some("key usages without serverAuth or clientAuth"),
+        ParsedExtension::ParseError { .. } => Some("a malformed extension"),
+        ParsedExtension::BasicConstraints(_)
+        | ParsedExtension::SubjectAlternativeName(_)
+        | ParsedExtension::CRLDistributionPoints(_)
+        | ParsedExtension::CertificatePolicies(_) => None,
+        _ => extension.critical.then_some("an unusual critical extension"),
+    })
 }
 
 fn parsed<'a>(all: &'a [CertificateDer<'_>]) -> Result<Vec<X509Certificate<'a>>, CertificateError> {
@@ -260,8 +246,40 @@ mod tests {
     use rcgen::{
         BasicConstraints, CertificateParams, DnType, GeneralSubtree, IsCa, Issuer, KeyPair, NameConstraints,
     };
+    use rustls::client::verify_server_cert_signed_by_trust_anchor;
+    use rustls::server::ParsedCertificate;
+    use rustls_pki_types::UnixTime;
 
     use super::*;
+    use crate::pki::certificate::{LeafSpec, Subject};
+    use crate::pki::names::Name;
+
+    /// A certificate like that of an API server.
+    fn sample(ca: &Authority, now: OffsetDateTime) -> Result<String, CertificateError> {
+        let spec = LeafSpec {
+            subject: Subject { common_name: "kubernetes".to_owned(), organization: None },
+            names: ["kubernetes.default.svc", "localhost", "127.0.0.1"].map(Name::parse).into(),
+            lifetime: certificate::BACKDATED,
+        };
+        Ok(ca.issue(&spec, rcgen::KeyPair::generate()?.serialize_pem(), now)?.certificate)
+    }
+
+    fn accepts(trusted: &str, sent: &str, now: OffsetDateTime) -> Option<()> {
+        let (roots, sent) = (tls_setup::roots(certificates(trusted)).ok()?, certificates(sent));
+        let (leaf, now) = (
+            ParsedCertificate::try_from(sent.first()?).ok()?,
+            Duration::from_secs(now.unix_timestamp().try_into().ok()?),
+        );
+        let algorithms = tls_setup::provider().signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(
+            &leaf,
+            &roots,
+            &sent[1..],
+            UnixTime::since_unix_epoch(now),
+            algorithms,
+        )
+        .ok()
+    }
 
     fn now() -> OffsetDateTime {
         OffsetDateTime::now_utc()
@@ -319,6 +337,18 @@ mod tests {
             params.name_constraints =
                 Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
         });
+        let odd = ca("odd", None, |params| {
+            params
+                .custom_extensions
+                .push(rcgen::CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]));
+            params.custom_extensions[0].set_criticality(true);
+        });
+        let mut negative =
+            ca("negative", None, |params| params.serial_number = Some(b"serial".to_vec().into()));
+        let mut der = certificates(&negative.certificate)[0].to_vec();
+        let at = der.windows(6).position(|bytes| bytes == b"serial").unwrap();
+        der[at] |= 0x80;
+        negative.certificate = pem(&X509Certificate::from_der(&der).unwrap().1);
         for (files, expected) in [
             (CertifiedKey { key: other.key, ..sound.clone() }, "does not belong"),
             (
@@ -328,7 +358,9 @@ mod tests {
             (ca("below", Some(&ended), |_| {}), "CN=ended"),
             (ended, "is valid from"),
             (ca("leaf", None, |params| params.is_ca = IsCa::NoCa), "not a CA"),
-            (narrow, "name constraints"),
+            (ca("below", Some(&narrow), |_| {}), "name constraints"),
+            (odd, "critical extension"),
+            (negative, "negative serial"),
         ] {
             let refusal = Successor::given(Key::Cluster, &files, now()).err().unwrap().to_string();
             assert!(refusal.contains(expected), "{refusal}");
