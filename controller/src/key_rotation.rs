@@ -52,6 +52,8 @@ pub struct Record {
     /// Fingerprints of the keys that they replace, and of all that were dropped.
     old: BTreeSet<String>,
     dropped: BTreeSet<String>,
+    /// The rotations whose drop takes the new keys away. A controller may have been off since any of them.
+    cancelled: Vec<Id>,
     /// The successors in hex, sealed with the old `ca.key` and `sa.key`. The drop removes them.
     sealed: String,
     /// By the names of the controllers' leases.
@@ -94,7 +96,7 @@ impl Phase {
             Phase::Issue => "controllers begin to use the new keys",
             Phase::Renew => "system pods and nodes get new credentials",
             Phase::Waiting => "the new keys are in use, and the old ones are still trusted",
-            Phase::Drop => "machines drop the old keys",
+            Phase::Drop => "machines drop the keys that are not in use",
             Phase::Done => "done",
         }
     }
@@ -107,6 +109,7 @@ impl Record {
             id: Id { number: self.id.number + 1, random: rand::random() },
             phase: if successors.is_empty() { Phase::Issue } else { Phase::Trust },
             dropped: self.dropped.clone(),
+            cancelled: self.cancelled.clone(),
             sealed: hex::encode(seal(dir)?.close(successors)?),
             ..Record::default()
         };
@@ -129,6 +132,19 @@ impl Record {
             self.sealed.clear();
             self.dropped.append(&mut self.old);
         }
+    }
+
+    /// Only in the phase of trust. The controller in turn keeps it, because no leader may be left to give one.
+    pub fn cancel(&mut self) {
+        let turn = self.controller.take();
+        self.cancelled.push(self.id);
+        self.old.clear();
+        self.enter(Phase::Drop);
+        self.controller = turn;
+    }
+
+    pub fn is_cancelled(&self) -> bool {
+        self.cancelled.contains(&self.id)
     }
 
     pub fn replaces(&self, kind: Key) -> bool {
@@ -155,6 +171,9 @@ impl Record {
     pub fn apply(&self, dir: &Path) -> io::Result<()> {
         let failed = |error| io::Error::other(with_causes(&error));
         match Journal::read(dir).map_err(failed)? {
+            Some(own) if own.stage == Stage::Trust && self.cancelled.contains(&own.id) => {
+                own.undo(dir).map_err(failed)?
+            }
             Some(own) if own.id == self.id => return own.advance(dir, self.phase.stage()).map_err(failed),
             Some(earlier) if earlier.id.number < self.id.number => {
                 earlier.advance(dir, Stage::Drop).map_err(failed)?
@@ -218,6 +237,11 @@ mod tests {
         assert!(!serde_json::to_string(&record).unwrap().contains("PRIVATE"));
         record.apply(early.path()).unwrap();
         assert_eq!(in_use(early.path(), Key::Cluster), fingerprint(&old).ok());
+        let mut cancelled = record.clone();
+        cancelled.cancel();
+        record.apply(too_late.path()).unwrap();
+        cancelled.begin(late.path(), &BTreeMap::new()).unwrap().apply(too_late.path()).unwrap();
+        assert_eq!(in_use(too_late.path(), Key::Cluster), fingerprint(&old).ok());
         record.enter(Phase::Waiting);
         record.apply(late.path()).unwrap();
         record.enter(Phase::Drop);

@@ -44,6 +44,8 @@ enum Command {
     Rotate(rotate::Rotate),
     /// Show the phase of the rotation, and what still depends on the old keys
     Status(Output),
+    /// Give up a rotation whose new keys have signed nothing yet
+    Cancel,
     /// End the trust in the keys that a rotation has replaced; there is no way back
     DropOld {
         /// Drop them although these still depend on them
@@ -83,6 +85,7 @@ impl Certificate {
                 let report = Report::of(controller, &controller.store.read().await?.0).await?;
                 output.print(&report, report.to_string())
             }),
+            Command::Cancel => Controller::with(&located, async |controller| controller.cancel().await),
             Command::DropOld { ignore } => {
                 Controller::with(&located, async |controller| controller.drop_old(&ignore).await)
             }
@@ -115,6 +118,17 @@ impl Controller {
 
     fn client(&self) -> anyhow::Result<kube::Client> {
         Ok(api_client::admin(&self.paths, &self.spec.api)?)
+    }
+
+    async fn cancel(&self) -> anyhow::Result<()> {
+        let (record, _) = self.store.read().await?;
+        ensure!(record.phase != Phase::Done, "no rotation is in flight");
+        if record.phase == Phase::Trust {
+            self.store.update(&record, Record::cancel).await?;
+        }
+        let is_cancelled = self.store.read().await?.0.is_cancelled();
+        ensure!(is_cancelled, "the new keys are in use already: end this rotation, and begin another");
+        self.wait().await
     }
 
     async fn drop_old(&self, ignored: &[Kind]) -> anyhow::Result<()> {

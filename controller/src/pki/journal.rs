@@ -114,6 +114,14 @@ impl Journal {
         Journal::remove(dir)
     }
 
+    /// Takes back the stage of trust.
+    pub fn undo(self, dir: &Path) -> Result<(), FileError> {
+        for (kind, Change { old, .. }) in self.changes.iter().filter(|(_, change)| !change.old.is_empty()) {
+            files::ensure(&dir.join(kind.files().0), old.as_bytes(), Access::new(CERTIFICATE_MODE))?;
+        }
+        Journal::remove(dir)
+    }
+
     pub fn remove(dir: &Path) -> Result<(), FileError> {
         fs::remove_file(dir.join(FILE)).map_err(FileError::on("remove", &dir.join(FILE)))
     }

@@ -112,7 +112,10 @@ impl OwnKeys {
                 |error| if error.kind() == std::io::ErrorKind::InvalidData { Ok(()) } else { Err(error) },
             )?;
         }
-        let new_leaves = match record.phase == Phase::Trust || record.has_reached(&self.name, Stage::Issue) {
+        let new_leaves = match record.phase == Phase::Trust
+            || record.is_cancelled()
+            || record.has_reached(&self.name, Stage::Issue)
+        {
             true => BTreeSet::new(),
             false => {
                 Key::ALL.into_iter().filter(|kind| record.keys.is_empty() || record.replaces(*kind)).collect()

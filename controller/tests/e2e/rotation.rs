@@ -27,7 +27,7 @@ pub fn status(cluster: &Cluster) -> Value {
 pub fn keys(cluster: &Cluster) -> BTreeSet<Vec<u8>> {
     let files = ["pki", "pki/etcd"]
         .into_iter()
-        .flat_map(|dir| fs::read_dir(cluster.data_dir().join(dir)).unwrap().flatten());
+        .flat_map(|dir| fs::read_dir(cluster.data_dir().join(dir)).into_iter().flatten().flatten());
     files
         .filter(|file| file.file_name().to_string_lossy().ends_with(".key"))
         .map(|file| fs::read(file.path()).unwrap())
@@ -158,4 +158,28 @@ fn all_keys_are_replaced_through_a_kill_and_secrets_and_backups_survive() {
     restored.wait_until_up();
     assert!(restored.kubectl(&["get", "secret/login", "-oyaml"]).contains(PASSWORD));
     assert!(last.contains(&fs::read(restored.data_dir().join("pki/ca.key")).unwrap()));
+}
+
+#[test]
+fn a_rotation_that_has_stopped_the_api_is_cancelled() {
+    let mut cluster = Cluster::new();
+    cluster.run_api_alone();
+    let tokens = cluster.dir().join("tokens.csv");
+    fs::write(&tokens, "").unwrap();
+    let api = format!("api: {{rawArgs: [--token-auth-file={}], ", tokens.display());
+    fs::write(cluster.config(), fs::read_to_string(cluster.config()).unwrap().replace("api: {", &api))
+        .unwrap();
+    cluster.start();
+    cluster.wait_until_up();
+    let files = || (fs::read(cluster.data_dir().join("pki/ca.crt")).unwrap(), keys(&cluster));
+    let before = files();
+    fs::remove_file(&tokens).unwrap();
+    let _command = Process::spawn(&mut cluster.command(&["certificate", "rotate", "--ca"])).unwrap();
+    until("the new CA to be trusted", || (files() != before).then_some(()));
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(cluster.k0s(&["certificate", "cancel"]).contains("Cancelled")));
+        until("the old files", || (files() == before).then_some(()));
+        fs::write(&tokens, "").unwrap();
+    });
+    cluster.wait_until_up();
 }

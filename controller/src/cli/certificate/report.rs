@@ -29,6 +29,7 @@ pub struct Report {
     /// Counts the cluster's rotations.
     number: u32,
     phase: Phase,
+    cancelled: bool,
     activity: String,
     keys: Vec<Key>,
     dependents: Dependents,
@@ -47,6 +48,7 @@ impl Report {
         Ok(Report {
             number: record.id.number,
             phase: record.phase,
+            cancelled: record.is_cancelled(),
             activity: record.activity.clone(),
             keys: record.keys.keys().copied().collect(),
             dependents,
@@ -97,7 +99,7 @@ impl Report {
                 token_secrets,
                 "Token Secrets of the old key. Make them again, and hand out the new tokens",
             ),
-            (Kind::Backup, &archive, "No archive has the new keys yet. k0s takes one by itself"),
+            (Kind::Backup, &archive, "No archive has the new keys yet. Wait until k0s has written one to"),
         ];
         let section = |(kind, names, title): (Kind, &Vec<String>, &str)| {
             let more = (names.len() > SHOWN_MAX).then(|| {
@@ -122,6 +124,9 @@ impl fmt::Display for Report {
             "Rotation: {}",
             if keys.is_empty() { "the certificates of the machines".to_owned() } else { keys.join(", ") }
         )?;
+        if self.cancelled {
+            writeln!(f, "Cancelled: the old keys stay in use")?;
+        }
         if self.phase == Phase::Done {
             writeln!(f, "Phase: Done")?;
             let absent = [&self.dependents.controllers[..], &self.dependents.nodes].concat().join(", ");
