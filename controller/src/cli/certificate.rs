@@ -16,9 +16,9 @@ use self::report::{Kind, Report};
 use super::instance::{self, Located};
 use super::status::{self, Format};
 use super::{LogFlags, PathFlags, print};
-use crate::api_client;
 use crate::config::{Source, Spec};
 use crate::key_rotation::{Phase, Record, Store};
+use crate::{api_client, release};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Time without progress after which the command gives up. The rotation goes on.
@@ -108,9 +108,13 @@ impl Controller {
         located: &Located,
         work: impl AsyncFnOnce(&Controller) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
+        let running = status::of(located)?;
+        ensure!(running.role == "controller", "run this command on a controller; it concerns all machines");
         ensure!(
-            status::of(located)?.role == "controller",
-            "run this command on a controller; it concerns all machines"
+            running.version == release::K0S,
+            "the running k0s is {}, and this one {}: restart it first",
+            running.version,
+            release::K0S
         );
         let (paths, spec) = (located.paths.clone(), located.config(&Source::Default)?.spec);
         super::runtime()?.block_on(work(&Controller { store: Store::of(&paths, &spec), paths, spec }))
