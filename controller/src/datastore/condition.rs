@@ -76,7 +76,7 @@ impl Condition {
         if is_raft && status.leader == 0 {
             let severity =
                 if self.has_started.load(Ordering::Relaxed) { Severity::NotReady } else { Severity::Waiting };
-            let remedy = "start the other controllers, and check that they reach each other on port 2380";
+            let remedy = "start the other controllers, and check that they reach each other on port 2380 and have the same pki/etcd/ca.crt";
             return self.own.report(
                 severity,
                 "has no leader, because most controllers are unreachable",

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use worker::host::executables::MissingExecutable;
 use worker::host::ports::PortClaim;
+use worker::status::problems::{Reporter, Severity};
 use worker::supervise::{ComponentSpec, Group, StartError};
 
 use super::own_keys::Order;
@@ -63,7 +64,14 @@ pub(super) async fn run(
                 facts.renewals += 1;
                 cluster.use_new_credentials();
             }
-            Some((change, answer)) = orders.recv() => {
+            Some(order) = orders.recv() => {
+                let (change, answer) = match order {
+                    Order::Change(change, answer) => (*change, answer),
+                    Order::Halt(reason) => {
+                        drop(orders);
+                        return halt(group, reason).await;
+                    }
+                };
                 // The datastore reads its files again by itself.
                 let needs_restart = !change.record.keys.keys().eq([&Key::Datastore]);
                 let mut outcome = certificates.change(change).await;
@@ -98,6 +106,13 @@ async fn restart(group: &mut Group, stages: Vec<Vec<ComponentSpec>>) -> Result<(
     tracing::info!("restarting the components, because their keys have changed");
     group.apply(Vec::new()).await?;
     group.apply(stages).await
+}
+
+async fn halt(group: &mut Group, reason: String) -> Result<Infallible, RunError> {
+    let problem = Reporter::new("control plane");
+    problem.report(Severity::NotReady, format!("is stopped, because {reason}"), "");
+    group.apply(Vec::new()).await?;
+    std::future::pending().await
 }
 
 async fn start_api_server(

@@ -25,8 +25,12 @@ const SIGN_EVERY: i64 = 10;
 /// Longer than the components may take to stop and to start.
 const RESTART_WITHIN: Duration = Duration::from_secs(1800);
 
-/// A change for the owner of the components, and the channel for its result.
-pub type Order = (Change, oneshot::Sender<Result<(), String>>);
+/// For the owner of the components.
+pub enum Order {
+    Change(Box<Change>, oneshot::Sender<Result<(), String>>),
+    /// Stops them for good, with this reason. An API server with a dropped key would let that key's holders in.
+    Halt(String),
+}
 
 pub struct OwnKeys {
     store: Store,
@@ -54,6 +58,7 @@ pub enum Step {
     Apply,
     Note,
     SignOfLife,
+    Halt(String),
 }
 
 impl OwnKeys {
@@ -148,7 +153,8 @@ impl Part for OwnKeys {
         decision.again_after =
             Some(if matches!(phase, Phase::Waiting | Phase::Done) { IDLE_LOOK_EVERY } else { LOOK_EVERY });
         if let Some(reason) = missed.filter(|_| !has_journal) {
-            return decision.problem(Subject::new(Severity::NotReady, SUBJECT), reason);
+            decision.step(subject, (Step::Halt(reason), record));
+            return;
         }
         let turn = record.controller.as_ref().filter(|(asked, _)| *asked == name);
         if turn.is_some_and(|(_, sign)| (now - sign).abs() >= SIGN_EVERY) {
@@ -174,9 +180,12 @@ impl Part for OwnKeys {
         match step {
             Step::Apply => {
                 let (answer, answered) = oneshot::channel();
-                self.orders.send((self.prepare(record).await?, answer)).await.ok();
+                self.orders.send(Order::Change(Box::new(self.prepare(record).await?), answer)).await.ok();
                 answered.await.map_err(|_| Failure::Unknown)??;
                 *self.applied.get() = Some((record.id, stage));
+            }
+            Step::Halt(reason) => {
+                self.orders.send(Order::Halt(reason.clone())).await.ok();
             }
             Step::Note => {
                 self.store.update(record, |record| record.reached.extend([(name.clone(), stage)])).await?
@@ -212,5 +221,7 @@ mod tests {
             (facts.record.phase, facts.record.controller) = (phase, Some((turn.0.to_owned(), turn.1)));
             Decision::of::<OwnKeys>(facts).check(|(step, _)| format!("{step:?}"), expected);
         }
+        let missed = Facts { missed: Some("dropped".to_owned()), ..Facts::default() };
+        Decision::of::<OwnKeys>(missed).check(|(step, _)| format!("{step:?}"), &["Halt"]);
     }
 }

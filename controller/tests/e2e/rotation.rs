@@ -183,3 +183,26 @@ fn a_rotation_that_has_stopped_the_api_is_cancelled() {
     });
     cluster.wait_until_up();
 }
+
+/// Rotates, and then starts once as a controller that has missed all of it.
+pub fn with_external_etcd(cluster: &mut Cluster) {
+    let (pki, old, new) =
+        (cluster.data_dir().join("pki"), cluster.dir().join("old"), cluster.dir().join("new"));
+    run(Command::new("cp").arg("-a").arg(&pki).arg(&old));
+    cluster.k0s(&["certificate", "rotate", "--ca", "--service-account"]);
+    assert!(cluster.k0s(&["certificate", "drop-old"]).contains("Phase: Done"));
+    let restart = |cluster: &mut Cluster, kept, used| {
+        cluster.signal("TERM");
+        cluster.wait_until_ended();
+        fs::rename(&pki, kept).and_then(|()| fs::rename(used, &pki)).unwrap();
+        cluster.start();
+    };
+    restart(cluster, &new, &old);
+    until("the API to stop", || {
+        (cluster.log().contains("is stopped, because the cluster has dropped")
+            && answer(cluster, &pki, &[]) == "000")
+            .then_some(())
+    });
+    restart(cluster, &old, &new);
+    cluster.wait_until_up();
+}

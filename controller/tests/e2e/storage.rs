@@ -89,8 +89,7 @@ fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
     );
     // The record of a rotation is a Secret here.
     if testkit::effort::is_long() {
-        cluster.k0s(&["certificate", "rotate", "--ca", "--service-account"]);
-        assert!(cluster.k0s(&["certificate", "drop-old"]).contains("Phase: Done"));
+        crate::rotation::with_external_etcd(&mut cluster);
     }
     cluster.signal("TERM");
     assert!(cluster.wait_until_ended().0.success(), "{}", cluster.log());
