@@ -24,6 +24,8 @@ use crate::host::paths::Paths;
 use crate::status::problems::{Reporter, Severity};
 
 const NAMESPACE: &str = "kube-system";
+/// An API server that has just started rejects every token, until it has read them.
+const REJECTIONS_MAX: u32 = 20;
 const CACHE_MODE: u32 = 0o644;
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 /// Time after which a node says what it waits for.
@@ -163,7 +165,7 @@ impl Source {
         client: &Client,
         mut last: Option<Profile>,
     ) -> Result<Profile, ProfileError> {
-        let started = Instant::now();
+        let (started, mut rejections) = (Instant::now(), 0);
         let reporter = Reporter::new("node");
         loop {
             let (failure, remedy) =
@@ -176,18 +178,19 @@ impl Source {
                     ),
                     Err(error) => (Failure::of(&error), Failure::of(&error).remedy()),
                 };
-            if failure == Failure::Unauthorized {
+            rejections = if failure == Failure::Unauthorized { rejections + 1 } else { 0 };
+            if rejections > REJECTIONS_MAX {
                 return Err(ProfileError::Unauthorized {
                     kubeconfig: self.paths.kubelet_kubeconfig().display().to_string(),
                 });
             }
             let (missing, waited) = (failure.message(), started.elapsed());
-            if let Some(profile) = last.take_if(|_| waited > CACHE_AFTER) {
+            if let Some(profile) = last.take_if(|_| waited > CACHE_AFTER && rejections == 0) {
                 tracing::warn!("{missing}: starting with the worker profile of the last start");
                 return Ok(profile);
             }
             let message = format!("waiting for the worker profile: {missing}");
-            if failure.is_final() || waited > START_USUALLY_WITHIN {
+            if failure.is_final() && rejections == 0 || waited > START_USUALLY_WITHIN {
                 reporter.report(Severity::NotReady, message, remedy);
             } else if waited > REPORTED_AFTER {
                 reporter.report(Severity::Waiting, message, remedy);
