@@ -39,9 +39,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use backoff::Backoff;
-use tokio::sync::{Notify, mpsc};
+use serde_json::{Map, Value};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, sleep};
+use tokio::time::{Instant, MissedTickBehavior, sleep};
 
 pub use crate::host::api_client;
 use crate::host::causes::with_causes;
@@ -146,13 +147,15 @@ pub struct Worker {
     has_selinux: bool,
 }
 
-/// Everything that the kubelet's process depends on and that stays the same while it runs.
+/// Everything that the kubelet's process depends on, besides the machine.
 struct KubeletPlan<'a> {
     options: &'a Options,
     search: &'a SearchPath,
     environment: &'a [(String, String)],
     connection: &'a Connection,
     profile: &'a Profile,
+    /// The profile's KubeletConfiguration. Only [`follow_profile`] changes it.
+    settings: watch::Sender<Map<String, Value>>,
 }
 
 impl Worker {
@@ -268,6 +271,7 @@ impl Worker {
             environment: &environment,
             connection: &connection,
             profile: &profile,
+            settings: watch::Sender::new(profile.kubelet_configuration.clone()),
         };
         self.start_kubelet(plan.on(&machine)?).await?;
         ready().await;
@@ -303,7 +307,7 @@ impl Worker {
             never = system_images::report(options, &connection, &name) => match never {},
             never = health => match never {},
             never = readiness::follow(node, readiness, refresh) => match never {},
-            never = follow_profile((&connection, &renewed), &source, controllers, profile.clone()) => match never {},
+            never = follow_profile(&plan, &renewed, &source, controllers) => match never {},
             never = follow_machine(group, runtime, machine, &plan, (asked, &renewed)) => match never {},
         }
     }
@@ -373,7 +377,7 @@ impl KubeletPlan<'_> {
             paths: &self.options.paths,
             search: self.search,
             environment: self.environment,
-            profile: &self.profile.kubelet_configuration,
+            profile: &self.settings.borrow(),
             node_ips: machine.addresses.clone(),
             node_name: &machine.name,
             resolv_conf: machine.resolv_conf.as_deref(),
@@ -385,15 +389,23 @@ impl KubeletPlan<'_> {
 }
 
 /// Follows changes of the cluster's controllers, and of the ports that lead to them. All else in the profile counts from the next start.
+///
+/// A controller's own node may read its profile before the controller has written it anew, so its kubelet follows an early change.
 async fn follow_profile(
-    (connection, renewed): (&Connection, &Notify),
+    plan: &KubeletPlan<'_>,
+    renewed: &Notify,
     source: &Source,
     controllers: &mut ControllerPorts,
-    mut profile: Profile,
 ) -> Infallible {
+    let (connection, mut profile, started) = (plan.connection, plan.profile.clone(), Instant::now());
     let reporter = Reporter::new("load balancer");
     let mut retry = PORTS_AGAIN;
     loop {
+        let is_early =
+            matches!(plan.options.join, Join::Controller { .. }) && started.elapsed() < START_USUALLY_WITHIN;
+        if is_early && *plan.settings.borrow() != profile.kubelet_configuration {
+            plan.settings.send_replace(profile.kubelet_configuration.clone());
+        }
         let mut pause = PROFILE_EVERY;
         match controllers.follow(&profile).await {
             Ok(()) => reporter.resolve(),
@@ -416,7 +428,7 @@ async fn follow_profile(
     }
 }
 
-/// Restarts containerd when its configuration has changed, and the kubelet when the machine or its certificates have.
+/// Restarts containerd when its configuration has changed, and the kubelet when the machine, its settings or its certificates have.
 async fn follow_machine(
     group: &mut Group,
     mut runtime: Option<Runtime>,
@@ -424,6 +436,7 @@ async fn follow_machine(
     plan: &KubeletPlan<'_>,
     (mut asked, renewed): (mpsc::Receiver<Restart>, &Notify),
 ) -> Infallible {
+    let mut settings = plan.settings.subscribe();
     let mut looks = tokio::time::interval(MACHINE_LOOK_EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -434,19 +447,29 @@ async fn follow_machine(
                 renewed.notify_one();
                 answer.send(restart_kubelet(group, plan.on(&machine)).await.map_err(|error| with_causes(&error))).ok();
             }
+            _ = settings.changed() => restart_because(group, plan.on(&machine), "its profile has changed").await,
             _ = looks.tick() => {
                 if let Some(runtime) = &mut runtime
                     && choose_pause_image(runtime, Some(plan.profile), plan.options).await
                 {
                     runtime.follow_change(group).await;
                 }
-                let Some(reason) = machine.look() else { continue };
-                tracing::info!("restarting the kubelet, because {reason}; pods keep running");
-                if let Err(error) = restart_kubelet(group, plan.on(&machine)).await {
-                    tracing::error!("cannot restart the kubelet: {}", with_causes(&error));
+                if let Some(reason) = machine.look() {
+                    restart_because(group, plan.on(&machine), reason).await;
                 }
             }
         }
+    }
+}
+
+async fn restart_because(
+    group: &mut Group,
+    kubelet: Result<Kubelet, WorkerError>,
+    reason: impl std::fmt::Display,
+) {
+    tracing::info!("restarting the kubelet, because {reason}; pods keep running");
+    if let Err(error) = restart_kubelet(group, kubelet).await {
+        tracing::error!("cannot restart the kubelet: {}", with_causes(&error));
     }
 }
 
