@@ -50,7 +50,7 @@ verified() {
 check_contents() {
     # A shell would take any other file for a script.
     case $(head -c4 "$k0s.partial" | tr -d '\000') in
-        ?ELF | '#!'*) found=$("$k0s.partial" version </dev/null) || found="no k0s that runs here" ;;
+        ?ELF | '#!'*) found=$("$k0s.partial" version 2>/dev/null </dev/null) || found="no k0s that runs here" ;;
         *) found="no program" ;;
     esac
     [ "$found" = "$release" ] || fail "k0s-$release-$arch is $found, so nothing was installed"

@@ -85,7 +85,7 @@ async fn from_release(address: &Source, paths: &Paths, dir: &Path) -> anyhow::Re
         version.trim()
     );
     let images = dir.join(IMAGES);
-    expected::bundle(&get("k0s-airgap-bundle", &images).await?, &images, paths)
+    expected::bundle(&get("k0s-airgap-bundle", &images).await?, &images, "", paths)
         .await
         .map_err(anyhow::Error::msg)
 }

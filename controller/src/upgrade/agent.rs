@@ -350,7 +350,7 @@ impl Agent {
         let get = async {
             files::ensure_directory(&self.paths.images_dir(), Access::new(0o755))?;
             download::verified(&source, sha256.as_deref(), &self.paths.release_key(), &partial).await?;
-            if let Err(reason) = expected::bundle(&source, &partial, &self.paths).await {
+            if let Err(reason) = expected::bundle(&source, &partial, &file.version, &self.paths).await {
                 super::remove(&partial)?;
                 return Err(super::UpgradeError::Refused(reason));
             }

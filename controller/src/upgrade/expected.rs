@@ -70,26 +70,32 @@ fn release_in(location: &str, kind: &str) -> Option<String> {
     (release.contains("+k0s.") && Release::parse(release).is_some()).then(|| release.to_owned())
 }
 
-/// Checks a downloaded bundle of images.
-pub async fn bundle(source: &Source, file: &Path, paths: &Paths) -> Result<(), String> {
+/// Checks a downloaded bundle of images. The `version` of a Plan counts if the bundle has system images.
+pub async fn bundle(source: &Source, file: &Path, version: &str, paths: &Paths) -> Result<(), String> {
     let file = file.to_owned();
     let names = blocking(move || images::names_in(&file))
         .await
         .map_err(|error| format!("{source} is no bundle of images: {error}"))?;
+    let counts = paths.release_key().exists()
+        && version.contains("+k0s.")
+        && names.iter().any(|name| name.contains("/kube-proxy:"));
     match named_release(source, "k0s-airgap-bundle", paths)
-        .filter(|release| !names.iter().any(|name| is_proxy_of(name, release)))
+        .into_iter()
+        .chain(counts.then(|| format!("v{}", version.trim_start_matches('v'))))
+        .find(|release| !names.iter().any(|name| is_proxy_of(name, release)))
     {
         Some(release) => Err(format!(
-            "{source} lacks the system images of {release}: correct the URL, or give the file another name"
+            "{source} lacks the system images of {release}: correct the URL or the version, or give the file another name"
         )),
         None => Ok(()),
     }
 }
 
-/// kube-proxy's tag has the version of Kubernetes, and that of our builds the number of the release, too.
+/// kube-proxy's tag has the version of Kubernetes, and after release 100 the number of the release, too.
 fn is_proxy_of(image: &str, release: &str) -> bool {
     let Some((_, tag)) = image.split_once("/kube-proxy:") else { return false };
-    release.starts_with(&format!("{tag}+")) || tag.starts_with(&format!("{}-", release.replace('+', "-")))
+    let number = release.strip_prefix(&format!("{tag}+k0s.")).and_then(|number| number.parse::<u32>().ok());
+    number.is_some_and(|number| number <= 100) || tag.starts_with(&format!("{}-", release.replace('+', "-")))
 }
 
 #[cfg(test)]
@@ -121,9 +127,10 @@ mod tests {
     fn a_name_and_a_bundle_tell_their_release() {
         assert_eq!(release_in("https://a/k0s-v1.37.3%2Bk0s.101-amd64", "k0s").unwrap(), "v1.37.3+k0s.101");
         assert_eq!(release_in("/k0s-airgap-bundle-v1.37.3+k0s.101-amd64", "k0s"), None);
+        assert!(is_proxy_of("a/kube-proxy:v1.37.3", "v1.37.3+k0s.100"));
         for (tag, fits) in [
             ("v1.37.3-k0s.101-7a", true),
-            ("v1.37.3", true),
+            ("v1.37.3", false),
             ("v1.37.3-k0s.1010-7a", false),
             ("v1.37.2", false),
         ] {
