@@ -63,6 +63,7 @@ pub use network::{AddressFamily, CoreDns, DualStack, Network};
 pub use patches::{Patch, PatchContent, PatchSpec, PatchTarget, PatchType};
 pub use problem::{FieldError, FieldPath, Problems};
 pub use schedule::Schedule;
+pub(crate) use secret::hidden_in;
 pub use secret::{HIDDEN, Secret};
 pub use source::{DEFAULT_FILE, Source};
 pub use storage::{

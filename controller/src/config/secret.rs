@@ -17,17 +17,20 @@ pub const HIDDEN: &str = "<hidden>";
 const FORMAT: &str = "password";
 /// The password of a URL, or the value of a flag.
 static IN_TEXT: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(r"(?<user>://[^/:@ ]*:)[^/ ]+(?<at>@)|(?<flag>(passwords?|secret|secret-key|token)=).*")
+    Regex::new(r"(?i)(?<user>://[^/:@ ]*:)[^/ ]+(?<at>@)|(?<flag>(passwords?|secret|secret[-_]?key|token|authorization)=).*")
         .expect("it is valid")
 });
+
+/// A URL or an argument without its password.
+pub fn hidden_in(text: &str) -> String {
+    IN_TEXT.replace_all(text, format!("${{user}}${{flag}}{HIDDEN}${{at}}")).into_owned()
+}
 
 /// Replaces every secret in a document with this schema.
 pub fn hide(document: &mut Value, schema: &Value) {
     match document {
         Value::String(text) if schema["format"] == FORMAT && !text.is_empty() => *text = HIDDEN.to_owned(),
-        Value::String(text) => {
-            *text = IN_TEXT.replace_all(text, format!("${{user}}${{flag}}{HIDDEN}${{at}}")).into_owned()
-        }
+        Value::String(text) => *text = hidden_in(text),
         Value::Array(items) => {
             let mut flag = String::new();
             for item in items {
@@ -54,6 +57,7 @@ fn hide_named(name: &str, value: &mut Value, schema: &Value) {
         {
             *text = HIDDEN.to_owned()
         }
+        Value::Array(items) if IN_TEXT.is_match(&format!("{name}=")) => items.fill(HIDDEN.into()),
         value => hide(value, schema),
     }
 }
@@ -140,6 +144,7 @@ mod tests {
         let document = |secret: &str| {
             json!({
                 "values": secret, "chartname": format!("https://me:{secret}@host:1/a.tgz"), "url": "https://host:1/a@b",
+                "ETCD_PASSWORD": secret, "Authorization": [secret],
                 "extraArgs": {"peer-router-passwords": secret, "token-auth-file": "/a"},
                 "rawArgs": [format!("--s3-secret-key={secret}"), "--password", secret, "--v", "2"],
             })

@@ -19,7 +19,7 @@ use worker::host::paths::Paths;
 use worker::supervise::component_environment;
 
 use crate::blocking::blocking;
-use crate::config::HIDDEN;
+use crate::config::{HIDDEN, hidden_in};
 
 /// Time for a command that waits for no pod.
 pub const COMMAND_WITHIN: Duration = Duration::from_secs(180);
@@ -133,6 +133,7 @@ impl Home {
             reason = reason.replace(&self.secret, HIDDEN);
         }
         reason = reason.replace(" (try 'helm repo update')", "");
+        reason = reason.split(' ').map(hidden_in).collect::<Vec<_>>().join(" ");
         reason.truncate(reason.floor_char_boundary(ERROR_BYTES_MAX));
         Err(if reason.is_empty() { format!("Helm has failed: {}", output.status) } else { reason })
     }
