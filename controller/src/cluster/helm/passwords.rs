@@ -13,8 +13,11 @@ use crate::reconcile::api;
 /// It begins as the Secrets of charts do, whose changes are watched.
 pub const SECRET: &str = "k0s-addon-chart-passwords";
 
-fn key(repository: &Repository) -> String {
-    repository.name.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_")
+/// The name, or its hex if a Secret cannot have it as a key. No two repositories share a key.
+fn key(Repository { name, .. }: &Repository) -> String {
+    let fits = name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+    if fits { name.clone() } else { format!("_{}", hex::encode(name)) }
 }
 
 pub async fn move_out(cx: &Context, helm: &mut Helm) -> kube::Result<()> {
@@ -49,4 +52,16 @@ pub async fn fill_in(cx: &Context, helm: &mut Helm) -> kube::Result<()> {
             .unwrap_or_default();
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn similar_names_get_keys_of_their_own() {
+        let keys = ["a.b", "a_b", "a b", "_6"]
+            .map(|name| key(&Repository { name: name.to_owned(), ..Repository::default() }));
+        assert_eq!(keys, ["a.b", "a_b", "_612062", "_5f36"]);
+    }
 }
