@@ -65,9 +65,12 @@ fn api_server(args: &[String], findings: &mut Findings) {
 }
 
 fn admission(config: &ClusterConfig, args: &[String], findings: &mut Findings) {
+    findings.warnings.extend(super::hardening::warnings(config));
+    // The flag may be repeated, and its value may be the next word.
     let is_on = |plugin| {
-        args.iter()
-            .any(|argument| argument.contains(super::kube_apiserver::PLUGINS) && argument.contains(plugin))
+        (1..=args.len())
+            .filter_map(|end| last_value(&args[..end], super::kube_apiserver::PLUGINS))
+            .any(|list| list.contains(plugin))
     };
     if !is_on("NodeRestriction") {
         findings.warnings.push("spec.api disables the admission plugin NodeRestriction: every kubelet may change all nodes and pods".to_owned());

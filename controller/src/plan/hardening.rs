@@ -35,6 +35,17 @@ pub(super) fn admission_plugins(config: &ClusterConfig) -> Vec<&'static str> {
     wanted.into_iter().filter(|(_, fits)| *fits && config.is_hardened()).map(|(name, _)| name).collect()
 }
 
+/// For each argument of the user that takes the place of a part of the hardening.
+pub(super) fn warnings(config: &ClusterConfig) -> impl Iterator<Item = String> {
+    [
+        (ADMISSION, "sets neither Pod Security nor a rate limit of events: add both to that file"),
+        ("encryption-provider-config", "encrypts nothing: if it has before, first run `k0s secrets-encrypt disable` without this argument"),
+    ]
+    .into_iter()
+    .filter(|(flag, _)| config.is_hardened() && is_given(config, flag))
+    .map(|(flag, consequence)| format!("spec.api sets {flag}, so spec.hardening {consequence}"))
+}
+
 pub fn encrypts_secrets(config: &ClusterConfig) -> bool {
     config.spec.api.encrypt_secrets || config.is_hardened() && !is_given(config, "encryption-provider-config")
 }

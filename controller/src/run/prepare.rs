@@ -114,9 +114,17 @@ pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Resu
     Ok(Prepared { certificates, plan, facts, search, of_api_server: options.config.clone() })
 }
 
-/// Gives kube-apiserver's user the private files in `pki` that `spec.api.extraArgs` names. A restore leaves them with root.
+/// Gives kube-apiserver's user the private files in `pki` that its arguments name. A restore leaves them with root.
 fn open_own_files(config: &ClusterConfig, Facts { paths, accounts, .. }: &Facts) -> Result<(), FileError> {
-    let named = config.spec.api.extra_args.values().map(|value| paths.data_dir.join(value));
+    let raw = config.spec.api.raw_args.iter().filter_map(|argument| argument.rsplit('=').next());
+    let named = config
+        .spec
+        .api
+        .extra_args
+        .values()
+        .map(String::as_str)
+        .chain(raw)
+        .map(|value| paths.data_dir.join(value));
     for file in named.filter(|file| file.parent() == Some(&paths.pki_dir())) {
         if let Some(found) = file
             .symlink_metadata()
