@@ -11,6 +11,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use crate::arch::Arch;
 use crate::cache::Cache;
@@ -200,10 +201,30 @@ fn c_library() -> Result<Part> {
 /// Modules that a Go program was linked from, and the standard library.
 fn go_modules(program: &Path) -> Result<Vec<Part>> {
     let mut version = go_command();
-    let text = output(version.args(["version", "-m", "-json"]).arg(program))?;
+    let text = match output(version.args(["version", "-m", "-json"]).arg(program)) {
+        // A packager's tools may have moved the list of modules.
+        Err(error) if error.to_string().contains("not a Go executable") => return Ok(vec![opaque(program)?]),
+        text => text?,
+    };
     let info: BuildInfo = serde_json::from_str(&text)
         .with_context(|| format!("`go version -m` printed no build information of {}", program.display()))?;
     Ok(info.parts())
+}
+
+fn opaque(program: &Path) -> Result<Part> {
+    let name = program.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    eprintln!(
+        "warning: Go cannot read the modules of {name}, so the bill of materials has only its checksum"
+    );
+    let sha256 = hex::encode(Sha256::digest(crate::files::read(program)?));
+    let unknown = || NO_ASSERTION.to_owned();
+    Ok(Part {
+        url: format!("pkg:generic/{name}"),
+        name,
+        version: unknown(),
+        licence: unknown(),
+        sha256: Some(sha256),
+    })
 }
 
 impl BuildInfo {
@@ -264,5 +285,11 @@ mod tests {
         for own in [r#"{"Path": "kubernetes", "Version": "(devel)"}"#, r#"{"Path": "kubernetes"}"#] {
             assert_eq!(urls(own), ["pkg:golang/b@v2.0.0", "pkg:golang/std@1.26.8"]);
         }
+    }
+
+    #[test]
+    fn a_program_without_a_list_of_modules_is_listed_by_its_checksum() {
+        let parts = go_modules(Path::new("/bin/sh")).unwrap();
+        assert_eq!((parts[0].url.as_str(), parts[0].sha256.as_ref().unwrap().len()), ("pkg:generic/sh", 64));
     }
 }
