@@ -394,6 +394,9 @@ mod tests {
         for (line, expected) in [
             ("k0s status --nope", "unknown flag: --nope"),
             ("k0s status --nope=1", "unknown flag: --nope"),
+            ("k0s controller --singel", "unknown flag: --singel\n\nDid you mean this?\n\t--single\n"),
+            ("k0s worker --token", "unknown flag: --token\n\nDid you mean this?\n\t--token-file\n"),
+            ("k0s uninstall", "unknown command \"uninstall\" for \"k0s\"\n\nDid you mean this?\n\treset\n"),
             ("k0s status -x", "unknown shorthand flag: 'x' in -x"),
             ("k0s stop now", "unknown command \"now\" for \"k0s stop\""),
             ("k0s status nothing", "unknown command \"nothing\" for \"k0s status\""),

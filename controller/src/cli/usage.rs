@@ -2,13 +2,16 @@
 //! value (`--debug=true`, as `k0s install` writes it), a value may begin with a dash, of a flag given twice the last counts,
 //! and errors come in its words.
 //!
-//! Pure. Called by `cli`; knows no command by name.
+//! Pure. Called by `cli`.
 
 use std::ffi::OsString;
 
 use clap::builder::ValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
+
+/// Other programs' words, and the commands that they mean here.
+const SYNONYMS: [(&str, &str); 2] = [("uninstall", "reset"), ("agent", "worker")];
 
 /// The command with upstream's manners, down to its last subcommand.
 pub fn as_upstream(command: Command) -> Command {
@@ -78,12 +81,13 @@ pub fn parse_bool(text: &str) -> Result<bool, &'static str> {
     }
 }
 
-/// Commands that may have been meant: those that begin with the name, or differ from it in two letters at most.
-fn similar(command: &Command, name: &str) -> Vec<String> {
+/// The commands or flags that may have been meant: those that begin with the name, or differ from it in two letters at most.
+fn suggestions(known: impl Iterator<Item = String>, name: &str) -> String {
     let name = name.to_lowercase();
-    let is_similar = |known: &str| strsim::levenshtein(known, &name) <= 2 || known.starts_with(&name);
-    let known = command.get_subcommands().filter(|known| !known.is_hide_set()).map(Command::get_name);
-    known.filter(|known| is_similar(known)).map(str::to_owned).collect()
+    let name = SYNONYMS.iter().find(|(word, _)| *word == name).map_or(&*name, |(_, ours)| ours);
+    let is_similar = |known: &String| strsim::levenshtein(known, name) <= 2 || known.starts_with(name);
+    let lines: String = known.filter(is_similar).map(|known| format!("\t{known}\n")).collect();
+    if lines.is_empty() { lines } else { format!("\n\nDid you mean this?\n{lines}") }
 }
 
 /// The error message for these arguments: one line, and suggestions below it.
@@ -93,15 +97,19 @@ pub fn message(error: &clap::Error, root: &Command, arguments: &[OsString]) -> S
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let name = first(error, ContextKind::InvalidSubcommand);
-            let similar = similar(command, &name);
-            let suggestions = match similar.is_empty() {
-                true => String::new(),
-                false => format!("\n\nDid you mean this?\n\t{}\n", similar.join("\n\t")),
-            };
+            let known = command.get_subcommands().filter(|known| !known.is_hide_set());
+            let suggestions = suggestions(known.map(|known| known.get_name().to_owned()), &name);
             format!("unknown command {name:?} for {path:?}{suggestions}")
         }
         ErrorKind::UnknownArgument => match invalid.strip_prefix('-') {
-            Some(long) if long.starts_with('-') => format!("unknown flag: {invalid}"),
+            Some(long) if long.starts_with('-') => {
+                let known =
+                    command.get_arguments().filter(|known| !known.is_hide_set()).filter_map(Arg::get_long);
+                format!(
+                    "unknown flag: {invalid}{}",
+                    suggestions(known.map(|long| format!("--{long}")), &invalid)
+                )
+            }
             Some(short) => {
                 let letter = short.chars().next().unwrap_or_default();
                 format!("unknown shorthand flag: {letter:?} in {invalid}")
