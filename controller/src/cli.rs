@@ -152,6 +152,7 @@ enum Command {
     /// Show whether this machine meets the requirements of k0s
     Sysinfo(sysinfo::Sysinfo),
     /// Print the version
+    #[command(long_flag = "version")]
     Version(version::Version),
     /// Print a completion script for a shell
     Completion { shell: Shell },
@@ -509,5 +510,13 @@ mod tests {
         for shell in Shell::value_variants() {
             assert!(completion(*shell).contains("kubeconfig"));
         }
+    }
+
+    #[test]
+    fn the_version_is_a_flag_too_and_lifetimes_may_be_days() {
+        assert!(matches!(parsed("k0s --version").unwrap().command, Command::Version(_)));
+        let with =
+            |lifetime| format!("{:?}", parsed(&format!("k0s token create --expiry {lifetime}")).unwrap());
+        assert_eq!(with("7d"), with("168h"));
     }
 }

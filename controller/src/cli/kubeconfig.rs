@@ -42,7 +42,7 @@ struct Create {
     #[arg(long, default_value = "", hide_default_value = true)]
     groups: String,
     /// Lifetime of the certificate
-    #[arg(long, value_name = "DURATION", default_value = "8760h")]
+    #[arg(long, value_name = "DURATION", default_value = "8760h", value_parser = super::usage::parse_lifetime)]
     certificate_expires_after: GoDuration,
     /// Name of the cluster and the context in the kubeconfig
     #[arg(long, value_name = "NAME", default_value = "k0s")]

@@ -59,8 +59,8 @@ struct Create {
     /// Role of the joining machine: worker or controller
     #[arg(long, default_value = "worker")]
     role: Role,
-    /// Lifetime of the token, such as 100h; 0s means that it never expires [default: 0s]
-    #[arg(long, value_name = "DURATION")]
+    /// Lifetime of the token, such as 100h or 7d; 0s means that it never expires [default: 0s]
+    #[arg(long, value_name = "DURATION", value_parser = super::usage::parse_lifetime)]
     expiry: Option<GoDuration>,
     /// Wait up to two minutes for the Kubernetes API
     #[arg(long)]
@@ -82,7 +82,7 @@ struct PreShared {
     #[arg(long, value_name = "DIR", default_value = ".")]
     out: PathBuf,
     /// Lifetime of the token; 0s means that it never expires
-    #[arg(long, value_name = "DURATION", default_value = "0s")]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = super::usage::parse_lifetime)]
     valid: GoDuration,
 }
 

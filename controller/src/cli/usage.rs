@@ -5,10 +5,13 @@
 //! Pure. Called by `cli`.
 
 use std::ffi::OsString;
+use std::str::FromStr;
 
 use clap::builder::ValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
+
+use crate::config::GoDuration;
 
 /// Other programs' words, and the commands that they mean here.
 const SYNONYMS: [(&str, &str); 2] = [("uninstall", "reset"), ("agent", "worker")];
@@ -70,6 +73,14 @@ fn switch(arg: Arg) -> Arg {
         .hide_default_value(true)
         .value_name("BOOL")
         .value_parser(ValueParser::new(parse_bool))
+}
+
+/// A duration as Go writes it, or whole days as in `7d`.
+pub fn parse_lifetime(text: &str) -> Result<GoDuration, <GoDuration as FromStr>::Err> {
+    match text.strip_suffix('d').map(str::parse::<u32>) {
+        Some(Ok(days)) => format!("{}h", u64::from(days) * 24).parse(),
+        _ => text.parse(),
+    }
 }
 
 /// Go's spellings.
