@@ -192,13 +192,19 @@ pub fn load(source: &Source, overrides: &Overrides<'_>, host: &HostAddresses) ->
     let text = source.read().map_err(|error| LoadError::Read { origin: source.clone(), source: error })?;
     let is_file = text.is_some();
     let file = source.path().filter(|_| is_file);
-    let loaded = parse(&text.unwrap_or_default(), overrides, host).map_err(|error| match error {
+    let text = text.unwrap_or_default();
+    let mut loaded = parse(&text, overrides, host).map_err(|error| match error {
         ParseError::Document(error) => LoadError::Document { origin: source.clone(), source: error },
         ParseError::Invalid(problems) if is_file => {
             LoadError::Invalid { origin: source.clone(), source: problems }
         }
         ParseError::Invalid(problems) => LoadError::Flags { source: problems },
     })?;
+    if is_file && document::parse(&text).is_ok_and(|document| document.root.is_null()) {
+        loaded
+            .warnings
+            .push(format!("{source} is empty, so the defaults apply: `k0s config create` prints them"));
+    }
     Ok(Loaded { file, ..loaded })
 }
 

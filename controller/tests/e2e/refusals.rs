@@ -235,3 +235,13 @@ fn validation_reports_what_a_start_would_refuse() {
     );
     assert!(error_of(cluster.controller(&[])).contains(missing));
 }
+
+#[test]
+fn an_empty_configuration_is_named() {
+    let cluster = Cluster::new();
+    std::fs::write(cluster.config(), "# nothing\n").unwrap();
+    let output =
+        cluster.command(&["config", "validate"]).arg("--config").arg(cluster.config()).output().unwrap();
+    let warning = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success() && warning.contains(".yaml is empty"), "{warning}");
+}
