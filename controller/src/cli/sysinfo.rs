@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use clap::{ArgAction, Args, ValueEnum};
 use worker::host::paths::DEFAULT_DATA_DIR;
-use worker::preflight::{self, Finding, Roles, Scope};
+use worker::preflight::{self, Category, Finding, Roles, Scope};
 
 use super::LogFlags;
 use super::usage::parse_bool;
@@ -43,7 +43,7 @@ impl Sysinfo {
         let data_dir = std::path::absolute(&self.data_dir).context("--data-dir")?;
         let findings = preflight::examine(roles, &data_dir, Scope::Everything);
         super::print(&match self.output {
-            Format::Text => text(&findings),
+            Format::Text => text(&findings) + &summary(&findings),
             Format::Json => serde_json::to_string_pretty(&findings).context("cannot write JSON")? + "\n",
             Format::Yaml => serde_saphyr::to_string(&findings).context("cannot write YAML")?,
         })?;
@@ -52,6 +52,21 @@ impl Sysinfo {
         }
         Ok(())
     }
+}
+
+/// Repeats what has not passed, with the failures last.
+fn summary(findings: &[Finding]) -> String {
+    let (failures, warnings): (Vec<&Finding>, Vec<&Finding>) = findings
+        .iter()
+        .filter(|finding| finding.category != Category::Pass)
+        .partition(|finding| finding.is_failure());
+    let lines: String = warnings.iter().chain(&failures).map(|finding| format!("  {finding}\n")).collect();
+    let passed = findings.len() - warnings.len() - failures.len();
+    format!(
+        "\nSummary: {passed} passed, {} with a warning, {} failed\n{lines}",
+        warnings.len(),
+        failures.len()
+    )
 }
 
 /// A check stands below its parent, indented by two blanks.

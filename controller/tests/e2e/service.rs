@@ -193,11 +193,15 @@ fn a_reset_takes_the_directories_of_the_service_and_keeps_volumes(machine: &Mach
 }
 
 fn a_start_is_refused_when_a_check_fails(machine: &Machine) {
-    machine.k0s("sysinfo");
+    assert!(machine.k0s("sysinfo").contains(", 0 failed\n"));
     machine.run("mkdir -p /etc/k0s; echo 'version = 99' >/etc/k0s/containerd.toml");
     let findings = machine.error_of("sysinfo");
     assert!(
-        findings.contains("containerd.toml (rejected: version 99 is for a later containerd"),
+        findings
+            .split_once(", 1 failed\n")
+            .unwrap()
+            .1
+            .contains("containerd.toml (rejected: version 99 is for a later containerd"),
         "{findings}"
     );
     let start =
