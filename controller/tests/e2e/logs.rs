@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::ptr::{null, null_mut};
 
 use payload::{Content, LAUNCHED_FROM, PROGRAM};
+use testkit::node::Cluster;
 use testkit::programs::k0s;
 
 use crate::refusals::error_of;
@@ -65,4 +67,23 @@ fn on_terminal(mut command: Command) -> String {
     screen.read_to_end(&mut bytes).ok();
     child.wait().unwrap();
     String::from_utf8(bytes).unwrap()
+}
+
+#[test]
+fn lines_have_priorities_only_on_the_stream_of_the_journal() {
+    for is_journal in [true, false] {
+        let cluster = Cluster::new();
+        std::fs::write(cluster.config(), "").unwrap();
+        let stream = tempfile::NamedTempFile::new().unwrap();
+        let found = stream.path().metadata().unwrap();
+        let mut start = cluster.command(&["controller", "--init-only"]);
+        start
+            .arg("--config")
+            .arg(cluster.config())
+            .env("JOURNAL_STREAM", format!("{}:{}", found.dev(), found.ino() + u64::from(!is_journal)));
+        start.stdout(stream.reopen().unwrap()).output().unwrap();
+        let log = std::fs::read_to_string(stream.path()).unwrap();
+        let warning = log.lines().find(|line| line.contains("is empty")).expect(&log);
+        assert_eq!(warning.starts_with("<4>"), is_journal, "{log}");
+    }
 }

@@ -9,6 +9,7 @@
 //! blocks, even when the terminal is stopped or the disk hangs: see [`Queue`].
 
 mod files;
+mod journal;
 mod line;
 pub mod reader;
 mod terminal;
@@ -65,6 +66,7 @@ struct Output {
     /// Of the console. Files get level info at least.
     level: Level,
     is_terminal: bool,
+    is_journal: bool,
     colours: Colours,
     is_quiet: AtomicBool,
     /// A short command has none until its first progress bar.
@@ -82,6 +84,7 @@ pub fn install(console: Console, level: Level) {
         console,
         level,
         is_terminal,
+        is_journal: !is_short && journal::reads_stdout(),
         colours: if is_terminal && !no_color { Colours::On } else { Colours::Off },
         is_quiet: AtomicBool::new(!is_short && env::var_os(REPEATS_START).is_some()),
         queue: OnceLock::new(),
@@ -191,6 +194,9 @@ impl Output {
         }
         match self.console == Console::Steps && self.is_terminal {
             true => is_step(metadata.target(), *metadata.level()).then(|| line.brief(self.colours)),
+            false if self.is_journal => {
+                Some(journal::with_priority(&line.full(self.colours), *metadata.level()))
+            }
             false => Some(line.full(self.colours)),
         }
     }
@@ -232,6 +238,7 @@ mod tests {
             console,
             level: Level::INFO,
             is_terminal: false,
+            is_journal: false,
             colours: Colours::Off,
             is_quiet: AtomicBool::new(false),
             queue: OnceLock::new(),
