@@ -86,6 +86,11 @@ impl Condition {
         self.has_started.store(true, Ordering::Relaxed);
         match found.alarms.first() {
             None => self.own.resolve(),
+            Some(alarm) if alarm == "NOSPACE" => self.own.report(
+                Severity::NotReady,
+                "refuses writes because of the alarm NOSPACE: a controller's disk is full, or the data has reached its quota",
+                "free disk space, and writes resume; at the quota, run `k0s etcd compact`, `defrag` and `alarm disarm`",
+            ),
             Some(alarm) => {
                 let message = format!("refuses writes because of the alarm {alarm}");
                 self.own.report(
