@@ -14,6 +14,8 @@ pub const NOT_READY: u8 = 100;
 pub const LEAVING: u8 = 0;
 /// Advertisements that may be missing before the holder counts as gone.
 pub const MISSED_MAX: u32 = 3;
+/// Replies to the winner of two holders. It may not have heard the other one, and must announce the addresses again.
+const REPLIES: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
@@ -23,6 +25,8 @@ pub enum Step {
     /// Take the addresses over from another machine: add and advertise them, and announce the move to the neighbours.
     Claim,
     Release,
+    /// Advertise without holding, which makes the holder claim again.
+    Reply,
 }
 
 /// An advertisement of another member.
@@ -43,12 +47,21 @@ pub struct Election {
     pub due: Instant,
     /// The holder has left or has a lower priority, so its further advertisements do not put the takeover off.
     is_taking_over: bool,
+    /// The replies that are left, and the time of the last.
+    replies: (u32, Instant),
 }
 
 impl Election {
     pub fn new(source: IpAddr, interval: Duration, priority: u8, now: Instant) -> Election {
-        let mut election =
-            Election { source, interval, priority, is_holder: false, due: now, is_taking_over: false };
+        let mut election = Election {
+            source,
+            interval,
+            priority,
+            is_holder: false,
+            due: now,
+            is_taking_over: false,
+            replies: (0, now),
+        };
         election.follow(interval, now);
         election
     }
@@ -74,16 +87,23 @@ impl Election {
     }
 
     pub fn on_advertisement(&mut self, heard: Heard, now: Instant) -> Step {
+        let rank = (heard.priority, heard.source).cmp(&(self.priority, self.source));
         if !self.is_holder {
             if heard.priority >= self.priority {
                 self.follow(heard.interval, now);
             } else if !std::mem::replace(&mut self.is_taking_over, true) {
                 self.due = now + self.skew(heard.interval);
             }
+            let (left, last) = self.replies;
+            if rank == Ordering::Greater && left > 0 && now - last > self.interval / 2 {
+                self.replies = (left - 1, now);
+                return Step::Reply;
+            }
             return Step::Wait;
         }
-        match (heard.priority, heard.source).cmp(&(self.priority, self.source)) {
+        match rank {
             Ordering::Greater => {
+                self.replies = (REPLIES, now);
                 self.follow(heard.interval, now);
                 Step::Release
             }
@@ -153,5 +173,13 @@ mod tests {
         assert_eq!(election.on_time(now + SECOND), Step::Advertise);
         assert_eq!(election.on_time(now + 5 * SECOND), Step::Release);
         assert_eq!(election.on_time(election.due), Step::Claim);
+    }
+
+    #[test]
+    fn a_holder_that_has_yielded_replies_a_few_times_but_not_to_the_claim_that_it_causes() {
+        let (mut election, now) = holder();
+        let steps = [0, 1, 1, 2, 3, 4, 5]
+            .map(|seconds| election.on_advertisement(heard(9, READY), now + seconds * SECOND));
+        assert_eq!(format!("{steps:?}"), "[Release, Reply, Wait, Reply, Reply, Reply, Wait]");
     }
 }

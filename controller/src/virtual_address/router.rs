@@ -129,6 +129,7 @@ impl<'a> Router<'a> {
                 Ok(())
             }
             Step::Advertise => self.advertise(),
+            Step::Reply => self.send(),
             Step::Release => self.release(),
         }
     }
@@ -138,17 +139,21 @@ impl<'a> Router<'a> {
         for address in &self.settings.addresses {
             self.link.interface.add(*address, MISSED_MAX * self.settings.interval)?;
         }
-        self.advertisement.priority = self.election.priority;
-        match self.link.send(&self.advertisement) {
-            // Packets for peers that are down fill the queue.
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            sent => sent?,
-        }
+        self.send()?;
         if self.announcements_left > 0 {
             self.announcements_left -= 1;
             self.advertisement.addresses.iter().try_for_each(|address| self.link.announce(*address))?;
         }
         Ok(())
+    }
+
+    fn send(&mut self) -> io::Result<()> {
+        self.advertisement.priority = self.election.priority;
+        match self.link.send(&self.advertisement) {
+            // Packets for peers that are down fill the queue.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            sent => sent,
+        }
     }
 
     fn release(&mut self) -> io::Result<()> {
