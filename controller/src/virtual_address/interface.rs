@@ -44,7 +44,8 @@ impl Interface {
             return found
                 .ok_or_else(|| io::Error::other(format!("this machine has no interface {wanted:?}")));
         }
-        let with_own = addresses()?.into_iter().find(|(_, address)| *address == own).map(|(index, _)| index);
+        let with_own =
+            addresses()?.into_iter().find(|found| found.address == own).map(|found| found.interface);
         let index = of_default_route(is_ipv6)?.or(with_own);
         let found = links.find(|link| Some(link.index) == index);
         found.ok_or_else(|| {
@@ -73,17 +74,44 @@ impl Interface {
     pub fn addresses(&self) -> io::Result<Vec<IpAddr>> {
         Ok(addresses()?
             .into_iter()
-            .filter(|(index, _)| *index == self.index)
-            .map(|(_, address)| address)
+            .filter(|found| found.interface == self.index)
+            .map(|found| found.address)
             .collect())
     }
 
-    /// Adds an address, or renews it. It is deprecated from the start, so that no connection of this machine has it as its source.
+    /// Adds an address, or renews it. It is deprecated from the start, so that no IPv6 connection of this machine has it as its source.
     pub fn add(&self, address: Cidr, lifetime: Duration) -> io::Result<()> {
         // `struct ifa_cacheinfo`: preferred and valid seconds, and two time stamps.
         let times = [0, lifetime.as_secs() as u32, 0, 0].map(u32::to_ne_bytes).concat();
         let request = [self.request(address), attribute(libc::IFA_CACHEINFO, &times)].concat();
         netlink::replace(ROUTE, libc::RTM_NEWADDR, &request)
+    }
+
+    /// Removes each of these IPv4 addresses that is ahead of an own one. The first address of a subnet is the source of new connections, and a
+    /// virtual one becomes the first when the own one is added anew.
+    pub fn remove_if_first(&self, shared: &[Cidr]) -> io::Result<()> {
+        let is_shared = |found: IpAddr| shared.iter().any(|address| address.address() == found);
+        let all = addresses()?;
+        for address in shared.iter().filter(|address| !address.is_ipv6()) {
+            let is_beside = |found: &&Address| {
+                found.interface == self.index
+                    && found.prefix == address.prefix()
+                    && matches!(found.address, IpAddr::V4(v4) if Cidr::v4(v4, 32).overlaps(address))
+            };
+            let mut subnet = all.iter().filter(is_beside).map(|found| found.address);
+            if subnet.next() == Some(address.address())
+                && !subnet.all(is_shared)
+                && self.promote_secondaries().is_ok()
+            {
+                self.remove(*address)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Without it, the kernel removes all addresses of a subnet with the first.
+    fn promote_secondaries(&self) -> io::Result<()> {
+        std::fs::write(format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", self.name), "1")
     }
 
     pub fn remove(&self, address: Cidr) -> io::Result<()> {
@@ -102,15 +130,21 @@ impl Interface {
     }
 }
 
-/// All addresses of this machine, with the indexes of their interfaces.
-fn addresses() -> io::Result<Vec<(u32, IpAddr)>> {
+struct Address {
+    interface: u32,
+    address: IpAddr,
+    prefix: u8,
+}
+
+/// All addresses of this machine, in the order of the kernel.
+fn addresses() -> io::Result<Vec<Address>> {
     let parse = |message: &Vec<u8>| {
         let attributes = message.get(ADDRESS_BYTES..)?;
         let bytes = find(libc::IFA_LOCAL, attributes).or_else(|| find(libc::IFA_ADDRESS, attributes))?;
         let address = <[u8; 4]>::try_from(bytes)
             .map(IpAddr::from)
             .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-        Some((number(message, 4)?, address.ok()?))
+        Some(Address { interface: number(message, 4)?, address: address.ok()?, prefix: message[1] })
     };
     Ok(netlink::dump(ROUTE, libc::RTM_GETADDR, &[0; ADDRESS_BYTES])?.iter().filter_map(parse).collect())
 }

@@ -136,6 +136,7 @@ impl<'a> Router<'a> {
 
     fn advertise(&mut self) -> io::Result<()> {
         self.link.interface = check_running(self.link.interface.refreshed()?)?;
+        self.link.interface.remove_if_first(&self.settings.addresses)?;
         for address in &self.settings.addresses {
             self.link.interface.add(*address, MISSED_MAX * self.settings.interval)?;
         }

@@ -116,6 +116,15 @@ fn the_address_follows_healthy_controllers_and_members_leave_by_their_objects() 
     let up = |machines: &mut Machines, machine| machines.get_mut(&machine).unwrap().wait_until_up();
     start(&mut machines, 1);
     up(&mut machines, 1);
+    holder(&network, IPV4, &[]);
+    let renew = format!("ip address delete {0}/24 dev eth0; ip address add {0}/24 dev eth0", address(1));
+    network.run(1, &format!("echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries; {renew}"));
+    until("the own address to be the source again", || {
+        network
+            .run(1, &format!("ip route get {}", address(CLIENT)))
+            .contains(&format!("src {} ", address(1)))
+            .then_some(())
+    });
     let token = machines[&1].k0s(&["token", "create", "--role=controller"]);
     (2..=3).for_each(|machine| join(&mut machines, machine, &token));
     (2..=3).for_each(|machine| up(&mut machines, machine));
