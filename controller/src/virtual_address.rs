@@ -14,13 +14,15 @@ mod proxy;
 mod router;
 mod servers;
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use worker::host::paths::Paths;
 
-use crate::config::Spec;
+use crate::config::{Cidr, Spec};
 use crate::reconcile::Driver;
 
 /// Time for the proxy's connections to close while their address still exists. Afterwards a client would wait for its own time limit.
@@ -33,18 +35,41 @@ pub struct VirtualAddresses {
     proxy: JoinSet<()>,
 }
 
+/// The machine that advertises each address, as far as this controller knows. Clones share the state.
+#[derive(Clone, Default)]
+pub(crate) struct Holders(watch::Sender<BTreeMap<IpAddr, Option<IpAddr>>>);
+
+impl Holders {
+    fn set(&self, addresses: &[Cidr], holder: Option<IpAddr>) {
+        self.0.send_modify(|all| all.extend(addresses.iter().map(|address| (address.address(), holder))));
+    }
+
+    pub fn current(&self) -> BTreeMap<String, String> {
+        self.0
+            .borrow()
+            .iter()
+            .filter_map(|(address, holder)| Some((address.to_string(), holder.as_ref()?.to_string())))
+            .collect()
+    }
+}
+
 impl VirtualAddresses {
     /// Starts nothing if the configuration has no such address. Errors are reported as problems, and tried again.
     pub fn start(spec: &Spec, paths: &Paths) -> VirtualAddresses {
-        VirtualAddresses::start_on(spec, paths, Driver::default())
+        VirtualAddresses::start_on(spec, paths, Driver::default(), &Holders::default())
     }
 
-    pub(crate) fn start_on(spec: &Spec, paths: &Paths, driver: Driver) -> VirtualAddresses {
+    pub(crate) fn start_on(
+        spec: &Spec,
+        paths: &Paths,
+        driver: Driver,
+        holders: &Holders,
+    ) -> VirtualAddresses {
         let mut started = VirtualAddresses::default();
         let Some(settings) = spec.network.keepalived() else { return started };
         let (readiness, is_ready) = watch::channel(false);
         for router in settings.routers() {
-            let run = router::run(router, spec.api.address, is_ready.clone());
+            let run = router::run(router, spec.api.address, is_ready.clone(), holders.clone());
             started.routers.spawn(async { match run.await {} });
         }
         let probe = proxy::follow_readiness(paths.clone(), spec.api.local_url(), readiness);

@@ -19,6 +19,17 @@ use time::OffsetDateTime;
 use crate::host::instance::K0sVars;
 use crate::host::problems::rfc3339;
 
+/// The whole reply to `/status`. [`Status`] is public, so it cannot gain a field.
+#[doc(hidden)]
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Extended {
+    #[serde(flatten)]
+    pub status: Status,
+    /// Each virtual address, and the address of the machine that holds it.
+    #[serde(rename = "VirtualAddresses", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub holders: BTreeMap<String, String>,
+}
+
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Status {

@@ -50,7 +50,7 @@ impl Status {
 }
 
 fn node(paths: PathFlags, format: Option<Format>) -> anyhow::Result<()> {
-    let status = of(&instance::locate(paths.choices())?)?;
+    let status = extended(&instance::locate(paths.choices())?)?;
     super::print(&match format {
         None => plain(&status),
         Some(format) => format.write(&status)?,
@@ -59,6 +59,10 @@ fn node(paths: PathFlags, format: Option<Format>) -> anyhow::Result<()> {
 
 /// Status of the k0s that was located.
 pub fn of(located: &Located) -> anyhow::Result<status::Status> {
+    Ok(extended(located)?.status)
+}
+
+fn extended(located: &Located) -> anyhow::Result<status::Extended> {
     serde_json::from_slice(&ask(located, "/status")?).context("k0s sent a reply that could not be parsed")
 }
 
@@ -67,7 +71,7 @@ fn ask(located: &Located, path: &str) -> anyhow::Result<Bytes> {
     answer.map_err(|error| located.unanswered(error))
 }
 
-fn plain(status: &status::Status) -> String {
+fn plain(status::Extended { status, holders }: &status::Extended) -> String {
     let mut text = format!(
         "Version: {}\nProcess ID: {}\nRole: {}\nWorkloads: {}\nSingleNode: {}\n",
         status.version, status.pid, status.role, status.workloads, status.single_node
@@ -80,6 +84,9 @@ fn plain(status: &status::Status) -> String {
     text += &status.database.as_ref().map(database).unwrap_or_default();
     text += &status.datastore.as_ref().map(datastore).unwrap_or_default();
     text += &status.backup.as_ref().map(backup).unwrap_or_default();
+    text.extend(
+        holders.iter().map(|(address, holder)| format!("Virtual address: {address} is held by {holder}\n")),
+    );
     text += &status.ready.map(|ready| format!("Ready: {ready}\n")).unwrap_or_default();
     text + &status.problems.iter().map(problem).collect::<String>()
 }

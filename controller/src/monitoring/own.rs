@@ -11,6 +11,7 @@ use worker::status::problems;
 use worker::supervise::{ComponentStatus, State};
 
 use crate::reconcile::Driver;
+use crate::virtual_address::Holders;
 use crate::{backup, release};
 
 /// The work that this process does in the background, as metrics and status see it. Clones share the state.
@@ -18,6 +19,7 @@ use crate::{backup, release};
 pub struct Activity {
     pub driver: Driver,
     pub backup: backup::condition::Monitor,
+    pub(crate) holders: Holders,
 }
 
 pub fn metrics(
@@ -52,6 +54,10 @@ pub fn metrics(
         restarts.with_label_values(&[&component.name]).inc_by(component.restarts.into());
     }
 
+    let held = gauge("k0s_virtual_address_info", "The holder of a virtual address.", &["address", "holder"])?;
+    for (address, holder) in activity.holders.current() {
+        held.with_label_values(&[address, holder]).set(1.0);
+    }
     if let Some(backup) = activity.backup.current() {
         let last =
             backup.last_archive.and_then(|time| time.parse::<jiff::Timestamp>().ok()).unwrap_or_default();

@@ -16,6 +16,7 @@ use worker::host::ports;
 use worker::role::{self, Worker};
 use worker::status::problems::{Reporter, Severity};
 use worker::status::server::{StatusServer, StatusSource};
+use worker::status::{Extended, Status};
 use worker::supervise::{CgroupUse, Group, Launcher, LauncherConfig};
 
 use super::announce::{self, Announcement};
@@ -95,8 +96,12 @@ impl Node {
         tasks.spawn("datastore's monitor", Arc::clone(&condition).follow());
         let source = StatusSource { database, ..status_source(options, vars, &group, &worker, condition) };
         let activity = Activity::default();
-        let backup = activity.backup.clone();
-        tasks.spawn("status socket", status.run_with_backup(source, Box::new(move || backup.current())));
+        let Activity { backup, holders, .. } = activity.clone();
+        let extend = move |status| Extended {
+            status: Status { backup: backup.current(), ..status },
+            holders: holders.current(),
+        };
+        tasks.spawn("status socket", status.run_extended(source, Box::new(extend)));
         if let Some(timeout) = sd_notify::watchdog_enabled() {
             tasks.spawn("watchdog", feed_watchdog(timeout));
         }
@@ -162,8 +167,12 @@ impl Node {
             self.launcher.reclaim(spec).await?;
         }
         ports::check(&plan.ports)?;
-        self.virtual_addresses =
-            VirtualAddresses::start_on(&options.config.spec, &options.paths, self.activity.driver.clone());
+        self.virtual_addresses = VirtualAddresses::start_on(
+            &options.config.spec,
+            &options.paths,
+            self.activity.driver.clone(),
+            &self.activity.holders,
+        );
         let start_options = StartOptions {
             paths: &options.paths,
             accounts: &facts.accounts,

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 use worker::status::problems::{Reporter, Severity};
 
+use super::Holders;
 use super::election::{Election, Heard, LEAVING, MISSED_MAX, NOT_READY, READY, Step};
 use super::interface::Interface;
 use super::link::Link;
@@ -37,16 +38,22 @@ struct Router<'a> {
 }
 
 /// `own` is this controller's `spec.api.address`.
-pub async fn run(settings: VirtualRouter, own: IpAddr, mut is_ready: watch::Receiver<bool>) -> Infallible {
+pub async fn run(
+    settings: VirtualRouter,
+    own: IpAddr,
+    mut is_ready: watch::Receiver<bool>,
+    holders: Holders,
+) -> Infallible {
     let problem = Reporter::new(format!("virtual address {}", joined(&settings.addresses)));
     loop {
         let Err(error) = match Router::open(&settings, own) {
             Ok(mut router) => {
                 problem.resolve();
-                router.run(&mut is_ready, &problem).await
+                router.run(&mut is_ready, &problem, &holders).await
             }
             Err(error) => Err(error),
         };
+        holders.set(&settings.addresses, None);
         let remedy = match error.kind() {
             io::ErrorKind::PermissionDenied => "run k0s as root".to_owned(),
             _ => format!("check the network, and {}", settings.field),
@@ -84,8 +91,9 @@ impl<'a> Router<'a> {
         &mut self,
         is_ready: &mut watch::Receiver<bool>,
         problem: &Reporter,
+        holders: &Holders,
     ) -> io::Result<Infallible> {
-        let mut last_mismatch = None;
+        let (mut last_mismatch, mut last_heard) = (None, None);
         loop {
             self.election.priority = if *is_ready.borrow_and_update() { READY } else { NOT_READY };
             let step = tokio::select! {
@@ -101,6 +109,7 @@ impl<'a> Router<'a> {
                         }
                         continue;
                     }
+                    last_heard = (theirs.priority != LEAVING).then_some(source);
                     let heard = Heard { source, priority: theirs.priority, interval: theirs.interval };
                     self.election.on_advertisement(heard, Instant::now())
                 }
@@ -109,6 +118,7 @@ impl<'a> Router<'a> {
                 problem.resolve();
             }
             self.take(step)?;
+            holders.set(&self.settings.addresses, self.claimed.map(|_| self.link.source).or(last_heard));
         }
     }
 

@@ -129,6 +129,13 @@ fn the_address_follows_healthy_controllers_and_members_leave_by_their_objects() 
     (2..=3).for_each(|machine| join(&mut machines, machine, &token));
     (2..=3).for_each(|machine| up(&mut machines, machine));
     assert_eq!(holder(&network, IPV4, &[]), 1);
+    for machine in 1..=3 {
+        let line = format!("{IPV4} is held by {}\n", address(1));
+        until("the status to name the holder", || {
+            machines[&machine].k0s(&["status"]).contains(&line).then_some(())
+        });
+    }
+    assert!(machines[&2].k0s(&["status", "-o", "yaml"]).contains("\nVirtualAddresses:"));
 
     let api_server = |cluster: &Cluster| cluster.component("kube-apiserver").unwrap().0;
     let lost = the_api_answers_after(&network, &mut machines, "a hang of kube-apiserver", |_, lost| {

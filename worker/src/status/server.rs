@@ -26,7 +26,7 @@ use tokio::net::UnixListener;
 
 use super::problems::{self, Problem, Severity};
 use super::refresh::Refresh;
-use super::{Backup, Components, ConnectionStatus, Database, Datastore, Status, connection};
+use super::{Backup, Components, ConnectionStatus, Database, Datastore, Extended, Status, connection};
 
 /// As upstream's socket; only the owner may write to it, which connecting needs.
 const MODE: u32 = 0o755;
@@ -37,7 +37,7 @@ const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 /// Entries for each component where the request names no number, as upstream.
 const ENTRIES_DEFAULT: usize = 1;
 
-type BackupSource = Box<dyn Fn() -> Option<Backup> + Send + Sync>;
+type Extend = Box<dyn Fn(Status) -> Extended + Send + Sync>;
 
 /// Source of the replies.
 pub struct StatusSource {
@@ -110,15 +110,14 @@ impl StatusServer {
 
     /// Runs until it is dropped.
     pub async fn run(self, source: StatusSource) {
-        let backup = source.backup;
-        self.run_with_backup(source, Box::new(backup)).await;
+        self.run_extended(source, Box::new(|status| Extended { status, holders: Default::default() })).await;
     }
 
-    /// As `run`, with a closure in place of [`StatusSource::backup`].
+    /// As `run`, with a closure that completes each status.
     #[doc(hidden)]
-    pub async fn run_with_backup(self, source: StatusSource, backup: BackupSource) {
+    pub async fn run_extended(self, source: StatusSource, extend: Extend) {
         let _removed_at_the_end = self.file;
-        let source = Arc::new((source, backup));
+        let source = Arc::new((source, extend));
         let serve = |(stream, _)| {
             let source = Arc::clone(&source);
             async move {
@@ -141,12 +140,12 @@ impl StatusServer {
     }
 }
 
-async fn answer(request: &Parts, source: &StatusSource, backup: &BackupSource) -> Response<Full<Bytes>> {
+async fn answer(request: &Parts, source: &StatusSource, extend: &Extend) -> Response<Full<Bytes>> {
     if request.method != Method::GET {
         return plain(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n");
     }
     match request.uri.path() {
-        "/status" => json(&Status { backup: backup(), ..status(source).await }),
+        "/status" => json(&extend(status(source).await)),
         "/components" => {
             let Some(entries) = entries_max(request.uri.query()) else {
                 return plain(StatusCode::BAD_REQUEST, "maxCount must be a number\n");
@@ -176,6 +175,7 @@ async fn status(source: &StatusSource) -> Status {
     Status {
         worker_to_api,
         database: (source.database)(),
+        backup: (source.backup)(),
         datastore,
         ready,
         problems,
