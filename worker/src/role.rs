@@ -296,7 +296,7 @@ impl Worker {
             connection: &connection,
             profile: &profile,
             components: group.board(),
-            runtime: Client::new(Path::new(runtime_endpoint(options).trim_start_matches("unix://"))),
+            runtime: runtime_client(options),
         };
         let ((restarts, asked), renewed) = (mpsc::channel(1), Notify::new());
         let trust = Trust { options, connection: &connection, claim: &claim, name: &name, restarts };
@@ -369,6 +369,10 @@ fn runtime_endpoint(options: &Options) -> String {
         .unwrap_or_else(|| format!("unix://{}", options.paths.containerd_socket().display()))
 }
 
+fn runtime_client(options: &Options) -> Client {
+    Client::new(Path::new(runtime_endpoint(options).trim_start_matches("unix://")))
+}
+
 impl KubeletPlan<'_> {
     /// Writes the kubelet's files, and describes its process.
     fn on(&self, machine: &Machine<'_>) -> Result<Kubelet, WorkerError> {
@@ -437,6 +441,7 @@ async fn follow_machine(
     (mut asked, renewed): (mpsc::Receiver<Restart>, &Notify),
 ) -> Infallible {
     let mut settings = plan.settings.subscribe();
+    let (client, mut of_runtime) = (runtime_client(plan.options), None);
     let mut looks = tokio::time::interval(MACHINE_LOOK_EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -454,6 +459,11 @@ async fn follow_machine(
                 {
                     runtime.follow_change(group).await;
                 }
+                if let Some(now) = client.settings_for_kubelet().await
+                    && of_runtime.replace(now.clone()).is_some_and(|before| before != now)
+                {
+                    restart_because(group, plan.on(&machine), "the runtime has another cgroup driver").await;
+                }
                 if let Some(reason) = machine.look() {
                     restart_because(group, plan.on(&machine), reason).await;
                 }
@@ -467,7 +477,7 @@ async fn restart_because(
     kubelet: Result<Kubelet, WorkerError>,
     reason: impl std::fmt::Display,
 ) {
-    tracing::info!("restarting the kubelet, because {reason}; pods keep running");
+    tracing::info!("restarting the kubelet, because {reason}");
     if let Err(error) = restart_kubelet(group, kubelet).await {
         tracing::error!("cannot restart the kubelet: {}", with_causes(&error));
     }

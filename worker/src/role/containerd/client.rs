@@ -27,6 +27,13 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 struct RuntimeStatusRequest {}
 
 #[derive(Clone, PartialEq, Message)]
+struct RuntimeConfigResponse {
+    /// A message with the cgroup driver.
+    #[prost(bytes = "vec", tag = "1")]
+    linux: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Message)]
 struct RuntimeStatusResponse {
     #[prost(message, optional, tag = "1")]
     status: Option<RuntimeStatus>,
@@ -134,6 +141,12 @@ pub struct Client {
 impl Client {
     pub fn new(socket: &Path) -> Client {
         Client { socket: socket.to_owned(), answer_within: ANSWER_WITHIN }
+    }
+
+    /// The settings that a kubelet asks for once, when it starts. They stay encoded, since they are only compared.
+    pub(crate) async fn settings_for_kubelet(&self) -> Option<Vec<u8>> {
+        let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/RuntimeConfig");
+        self.call(path, ()).await.ok().map(|answer: RuntimeConfigResponse| answer.linux)
     }
 
     /// # Errors
