@@ -80,7 +80,7 @@ impl PodRange {
 }
 
 /// `None` if `range` is no CIDR.
-fn contains(range: &str, address: IpAddr) -> Option<bool> {
+pub(super) fn contains(range: &str, address: IpAddr) -> Option<bool> {
     let (network, prefix) = range.split_once('/')?;
     let common_bits = match (network.parse().ok()?, address) {
         (IpAddr::V4(network), IpAddr::V4(address)) => (network.to_bits() ^ address.to_bits()).leading_zeros(),

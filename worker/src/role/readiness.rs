@@ -5,6 +5,7 @@
 
 mod diagnosis;
 mod dns;
+mod routes;
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -50,6 +51,7 @@ struct Examiner<'a> {
     node: Node<'a>,
     clock: Reporter,
     resources: Reporter,
+    networks: Reporter,
     pod_range: PodRange,
     /// Kept until the node is ready: the kubelet's last lines soon are others.
     sandbox_error: Option<String>,
@@ -57,7 +59,14 @@ struct Examiner<'a> {
 
 pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refresh) -> Infallible {
     let (clock, resources) = (Reporter::new("clock"), Reporter::new("resources"));
-    let mut examiner = Examiner { node, clock, resources, pod_range: PodRange::new(), sandbox_error: None };
+    let mut examiner = Examiner {
+        node,
+        clock,
+        resources,
+        networks: Reporter::new("networks"),
+        pod_range: PodRange::new(),
+        sandbox_error: None,
+    };
     let mut asked = refresh.asked.subscribe();
     let mut start_ends = Instant::now() + START_USUALLY_WITHIN;
     loop {
@@ -90,6 +99,7 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
 impl Examiner<'_> {
     async fn look(&mut self) -> Result<(), Reason> {
         let Node { name, connection, profile, .. } = self.node;
+        self.report_overlap();
         let client = connection.client().await.map_err(|error| Failure::Unreachable(with_causes(&error)))?;
         if !connection.access.has_certificate() && !connection.access.has_joined() {
             // A token may not read a node, but shows why the cluster does not answer.
@@ -164,6 +174,15 @@ impl Examiner<'_> {
                     "synchronise the clocks, or new certificates may be refused",
                 );
             }
+        }
+    }
+
+    fn report_overlap(&self) {
+        let Ok(routes) = routes::of_machine() else { return };
+        let remedy = "narrow that route or renumber its network, or make the cluster anew with other ranges in spec.network";
+        match routes::overlap(&routes, &self.node.profile.service_cidrs) {
+            None => self.networks.resolve(),
+            Some(message) => self.networks.report(Severity::Warning, message, remedy),
         }
     }
 
