@@ -9,6 +9,7 @@
 
 pub mod bootstrap;
 mod certificates;
+mod changes;
 mod connection;
 pub mod containerd;
 pub mod controller_health;
@@ -38,14 +39,11 @@ use std::future::pending;
 use std::path::Path;
 use std::time::Duration;
 
-use backoff::Backoff;
 use serde_json::{Map, Value};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, sleep};
 
 pub use crate::host::api_client;
-use crate::host::causes::with_causes;
 use crate::host::executables::{MissingExecutable, SearchPath};
 use crate::host::files::{self, Access, FileError};
 use crate::host::paths::Paths;
@@ -53,6 +51,7 @@ use crate::host::ports::{self, PortInUse};
 use crate::status::problems::{Reporter, Severity};
 use crate::supervise::{Group, Launcher, OrphanError, StartError, StatusBoard, StopError};
 use bootstrap::{AccessError, Join};
+use changes::{follow_machine, follow_profile};
 use connection::Connection;
 use containerd::client::Client;
 use containerd::{Containerd, ContainerdError};
@@ -67,15 +66,8 @@ use network::{Family, MissingFamily};
 use profile::{Profile, ProfileError, Source};
 use readiness::Refresh;
 use runtime::{Runtime, RuntimeError};
-use trust::{Restart, Trust};
+use trust::Trust;
 
-/// Time after which the watch of the worker profile begins anew, with the node's newest certificate.
-const PROFILE_EVERY: Duration = Duration::from_secs(10 * 60);
-/// Pauses before a port that was in use is tried again.
-const PORTS_AGAIN: Backoff = Backoff::new(Duration::from_secs(2), RETRY_AFTER_MAX);
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
-/// Interval of looking for changes of the machine.
-const MACHINE_LOOK_EVERY: Duration = Duration::from_secs(10);
 /// Time in which a healthy node gets ready, also on a slow machine. From then on, waiting is an error.
 const START_USUALLY_WITHIN: Duration = Duration::from_secs(120);
 /// The kubelet starts after containerd, and stops before it.
@@ -390,112 +382,4 @@ impl KubeletPlan<'_> {
             ca_certificate: &access.ca_certificate(),
         })?)
     }
-}
-
-/// Follows changes of the cluster's controllers, and of the ports that lead to them. All else in the profile counts from the next start.
-///
-/// A controller's own node may read its profile before the controller has written it anew, so its kubelet follows an early change.
-async fn follow_profile(
-    plan: &KubeletPlan<'_>,
-    renewed: &Notify,
-    source: &Source,
-    controllers: &mut ControllerPorts,
-) -> Infallible {
-    let (connection, mut profile, started) = (plan.connection, plan.profile.clone(), Instant::now());
-    let reporter = Reporter::new("load balancer");
-    let mut retry = PORTS_AGAIN;
-    loop {
-        let is_early =
-            matches!(plan.options.join, Join::Controller { .. }) && started.elapsed() < START_USUALLY_WITHIN;
-        if is_early && *plan.settings.borrow() != profile.kubelet_configuration {
-            plan.settings.send_replace(profile.kubelet_configuration.clone());
-        }
-        let mut pause = PROFILE_EVERY;
-        match controllers.follow(&profile).await {
-            Ok(()) => reporter.resolve(),
-            Err(error) => {
-                let remedy = "stop the program that has it, or choose another port in spec.network.nodeLocalLoadBalancing";
-                reporter.report(Severity::Error, with_causes(&error), remedy);
-                pause = retry.next_pause();
-            }
-        }
-        let client = connection.client().await.ok();
-        // A token expires, and a client keeps the credentials that it was made with.
-        if client.is_none() || !source.paths.kubelet_kubeconfig().exists() {
-            pause = pause.min(RETRY_AFTER_MAX);
-        }
-        tokio::select! {
-            Some(new) = async { source.changed(client?, &profile).await } => profile = new,
-            () = sleep(pause) => {}
-            () = renewed.notified() => {}
-        }
-    }
-}
-
-/// Restarts containerd when its configuration has changed, and the kubelet when the machine, its settings or its certificates have.
-async fn follow_machine(
-    group: &mut Group,
-    mut runtime: Option<Runtime>,
-    mut machine: Machine<'_>,
-    plan: &KubeletPlan<'_>,
-    (mut asked, renewed): (mpsc::Receiver<Restart>, &Notify),
-) -> Infallible {
-    let mut settings = plan.settings.subscribe();
-    let (client, mut of_runtime) = (runtime_client(plan.options), None);
-    let mut looks = tokio::time::interval(MACHINE_LOOK_EVERY);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            Some(runtime) = changed(runtime.as_mut()) => runtime.follow_change(group).await,
-            Some(answer) = asked.recv() => {
-                tracing::info!("restarting the kubelet, because its certificates or the cluster's CAs have changed; pods keep running");
-                renewed.notify_one();
-                answer.send(restart_kubelet(group, plan.on(&machine)).await.map_err(|error| with_causes(&error))).ok();
-            }
-            _ = settings.changed() => restart_because(group, plan.on(&machine), "its profile has changed").await,
-            _ = looks.tick() => {
-                if let Some(runtime) = &mut runtime
-                    && choose_pause_image(runtime, Some(plan.profile), plan.options).await
-                {
-                    runtime.follow_change(group).await;
-                }
-                if let Some(now) = client.settings_for_kubelet().await
-                    && of_runtime.replace(now.clone()).is_some_and(|before| before != now)
-                {
-                    restart_because(group, plan.on(&machine), "the runtime has another cgroup driver").await;
-                }
-                if let Some(reason) = machine.look() {
-                    restart_because(group, plan.on(&machine), reason).await;
-                }
-            }
-        }
-    }
-}
-
-async fn restart_because(
-    group: &mut Group,
-    kubelet: Result<Kubelet, WorkerError>,
-    reason: impl std::fmt::Display,
-) {
-    tracing::info!("restarting the kubelet, because {reason}");
-    if let Err(error) = restart_kubelet(group, kubelet).await {
-        tracing::error!("cannot restart the kubelet: {}", with_causes(&error));
-    }
-}
-
-async fn changed(runtime: Option<&mut Runtime>) -> Option<&mut Runtime> {
-    let runtime = runtime?;
-    runtime.changed().await;
-    Some(runtime)
-}
-
-async fn restart_kubelet(
-    group: &mut Group,
-    kubelet: Result<Kubelet, WorkerError>,
-) -> Result<(), WorkerError> {
-    let mut component = kubelet?.component;
-    // Nobody would start it again after this, so it is never given up.
-    component.restart.starts_max = u32::MAX;
-    group.replace_stage(KUBELET_STAGE, Vec::new()).await?;
-    Ok(group.replace_stage(KUBELET_STAGE, vec![component]).await?)
 }

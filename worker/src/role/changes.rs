@@ -1,0 +1,138 @@
+//! Follows the worker profile, the machine and the runtime while the node runs, and restarts what has read them only at its start.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use backoff::Backoff;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, MissedTickBehavior, sleep};
+
+use super::bootstrap::Join;
+use super::controller_ports::ControllerPorts;
+use super::kubelet::Kubelet;
+use super::machine::Machine;
+use super::profile::Source;
+use super::runtime::Runtime;
+use super::trust::Restart;
+use super::{
+    KUBELET_STAGE, KubeletPlan, START_USUALLY_WITHIN, WorkerError, choose_pause_image, runtime_client,
+};
+use crate::host::causes::with_causes;
+use crate::status::problems::{Reporter, Severity};
+use crate::supervise::Group;
+
+/// Time after which the watch of the worker profile begins anew, with the node's newest certificate.
+const PROFILE_EVERY: Duration = Duration::from_secs(10 * 60);
+/// Pauses before a port that was in use is tried again.
+const PORTS_AGAIN: Backoff = Backoff::new(Duration::from_secs(2), RETRY_AFTER_MAX);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
+/// Interval of looking for changes of the machine.
+const MACHINE_LOOK_EVERY: Duration = Duration::from_secs(10);
+
+/// Follows changes of the cluster's controllers, and of the ports that lead to them. All else in the profile counts from the next start.
+///
+/// A controller's own node may read its profile before the controller has written it anew, so its kubelet follows an early change.
+pub(super) async fn follow_profile(
+    plan: &KubeletPlan<'_>,
+    renewed: &Notify,
+    source: &Source,
+    controllers: &mut ControllerPorts,
+) -> Infallible {
+    let (connection, mut profile, started) = (plan.connection, plan.profile.clone(), Instant::now());
+    let reporter = Reporter::new("load balancer");
+    let mut retry = PORTS_AGAIN;
+    loop {
+        let is_early =
+            matches!(plan.options.join, Join::Controller { .. }) && started.elapsed() < START_USUALLY_WITHIN;
+        if is_early && *plan.settings.borrow() != profile.kubelet_configuration {
+            plan.settings.send_replace(profile.kubelet_configuration.clone());
+        }
+        let mut pause = PROFILE_EVERY;
+        match controllers.follow(&profile).await {
+            Ok(()) => reporter.resolve(),
+            Err(error) => {
+                let remedy = "stop the program that has it, or choose another port in spec.network.nodeLocalLoadBalancing";
+                reporter.report(Severity::Error, with_causes(&error), remedy);
+                pause = retry.next_pause();
+            }
+        }
+        let client = connection.client().await.ok();
+        // A token expires, and a client keeps the credentials that it was made with.
+        if client.is_none() || !source.paths.kubelet_kubeconfig().exists() {
+            pause = pause.min(RETRY_AFTER_MAX);
+        }
+        tokio::select! {
+            Some(new) = async { source.changed(client?, &profile).await } => profile = new,
+            () = sleep(pause) => {}
+            () = renewed.notified() => {}
+        }
+    }
+}
+
+/// Restarts containerd when its configuration has changed, and the kubelet when the machine, its settings or its certificates have.
+pub(super) async fn follow_machine(
+    group: &mut Group,
+    mut runtime: Option<Runtime>,
+    mut machine: Machine<'_>,
+    plan: &KubeletPlan<'_>,
+    (mut asked, renewed): (mpsc::Receiver<Restart>, &Notify),
+) -> Infallible {
+    let mut settings = plan.settings.subscribe();
+    let (client, mut of_runtime) = (runtime_client(plan.options), None);
+    let mut looks = tokio::time::interval(MACHINE_LOOK_EVERY);
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            Some(runtime) = changed(runtime.as_mut()) => runtime.follow_change(group).await,
+            Some(answer) = asked.recv() => {
+                tracing::info!("restarting the kubelet, because its certificates or the cluster's CAs have changed; pods keep running");
+                renewed.notify_one();
+                answer.send(restart_kubelet(group, plan.on(&machine)).await.map_err(|error| with_causes(&error))).ok();
+            }
+            _ = settings.changed() => restart_because(group, plan.on(&machine), "its profile has changed").await,
+            _ = looks.tick() => {
+                if let Some(runtime) = &mut runtime
+                    && choose_pause_image(runtime, Some(plan.profile), plan.options).await
+                {
+                    runtime.follow_change(group).await;
+                }
+                if let Some(now) = client.settings_for_kubelet().await
+                    && of_runtime.replace(now.clone()).is_some_and(|before| before != now)
+                {
+                    restart_because(group, plan.on(&machine), "the runtime has another cgroup driver").await;
+                }
+                if let Some(reason) = machine.look() {
+                    restart_because(group, plan.on(&machine), reason).await;
+                }
+            }
+        }
+    }
+}
+
+async fn restart_because(
+    group: &mut Group,
+    kubelet: Result<Kubelet, WorkerError>,
+    reason: impl std::fmt::Display,
+) {
+    tracing::info!("restarting the kubelet, because {reason}");
+    if let Err(error) = restart_kubelet(group, kubelet).await {
+        tracing::error!("cannot restart the kubelet: {}", with_causes(&error));
+    }
+}
+
+async fn changed(runtime: Option<&mut Runtime>) -> Option<&mut Runtime> {
+    let runtime = runtime?;
+    runtime.changed().await;
+    Some(runtime)
+}
+
+async fn restart_kubelet(
+    group: &mut Group,
+    kubelet: Result<Kubelet, WorkerError>,
+) -> Result<(), WorkerError> {
+    let mut component = kubelet?.component;
+    // Nobody would start it again after this, so it is never given up.
+    component.restart.starts_max = u32::MAX;
+    group.replace_stage(KUBELET_STAGE, Vec::new()).await?;
+    Ok(group.replace_stage(KUBELET_STAGE, vec![component]).await?)
+}
