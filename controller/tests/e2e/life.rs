@@ -142,7 +142,7 @@ fn its_objects_are_those_of_upstream_but_for_the_documented_ones(cluster: &Clust
         assert!(expected.remove(absent), "upstream has no {absent}");
     }
     let record = format!("ConfigMap kube-system k0s-kubernetes-{}", controller::release::kubernetes_minor());
-    expected.insert(&record);
+    expected.extend([&record, "ConfigMap kube-system k0s-certificates"]);
     let kinds = cluster.kubectl(&["api-resources", "--verbs=list", "-o", "name"]).replace('\n', ",");
     let columns = "custom-columns=K:.kind,S:.metadata.namespace,N:.metadata.name";
     let listed = || -> BTreeSet<String> {
