@@ -3,9 +3,8 @@
 //! The pods' ranges are known by the routes of kube-router.
 
 use std::io;
-use std::net::IpAddr;
 
-use crate::host::addresses::{interfaces_by_index, is_global};
+use crate::host::addresses::{interfaces_by_index, ip_address, is_global};
 use crate::host::netlink::{self, ROUTE, find};
 use crate::role::network::ROUTE_PROTOCOL;
 use crate::role::pod_range::contains;
@@ -28,11 +27,7 @@ pub(super) fn of_machine() -> io::Result<Vec<Route>> {
     let parse = |message: &Vec<u8>| {
         let (&[_, prefix, _, _, table, protocol, _, kind, ..], attributes) =
             message.split_first_chunk::<HEADER_BYTES>()?;
-        let bytes = find(libc::RTA_DST, attributes)?;
-        let network = <[u8; 4]>::try_from(bytes)
-            .map(IpAddr::from)
-            .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
-            .ok()?;
+        let network = ip_address(find(libc::RTA_DST, attributes)?)?;
         let interface = interfaces
             .get(&u32::from_ne_bytes(*find(libc::RTA_OIF, attributes)?.first_chunk()?))?
             .name
