@@ -90,7 +90,6 @@ impl Interface {
     /// Removes each of these IPv4 addresses that is ahead of an own one. The first address of a subnet is the source of new connections, and a
     /// virtual one becomes the first when the own one is added anew.
     pub fn remove_if_first(&self, shared: &[Cidr]) -> io::Result<()> {
-        let is_shared = |found: IpAddr| shared.iter().any(|address| address.address() == found);
         let all = addresses()?;
         for address in shared.iter().filter(|address| !address.is_ipv6()) {
             let is_beside = |found: &&Address| {
@@ -98,9 +97,9 @@ impl Interface {
                     && found.prefix == address.prefix()
                     && matches!(found.address, IpAddr::V4(v4) if Cidr::v4(v4, 32).overlaps(address))
             };
-            let mut subnet = all.iter().filter(is_beside).map(|found| found.address);
-            if subnet.next() == Some(address.address())
-                && !subnet.all(is_shared)
+            let mut subnet = all.iter().filter(is_beside);
+            if subnet.next().is_some_and(|first| first.address == address.address())
+                && subnet.any(|found| !found.is_deprecated)
                 && self.promote_secondaries().is_ok()
             {
                 self.remove(*address)?;
@@ -134,6 +133,8 @@ struct Address {
     interface: u32,
     address: IpAddr,
     prefix: u8,
+    /// True for the addresses of all virtual routers.
+    is_deprecated: bool,
 }
 
 /// All addresses of this machine, in the order of the kernel.
@@ -144,7 +145,12 @@ fn addresses() -> io::Result<Vec<Address>> {
         let address = <[u8; 4]>::try_from(bytes)
             .map(IpAddr::from)
             .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-        Some(Address { interface: number(message, 4)?, address: address.ok()?, prefix: message[1] })
+        Some(Address {
+            interface: number(message, 4)?,
+            address: address.ok()?,
+            prefix: message[1],
+            is_deprecated: u32::from(message[2]) & libc::IFA_F_DEPRECATED != 0,
+        })
     };
     Ok(netlink::dump(ROUTE, libc::RTM_GETADDR, &[0; ADDRESS_BYTES])?.iter().filter_map(parse).collect())
 }
