@@ -81,7 +81,7 @@ fn admission() -> Value {
     })
 }
 
-/// Who has asked for what, and never a body, which could have a password. Only probes and heartbeats are left out.
+/// The audit policy logs the user and the object of each request, but no body, which could have a password. Only probes and heartbeats are left out.
 fn audit_policy() -> Value {
     let leases = json!([{"group": "coordination.k8s.io", "resources": ["leases"]}]);
     let components = ["system:apiserver", "system:kube-controller-manager", "system:kube-scheduler"];

@@ -12,7 +12,7 @@ use super::download::Source;
 use crate::blocking::blocking;
 use crate::release::{self, Release};
 
-/// Whether an older release than the running one may be installed.
+/// Permission to install an older release than the running one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Older {
     Allowed,

@@ -131,7 +131,7 @@ async fn restart_kubelet(
     kubelet: Result<Kubelet, WorkerError>,
 ) -> Result<(), WorkerError> {
     let mut component = kubelet?.component;
-    // Nobody would start it again after this, so it is never given up.
+    // The supervisor must keep trying, because nothing else would start this kubelet again.
     component.restart.starts_max = u32::MAX;
     group.replace_stage(KUBELET_STAGE, Vec::new()).await?;
     Ok(group.replace_stage(KUBELET_STAGE, vec![component]).await?)
