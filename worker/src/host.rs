@@ -10,6 +10,8 @@ pub mod arguments;
 pub mod causes;
 pub mod executables;
 pub mod files;
+#[doc(hidden)]
+pub mod firewall;
 pub mod http;
 pub mod instance;
 pub mod join_token;

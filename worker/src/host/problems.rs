@@ -84,6 +84,15 @@ impl Reporter {
         }
     }
 
+    /// Reports the message, or resolves the problem if there is none.
+    #[doc(hidden)]
+    pub fn show(&self, severity: Severity, message: Option<String>, remedy: &str) {
+        match message {
+            Some(message) => self.report(severity, message, remedy),
+            None => self.resolve(),
+        }
+    }
+
     /// Ends the subject's problem, if it has one.
     pub fn resolve(&self) {
         if self.withdraw().is_some_and(|problem| problem.severity != Severity::Waiting) {

@@ -1,0 +1,54 @@
+//! Reports a disk of k0s that is read-only, full or nearly full. It writes nothing.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{StatVfsMountFlags, statvfs};
+
+use super::paths::Paths;
+use super::problems::{Reporter, Severity};
+
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+const FULL_BYTES: u64 = 16 << 20;
+const FULL_INODES: u64 = 100;
+/// A disk with less, and less than a twentieth of its size, is nearly full.
+const LOW_BYTES: u64 = 2 << 30;
+
+pub async fn follow(paths: Paths) {
+    let reporter = Reporter::new("disk");
+    let directories: [PathBuf; 6] = [
+        paths.data_dir.clone(),
+        paths.database_dir(),
+        paths.etcd_dir(),
+        paths.containerd_dir(),
+        paths.kubelet_dir(),
+        paths.run_dir,
+    ];
+    loop {
+        match directories.iter().filter_map(|directory| Some((fault(directory)?, directory))).min() {
+            Some(((severity, state, remedy), directory)) => {
+                reporter.report(severity, format!("the disk of {} {state}", directory.display()), remedy)
+            }
+            None => reporter.resolve(),
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+fn fault(directory: &Path) -> Option<(Severity, &'static str, &'static str)> {
+    let disk = statvfs(directory).ok()?;
+    let (size, free) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);
+    if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        Some((
+            Severity::NotReady,
+            "is read-only",
+            "look for its errors with `dmesg`, and repair or replace it",
+        ))
+    } else if free < FULL_BYTES.min(size / 20) {
+        Some((Severity::Error, "is full", "free some space"))
+    } else if disk.f_favail < FULL_INODES.min(disk.f_files) {
+        Some((Severity::Error, "has no free inodes", "delete some files"))
+    } else {
+        (free < LOW_BYTES.min(size / 20)).then_some((Severity::Warning, "is nearly full", "free some space"))
+    }
+}
