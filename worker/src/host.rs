@@ -8,6 +8,10 @@ pub mod addresses;
 pub mod api_client;
 pub mod arguments;
 pub mod causes;
+#[doc(hidden)]
+pub mod disk;
+#[doc(hidden)]
+pub mod dns;
 pub mod executables;
 pub mod files;
 #[doc(hidden)]
@@ -27,4 +31,6 @@ pub mod paths;
 pub mod ports;
 pub mod problems;
 pub mod progress;
+#[doc(hidden)]
+pub mod routes;
 pub mod text;

@@ -10,6 +10,7 @@
 pub mod bootstrap;
 mod certificates;
 mod changes;
+mod check_links;
 mod connection;
 pub mod containerd;
 pub mod controller_health;
@@ -25,6 +26,7 @@ pub mod load_balancer;
 mod machine;
 mod name_claim;
 pub mod network;
+mod packet_filter;
 mod pod_range;
 pub mod profile;
 pub mod readiness;
@@ -289,6 +291,17 @@ impl Worker {
             profile: &profile,
             components: group.board(),
             runtime: runtime_client(options),
+            options,
+            source: &source,
+            search_path: [paths.staged_bin_dir()]
+                .into_iter()
+                .chain(
+                    environment
+                        .iter()
+                        .filter(|(name, _)| name == "PATH")
+                        .flat_map(|(_, path)| std::env::split_paths(path)),
+                )
+                .collect(),
         };
         let ((restarts, asked), renewed) = (mpsc::channel(1), Notify::new());
         let trust = Trust { options, connection: &connection, claim: &claim, name: &name, restarts };

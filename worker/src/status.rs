@@ -6,6 +6,8 @@
 pub mod client;
 mod connection;
 pub(crate) mod refresh;
+#[doc(hidden)]
+pub mod report;
 pub mod server;
 
 pub use crate::host::problems;

@@ -17,7 +17,7 @@ use super::leases::WORKER_CONFIG;
 use super::manifests::Content;
 use super::objects::{self, CHECKSUM, Manifest, STACK};
 use crate::api_servers;
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, Provider};
 use crate::plan::CIPHER_SUITES;
 use crate::reconcile::{Cache, Decision, Failure, Memory, Part, Subject, Watches, all, named};
 use crate::release::Kubernetes;
@@ -272,6 +272,13 @@ fn data(
         ("primaryAddressFamily", json!(spec.primary_address_family().as_str()).to_string()),
         ("serviceCIDRs", json!(service_cidrs).to_string()),
     ]);
+    // Nodes compare them with their routes, and cannot tell those of the user's own pod network from others.
+    if spec.network.provider != Provider::Custom {
+        data.insert(
+            "podCIDRs",
+            spec.pod_cidrs().iter().map(ToString::to_string).collect::<Value>().to_string(),
+        );
+    }
     if spec.network.dual_stack.enabled {
         data.insert("dualStackEnabled", "true".to_owned());
     }

@@ -94,6 +94,8 @@ fn audit_policy() -> Value {
             {"level": "None", "resources": leases, "verbs": ["get", "list"]},
             {"level": "None", "resources": leases, "userGroups": ["system:nodes"]},
             {"level": "None", "resources": leases, "users": components},
+            // Every node examines its readiness three times a minute.
+            {"level": "None", "resources": [{"group": "", "resources": ["nodes", "pods", "endpoints"]}], "verbs": ["get", "list"], "userGroups": ["system:nodes"]},
             {"level": "Metadata"},
         ],
     })

@@ -14,7 +14,8 @@ pub const NETWORK: &str = "mynet";
 
 const KUBE_ROUTER_CONFIG: &str = "/etc/cni/net.d/10-kuberouter.conflist";
 /// Files and directories of network plugins and the kubelet.
-const OF_PODS: [&str; 6] = [
+const OF_PODS: [&str; 7] = [
+    worker::status::report::LINKS,
     "/etc/cni/net.d/10-calico.conflist",
     KUBE_ROUTER_CONFIG,
     "/etc/cni/net.d/calico-kubeconfig",

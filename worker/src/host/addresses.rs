@@ -72,6 +72,11 @@ impl InterfaceAddress {
     }
 }
 
+/// The wildcard address of the same family.
+pub(crate) fn any_address(like: IpAddr) -> IpAddr {
+    if like.is_ipv6() { [0_u8; 16].into() } else { [0_u8; 4].into() }
+}
+
 /// Interfaces of pod networks and virtual services are not what a host is known by.
 pub(crate) fn is_suitable(name: &str) -> bool {
     !["lo", "vxlan.calico", "kube-bridge", "dummyvip0"].contains(&name)

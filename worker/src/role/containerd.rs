@@ -5,6 +5,7 @@
 
 pub mod client;
 pub(crate) mod drop_ins;
+pub(crate) mod named_programs;
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};

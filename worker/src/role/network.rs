@@ -8,11 +8,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use super::profile::Profile;
-use crate::host::addresses::{self, HostAddresses};
+use crate::host::addresses::{self, HostAddresses, any_address};
 use crate::host::netlink::{self, ROUTE, attribute};
 
 /// Marks the routes of k0s, for `k0s reset`. No routing daemon has this number.
-pub const ROUTE_PROTOCOL: u8 = 107;
+pub const ROUTE_PROTOCOL: u8 = crate::host::routes::OWN_PROTOCOL;
 /// Every route that the operator adds later wins.
 const ROUTE_METRIC: u32 = 32000;
 
@@ -105,11 +105,6 @@ fn source_address(destination: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((any_address(destination), 0)).ok()?;
     socket.connect((destination, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
-}
-
-/// The wildcard address of the same family.
-pub(super) fn any_address(like: IpAddr) -> IpAddr {
-    if like.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
 }
 
 /// Adds a route for each range of services that has none. No packet takes it: kube-proxy's rules change the destination first.

@@ -4,7 +4,6 @@
 //! then. Called by `readiness`, which reads the Node object anyway.
 
 use std::fs;
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use tokio::time::Instant;
 use super::containerd::client::Client;
 use crate::host::causes::with_causes;
 use crate::host::files::{self, Access, FileError};
+use crate::host::routes::contains;
 use crate::status::problems::{Reporter, Severity};
 
 const KUBE_ROUTER_FILE: &str = "/etc/cni/net.d/10-kuberouter.conflist";
@@ -77,17 +77,6 @@ impl PodRange {
             }
         }
     }
-}
-
-/// `None` if `range` is no CIDR.
-pub(super) fn contains(range: &str, address: IpAddr) -> Option<bool> {
-    let (network, prefix) = range.split_once('/')?;
-    let common_bits = match (network.parse().ok()?, address) {
-        (IpAddr::V4(network), IpAddr::V4(address)) => (network.to_bits() ^ address.to_bits()).leading_zeros(),
-        (IpAddr::V6(network), IpAddr::V6(address)) => (network.to_bits() ^ address.to_bits()).leading_zeros(),
-        _ => return Some(false),
-    };
-    Some(common_bits >= prefix.parse().ok()?)
 }
 
 /// Replaces the ranges in the file if one of them is not the node's. Returns those that were removed.

@@ -144,7 +144,7 @@ struct Cached {
 }
 
 impl Source {
-    fn name(&self) -> String {
+    pub(super) fn name(&self) -> String {
         format!("worker-config-{}-{}", self.profile, self.release)
     }
 

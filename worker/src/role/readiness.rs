@@ -1,39 +1,55 @@
 //! Finds out whether this machine is a node that pods can use, and reports why not.
 //!
-//! Invariant: the node has no problem that prevents readiness only while its Node object is Ready and has an address, the pods of its
-//! network are ready, and the cluster's DNS answers it. `diagnosis` decides; this reads the cluster, with the rights of any node.
+//! Invariant: the node has no problem that prevents readiness only while its Node object is Ready and has an address, its kubelet renews
+//! its lease, sandboxes can be made, the pods of its network are ready, and the cluster's DNS answers it. `diagnosis` decides; this reads the
+//! cluster, with the rights of any node, and writes only when a problem changes.
 
-mod diagnosis;
-mod dns;
-mod routes;
+#[doc(hidden)]
+pub mod diagnosis;
+mod host;
+mod sandboxes;
 
 use std::convert::Infallible;
+use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use futures::future::{join, join_all};
+use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::fmt::rfc2822::DateTimeParser;
-use kube::Client;
+use kube::api::{Patch, PatchParams};
 use kube::client::Body;
-use serde_json::Value;
+use kube::{Api, Client};
+use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use super::START_USUALLY_WITHIN;
 use super::api_client::Failure;
+use super::check_links::CheckLinks;
 use super::connection::Connection;
 use super::containerd::client;
-use super::kubelet;
+use super::packet_filter::PacketFilter;
 use super::pod_range::PodRange;
-use super::profile::Profile;
+use super::profile::{Profile, Source};
+use super::{Options, START_USUALLY_WITHIN, kubelet, network};
 use crate::host::causes::with_causes;
+use crate::host::dns;
 use crate::status::problems::{Reporter, Severity};
 pub use crate::status::refresh::Refresh;
+use crate::status::report::{self, Report};
 use crate::supervise::StatusBoard;
-use diagnosis::{Reason, Seen, items};
+use diagnosis::{Reason, Seen, condition, items, text};
+use host::Host;
+use sandboxes::Sandboxes;
 
 const LOOK_AT_START_EVERY: Duration = Duration::from_secs(2);
 const LOOK_NOT_READY_EVERY: Duration = Duration::from_secs(10);
-/// Long, because a cluster may have thousands of nodes. `k0s status` causes a look of its own.
-const LOOK_READY_EVERY: Duration = Duration::from_secs(60);
+/// A lease that has run out is seen within a minute. `k0s status` causes a look of its own.
+const LOOK_READY_EVERY: Duration = Duration::from_secs(20);
+/// Pods of CoreDNS on other nodes that are asked directly, to see whether the pod network leads there.
+const PEERS_MAX: usize = 3;
+const SYSTEM: &str = "/api/v1/namespaces/kube-system";
+const BGP_PORT: u16 = 179;
 /// Tokens of service accounts allow this difference between two clocks.
 const CLOCKS_DIFFER_MAX_SECONDS: i64 = 60;
 const DNS_PORT: u16 = 53;
@@ -45,36 +61,51 @@ pub(super) struct Node<'a> {
     pub profile: &'a Profile,
     pub components: StatusBoard,
     pub runtime: client::Client,
+    pub options: &'a Options,
+    pub source: &'a Source,
+    /// PATH of the components.
+    pub search_path: Vec<PathBuf>,
 }
 
 struct Examiner<'a> {
     node: Node<'a>,
+    host: Host<'a>,
+    pod_range: PodRange,
+    sandboxes: Sandboxes,
+    /// When this worker has started, in seconds since the epoch.
+    started: i64,
+    /// The cluster's ranges of pod addresses, once they were read.
+    ranges: Option<Vec<String>>,
+    /// The Node of this look, and the client that has read it.
+    found: Option<(Client, Value)>,
+    /// The nodes whose pods did not answer at the last look.
+    silent: Vec<String>,
     clock: Reporter,
     resources: Reporter,
-    networks: Reporter,
-    pod_range: PodRange,
-    /// Kept until the node is ready: the kubelet's last lines soon are others.
-    sandbox_error: Option<String>,
+    system_pods: Reporter,
+    other_pods: Reporter,
+    pod_network: Reporter,
 }
 
 pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refresh) -> Infallible {
-    let (clock, resources) = (Reporter::new("clock"), Reporter::new("resources"));
-    let mut examiner = Examiner {
-        node,
-        clock,
-        resources,
-        networks: Reporter::new("networks"),
-        pod_range: PodRange::new(),
-        sandbox_error: None,
-    };
+    let links = CheckLinks::make(&node.options.paths).inspect_err(|error| {
+        tracing::warn!("`k0s check` will not probe this node's network: {}: {error}", report::LINKS)
+    });
+    let search_path = std::env::join_paths(&node.search_path).unwrap_or_default();
+    let (mut filter, runtime) =
+        (PacketFilter::new(search_path, network::families(node.profile)), node.runtime.clone());
+    let mut examiner = Examiner::new(node);
+    let mut was_asked = false;
     let mut asked = refresh.asked.subscribe();
     let mut start_ends = Instant::now() + START_USUALLY_WITHIN;
     loop {
         let number = *asked.borrow_and_update();
-        let pause = match examiner.look().await {
+        let (looked, _) = join(examiner.look(), filter.look(&runtime)).await;
+        examiner.host.read_firewall(was_asked || looked.is_err() || !examiner.silent.is_empty()).await;
+        let pause = match looked {
             Ok(()) => {
                 reporter.resolve();
-                (start_ends, examiner.sandbox_error) = (Instant::now(), None);
+                start_ends = Instant::now();
                 LOOK_READY_EVERY
             }
             Err(reason) if reason.is_usual_at_start && Instant::now() < start_ends => {
@@ -90,16 +121,39 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
                 LOOK_NOT_READY_EVERY
             }
         };
-        let pause = if examiner.pod_range.is_changing() { LOOK_AT_START_EVERY } else { pause };
+        let pause = if examiner.pod_range.is_changing() || filter.is_changing() {
+            LOOK_AT_START_EVERY
+        } else {
+            pause
+        };
+        examiner.publish(links.as_ref().ok()).await;
         refresh.answered.send_replace(number);
-        timeout(pause, asked.changed()).await.ok();
+        was_asked = timeout(pause, asked.changed()).await.is_ok();
     }
 }
 
-impl Examiner<'_> {
+impl<'a> Examiner<'a> {
+    fn new(node: Node<'a>) -> Examiner<'a> {
+        let kubelet = node.components.snapshot().into_iter().find(|found| found.name == kubelet::NAME);
+        Examiner {
+            host: Host::new(node.options),
+            pod_range: PodRange::new(),
+            sandboxes: Sandboxes::new(node.options.paths.logs_dir().join("kubelet.log")),
+            started: kubelet.and_then(|kubelet| kubelet.started_at_unix_seconds).unwrap_or(0) as i64,
+            ranges: None,
+            found: None,
+            silent: Vec::new(),
+            clock: Reporter::new("clock"),
+            resources: Reporter::new("resources"),
+            system_pods: Reporter::new("system pods"),
+            other_pods: Reporter::new("sandboxes"),
+            pod_network: Reporter::new("pod network"),
+            node,
+        }
+    }
+
     async fn look(&mut self) -> Result<(), Reason> {
-        let Node { name, connection, profile, .. } = self.node;
-        self.report_overlap();
+        let Node { name, connection, profile, source, .. } = self.node;
         let client = connection.client().await.map_err(|error| Failure::Unreachable(with_causes(&error)))?;
         if !connection.access.has_certificate() && !connection.access.has_joined() {
             // A token may not read a node, but shows why the cluster does not answer.
@@ -108,44 +162,146 @@ impl Examiner<'_> {
         }
         // Version 0 is answered from the API server's cache.
         let node = self.get(&client, &format!("/api/v1/nodes/{name}?resourceVersion=0")).await?;
-        let on_node = format!(
-            "/api/v1/namespaces/kube-system/pods?resourceVersion=0&fieldSelector=spec.nodeName%3D{name}"
-        );
-        let pods = self.get(&client, &on_node).await?.unwrap_or_default();
+        let pods = self
+            .get(&client, &format!("{SYSTEM}/pods?resourceVersion=0&fieldSelector=spec.nodeName%3D{name}"))
+            .await?
+            .unwrap_or_default();
+        let pods = pods["items"].as_array().map_or(&[][..], Vec::as_slice);
         if let Some(node) = &node {
             self.report_shortage(node);
             let ranges: Vec<&str> = items(&node["spec"]["podCIDRs"]).filter_map(Value::as_str).collect();
             self.pod_range.follow(&ranges, &self.node.runtime).await;
+            self.host.ports = Vec::from_iter(
+                node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64().map(|port| port as u16),
+            );
+            self.found = Some((client.clone(), node.clone()));
         }
-        let kubelet = self.node.components.snapshot().into_iter().find(|found| found.name == kubelet::NAME);
-        let newest = kubelet.and_then(|kubelet| diagnosis::sandbox_error(&kubelet.last_log_lines));
-        self.sandbox_error = newest.or(self.sandbox_error.take());
+        // `Profile` is public, so it cannot have this field.
+        if self.ranges.is_none()
+            && let Ok(Some(map)) = self.get(&client, &format!("{SYSTEM}/configmaps/{}", source.name())).await
+        {
+            self.ranges = Some(serde_json::from_str(text(&map["data"]["podCIDRs"])).unwrap_or_default());
+        }
+        self.host.compare_routes(self.ranges.as_deref().unwrap_or_default(), &profile.service_cidrs);
+        self.report_system_pods(pods);
+        let sandboxes = self.follow_sandboxes(&client).await;
+        self.host.find_programs(&self.node.search_path)?;
         let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let of_system = self.sandboxes.failed.iter().find(|((namespace, _), _)| namespace == "kube-system");
+        let sandbox_error = of_system.map(|(_, (error, _))| error.clone());
         let seen = Seen {
             name,
             node: node.as_ref(),
-            pods: pods["items"].as_array().map_or(&[], Vec::as_slice),
+            pods,
             boot_id: boot_id.trim(),
-            sandbox_error: self.sandbox_error.as_deref(),
+            sandbox_error: sandbox_error.as_deref(),
         };
-        if let Some(reason) = seen.reason() {
-            return Err(reason);
+        seen.reason().map_or(sandboxes, Err)?;
+        let lease = self
+            .get(
+                &client,
+                &format!(
+                    "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{name}?resourceVersion=0"
+                ),
+            )
+            .await?;
+        diagnosis::stale_lease(&lease.unwrap_or_default(), self.started, Timestamp::now().as_second())
+            .map_or(Ok(()), Err)?;
+        self.ask_dns(&client, &seen).await
+    }
+
+    /// Fails if a second attempt at the sandbox of an ordinary pod has failed, and the pod still waits.
+    async fn follow_sandboxes(&mut self, client: &Client) -> Result<(), Reason> {
+        self.sandboxes.read_log();
+        let (mut of_node, mut of_pod) = (Ok(()), None);
+        for ((namespace, name), (error, attempts)) in self.sandboxes.failed.clone() {
+            // A node may not read a pod that is gone.
+            let pod =
+                self.get(client, &format!("/api/v1/namespaces/{namespace}/pods/{name}")).await.ok().flatten();
+            let message = format!("the pod {namespace}/{name} cannot start: {error}");
+            match pod.filter(|pod| {
+                diagnosis::is_unready(pod) && condition(pod, "PodReadyToStartContainers")["status"] != "True"
+            }) {
+                None => drop(self.sandboxes.failed.remove(&(namespace, name))),
+                Some(_) if attempts < 2 => {}
+                Some(pod) if sandboxes::may_be_own_fault(&pod, &error) => of_pod = Some(message),
+                Some(_) => of_node = Err(diagnosis::waiting(message, diagnosis::remedy_for_sandbox(&error))),
+            }
         }
-        let Some(dns) = profile.cluster_dns() else { return Ok(()) };
-        if dns::answers((dns, DNS_PORT).into(), profile.cluster_domain()).await {
+        self.other_pods.show(
+            Severity::Error,
+            of_pod,
+            "correct the pod; `k0s check` shows whether others start",
+        );
+        of_node
+    }
+
+    async fn ask_dns(&mut self, client: &Client, seen: &Seen<'_>) -> Result<(), Reason> {
+        let Node { name, profile, .. } = self.node;
+        let Some(service) = profile.cluster_dns() else { return Ok(()) };
+        let answers = |server: IpAddr| dns::answers((server, DNS_PORT).into(), profile.cluster_domain());
+        let endpoints = self
+            .get(client, &format!("{SYSTEM}/endpoints/kube-dns?resourceVersion=0"))
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default();
+        let peers = items(&endpoints["subsets"])
+            .flat_map(|subset| items(&subset["addresses"]))
+            .filter(|pod| pod["nodeName"] != name);
+        let peers: Vec<(IpAddr, &str)> = peers
+            .filter_map(|pod| Some((text(&pod["ip"]).parse().ok()?, pod["nodeName"].as_str()?)))
+            .take(PEERS_MAX)
+            .collect();
+        if !peers.is_empty()
+            && seen.pods.iter().any(|pod| pod["metadata"]["labels"]["k8s-app"] == "kube-router")
+        {
+            self.host.ports.push(BGP_PORT);
+        }
+        let (has_answer, of_peers) =
+            join(answers(service), join_all(peers.iter().map(|(address, _)| answers(*address)))).await;
+        let silent = peers
+            .iter()
+            .zip(of_peers)
+            .filter(|(_, has_answer)| !has_answer)
+            .map(|((_, node), _)| node.to_string());
+        let earlier = std::mem::replace(&mut self.silent, silent.collect());
+        let lasting = self.silent.iter().find(|node| earlier.contains(node));
+        self.pod_network.show(
+            Severity::Error,
+            lasting.map(|node| format!("the pod of CoreDNS on {node} does not answer this node")),
+            diagnosis::BETWEEN_NODES,
+        );
+        // Without the service, CoreDNS is turned off.
+        if has_answer || self.get(client, &format!("{SYSTEM}/services/kube-dns")).await?.is_none() {
             return Ok(());
         }
-        if self.get(&client, "/api/v1/namespaces/kube-system/services/kube-dns").await?.is_none() {
-            // CoreDNS is turned off.
-            return Ok(());
+        Err(seen.reason_of_dns(&endpoints))
+    }
+
+    /// Writes this machine's problems to its Node if that has others. The next look repeats a write that has failed.
+    async fn publish(&mut self, links: Option<&CheckLinks>) {
+        let Some((client, node)) = self.found.take() else { return };
+        let report = Report {
+            program: links.map(|links| links.0),
+            ..Report::of(report::all_problems(self.node.components.snapshot()))
+        };
+        if Report::in_object(&node).as_ref() != Some(&report) {
+            let patch = Patch::Merge(
+                json!({"metadata": {"annotations": {report::ANNOTATION: report.to_annotation()}}}),
+            );
+            Api::<core::Node>::all(client)
+                .patch_metadata(self.node.name, &PatchParams::default(), &patch)
+                .await
+                .ok();
         }
-        let endpoints = self.get(&client, "/api/v1/namespaces/kube-system/endpoints/kube-dns").await;
-        Err(seen.reason_of_dns(&endpoints.ok().flatten().unwrap_or_default()))
     }
 
     /// Reads an object; `None` if it does not exist. Every reply also shows the controller's time.
     async fn get(&self, client: &Client, path: &str) -> Result<Option<Value>, Failure> {
-        let request = hyper::Request::get(path).body(Body::empty()).expect("the node's name was checked");
+        let request = hyper::Request::get(path)
+            .body(Body::empty())
+            .map_err(|error| Failure::Refused(error.to_string()))?;
         let (head, body) = client.send(request).await.map_err(|error| Failure::of(&error))?.into_parts();
         let date = head.headers.get(hyper::header::DATE);
         if let Some(Ok(theirs)) = date.map(|date| DateTimeParser::new().parse_timestamp(date.as_bytes())) {
@@ -177,12 +333,15 @@ impl Examiner<'_> {
         }
     }
 
-    fn report_overlap(&self) {
-        let Ok(routes) = routes::of_machine() else { return };
-        let remedy = "narrow that route or renumber its network, or make the cluster anew with other ranges in spec.network";
-        match routes::overlap(&routes, &self.node.profile.service_cidrs) {
-            None => self.networks.resolve(),
-            Some(message) => self.networks.report(Severity::Warning, message, remedy),
+    fn report_system_pods(&self, pods: &[Value]) {
+        let reasons: Vec<_> = pods
+            .iter()
+            .filter_map(|pod| diagnosis::overdue(pod, self.started, Timestamp::now().as_second()))
+            .collect();
+        let messages: Vec<_> = reasons.iter().map(|reason| reason.message.as_str()).collect();
+        match reasons.first() {
+            Some(first) => self.system_pods.report(Severity::Error, messages.join("; "), &first.remedy),
+            None => self.system_pods.resolve(),
         }
     }
 

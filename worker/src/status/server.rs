@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::host::accept;
-use crate::supervise::{ComponentStatus, State};
+use crate::supervise::ComponentStatus;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::Full;
@@ -24,8 +24,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use time::OffsetDateTime;
 use tokio::net::UnixListener;
 
-use super::problems::{self, Problem, Severity};
 use super::refresh::Refresh;
+use super::report::all_problems;
 use super::{Backup, Components, ConnectionStatus, Database, Datastore, Extended, Status, connection};
 
 /// As upstream's socket; only the owner may write to it, which connecting needs.
@@ -164,13 +164,7 @@ async fn status(source: &StatusSource) -> Status {
         }
     };
     let (worker_to_api, datastore, ()) = tokio::join!(connection, (source.datastore)(), source.node.now());
-    let mut problems = problems::current();
-    for component in (source.components)() {
-        if !problems.iter().any(|problem| problem.subject == component.name) {
-            problems.extend(problem_of(component));
-        }
-    }
-    problems.sort_by_key(|problem| problem.severity);
+    let problems = all_problems((source.components)());
     let ready = Some(!problems.iter().any(|problem| problem.severity.prevents_readiness()));
     Status {
         worker_to_api,
@@ -181,23 +175,6 @@ async fn status(source: &StatusSource) -> Status {
         problems,
         ..source.status.clone()
     }
-}
-
-fn problem_of(component: ComponentStatus) -> Option<Problem> {
-    let ComponentStatus { name, state, reason, started_at_unix_seconds, .. } = component;
-    let (severity, message) = match (state, reason) {
-        (State::Ready, None) => return None,
-        (State::Ready, Some(reason)) => (Severity::NotReady, format!("runs, but is not healthy: {reason}")),
-        (State::Starting, reason) => {
-            (Severity::Waiting, format!("starting: {}", reason.as_deref().unwrap_or("not ready yet")))
-        }
-        (_, reason) => {
-            (Severity::NotReady, format!("does not run: {}", reason.as_deref().unwrap_or("it was stopped")))
-        }
-    };
-    let since =
-        super::rfc3339(started_at_unix_seconds.and_then(super::at).unwrap_or_else(OffsetDateTime::now_utc));
-    Some(Problem { remedy: format!("see `k0s logs {name}`"), subject: name, severity, message, since })
 }
 
 fn entries_max(query: Option<&str>) -> Option<usize> {

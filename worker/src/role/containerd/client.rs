@@ -3,6 +3,7 @@
 //! The messages have only the fields that are used here; their numbers are those of `runtime/v1/api.proto` of Kubernetes' CRI and of
 //! `images.proto` and `introspection.proto` in `services` of containerd. Every call uses a new connection, because containerd restarts.
 
+mod containers;
 mod plugins;
 mod pods;
 
@@ -17,6 +18,8 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
+
+pub(crate) use containers::Container;
 
 /// containerd's namespace of everything that Kubernetes uses.
 pub const NAMESPACE: &str = "k8s.io";

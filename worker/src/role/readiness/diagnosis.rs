@@ -2,6 +2,7 @@
 //!
 //! Pure. The first reason is the one that causes the others: a pod network whose image is missing, not the node that has no network.
 
+use k8s_openapi::jiff::Timestamp;
 use serde_json::Value;
 
 use crate::role::api_client::Failure;
@@ -9,11 +10,17 @@ use crate::role::api_client::Failure;
 /// Values of the label `k8s-app` of the pods that a node's network needs.
 const NETWORK_PODS: [&str; 3] = ["kube-proxy", "kube-router", "calico-node"];
 const ID_DIGITS: usize = 64;
+/// Label of the pods of `k0s check`.
+pub const CHECK_LABEL: &str = "k0s.k0sproject.io/check";
+/// Time in which a new system pod gets ready, and in which one that was ready recovers.
+const STARTS_WITHIN_SECONDS: i64 = 120;
+const RECOVERS_WITHIN_SECONDS: i64 = 20;
+pub const BETWEEN_NODES: &str = "compare `ip route` on both nodes, and let every firewall and network policy between them pass the packets of pods, BGP (port 179) and IP in IP or VXLAN";
 const DNS_POD: &str = "kube-dns";
 const IMAGES: &str = "let this machine reach the registry (HTTPS_PROXY), or put an image bundle into `images` in the data directory";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Reason {
+pub struct Reason {
     pub message: String,
     pub remedy: String,
     /// True if a healthy start passes through this state.
@@ -21,7 +28,7 @@ pub(super) struct Reason {
 }
 
 /// Everything that is known about a node.
-pub(super) struct Seen<'a> {
+pub struct Seen<'a> {
     pub name: &'a str,
     /// `None` if it does not exist.
     pub node: Option<&'a Value>,
@@ -32,11 +39,11 @@ pub(super) struct Seen<'a> {
     pub sandbox_error: Option<&'a str>,
 }
 
-fn waiting(message: impl Into<String>, remedy: impl Into<String>) -> Reason {
+pub(super) fn waiting(message: impl Into<String>, remedy: impl Into<String>) -> Reason {
     Reason { message: message.into(), remedy: remedy.into(), is_usual_at_start: true }
 }
 
-fn failed(message: impl Into<String>, remedy: impl Into<String>) -> Reason {
+pub(super) fn failed(message: impl Into<String>, remedy: impl Into<String>) -> Reason {
     Reason { is_usual_at_start: false, ..waiting(message, remedy) }
 }
 
@@ -46,22 +53,22 @@ impl From<Failure> for Reason {
     }
 }
 
-pub(super) fn without_certificate() -> Reason {
+pub fn without_certificate() -> Reason {
     waiting(
         "the cluster has not issued this node's certificate",
         "look for a pending request with `k0s kubectl get csr` on a controller, and at `k0s status` there",
     )
 }
 
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn text(value: &Value) -> &str {
+pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
+pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
     items(&object["status"]["conditions"]).find(|found| found["type"] == kind).unwrap_or(&Value::Null)
 }
 
@@ -82,7 +89,17 @@ impl Seen<'_> {
                 "see `k0s logs kubelet`, and check that no other machine has the same host name",
             ));
         }
-        self.missing_address(node).or_else(|| self.failing_pod(&NETWORK_PODS)).or_else(|| not_ready(ready))
+        self.missing_address(node)
+            .or_else(|| self.failing_pod(&NETWORK_PODS))
+            .or_else(|| not_ready(ready))
+            .or_else(|| {
+                (condition(node, "DiskPressure")["status"] == "True").then(|| {
+                    failed(
+                        "the disk is so full that the kubelet takes no new pod",
+                        "free some space; the kubelet takes pods again five minutes later",
+                    )
+                })
+            })
     }
 
     fn missing_address(&self, node: &Value) -> Option<Reason> {
@@ -106,62 +123,13 @@ impl Seen<'_> {
 
     /// The reason of the first pod of these programs that is not ready; one that has failed comes before one that starts.
     fn failing_pod(&self, programs: &[&str]) -> Option<Reason> {
-        let is_failing = |pod: &&Value| {
-            programs.contains(&text(&pod["metadata"]["labels"]["k8s-app"]))
-                && pod["metadata"]["deletionTimestamp"].is_null()
-                && pod["status"]["phase"] != "Failed"
-                && condition(pod, "Ready")["status"] != "True"
-        };
+        let is_failing =
+            |pod: &&Value| programs.contains(&text(&pod["metadata"]["labels"]["k8s-app"])) && is_unready(pod);
         self.pods
             .iter()
             .filter(is_failing)
-            .map(|pod| self.reason_of_pod(pod))
+            .map(|pod| reason_of_pod(pod, self.sandbox_error))
             .min_by_key(|reason| reason.is_usual_at_start)
-    }
-
-    fn reason_of_pod(&self, pod: &Value) -> Reason {
-        let name = text(&pod["metadata"]["name"]);
-        let status = &pod["status"];
-        for container in items(&status["initContainerStatuses"]).chain(items(&status["containerStatuses"])) {
-            let state = &container["state"]["waiting"];
-            let last = &container["lastState"]["terminated"];
-            let cannot_start = |message: &Value| {
-                failed(
-                    format!("the pod {name} cannot start: {}", text(message)),
-                    "see `k0s sysinfo` and `k0s logs containerd`",
-                )
-            };
-            match text(&state["reason"]) {
-                "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" => {
-                    return failed(
-                        format!("the pod {name} cannot get its image {}", text(&container["image"])),
-                        IMAGES,
-                    );
-                }
-                "CreateContainerError" | "RunContainerError" => return cannot_start(&state["message"]),
-                "CrashLoopBackOff" if last["reason"] == "StartError" => {
-                    return cannot_start(&last["message"]);
-                }
-                "CrashLoopBackOff" => {
-                    let remedy = format!(
-                        "see `k0s kubectl -n kube-system logs {name} -c {}`",
-                        text(&container["name"])
-                    );
-                    return failed(format!("the pod {name} keeps exiting"), remedy);
-                }
-                _ => {}
-            }
-        }
-        match self.sandbox_error.filter(|_| condition(pod, "PodReadyToStartContainers")["status"] != "True") {
-            Some(error) if error.contains("failed to pull") => {
-                failed(format!("no pod can start: {error}"), IMAGES)
-            }
-            Some(error) => waiting(format!("the pod {name} cannot start: {error}"), "see `k0s sysinfo`"),
-            None => waiting(
-                format!("the pod {name} is not ready"),
-                format!("see `k0s kubectl -n kube-system describe pod {name}`"),
-            ),
-        }
     }
 
     /// The reason why the cluster's DNS does not answer this node. `endpoints` are those of its service.
@@ -181,7 +149,114 @@ impl Seen<'_> {
     }
 }
 
-fn not_ready(ready: &Value) -> Option<Reason> {
+/// Seconds since the epoch.
+pub fn seconds(time: &Value) -> Option<i64> {
+    Some(text(time).parse::<Timestamp>().ok()?.as_second())
+}
+
+/// True for a pod that should be ready and is not.
+pub fn is_unready(pod: &Value) -> bool {
+    pod["metadata"]["deletionTimestamp"].is_null()
+        && pod["metadata"]["labels"][CHECK_LABEL].is_null()
+        && !["Failed", "Succeeded"].contains(&text(&pod["status"]["phase"]))
+        && condition(pod, "Ready")["status"] != "True"
+}
+
+/// The reason of a system pod that has failed, or has not been ready for too long. `started` is the time of the kubelet's start.
+pub(super) fn overdue(pod: &Value, started: i64, now: i64) -> Option<Reason> {
+    let reason = is_unready(pod).then(|| reason_of_pod(pod, None))?;
+    let begun = seconds(&pod["metadata"]["creationTimestamp"]).unwrap_or(now).max(started);
+    let changed = seconds(&condition(pod, "Ready")["lastTransitionTime"]).unwrap_or(begun);
+    let is_late = now - begun > STARTS_WITHIN_SECONDS && now - changed > RECOVERS_WITHIN_SECONDS;
+    // Between two attempts, a container that keeps exiting has no such state.
+    let keeps_exiting = items(&pod["status"]["containerStatuses"]).any(|container| {
+        container["restartCount"].as_u64() > Some(1)
+            && seconds(&container["lastState"]["terminated"]["startedAt"]) >= Some(started)
+    });
+    (is_late || keeps_exiting || !reason.is_usual_at_start).then_some(reason)
+}
+
+/// The Node object keeps its last state for a while, and for ever without kube-controller-manager. The lease has this machine's time.
+pub(super) fn stale_lease(lease: &Value, started: i64, now: i64) -> Option<Reason> {
+    let oldest = now - lease["spec"]["leaseDurationSeconds"].as_i64().unwrap_or(0);
+    let is_fresh = |renewed| renewed >= oldest && (renewed >= started || now < started);
+    (!seconds(&lease["spec"]["renewTime"]).is_some_and(is_fresh)).then(|| {
+        waiting(
+            "the kubelet does not renew its lease",
+            "see `k0s logs kubelet`, and `k0s status` on a controller",
+        )
+    })
+}
+
+pub(super) fn remedy_for_sandbox(error: &str) -> &'static str {
+    let known = [
+        ("failed to pull", IMAGES),
+        (
+            "no IP addresses available",
+            "remove pods from the node, or the files of pods that are gone from /var/lib/cni/networks",
+        ),
+        (
+            "failed to setup network",
+            "see the node's files in /etc/cni/net.d, or delete its pod of the pod network, which installs the plugins again",
+        ),
+    ];
+    known
+        .into_iter()
+        .find(|(sign, _)| error.contains(sign))
+        .map_or("see `k0s sysinfo` and `k0s logs containerd` on the node", |(_, remedy)| remedy)
+}
+
+/// Of a pod in `kube-system` that is not ready.
+pub fn reason_of_pod(pod: &Value, sandbox_error: Option<&str>) -> Reason {
+    let name = text(&pod["metadata"]["name"]);
+    let status = &pod["status"];
+    for container in items(&status["initContainerStatuses"]).chain(items(&status["containerStatuses"])) {
+        let state = &container["state"]["waiting"];
+        let last = &container["lastState"]["terminated"];
+        let cannot_start = |message: &Value| {
+            failed(
+                format!("the pod {name} cannot start: {}", text(message)),
+                "see `k0s sysinfo` and `k0s logs containerd`",
+            )
+        };
+        match text(&state["reason"]) {
+            "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" => {
+                return failed(
+                    format!("the pod {name} cannot get its image {}", text(&container["image"])),
+                    IMAGES,
+                );
+            }
+            "CreateContainerError" | "CreateContainerConfigError" | "RunContainerError" => {
+                return cannot_start(&state["message"]);
+            }
+            "CrashLoopBackOff" if last["reason"] == "StartError" => {
+                return cannot_start(&last["message"]);
+            }
+            "CrashLoopBackOff" => {
+                let remedy =
+                    format!("see `k0s kubectl -n kube-system logs {name} -c {}`", text(&container["name"]));
+                return failed(format!("the pod {name} keeps exiting"), remedy);
+            }
+            _ => {}
+        }
+    }
+    match sandbox_error.filter(|_| condition(pod, "PodReadyToStartContainers")["status"] != "True") {
+        Some(error) if error.contains("failed to pull") => {
+            failed(format!("no pod can start: {error}"), IMAGES)
+        }
+        Some(error) => waiting(format!("the pod {name} cannot start: {error}"), remedy_for_sandbox(error)),
+        None if condition(pod, "PodScheduled")["status"] == "False" => waiting(
+            format!("the pod {name} has no node: {}", text(&condition(pod, "PodScheduled")["message"])),
+            "see `k0s kubectl describe nodes`",
+        ),
+        None => waiting(
+            format!("the pod {name} is not ready"),
+            format!("see `k0s kubectl -n kube-system describe pod {name}`"),
+        ),
+    }
+}
+
+pub fn not_ready(ready: &Value) -> Option<Reason> {
     match text(&ready["message"]) {
         _ if ready["status"] == "True" => None,
         message if message.contains("NetworkPluginNotReady") => Some(waiting(
@@ -194,7 +269,7 @@ fn not_ready(ready: &Value) -> Option<Reason> {
 }
 
 /// The resource that the node is short of, if the kubelet evicts pods because of one.
-pub(super) fn shortage(node: &Value) -> Option<&'static str> {
+pub fn shortage(node: &Value) -> Option<&'static str> {
     let conditions =
         [("DiskPressure", "disk space"), ("MemoryPressure", "memory"), ("PIDPressure", "process ids")];
     conditions
@@ -203,17 +278,18 @@ pub(super) fn shortage(node: &Value) -> Option<&'static str> {
         .map(|(_, resource)| resource)
 }
 
-/// The error in the kubelet's last line about a sandbox that it could not create. A pod's status does not have it.
-pub(super) fn sandbox_error(kubelet_lines: &[String]) -> Option<String> {
-    let line = kubelet_lines.iter().rfind(|line| line.contains("\"Failed to create sandbox for pod\""))?;
+/// The error in a line of the kubelet about a sandbox that it could not create. A pod's status does not have it.
+pub fn sandbox_error(line: &str) -> Option<String> {
+    let line = Some(line).filter(|line| line.contains("\"Failed to create sandbox for pod\""))?;
     let error = line.split_once(" err=\"")?.1.rsplit_once("\" pod=")?.0;
-    let error =
-        error.rsplit_once("desc = ").map_or(error, |(_, description)| description).replace("\\\"", "\"");
-    // Each attempt has another id, and is the same problem.
-    let is_id = |word: &str| {
-        word.chars().filter(char::is_ascii_hexdigit).count() == ID_DIGITS && word.starts_with('"')
-    };
-    Some(error.split(' ').filter(|word| !is_id(word)).collect::<Vec<_>>().join(" "))
+    Some(without_ids(&error.replace("\\\"", "\"")))
+}
+
+/// The description in an error of the runtime. Each attempt has another id, and is the same problem.
+pub fn without_ids(error: &str) -> String {
+    let error = error.rsplit_once("desc = ").map_or(error, |(_, description)| description);
+    let ids = error.split(|c: char| !c.is_ascii_hexdigit()).filter(|word| word.len() == ID_DIGITS);
+    ids.fold(error.to_owned(), |error, id| error.replace(&format!(" \"{id}\""), "").replace(id, "ID"))
 }
 
 #[cfg(test)]
@@ -267,7 +343,7 @@ mod tests {
         );
 
         let line = r#"E0102 1 kuberuntime_sandbox.go:71] "Failed to create sandbox for pod" err="rpc error: code = Unknown desc = failed to pull image \"pause\"" pod="kube-system/a""#;
-        let error = sandbox_error(&[line.to_owned(), "other".to_owned()]);
+        let error = sandbox_error(line);
         let seen = Seen { sandbox_error: error.as_deref(), ..seen(&node, &pods[..1]) };
         assert_eq!(seen.reason(), Some(failed("no pod can start: failed to pull image \"pause\"", IMAGES)));
     }
@@ -279,5 +355,28 @@ mod tests {
         assert!(seen(&node, &pods).reason_of_dns(&running).remedy.contains("firewall"));
         assert!(seen(&node, &pods).reason_of_dns(&Value::Null).message.contains("kube-dns-x keeps exiting"));
         assert_eq!(seen(&node, &[]).reason_of_dns(&Value::Null).message, "no pod of CoreDNS is ready");
+    }
+
+    #[test]
+    fn a_lease_counts_if_this_kubelet_has_renewed_it_lately() {
+        let lease = json!({"spec": {"leaseDurationSeconds": 40, "renewTime": "1970-01-01T00:01:40.5Z"}});
+        // In the last case, the clock was set back.
+        for (started, now, is_stale) in
+            [(50, 140, false), (50, 141, true), (101, 102, true), (900, 105, false)]
+        {
+            assert_eq!(stale_lease(&lease, started, now).is_some(), is_stale, "{started} {now}");
+        }
+        assert!(stale_lease(&Value::Null, 0, 1).is_some());
+    }
+
+    #[test]
+    fn a_system_pod_has_time_to_start_unless_it_has_failed() {
+        let mut starting = pod("metrics-server", "ContainerCreating");
+        starting["metadata"]["creationTimestamp"] = "1970-01-01T00:00:00Z".into();
+        assert_eq!(
+            [(0, 100), (0, 200), (150, 200)].map(|(started, now)| overdue(&starting, started, now).is_some()),
+            [false, true, false]
+        );
+        assert!(overdue(&pod("metrics-server", "CrashLoopBackOff"), 0, 1).is_some());
     }
 }

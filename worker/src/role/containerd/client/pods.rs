@@ -2,6 +2,7 @@
 //!
 //! Only a kubelet makes pods in a runtime, so all of them are k0s's.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ struct ListPodSandboxResponse {
 struct PodSandbox {
     #[prost(string, tag = "1")]
     id: String,
+    #[prost(map = "string, string", tag = "5")]
+    labels: HashMap<String, String>,
 }
 
 /// Request about one pod with its containers.
@@ -68,18 +71,27 @@ impl Client {
         let client = Client { answer_within: STOPPED_WITHIN, ..self.clone() };
         let mut result = Ok(());
         for pod in client.pods().await? {
-            let request = PodSandboxRequest { pod_sandbox_id: pod.id };
-            let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/PodSandboxStatus");
-            // The kubelet may have removed it meanwhile.
-            let Ok(PodSandboxStatusResponse { status }) = client.call(path, request.clone()).await else {
-                continue;
-            };
-            if status.and_then(|status| status.network?.ip.parse().ok()).is_some_and(&is_stale) {
+            if client.address_of(&pod.id).await.is_some_and(&is_stale) {
+                let request = PodSandboxRequest { pod_sandbox_id: pod.id };
                 let stopped = client.call(PathAndQuery::from_static(STOP), request).await;
                 result = result.and(stopped.map(|Empty {}| ()));
             }
         }
         result
+    }
+
+    /// `None` also for a pod that is gone.
+    pub(crate) async fn address_of(&self, sandbox: &str) -> Option<IpAddr> {
+        let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/PodSandboxStatus");
+        let answer: PodSandboxStatusResponse =
+            self.call(path, PodSandboxRequest { pod_sandbox_id: sandbox.to_owned() }).await.ok()?;
+        answer.status?.network?.ip.parse().ok()
+    }
+
+    /// The sandboxes of the pods of DaemonSets, which only they label in this way.
+    pub(crate) async fn daemons(&self) -> Result<Vec<String>, Status> {
+        let pods = self.pods().await?.into_iter();
+        Ok(pods.filter(|pod| pod.labels.contains_key("pod-template-generation")).map(|pod| pod.id).collect())
     }
 
     async fn pods(&self) -> Result<Vec<PodSandbox>, Status> {
@@ -138,7 +150,8 @@ mod tests {
                     // One byte for the compression and four for the length.
                     let id = PodSandboxRequest::decode(&body[5..]).unwrap().pod_sandbox_id;
                     let call = format!("{method} {id}");
-                    let items = ["a", "b"].map(|id| PodSandbox { id: id.to_owned() }).into();
+                    let items =
+                        ["a", "b"].map(|id| PodSandbox { id: id.to_owned(), ..PodSandbox::default() }).into();
                     let list = ListPodSandboxResponse { items }.encode_to_vec();
                     let reply = if id.is_empty() { list } else { Vec::new() };
                     let reply = [&[0][..], &(reply.len() as u32).to_be_bytes(), &reply].concat();

@@ -7,14 +7,14 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use crate::role::network::any_address;
+use super::addresses::any_address;
 
 const ATTEMPTS: u32 = 3;
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const HEADER_BYTES: usize = 12;
 
 /// Returns true if the server knows the name of the service `kubernetes`.
-pub(super) async fn answers(server: SocketAddr, cluster_domain: &str) -> bool {
+pub async fn answers(server: SocketAddr, cluster_domain: &str) -> bool {
     let name = format!("kubernetes.default.svc.{}", cluster_domain.trim_end_matches('.'));
     for _ in 0..ATTEMPTS {
         // Each attempt has a port of its own: the kernel would send a second packet to the pod that got the first.

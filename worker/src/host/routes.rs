@@ -1,28 +1,35 @@
 //! Finds a network of this machine that overlaps the addresses of pods or services. The machine loses its neighbours there.
-//!
-//! The pods' ranges are known by the routes of kube-router.
 
 use std::io;
+use std::net::IpAddr;
 
-use crate::host::addresses::{interfaces_by_index, ip_address, is_global};
-use crate::host::netlink::{self, ROUTE, find};
-use crate::role::network::ROUTE_PROTOCOL;
-use crate::role::pod_range::contains;
+use super::addresses::{interfaces_by_index, ip_address, is_global};
+use super::netlink::{self, ROUTE, find};
 
+pub const REMEDY: &str =
+    "narrow that route or renumber its network, or make the cluster anew with other ranges in spec.network";
+pub(crate) const OWN_PROTOCOL: u8 = 107;
 /// Size of `struct rtmsg`.
 const HEADER_BYTES: usize = 12;
-/// Marks kube-router's routes to the pods of other nodes.
-const KUBE_ROUTER_PROTOCOL: u8 = 17;
+/// Mark the routes of Calico's BIRD, of kube-router, of Calico's Felix, and of k0s.
+const PROTOCOLS_OF_CLUSTER: [u8; 4] = [12, 17, 80, OWN_PROTOCOL];
+/// Beginnings of the names of interfaces that lead to pods and services.
+const INTERFACES_OF_CLUSTER: [&str; 6] = ["kube-", "cali", "tun-", "tunl0", "vxlan", "wireguard.cali"];
 /// A wider route is a default route, or a VPN's part of one.
 const PREFIX_MIN: u8 = 8;
 
-pub(super) struct Route {
+struct Route {
     range: String,
     interface: String,
     protocol: u8,
 }
 
-pub(super) fn of_machine() -> io::Result<Vec<Route>> {
+/// Describes the first overlap with these ranges of the cluster.
+pub fn overlap(pods: &[String], services: &[String]) -> Option<String> {
+    first_overlap(of_machine().ok()?, pods, services)
+}
+
+fn of_machine() -> io::Result<Vec<Route>> {
     let interfaces = interfaces_by_index()?;
     let parse = |message: &Vec<u8>| {
         let (&[_, prefix, _, _, table, protocol, _, kind, ..], attributes) =
@@ -40,23 +47,30 @@ pub(super) fn of_machine() -> io::Result<Vec<Route>> {
     Ok(netlink::dump(ROUTE, libc::RTM_GETROUTE, &[0; HEADER_BYTES])?.iter().filter_map(parse).collect())
 }
 
-/// Describes the first overlap.
-pub(super) fn overlap(routes: &[Route], services: &[String]) -> Option<String> {
-    let (of_pods, mut others): (Vec<_>, Vec<_>) = routes
-        .iter()
-        .partition(|route| route.interface == "kube-bridge" || route.protocol == KUBE_ROUTER_PROTOCOL);
-    // These lead to the services on purpose.
+fn first_overlap(mut others: Vec<Route>, pods: &[String], services: &[String]) -> Option<String> {
+    // A route for exactly the services leads there on purpose.
     others.retain(|route| {
-        route.protocol != ROUTE_PROTOCOL
+        !PROTOCOLS_OF_CLUSTER.contains(&route.protocol)
             && !services.contains(&route.range)
-            && !route.interface.starts_with("kube-")
+            && !INTERFACES_OF_CLUSTER.iter().any(|name| route.interface.starts_with(name))
     });
     let has = |outer: &str, inner: &str| contains(outer, inner.split_once('/')?.0.parse().ok()?);
-    let of_pods = of_pods.iter().map(|route| (&route.range, "podCIDR"));
+    let of_pods = pods.iter().map(|range| (range, "podCIDR"));
     of_pods.chain(services.iter().map(|range| (range, "serviceCIDR"))).find_map(|(ours, field)| {
         let Route { range, interface, .. } = others.iter().find(|route| [has(ours, &route.range), has(&route.range, ours)].contains(&Some(true)))?;
         Some(format!("{range} on {interface} overlaps {ours} of the cluster's {field}, so machines with such addresses may be unreachable"))
     })
+}
+
+/// `None` if `range` is no CIDR.
+pub(crate) fn contains(range: &str, address: IpAddr) -> Option<bool> {
+    let (network, prefix) = range.split_once('/')?;
+    let common_bits = match (network.parse().ok()?, address) {
+        (IpAddr::V4(network), IpAddr::V4(address)) => (network.to_bits() ^ address.to_bits()).leading_zeros(),
+        (IpAddr::V6(network), IpAddr::V6(address)) => (network.to_bits() ^ address.to_bits()).leading_zeros(),
+        _ => return Some(false),
+    };
+    Some(common_bits >= prefix.parse().ok()?)
 }
 
 #[cfg(test)]
@@ -71,19 +85,19 @@ mod tests {
             protocol,
         };
         for (range, expected) in [
-            ("10.244.0.0/16", Some("overlaps 10.244.0.0/24")),
-            ("10.244.1.128/25", Some("overlaps 10.244.1.0/24")),
+            ("10.244.0.0/16", Some("overlaps 10.244.0.0/16")),
+            ("10.244.200.128/25", Some("podCIDR")),
             ("10.100.0.0/24", Some("serviceCIDR")),
             ("10.96.0.0/12", None),
             ("10.245.0.0/16", None),
             ("fd00::/8", None),
         ] {
-            let routes = [
+            let routes = vec![
                 route("10.244.0.0/24", "kube-bridge", 2),
                 route("10.244.1.0/24", "eth0", 17),
                 route(range, "eth1", 2),
             ];
-            let found = overlap(&routes, &["10.96.0.0/12".to_owned()]);
+            let found = first_overlap(routes, &["10.244.0.0/16".to_owned()], &["10.96.0.0/12".to_owned()]);
             assert_eq!(
                 found.map(|found| found.contains(expected.unwrap())),
                 expected.map(|_| true),

@@ -1,0 +1,141 @@
+//! Brings back the cluster's rules after a reload of the host's firewall has removed them.
+//!
+//! Only their owners know the rules: kube-proxy and kube-router write all of theirs when they start, and `host_ports` has a plugin write
+//! the rest. Invariant: a rule is lost only if two looks in a row miss it, because its owner may be replacing it.
+
+mod host_ports;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use super::containerd::client::{Client, Container};
+use super::network::Family;
+use crate::host::firewall::nft_tables;
+use crate::status::problems::{Reporter, Severity};
+
+/// A container, and a table, a chain and a word of a rule that it keeps there in some of its modes.
+const SIGNS: [[&str; 4]; 6] = [
+    ["kube-proxy", "nat", "PREROUTING", "KUBE-SERVICES"],
+    ["kube-proxy", "nat", "POSTROUTING", "KUBE-POSTROUTING"],
+    ["kube-proxy", "filter", "FORWARD", "KUBE-FORWARD"],
+    ["kube-router", "nat", "POSTROUTING", "kube-router-pod-subnets"],
+    ["kube-router", "filter", "FORWARD", "KUBE-ROUTER-FORWARD"],
+    ["kube-router", "filter", "FORWARD", "kube-bridge"],
+];
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const GRACE: Duration = Duration::from_secs(2);
+/// Looks between two attempts at the same repair.
+const REPEAT_AFTER_LOOKS: u32 = 60;
+
+pub(super) struct PacketFilter {
+    /// PATH of the components, which has their iptables.
+    search_path: OsString,
+    families: Vec<Family>,
+    /// The signs that each pod has had, by its sandbox. Other settings come with another pod.
+    seen: BTreeMap<String, BTreeSet<String>>,
+    /// Looks in a row at which the rules of each owner were missing.
+    missed: BTreeMap<String, u32>,
+    reporter: Reporter,
+}
+
+impl PacketFilter {
+    pub fn new(search_path: OsString, families: Vec<Family>) -> PacketFilter {
+        PacketFilter {
+            search_path,
+            families,
+            seen: BTreeMap::new(),
+            missed: BTreeMap::new(),
+            reporter: Reporter::new("packet filter"),
+        }
+    }
+
+    /// True while [`PacketFilter::look`] should be called every few seconds.
+    pub fn is_changing(&self) -> bool {
+        self.missed.values().any(|looks| *looks < REPEAT_AFTER_LOOKS)
+    }
+
+    /// Returns `None`, and changes nothing, if the runtime or iptables does not answer.
+    pub async fn look(&mut self, runtime: &Client) -> Option<()> {
+        let containers = runtime.running_containers().await.ok()?;
+        let (signs, ports) = (self.signs().await?, host_ports::lost(self, &containers).await?);
+        let mut earlier = std::mem::take(&mut self.missed);
+        let mut is_due = |owner: &str| {
+            let looks = earlier.remove(owner).unwrap_or(0) + 1;
+            self.missed.insert(owner.to_owned(), looks);
+            looks % REPEAT_AFTER_LOOKS == 2
+        };
+        for (owner, present) in signs {
+            let is_owner = |container: &&Container| {
+                container.is_of_system() && container.fact("container.name") == owner
+            };
+            let Some(container) = containers.iter().find(is_owner) else { continue };
+            let key = format!("{owner} {}", container.sandbox);
+            self.seen.retain(|other, _| *other == key || !other.starts_with(owner));
+            let seen = self.seen.entry(key).or_default();
+            seen.extend(present.iter().cloned());
+            if *seen != present && is_due(owner) {
+                tracing::warn!("the packet filter has lost the rules of {owner}: restarting its container");
+                // The next container begins without them.
+                seen.clear();
+                runtime.stop_container(container, GRACE).await.ok();
+            }
+        }
+        for pod in ports.iter().filter(|pod| is_due(&format!("the host ports of {}", pod.name()))) {
+            match pod.restore(&self.search_path).await {
+                Ok(()) => tracing::warn!(
+                    "the packet filter had lost the host ports of {}: added them again",
+                    pod.name()
+                ),
+                Err(error) => tracing::warn!("cannot add the host ports of {} again: {error}", pod.name()),
+            }
+        }
+        self.report();
+        Some(())
+    }
+
+    fn report(&self) {
+        let lost: Vec<&str> =
+            self.missed.iter().filter(|(_, looks)| **looks > 1).map(|(owner, _)| owner.as_str()).collect();
+        match lost.is_empty() {
+            true => self.reporter.resolve(),
+            false => self.reporter.report(
+                Severity::Error,
+                format!("the rules for {} were removed, as by a reload of the firewall", lost.join(", ")),
+                "k0s restores them; if this stays, delete these pods",
+            ),
+        }
+    }
+
+    /// The signs that are present, by their owner.
+    async fn signs(&self) -> Option<BTreeMap<&'static str, BTreeSet<String>>> {
+        let tables = nft_tables().into_iter().filter(|(_, name)| name == "kube-proxy");
+        let mut present = BTreeMap::from([(
+            "kube-proxy",
+            tables.map(|(family, _)| family.to_owned()).collect::<BTreeSet<_>>(),
+        )]);
+        for family in &self.families {
+            for (table, chain) in BTreeSet::from(SIGNS.map(|sign| (sign[1], sign[2]))) {
+                let rules = self.rules(*family, table, chain).await?;
+                for [owner, .., word] in SIGNS.into_iter().filter(|sign| sign[2] == chain) {
+                    present
+                        .entry(owner)
+                        .or_default()
+                        .extend(rules.contains(word).then(|| format!("{family:?} {word}")));
+                }
+            }
+        }
+        Some(present)
+    }
+
+    async fn rules(&self, family: Family, table: &str, chain: &str) -> Option<String> {
+        let mut command = Command::new(if family == Family::Ipv6 { "ip6tables" } else { "iptables" });
+        command.env("PATH", &self.search_path).args(["-w", "-t", table, "-S", chain]).stdin(Stdio::null());
+        let output = timeout(ANSWER_WITHIN, command.kill_on_drop(true).output()).await.ok()?.ok()?;
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+}

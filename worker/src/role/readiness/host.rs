@@ -1,0 +1,78 @@
+//! Faults of the node's machine that need no API to be seen: its firewall, its routes, and programs that its settings name.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
+
+use super::diagnosis::{Reason, failed, waiting};
+use crate::host::firewall::{self, Firewall};
+use crate::host::routes;
+use crate::role::Options;
+use crate::role::containerd::named_programs::Settings;
+use crate::status::problems::{Reporter, Severity};
+
+/// Listing the rules costs much where there are many, so it is rare unless there is a reason.
+const FIREWALL_EVERY: Duration = Duration::from_secs(300);
+const FIREWALL_GAP: Duration = Duration::from_secs(8);
+const FIREWALL_WITHIN: Duration = Duration::from_secs(10);
+
+pub(super) struct Host<'a> {
+    options: &'a Options,
+    /// The TCP ports that other machines and pods connect to.
+    pub ports: Vec<u16>,
+    /// When the firewall was read, and whether it dropped anything.
+    last: Option<(Instant, bool)>,
+    firewall: Reporter,
+    networks: Reporter,
+    programs: Reporter,
+}
+
+impl<'a> Host<'a> {
+    pub fn new(options: &'a Options) -> Host<'a> {
+        let [firewall, networks, programs] = ["firewall", "networks", "programs"].map(Reporter::new);
+        Host { options, ports: Vec::new(), last: None, firewall, networks, programs }
+    }
+
+    pub fn compare_routes(&self, pods: &[String], services: &[String]) {
+        self.networks.show(Severity::Warning, routes::overlap(pods, services), routes::REMEDY);
+    }
+
+    pub async fn read_firewall(&mut self, has_reason: bool) {
+        if self.last.is_some_and(|(at, dropped)| {
+            at.elapsed() < if has_reason || dropped { FIREWALL_GAP } else { FIREWALL_EVERY }
+        }) {
+            return;
+        }
+        let data_dir = self.options.paths.data_dir.clone();
+        let Ok(Ok(rules)) = timeout(FIREWALL_WITHIN, spawn_blocking(move || Firewall::read(&data_dir))).await
+        else {
+            return;
+        };
+        let dropped = rules.drops(&self.ports, true);
+        self.last = Some((Instant::now(), dropped.is_some()));
+        self.firewall.show(Severity::Warning, dropped, firewall::REMEDY);
+    }
+
+    /// Fails if every pod needs the program. `search_path` is that of containerd.
+    pub fn find_programs(&self, search_path: &[PathBuf]) -> Result<(), Reason> {
+        const REMEDY: &str = "install it, or correct that file";
+        if self.options.own_runtime.is_some() {
+            return Ok(());
+        }
+        let settings = Settings::read();
+        let (mut of_all, mut of_some): (Vec<_>, Vec<_>) =
+            settings.missing_runtimes(search_path).into_iter().partition(|missing| missing.stops_all_pods);
+        self.programs.show(Severity::Warning, of_some.pop().map(|missing| missing.message), REMEDY);
+        let plugin = |message| {
+            waiting(
+                format!("no pod can start: {message}"),
+                "delete this node's pod of the pod network, which then installs its plugins again",
+            )
+        };
+        let runtime =
+            of_all.pop().map(|missing| failed(format!("no pod can start: {}", missing.message), REMEDY));
+        runtime.or_else(|| settings.missing_plugin().map(plugin)).map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,90 @@
+//! The pods whose sandboxes the kubelet cannot create. Their status does not say why, and a node may not read events, so this follows the
+//! kubelet's log.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+use super::diagnosis::{items, sandbox_error};
+
+/// Of the lines since the last look, only the newest are read.
+const READ_BYTES_MAX: u64 = 256 * 1024;
+/// Each costs a request at every look.
+const PODS_MAX: usize = 8;
+
+pub(super) struct Sandboxes {
+    log: PathBuf,
+    offset: u64,
+    /// By namespace and name: the last error, and the number of attempts.
+    pub failed: BTreeMap<(String, String), (String, u32)>,
+}
+
+impl Sandboxes {
+    pub fn new(log: PathBuf) -> Sandboxes {
+        Sandboxes { offset: log.metadata().map_or(0, |file| file.len()), log, failed: BTreeMap::new() }
+    }
+
+    pub fn read_log(&mut self) {
+        for line in self.new_lines().unwrap_or_default().lines() {
+            let pod = || line.rsplit_once(" pod=\"")?.1.strip_suffix('"')?.split_once('/');
+            let Some((error, (namespace, name))) = sandbox_error(line).zip(pod()) else { continue };
+            let key = (namespace.to_owned(), name.to_owned());
+            let attempts = self.failed.remove(&key).map_or(0, |(_, attempts)| attempts);
+            if self.failed.len() < PODS_MAX {
+                self.failed.insert(key, (error, attempts + 1));
+            }
+        }
+    }
+
+    fn new_lines(&mut self) -> io::Result<String> {
+        let (mut file, mut bytes) = (File::open(&self.log)?, Vec::new());
+        let length = file.metadata()?.len();
+        // A shorter file is a new one.
+        let start =
+            if length < self.offset { 0 } else { self.offset }.max(length.saturating_sub(READ_BYTES_MAX));
+        file.seek(SeekFrom::Start(start))?;
+        self.offset = start + file.take(READ_BYTES_MAX).read_to_end(&mut bytes)? as u64;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+}
+
+/// True if the pod asks for something that can make its own sandbox fail while those of others work.
+pub(super) fn may_be_own_fault(pod: &Value, error: &str) -> bool {
+    let spec = &pod["spec"];
+    let special = [
+        "/runtimeClassName",
+        "/hostUsers",
+        "/setHostnameAsFQDN",
+        "/securityContext/sysctls",
+        "/securityContext/seLinuxOptions",
+        "/securityContext/seccompProfile/localhostProfile",
+    ];
+    let mut annotations = pod["metadata"]["annotations"].as_object().into_iter().flat_map(|all| all.keys());
+    // runc is killed within a limit such as `128m`.
+    let has_limit =
+        items(&spec["containers"]).all(|container| container["resources"]["limits"]["memory"].is_string());
+    special.iter().any(|field| spec.pointer(field).is_some())
+        || annotations.any(|name| name.contains("cni") || name.contains("bandwidth"))
+        || has_limit && error.contains("unable to start container process")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_new_attempt_counts_once_also_after_a_rotation() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let line = "E0102 1 x.go:71] \"Failed to create sandbox for pod\" err=\"rpc error: desc = no addresses\" pod=\"shop/a\"\n";
+        std::fs::write(&log, line).unwrap();
+        let mut sandboxes = Sandboxes::new(log.path().into());
+        for (lines, expected) in [(3, 2), (3, 2), (1, 3)] {
+            std::fs::write(&log, line.repeat(lines)).unwrap();
+            sandboxes.read_log();
+            assert_eq!(sandboxes.failed[&("shop".into(), "a".into())], ("no addresses".into(), expected));
+        }
+    }
+}
