@@ -4,7 +4,7 @@
 //! kernel, iptables ─► connection ─► containerd ─► image bundles ─┬─► name claim ─► kubelet ─► readiness
 //!                          └─► controller ports ─► worker profile ┘
 //! ```
-//! Invariant: pods outlive everything here. Stopping, killing or restarting k0s, containerd or the kubelet leaves them running, and
+//! Invariant: pods outlive everything but a shutdown. Stopping, killing or restarting k0s, containerd or the kubelet leaves them running, and
 //! the next start finds them again. `controller` runs this in the same process as a control plane, or alone.
 
 pub mod bootstrap;
@@ -33,6 +33,7 @@ pub mod readiness;
 mod resolv_conf;
 mod runtime;
 mod selinux;
+mod shutdown;
 mod system_images;
 mod trust;
 
@@ -139,6 +140,8 @@ pub struct Worker {
     readiness: Reporter,
     refresh: Refresh,
     has_selinux: bool,
+    /// `None` before the first start.
+    runtime: Option<Client>,
 }
 
 /// Everything that the kubelet's process depends on, besides the machine.
@@ -162,6 +165,7 @@ impl Worker {
             readiness: Reporter::new("node"),
             refresh: Refresh::default(),
             has_selinux: false,
+            runtime: None,
         }
     }
 
@@ -194,6 +198,7 @@ impl Worker {
         self.readiness.report(Severity::Waiting, "starting", "");
         let (paths, name) = (&options.paths, options.kubelet.node_name());
         identity::check_name(&name)?;
+        self.runtime = Some(runtime_client(options));
         let search = SearchPath::of(paths);
         search.find(kubelet::NAME)?;
         let environment = search.in_environment(options.environment.clone());
@@ -350,8 +355,17 @@ impl Worker {
         Ok(self.group.apply_stage(KUBELET_STAGE, vec![kubelet.component]).await?)
     }
 
-    /// Stops the kubelet, then containerd. Pods keep running.
+    /// Stops the kubelet, then containerd. Pods keep running, unless the machine shuts down.
     pub async fn stop(&mut self, within: Duration) -> Vec<StopError> {
+        if let Some(runtime) = &self.runtime
+            && shutdown::is_under_way().await
+        {
+            // It would start the containers again.
+            tokio::time::timeout(within, self.group.apply_stage(KUBELET_STAGE, Vec::new())).await.ok();
+            if let Err(error) = shutdown::stop_pods(runtime).await {
+                tracing::warn!("cannot stop the pods: {}", error.message());
+            }
+        }
         let errors = self.group.stop(within).await;
         self.tasks.shutdown().await;
         self.controllers.close().await;
