@@ -16,6 +16,8 @@ use std::path::Path;
 
 use serde::Serialize;
 
+use crate::role::containerd::named_programs::Settings;
+
 /// The roles that a host is checked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Roles {
@@ -73,6 +75,16 @@ pub fn examine(roles: Roles, data_dir: &Path, scope: Scope) -> Vec<Finding> {
     }
     kernel_config::check(&mut findings, kernel_config.as_ref(), roles, scope);
     findings.0
+}
+
+/// Describes each program that containerd's settings name and that this machine lacks.
+#[doc(hidden)]
+pub fn missing_programs(data_dir: &Path) -> Vec<String> {
+    Settings::read()
+        .missing_runtimes(&[data_dir.join("bin")])
+        .into_iter()
+        .map(|missing| missing.message)
+        .collect()
 }
 
 /// Runs the checks before a start and logs what is not as it should be.

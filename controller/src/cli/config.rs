@@ -109,6 +109,7 @@ fn validate(config: &Path, paths: PathFlags) -> anyhow::Result<()> {
         }
         false => warnings.extend(check::machine::addresses(&options)),
     }
+    warnings.extend(check::surroundings::warnings(&options));
     let roles = Roles { controller: true, worker: options.worker.is_some() };
     let findings = preflight::examine(roles, &options.paths.data_dir, Scope::Start);
     warnings.extend(

@@ -130,6 +130,7 @@ impl Controller {
         refuse(&problems)?;
         let roles = Roles { controller: true, worker: options.worker.is_some() };
         preflight::before_start(roles, &options.paths.data_dir, ignore_checks)?;
+        run::check::surroundings::warnings(&options).iter().for_each(|warning| tracing::warn!("{warning}"));
         super::long_running(async {
             match init_only {
                 true => run::initialise(&options).await,

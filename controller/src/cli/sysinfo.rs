@@ -4,11 +4,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use clap::{ArgAction, Args, ValueEnum};
-use worker::host::paths::DEFAULT_DATA_DIR;
+use worker::host::paths::{DEFAULT_DATA_DIR, PathChoices};
 use worker::preflight::{self, Category, Finding, Roles, Scope};
 
-use super::LogFlags;
 use super::usage::parse_bool;
+use super::{LogFlags, instance};
+use crate::config::{PEER_PORT, Source};
+use crate::run::check::surroundings;
 
 #[derive(Debug, Args)]
 pub struct Sysinfo {
@@ -41,7 +43,8 @@ impl Sysinfo {
         self.logs.install();
         let roles = Roles { controller: self.controller, worker: self.worker };
         let data_dir = std::path::absolute(&self.data_dir).context("--data-dir")?;
-        let findings = preflight::examine(roles, &data_dir, Scope::Everything);
+        let mut findings = preflight::examine(roles, &data_dir, Scope::Everything);
+        findings.extend(of_surroundings(roles, data_dir));
         super::print(&match self.output {
             Format::Text => text(&findings) + &summary(&findings),
             Format::Json => serde_json::to_string_pretty(&findings).context("cannot write JSON")? + "\n",
@@ -52,6 +55,45 @@ impl Sysinfo {
         }
         Ok(())
     }
+}
+
+/// With the configuration of the running controller, else that of the default file. A worker that has joined has none: its status compares
+/// the cluster's ranges.
+fn of_surroundings(roles: Roles, data_dir: PathBuf) -> Vec<Finding> {
+    const BGP_PORT: u16 = 179;
+    let located =
+        instance::locate(PathChoices { data_dir: Some(data_dir.clone()), ..PathChoices::default() }).ok();
+    let located = located
+        .filter(|found| found.paths.pki("admin.crt").exists() || !found.paths.kubelet_kubeconfig().exists());
+    let spec = located.and_then(|found| found.config(&Source::Default).ok()).map(|config| config.spec);
+    let of_controller = spec.iter().filter(|_| roles.controller).flat_map(|spec| {
+        [spec.api.port.get(), spec.konnectivity.agent_port.get(), spec.api.k0s_api_port.get(), PEER_PORT]
+    });
+    let ports: Vec<u16> = of_controller
+        .chain([surroundings::KUBELET_PORT, BGP_PORT].into_iter().filter(|_| roles.worker))
+        .collect();
+    let finding = |path: &str, name: &str, warning: Option<String>| Finding {
+        path: vec![path.to_owned()],
+        display_name: name.to_owned(),
+        prop: String::new(),
+        category: if warning.is_some() { Category::Warning } else { Category::Pass },
+        message: warning.unwrap_or_default(),
+        error: None,
+    };
+    let all = [
+        spec.as_ref()
+            .map(|spec| finding("routes", "Routes beside the cluster's ranges", surroundings::overlap(spec))),
+        super::is_root()
+            .then(|| finding("firewall", "Firewall", surroundings::dropped(&data_dir, &ports, roles.worker))),
+        roles.worker.then(|| {
+            finding(
+                "containerd:programs",
+                "Programs that containerd's settings name",
+                surroundings::missing_programs(&data_dir),
+            )
+        }),
+    ];
+    all.into_iter().flatten().collect()
 }
 
 /// Repeats what has not passed, with the failures last.

@@ -5,6 +5,7 @@
 
 pub mod machine;
 pub mod programs;
+pub(crate) mod surroundings;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
