@@ -4,6 +4,7 @@
 //! the API server nor a node, so it answers when they are down.
 
 mod access;
+mod machine;
 mod own;
 mod sources;
 
@@ -17,10 +18,6 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use rustls::ServerConfig;
-use rustls::server::WebPkiClientVerifier;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tower::BoxError;
@@ -28,11 +25,10 @@ use worker::host::accept;
 use worker::host::causes::with_causes;
 
 use self::access::{Access, Caller, Verdict};
-pub(crate) use self::own::Activity;
+pub(crate) use self::machine::Machine;
+pub(crate) use self::own::{Activity, certificates};
 pub use self::sources::Sources;
 use crate::https::{self, PerAddress};
-use crate::pki::journal::Journal;
-use crate::pki::succession::Key;
 
 pub const DEFAULT_PORT: u16 = 9444;
 /// Connections at a time; more wait in the kernel's queue.
@@ -58,27 +54,24 @@ pub struct MetricsPort {
 }
 
 struct Service {
-    sources: Sources,
+    machine: Machine,
     access: Access,
-    activity: Activity,
 }
 
 impl MetricsPort {
     pub async fn bind(port: u16, sources: Sources) -> Result<MetricsPort, ListenError> {
-        MetricsPort::with_activity(port, sources, Activity::default()).await
+        MetricsPort::of(port, Machine::Controller(Box::new(sources), Activity::default())).await
     }
 
-    pub(crate) async fn with_activity(
-        port: u16,
-        sources: Sources,
-        activity: Activity,
-    ) -> Result<MetricsPort, ListenError> {
-        let address = sources.api.only_bind_to_address.then_some(sources.api.address);
+    pub(crate) async fn of(port: u16, machine: Machine) -> Result<MetricsPort, ListenError> {
+        let address = match &machine {
+            Machine::Controller(sources, _) => {
+                sources.api.only_bind_to_address.then_some(sources.api.address)
+            }
+            Machine::Worker { .. } => None,
+        };
         let listener = https::listen(address, port).await.map_err(|source| ListenError { port, source })?;
-        Ok(MetricsPort {
-            listener,
-            service: Arc::new(Service { sources, access: Access::default(), activity }),
-        })
+        Ok(MetricsPort { listener, service: Arc::new(Service { machine, access: Access::default() }) })
     }
 
     /// Runs until it is dropped.
@@ -100,30 +93,10 @@ impl MetricsPort {
 
 impl Service {
     async fn serve(&self, stream: TcpStream) -> Result<(), BoxError> {
-        let stream = https::handshake(stream, self.tls()?).await?;
+        let stream = https::handshake(stream, self.machine.tls()?).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let caller = certificate.and_then(|certificate| Caller::of_certificate(certificate));
         https::answer_once(stream, |request| self.answer(request, caller.clone())).await
-    }
-
-    /// Has the API server's certificate, which is renewed while k0s runs. Clients are those of the cluster's own CA, not of its chain.
-    fn tls(&self) -> Result<ServerConfig, BoxError> {
-        let pki = |file| self.sources.paths.pki(file);
-        let certificates = tls_setup::certificates(&pki("server.crt"))?;
-        let change = Journal::read(&self.sources.paths.pki_dir())?
-            .and_then(|mut journal| journal.changes.remove(&Key::Cluster));
-        let own = match change {
-            Some(change) => vec![change.old, change.new.public],
-            None => vec![std::fs::read_to_string(pki("ca.crt"))?],
-        };
-        let ca = tls_setup::roots(
-            own.iter().flat_map(|chain| CertificateDer::from_pem_slice(chain.as_bytes())).collect(),
-        )?;
-        let clients =
-            WebPkiClientVerifier::builder_with_provider(Arc::new(ca), Arc::new(tls_setup::provider()));
-        Ok(tls_setup::server()
-            .with_client_cert_verifier(clients.allow_unauthenticated().build()?)
-            .with_single_cert(certificates, PrivateKeyDer::from_pem_file(pki("server.key"))?)?)
     }
 
     async fn answer(&self, request: Request<Incoming>, caller: Option<Caller>) -> Response<Full<Bytes>> {
@@ -132,7 +105,11 @@ impl Service {
         }
         let header = request.headers().get(AUTHORIZATION).and_then(|header| header.to_str().ok());
         let verdict = match caller.or_else(|| Caller::of_header(header?)) {
-            Some(caller) => self.access.decide(&caller, access::ask(&self.sources, &caller)).await,
+            Some(caller) => {
+                self.access
+                    .decide(&caller, async { access::ask(self.machine.client().await?, &caller).await })
+                    .await
+            }
             None => Verdict::Unknown,
         };
         match verdict {
@@ -151,11 +128,11 @@ impl Service {
                 return plain(StatusCode::SERVICE_UNAVAILABLE, text);
             }
         }
-        match self.sources.read(request.uri().path(), &self.activity).await {
+        match self.machine.read(request.uri().path()).await {
             Some(Ok(metrics)) => plain(StatusCode::OK, metrics),
             Some(Err(error)) => plain(StatusCode::BAD_GATEWAY, format!("{}\n", with_causes(&*error))),
             None => {
-                plain(StatusCode::NOT_FOUND, format!("the paths are {}\n", self.sources.paths().join(", ")))
+                plain(StatusCode::NOT_FOUND, format!("the paths are {}\n", self.machine.paths().join(", ")))
             }
         }
     }

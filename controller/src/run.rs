@@ -100,7 +100,7 @@ struct Controller<'a> {
 
 impl Serves for Controller<'_> {
     async fn run(&mut self) -> Result<Infallible, RunError> {
-        self.node.run(self.options, self.setup).await
+        self.node.run(self.options, self.setup.clone()).await
     }
 
     async fn stop(&mut self) -> Result<(), RunError> {

@@ -119,7 +119,7 @@ impl Controller {
             has_strict_node_names: self.strict_node_names,
             has_selinux: self.node.selinux,
             is_sole: self.sole_controller,
-            kubernetes: None,
+            ..Setup::default()
         };
         let options = self.options(started)?;
         let mut problems = run::check::settings(&options).errors;

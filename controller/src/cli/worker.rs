@@ -49,6 +49,13 @@ pub struct Worker {
     /// Start even if `k0s sysinfo` finds that this machine does not meet the requirements
     #[arg(long)]
     ignore_pre_flight_checks: bool,
+    /// Serve this node's readiness and problems as metrics, over HTTPS
+    #[arg(long)]
+    enable_metrics_scraper: bool,
+    /// Port of --enable-metrics-scraper
+    #[arg(long, value_name = "PORT", default_value_t = crate::monitoring::DEFAULT_PORT, requires = "enable_metrics_scraper",
+        value_parser = clap::value_parser!(u16).range(1..))]
+    metrics_port: u16,
     #[command(flatten)]
     node: NodeFlags,
 }
@@ -96,7 +103,8 @@ impl Worker {
         self.logs.install();
         worker::host::files::use_usual_umask();
         let ignore_checks = self.ignore_pre_flight_checks;
-        let setup = Setup { has_selinux: self.node.selinux, ..Setup::default() };
+        let worker_metrics_port = self.enable_metrics_scraper.then_some(self.metrics_port);
+        let setup = Setup { has_selinux: self.node.selinux, worker_metrics_port, ..Setup::default() };
         let token = token_source(self.join_token.take(), self.token_file.take())?;
         let mut options = self.options(started)?;
         let has_joined = options.role.paths.kubelet_kubeconfig().exists();

@@ -39,7 +39,7 @@ pub struct Settings {
 }
 
 /// Further facts about this controller. [`Settings`] and `run::Options` are public, so they cannot gain fields.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Setup {
     /// `--strict-node-names`.
     pub has_strict_node_names: bool,
@@ -49,6 +49,9 @@ pub(crate) struct Setup {
     pub is_sole: bool,
     /// The release that kube-apiserver has named. Without it, k0s assumes the one that it was built for.
     pub kubernetes: Option<Kubernetes>,
+    pub config_file: Option<std::path::PathBuf>,
+    /// `--metrics-port` of `k0s worker`.
+    pub worker_metrics_port: Option<u16>,
 }
 
 impl Settings {

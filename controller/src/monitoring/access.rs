@@ -18,9 +18,6 @@ use tokio::time::{Instant, timeout};
 use tower::BoxError;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::Sources;
-use crate::api_client;
-
 /// Groups that Kubernetes always allows, so that their certificates need no API server.
 const ALLOWED_GROUPS: [&str; 2] = ["system:monitoring", "system:masters"];
 /// Time for which a permission is used without asking again.
@@ -111,9 +108,9 @@ impl Access {
     }
 }
 
-/// Asks this controller's API server.
-pub async fn ask(sources: &Sources, caller: &Caller) -> Result<Verdict, BoxError> {
-    let (client, params) = (api_client::admin(&sources.paths, &sources.api)?, PostParams::default());
+/// Asks the API server.
+pub async fn ask(client: kube::Client, caller: &Caller) -> Result<Verdict, BoxError> {
+    let params = PostParams::default();
     let mut spec = SubjectAccessReviewSpec::default();
     match caller {
         Caller::Certificate { name, groups } => {

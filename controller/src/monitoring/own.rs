@@ -7,8 +7,8 @@ use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 use time::OffsetDateTime;
 use tower::BoxError;
 use worker::host::paths::Paths;
-use worker::status::problems;
-use worker::supervise::{ComponentStatus, State};
+use worker::status::report::all_problems;
+use worker::supervise::{ComponentStatus, State, StatusBoard};
 
 use crate::reconcile::Driver;
 use crate::virtual_address::Holders;
@@ -20,6 +20,8 @@ pub struct Activity {
     pub driver: Driver,
     pub backup: backup::condition::Monitor,
     pub(crate) holders: Holders,
+    /// Of the control plane.
+    pub(crate) components: Option<StatusBoard>,
 }
 
 pub fn metrics(
@@ -35,7 +37,7 @@ pub fn metrics(
     };
     gauge("k0s_build_info", "The release of k0s.", &["version"])?.with_label_values(&[release::K0S]).set(1.0);
 
-    let problems = problems::current();
+    let problems = all_problems(components.to_vec());
     let is_ready = !problems.iter().any(|problem| problem.severity.prevents_readiness());
     gauge("k0s_ready", "1 if this machine is ready.", &[])?
         .with_label_values::<&str>(&[])
@@ -76,15 +78,24 @@ pub fn metrics(
     }
 
     let days = gauge("k0s_certificate_days_left", "Days until the certificate expires.", &["file"])?;
-    for directory in ["", "etcd"] {
-        for entry in fs::read_dir(paths.pki(directory)).into_iter().flatten().flatten() {
-            if let Some(left) = days_left(&entry.path()) {
-                days.with_label_values(&[Path::new(directory).join(entry.file_name()).to_string_lossy()])
-                    .set(left);
-            }
-        }
+    for (file, left) in certificates(paths) {
+        days.with_label_values(&[file]).set(left);
     }
     Ok(TextEncoder::new().encode_to_string(&registry.gather())?)
+}
+
+/// Each certificate below `<data>/pki`, with the days that it has left.
+pub fn certificates(paths: &Paths) -> Vec<(String, f64)> {
+    let in_directory = |directory: &'static str| {
+        let entries = fs::read_dir(paths.pki(directory)).into_iter().flatten().flatten();
+        entries.filter_map(move |entry| {
+            Some((
+                Path::new(directory).join(entry.file_name()).display().to_string(),
+                days_left(&entry.path())?,
+            ))
+        })
+    };
+    ["", "etcd"].into_iter().flat_map(in_directory).collect()
 }
 
 /// `None` if the file is no certificate.

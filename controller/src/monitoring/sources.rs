@@ -19,7 +19,7 @@ use super::own;
 use crate::api_client;
 use crate::config::Api;
 
-const PATH: &str = "/metrics";
+pub const PATH: &str = "/metrics";
 const DATASTORE: &str = "/metrics/etcd";
 const API_SERVER: &str = "/metrics/kube-apiserver";
 const DATASTORE_BYTES_MAX: usize = 16 << 20;

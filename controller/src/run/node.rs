@@ -12,7 +12,7 @@ use kine_rs::backend::SqlHealth;
 use tokio::sync::{oneshot, watch};
 use worker::host::causes::with_causes;
 use worker::host::instance::{K0sVars, RuntimeConfigSpec, RuntimeLock};
-use worker::host::ports;
+use worker::host::{disk, ports};
 use worker::role::{self, Worker};
 use worker::status::problems::{Reporter, Severity};
 use worker::status::server::{StatusServer, StatusSource};
@@ -36,7 +36,7 @@ use crate::datastore::{self, Datastore, DatastoreError, Standing, StartOptions};
 use crate::election::Elections;
 use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
-use crate::monitoring::{Activity, MetricsPort, Sources};
+use crate::monitoring::{Activity, Machine, MetricsPort, Sources};
 use crate::plan::{self, Plan};
 use crate::programs::{self, Program};
 use crate::secrets;
@@ -95,7 +95,8 @@ impl Node {
         let condition = Condition::new(options.datastore.kind(), &options.paths, health.clone());
         tasks.spawn("datastore's monitor", Arc::clone(&condition).follow());
         let source = StatusSource { database, ..status_source(options, vars, &group, &worker, condition) };
-        let activity = Activity::default();
+        tasks.spawn("monitor of the disks", disk::follow(options.paths.clone()));
+        let activity = Activity { components: Some(group.board()), ..Activity::default() };
         let Activity { backup, holders, .. } = activity.clone();
         let extend = move |status| Extended {
             status: Status { backup: backup.current(), ..status },
@@ -133,7 +134,12 @@ impl Node {
             OptionFuture::from(options.worker.as_ref().map(Fitted::new))
         );
         let is_sole = setup.is_sole || !options.datastore.kind().is_shared();
-        let setup = Setup { is_sole, kubernetes: server.as_ref().and_then(|server| server.release), ..setup };
+        let setup = Setup {
+            is_sole,
+            kubernetes: server.as_ref().and_then(|server| server.release),
+            config_file: options.config_file.clone(),
+            ..setup
+        };
         if let Some(server) = &server {
             let (datastore, paths) = (options.datastore.clone(), options.paths.clone());
             check_skew(
@@ -198,7 +204,9 @@ impl Node {
             };
             self.tasks.spawn(
                 "metrics port",
-                MetricsPort::with_activity(port, sources, self.activity.clone()).await?.run(),
+                MetricsPort::of(port, Machine::Controller(Box::new(sources), self.activity.clone()))
+                    .await?
+                    .run(),
             );
         }
         let settings = facts::of_cluster(options, facts);

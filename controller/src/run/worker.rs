@@ -20,6 +20,7 @@ use super::tasks::Tasks;
 use super::{RunError, STOP_WITHIN, Serves};
 use crate::cluster::Setup;
 use crate::join::entry::TokenSource;
+use crate::monitoring::{Machine, MetricsPort};
 use crate::signals::Signals;
 use crate::systemd::feed_watchdog;
 use crate::upgrade::agent::Agent;
@@ -63,6 +64,15 @@ pub(crate) async fn with_setup(options: &Options, setup: Setup) -> Result<(), Ru
     let mut tasks = Tasks::default();
     let status = StatusServer::bind(&paths.status_socket)?;
     tasks.spawn("status socket", status.run(status_source(options, k0s_vars, &worker)));
+    tasks.spawn("monitor of the disks", worker::host::disk::follow(paths.clone()));
+    if let Some(port) = setup.worker_metrics_port {
+        let machine = Machine::Worker {
+            paths: paths.clone(),
+            kubelet_dir: options.role.kubelet.root_dir.clone(),
+            components: worker.board(),
+        };
+        tasks.spawn("metrics port", MetricsPort::of(port, machine).await?.run());
+    }
     if let Some(timeout) = sd_notify::watchdog_enabled() {
         tasks.spawn("watchdog", feed_watchdog(timeout));
     }
