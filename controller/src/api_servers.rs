@@ -1,8 +1,27 @@
-//! The API servers of the cluster, as the endpoints of the service `kubernetes` list them.
+//! The API servers of the cluster, as the endpoints of the service `kubernetes` and the controllers' leases list them.
 
 use k8s_openapi::api::core::v1::Endpoints;
 
 use crate::config::join_host_port;
+
+/// Selects the lease that each controller has of its own.
+pub const LABELS: &str = "app.kubernetes.io/component=controller,app.kubernetes.io/name=k0s";
+/// Upstream's prefix of the leases' names.
+pub const PREFIX: &str = "k0s-ctrl-";
+/// Annotations with the name that the controller's machine has as a node, and with its `spec.api.address`.
+pub const NODE: &str = "k0s.k0sproject.io/node";
+pub const ADDRESS: &str = "k0s.k0sproject.io/address";
+
+/// The remedy for an error of an API server that has asked a kubelet.
+pub fn remedy_for_kubelet(error: &str) -> &'static str {
+    if error.contains("No agent available") {
+        "the pods of konnectivity-agent must run, and reach port 8132 of every controller"
+    } else if error.contains("tls:") || error.contains("x509") {
+        "the kubelet needs a serving certificate: check the clocks, and look for a pending request with `k0s kubectl get csr`"
+    } else {
+        "the node's port 10250 must be open to the other machines and to pods, and konnectivity-agent must reach port 8132 of every controller"
+    }
+}
 
 /// `host:port` of every API server.
 pub fn addresses(endpoints: &Endpoints) -> Vec<String> {

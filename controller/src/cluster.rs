@@ -30,6 +30,7 @@ mod members;
 mod metrics_service;
 mod node_names;
 mod node_roles;
+mod nodes;
 mod objects;
 mod parts;
 mod patches;

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::desired::Census;
 use super::settings::Settings;
+pub use crate::api_servers::{ADDRESS, LABELS, NODE, PREFIX};
 use crate::reconcile::leadership::{NAMESPACE, Sighting, WATCH_FOR, holder};
 use crate::reconcile::{Memory, api};
 
@@ -22,15 +23,8 @@ pub const LEADER: &str = "k0s-endpoint-reconciler";
 pub const BACKUP: &str = "k0s-backup";
 /// With the minor release, the lease whose holder writes the configuration of workers.
 pub const WORKER_CONFIG: &str = "k0s-worker-config-1.";
-/// Selects the lease that each controller has of its own.
-pub const LABELS: &str = "app.kubernetes.io/component=controller,app.kubernetes.io/name=k0s";
-/// Upstream's prefix of the leases' names.
-pub const PREFIX: &str = "k0s-ctrl-";
 /// Annotation of a lease whose controller has seen another one run.
 pub const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
-/// Annotations with the name that the controller's machine has as a node, and with its `spec.api.address`.
-pub const NODE: &str = "k0s.k0sproject.io/node";
-pub const ADDRESS: &str = "k0s.k0sproject.io/address";
 /// Annotation that says whether the controller is trying an upgrade. Release 100 does not write it.
 pub const ON_TRIAL: &str = "k0s.k0sproject.io/on-trial";
 

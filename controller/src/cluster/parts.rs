@@ -23,6 +23,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     each.add("controllers", controllers::Controllers::new, settings.has_peers);
     each.add("configuration", configuration::Configuration::new, true);
     each.add("ranges", ranges::Ranges::new, true);
+    each.add("nodes", nodes::Nodes::new, true);
     each.add("control-node", control_node::OwnControlNode::new, runs("autopilot"));
     each.add("members", members::EtcdMembers::new, settings.has_peers && settings.members.is_some());
     each.add("release", recorded_release::RecordedRelease::new, cx.setup.kubernetes.is_some());
