@@ -28,6 +28,15 @@ use crate::reconcile::Driver;
 /// Time for the proxy's connections to close while their address still exists. Afterwards a client would wait for its own time limit.
 const CLOSED_WITHIN: Duration = Duration::from_millis(20);
 
+pub(crate) const SEVERAL_HOLDERS: &str = "give the controllers the same vrrpInstances, and let VRRP (IP protocol 112) pass between them; without multicast, set unicastPeers";
+pub(crate) const SILENT: &str = "check the holder's firewall, also for a REDIRECT that upstream's k0s has left in `iptables -t nat -S`, and that no other machine has the address";
+
+/// False if nothing of k0s listens on the virtual addresses.
+pub(crate) fn leads_to_api(spec: &Spec) -> bool {
+    !spec.api.only_bind_to_address
+        || spec.network.keepalived().is_some_and(|settings| !settings.disable_load_balancer)
+}
+
 /// The tasks that keep the addresses. Dropping it gives them up.
 #[derive(Debug, Default)]
 pub struct VirtualAddresses {
@@ -37,18 +46,34 @@ pub struct VirtualAddresses {
 
 /// The machine that advertises each address, as far as this controller knows. Clones share the state.
 #[derive(Clone, Default)]
-pub(crate) struct Holders(watch::Sender<BTreeMap<IpAddr, Option<IpAddr>>>);
+pub(crate) struct Holders(watch::Sender<BTreeMap<IpAddr, Option<Holder>>>);
+
+#[derive(Clone, Copy)]
+struct Holder {
+    source: IpAddr,
+    is_own: bool,
+}
 
 impl Holders {
-    fn set(&self, addresses: &[Cidr], holder: Option<IpAddr>) {
+    fn set(&self, addresses: &[Cidr], holder: Option<Holder>) {
         self.0.send_modify(|all| all.extend(addresses.iter().map(|address| (address.address(), holder))));
+    }
+
+    /// The addresses that this controller holds.
+    pub fn own(&self) -> Vec<String> {
+        self.0
+            .borrow()
+            .iter()
+            .filter(|(_, holder)| holder.is_some_and(|holder| holder.is_own))
+            .map(|(address, _)| address.to_string())
+            .collect()
     }
 
     pub fn current(&self) -> BTreeMap<String, String> {
         self.0
             .borrow()
             .iter()
-            .filter_map(|(address, holder)| Some((address.to_string(), holder.as_ref()?.to_string())))
+            .filter_map(|(address, holder)| Some((address.to_string(), holder.as_ref()?.source.to_string())))
             .collect()
     }
 }
@@ -74,6 +99,11 @@ impl VirtualAddresses {
         }
         let probe = proxy::follow_readiness(paths.clone(), spec.api.local_url(), readiness);
         started.routers.spawn(async { match probe.await {} });
+        for address in spec.network.virtual_addresses().into_iter().filter(|_| leads_to_api(spec)) {
+            let probe =
+                proxy::report_silence((address, spec.api.port.get()).into(), paths.clone(), is_ready.clone());
+            started.routers.spawn(async { match probe.await {} });
+        }
         if !settings.disable_load_balancer {
             let run = proxy::run(spec.clone(), paths.clone(), is_ready, driver);
             started.proxy.spawn(async { match run.await {} });

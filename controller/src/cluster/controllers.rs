@@ -12,14 +12,17 @@ use k8s_openapi::jiff::Timestamp;
 use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use worker::status::report::{self, Report};
 
 use super::context::Context;
 use super::desired::Census;
 use super::leases::{self, ADDRESS, NODE, ON_TRIAL, SEVERAL};
 use super::{helm, objects};
+use crate::monitoring::Activity;
 use crate::reconcile::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting};
 use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
 use crate::upgrade::Record;
+use crate::virtual_address::SEVERAL_HOLDERS;
 
 const SUBJECT: &str = "lease of this controller";
 
@@ -27,12 +30,16 @@ pub struct Controllers {
     cx: Context,
     leases: Api<Lease>,
     others: Memory<BTreeMap<String, Sighting>>,
+    /// The version of each other lease when it was first seen to hold a virtual address that this controller holds.
+    rivals: Memory<BTreeMap<String, Option<String>>>,
 }
 
 pub struct Facts {
     census: Census,
     published: Option<Census>,
     are_elections_spared: bool,
+    /// A virtual address of this controller, and another machine that holds it.
+    rival: Option<(String, String)>,
 }
 
 #[derive(Debug)]
@@ -47,13 +54,39 @@ impl Controllers {
         watches.on(stream::once(async move { elections.resumed().await }));
         // Not its renewals, each of which would cause the next.
         watches.cache(leases.clone(), named(&cx.own_lease()), |lease| lease.annotations().get(NODE).cloned());
-        Controllers { cx, leases, others: Memory::default() }
+        Controllers { cx, leases, others: Memory::default(), rivals: Memory::default() }
+    }
+
+    /// A lease counts once it is renewed with the address: the last holder may have lost it since, or crashed.
+    fn rival(&self, all: &[Lease]) -> Option<(String, String)> {
+        let (own, others, mut rivals) =
+            (self.cx.activity.holders.own(), self.others.get(), self.rivals.get());
+        let (mut earlier, mut found) = (std::mem::take(&mut *rivals), None);
+        let runs = |lease: &&Lease| {
+            others
+                .get(&lease.name_any())
+                .is_some_and(|seen| seen.is_held() && Instant::now() < seen.expires())
+        };
+        for lease in all.iter().filter(runs) {
+            let holds = Report::in_object(&json!(lease)).unwrap_or_default().holds;
+            let Some(address) = holds.into_iter().find(|address| own.contains(address)) else { continue };
+            let first = earlier.remove(&lease.name_any()).unwrap_or(lease.resource_version());
+            if first != lease.resource_version() {
+                found = leases::machine(lease).map(|machine| (address, machine.node));
+            }
+            rivals.insert(lease.name_any(), first);
+        }
+        found
     }
 
     fn lease(&self, census: Census) -> Value {
         let (machine, charts) = (self.cx.machine(), helm::summary(&self.cx.own.spec.extensions.helm));
         let mut annotations = BTreeMap::from([(NODE, machine.node), (helm::ANNOTATION, charts)]);
         annotations.insert(ON_TRIAL, Record::is_on_trial(&self.cx.settings.paths).to_string());
+        let Activity { holders, components, .. } = &self.cx.activity;
+        let report =
+            Report::of(report::all_problems(components.iter().flat_map(|board| board.snapshot()).collect()));
+        annotations.insert(report::ANNOTATION, Report { holds: holders.own(), ..report }.to_annotation());
         annotations.extend(machine.address.map(|address| (ADDRESS, address.to_string())));
         annotations.extend(census.has_had_several.then(|| (SEVERAL, "true".to_owned())));
         json!({
@@ -80,19 +113,31 @@ impl Part for Controllers {
 
     async fn observe(&self) -> Result<Facts, Failure> {
         let all = leases::list(&self.leases).await.describe("cannot renew it")?;
+        let census = leases::count(
+            &all,
+            &self.cx.own_lease(),
+            &mut self.others.get(),
+            (Timestamp::now(), Instant::now()),
+        );
         Ok(Facts {
-            census: leases::count(
-                &all,
-                &self.cx.own_lease(),
-                &mut self.others.get(),
-                (Timestamp::now(), Instant::now()),
-            ),
+            census,
+            rival: self.rival(&all),
             published: self.cx.desired.borrow().census,
             are_elections_spared: self.cx.settings.elections.are_spared(),
         })
     }
 
-    fn decide(Facts { census, published, are_elections_spared }: Facts, decision: &mut Decision<Step>) {
+    fn decide(
+        Facts { census, published, are_elections_spared, rival }: Facts,
+        decision: &mut Decision<Step>,
+    ) {
+        if let Some((address, other)) = rival {
+            let subject = Subject::error(format!("virtual address {address}")).remedy(SEVERAL_HOLDERS);
+            decision.problem(
+                subject,
+                format!("{other} holds it, too: the two controllers do not hear each other"),
+            );
+        }
         if published != Some(census) {
             decision.step(Subject::warning("number of controllers"), Step::Publish(census));
         }
@@ -127,6 +172,7 @@ mod tests {
             (2, true, &["Publish", "Renew"], true),
         ] {
             let decision = Decision::of::<Controllers>(Facts {
+                rival: None,
                 census: census(running),
                 published: Some(census(1)),
                 are_elections_spared,

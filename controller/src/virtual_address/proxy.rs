@@ -29,6 +29,7 @@ use crate::reconcile::Driver;
 const PACE: Pace =
     Pace { ask_every: Duration::from_millis(500), healthy_within: Duration::from_millis(2500) };
 const LISTEN_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const ASK_ADDRESS_EVERY: Duration = Duration::from_secs(10);
 const BACKLOG: i32 = 1024;
 
 /// Keeps in `readiness` whether the API server at `url` is ready.
@@ -39,6 +40,28 @@ pub async fn follow_readiness(paths: Paths, url: String, readiness: watch::Sende
         let is_ready = paths.pki("admin.crt").exists() && PACE.is_healthy(&mut probe).await;
         readiness.send_if_modified(|last| std::mem::replace(last, is_ready) != is_ready);
         sleep(PACE.ask_every).await;
+    }
+}
+
+/// Reports that no API server answers at a virtual address, although this controller's own is ready.
+pub async fn report_silence(
+    address: SocketAddr,
+    paths: Paths,
+    is_ready: watch::Receiver<bool>,
+) -> Infallible {
+    let (problem, mut failures) = (Reporter::new(format!("virtual address {}", address.ip())), 0);
+    loop {
+        sleep(ASK_ADDRESS_EVERY).await;
+        let should_answer = *is_ready.borrow();
+        // A new connection each time: a packet filter lets an old one pass.
+        let is_silent =
+            should_answer && !PACE.is_healthy(&mut readyz(&paths, format!("https://{address}"))).await;
+        failures = if is_silent { failures + 1 } else { 0 };
+        problem.show(
+            Severity::Error,
+            (failures > 1).then(|| format!("the API does not answer at {address}")),
+            super::SILENT,
+        );
     }
 }
 

@@ -11,11 +11,11 @@ use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 use worker::status::problems::{Reporter, Severity};
 
-use super::Holders;
 use super::election::{Election, Heard, LEAVING, MISSED_MAX, NOT_READY, READY, Step};
 use super::interface::Interface;
 use super::link::Link;
 use super::packet::Advertisement;
+use super::{Holder, Holders};
 use crate::config::VirtualRouter;
 use crate::plan::joined;
 
@@ -118,7 +118,11 @@ impl<'a> Router<'a> {
                 problem.resolve();
             }
             self.take(step)?;
-            holders.set(&self.settings.addresses, self.claimed.map(|_| self.link.source).or(last_heard));
+            let source = self.claimed.map(|_| self.link.source).or(last_heard);
+            holders.set(
+                &self.settings.addresses,
+                source.map(|source| Holder { source, is_own: self.claimed.is_some() }),
+            );
         }
     }
 
