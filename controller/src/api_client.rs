@@ -34,6 +34,11 @@ pub fn admin(paths: &Paths, api: &Api) -> Result<Client, ClientError> {
     client(paths, &api.local_url(), false)
 }
 
+/// As [`admin`], for the API server of any controller.
+pub(crate) fn admin_at(paths: &Paths, url: &str) -> Result<Client, ClientError> {
+    client(paths, url, false)
+}
+
 /// Probe of the API server of any controller.
 pub(crate) fn readyz(paths: &Paths, url: String) -> Readyz<'_> {
     Readyz::with(Box::new(move || Box::pin(std::future::ready(client(paths, &url, false).ok()))))

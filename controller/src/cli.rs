@@ -5,6 +5,7 @@
 mod airgap;
 mod backup;
 mod certificate;
+mod check;
 mod config;
 mod controller;
 mod ctr;
@@ -118,6 +119,13 @@ enum Command {
     },
     /// Show the status of the running k0s
     Status(status::Status),
+    /// Do the cluster's work once, with a pod on each node, and name what fails
+    Check(check::Check),
+    /// The program of the pods of `check`
+    #[command(hide = true, name = crate::check::in_pod::COMMAND)]
+    CheckPod(check::InPod),
+    /// Write this machine's state and logs to one archive, without secrets
+    SupportBundle(support_bundle::SupportBundle),
     /// Show the log of k0s and its components
     Logs(logs::Logs),
     /// Collect the images of a cluster for nodes without a registry
@@ -280,6 +288,9 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
             config::Config::Validate { config }.run(flags)
         }
         Command::Status(status) => status.run(),
+        Command::Check(check) => check.run(),
+        Command::CheckPod(pod) => pod.run(),
+        Command::SupportBundle(bundle) => bundle.run(),
         Command::Logs(logs) => logs.run(),
         Command::Airgap(airgap) => airgap.run(),
         Command::Install(install) => install.run(&mut command, &arguments),

@@ -9,6 +9,7 @@ pub mod api_client;
 mod api_servers;
 pub mod backup;
 mod blocking;
+mod check;
 pub mod cli;
 pub mod cluster;
 mod compat;

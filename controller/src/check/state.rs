@@ -1,0 +1,272 @@
+//! Probes that only read: each machine's own problems, system pods, metrics, virtual addresses, clocks and certificates.
+//!
+//! These lag behind a start or a repair, so they are repeated until they pass, unless the check has failed already.
+
+use futures::future::{join_all, join5};
+use jiff::Timestamp;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout_at};
+use worker::host::causes::with_causes;
+use worker::role::readiness::diagnosis::{self, condition, text};
+use worker::status::problems::{Problem, Severity};
+use worker::status::report::{OF_CERTIFICATES, OF_DISKS, Report};
+use worker::status::{Components, Status, client};
+
+use super::api::{Api, SYSTEM};
+use super::control_plane::{Controller, LEASES, own_name, time_of};
+use super::pods::Server;
+use super::{AGAIN_AFTER, Check, Fault, Outcomes, Probe, STATE_BY, name};
+use crate::config::join_host_port;
+use crate::monitoring::certificates;
+use crate::virtual_address;
+
+/// Differences between two clocks that are a warning, and that tokens of service accounts do not allow.
+const SKEW_NOTED_SECONDS: i64 = 5;
+const SKEW_MAX_SECONDS: i64 = 60;
+
+impl Check<'_> {
+    pub(super) async fn await_state(&self, controllers: &[Controller], servers: &[Server]) {
+        let (mut last, end) = (self.state(controllers, servers).await, self.by(STATE_BY - 1));
+        while self.outcomes.have_passed() && !last.have_passed() && Instant::now() < end {
+            let next = async {
+                sleep(4 * AGAIN_AFTER).await;
+                self.state(controllers, servers).await
+            };
+            last = timeout_at(end, next).await.unwrap_or(last);
+        }
+        self.outcomes.append(last);
+    }
+
+    async fn state(&self, controllers: &[Controller], servers: &[Server]) -> Outcomes {
+        let found = Outcomes::default();
+        let (own, nodes, others, pods, metrics) = join5(
+            self.own_status(),
+            self.of_nodes(servers, &found),
+            self.of_controllers(controllers, &found),
+            self.of_system_pods(servers, &found),
+            self.of_metrics(servers, &found),
+        )
+        .await;
+        of_own_machine(self, own, &found);
+        for (probe, result) in
+            [(Probe::Status, nodes.and(others)), (Probe::SystemPods, pods), (Probe::Metrics, metrics)]
+        {
+            if result.is_err() {
+                found.add(probe, "", result);
+            }
+        }
+        found.skip_rest(&[Probe::SystemPods, Probe::Metrics], "no node has run a pod of the check");
+        found.skip_rest(&[Probe::VirtualAddress], "the cluster has none");
+        found
+    }
+
+    pub(super) async fn own_status(&self) -> Result<Status, Fault> {
+        self.ask_k0s("/status").await
+    }
+
+    pub(super) async fn runs(&self, component: &str) -> bool {
+        self.ask_k0s("/components")
+            .await
+            .map_or(true, |all: Components| all.components.iter().any(|found| found.name == component))
+    }
+
+    async fn ask_k0s<T: DeserializeOwned>(&self, path: &str) -> Result<T, Fault> {
+        let fault = |cause| Fault::new(cause, "start k0s, or see `k0s logs k0s`");
+        let answer = client::get(&self.options.paths.status_socket, path)
+            .await
+            .map_err(|error| fault(with_causes(&error)))?;
+        serde_json::from_slice(&answer).map_err(|error| fault(error.to_string()))
+    }
+
+    async fn of_nodes(&self, servers: &[Server], found: &Outcomes) -> Result<(), Fault> {
+        for node in self.api.list("/api/v1/nodes").await?.iter().filter(|node| self.covers(name(node))) {
+            let is_of_earlier_release =
+                servers.iter().any(|server| name(&server.node) == name(node) && server.program.is_none());
+            let is_silent = condition(node, "Ready")["status"] == "Unknown";
+            of_machine(
+                name(node),
+                Report::in_object(node).filter(|_| !is_of_earlier_release && !is_silent),
+                found,
+            );
+        }
+        Ok(())
+    }
+
+    async fn of_controllers(&self, controllers: &[Controller], found: &Outcomes) -> Result<(), Fault> {
+        let mut holders = Vec::new();
+        for controller in controllers.iter().filter(|controller| !controller.lease.is_empty()) {
+            let report = Report::in_object(&self.api.get(&format!("{LEASES}/{}", controller.lease)).await?);
+            holders.extend(
+                report
+                    .iter()
+                    .flat_map(|report| &report.holds)
+                    .map(|address| (address.clone(), controller.name.as_str())),
+            );
+            if !controller.is_own {
+                of_machine(&controller.name, report, found);
+            }
+        }
+        let spec = &self.options.config.spec;
+        let ask = async |address: std::net::IpAddr| {
+            let subject = address.to_string();
+            let names: Vec<_> =
+                holders.iter().filter(|(held, _)| *held == subject).map(|(_, name)| *name).collect();
+            let api =
+                Api::new(self.options, &format!("https://{}", join_host_port(address, spec.api.port.get())));
+            let result = match names.len() {
+                2.. => Err(Fault::new(
+                    format!("{} hold it at once", names.join(" and ")),
+                    virtual_address::SEVERAL_HOLDERS,
+                )),
+                _ if !virtual_address::leads_to_api(spec) => Ok(()),
+                _ => time_of(&api).await.map(drop).map_err(|fault| {
+                    Fault::new(
+                        format!("the API does not answer there: {}", fault.cause),
+                        virtual_address::SILENT,
+                    )
+                }),
+            };
+            found.add(Probe::VirtualAddress, &subject, result);
+        };
+        join_all(spec.network.virtual_addresses().into_iter().map(ask)).await;
+        Ok(())
+    }
+
+    /// Pods without a node are only a warning: a cordoned node leaves a replica of CoreDNS without a place.
+    async fn of_system_pods(&self, servers: &[Server], found: &Outcomes) -> Result<(), Fault> {
+        if servers.is_empty() {
+            return Ok(());
+        }
+        for pod in self.api.list(&format!("{SYSTEM}/pods")).await? {
+            let fault =
+                diagnosis::is_unready(&pod).then(|| Fault::from(diagnosis::reason_of_pod(&pod, None)));
+            match (pod["spec"]["nodeName"].as_str(), fault) {
+                (None, Some(fault)) => found.warn(Probe::SystemPods, "", fault),
+                (Some(node), fault) if self.covers(node) => {
+                    found.add(Probe::SystemPods, node, fault.map_or(Ok(()), Err))
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn of_metrics(&self, servers: &[Server], found: &Outcomes) -> Result<(), Fault> {
+        let service =
+            self.api.get("/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.metrics.k8s.io").await?;
+        if service.is_null() {
+            found.skip(Probe::Metrics, "", "the cluster has no metrics-server");
+        } else if !servers.is_empty() {
+            let available = condition(&service, "Available");
+            let explain = |fault: Fault| {
+                let cause =
+                    if available["status"] == "False" { text(&available["message"]) } else { &fault.cause };
+                Fault::new(
+                    format!("metrics-server does not answer: {cause}"),
+                    "see `k0s kubectl -n kube-system describe deployment metrics-server`, and its log",
+                )
+            };
+            let measured: Vec<Value> =
+                self.api.list("/apis/metrics.k8s.io/v1beta1/nodes").await.map_err(explain)?;
+            for node in servers.iter().map(|server| name(&server.node)).filter(|node| self.covers(node)) {
+                let fault = Fault::new(
+                    "metrics-server has no figures of the node",
+                    "pods must reach the node's port 10250: see `k0s kubectl -n kube-system logs deployment/metrics-server`",
+                );
+                found.add(
+                    Probe::Metrics,
+                    node,
+                    measured.iter().find(|other| name(other) == node).map(drop).ok_or(fault),
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Needs no API server.
+pub(super) fn of_own_machine(check: &Check<'_>, status: Result<Status, Fault>, found: &Outcomes) {
+    let machine = own_name();
+    match status {
+        Ok(status) => of_machine(&machine, Some(Report::of(status.problems)), found),
+        Err(fault) => found.add(Probe::Status, &machine, Err(fault)),
+    }
+    // Other files may be left over from upstream's k0s.
+    let is_used = |file: &str| {
+        ["ca.crt", "server.crt", "admin.crt", "front-proxy-ca.crt", "apiserver-kubelet-client.crt"]
+            .contains(&file)
+    };
+    for (file, _) in
+        certificates(&check.options.paths).into_iter().filter(|(file, days)| *days < 0.0 && is_used(file))
+    {
+        let fault = Fault::new(
+            format!("pki/{file} has expired"),
+            "check the clock; a restart of k0s renews it, and `k0s certificate rotate` renews a CA",
+        );
+        found.add(Probe::Certificates, &machine, Err(fault));
+    }
+}
+
+fn of_machine(machine: &str, report: Option<Report>, found: &Outcomes) {
+    for probe in [Probe::Status, Probe::Certificates, Probe::Disk] {
+        match report {
+            Some(_) => found.add(probe, machine, Ok(())),
+            None => found.skip(probe, machine, "the machine does not report its problems"),
+        }
+    }
+    for Problem { subject, severity, message, remedy, .. } in
+        report.into_iter().flat_map(|report| report.problems)
+    {
+        let kinds = [
+            (Probe::Disk, &OF_DISKS[..]),
+            (Probe::Certificates, &OF_CERTIFICATES),
+            (Probe::Clock, &["clock"]),
+        ];
+        let probe = kinds
+            .iter()
+            .find(|(_, starts)| starts.iter().any(|start| subject.starts_with(start)))
+            .map_or(Probe::Status, |(probe, _)| *probe);
+        let fault = Fault::new(
+            format!("{subject}: {message}"),
+            if remedy.is_empty() { "see `k0s status` there" } else { &remedy },
+        );
+        if severity == Severity::Warning {
+            found.warn(probe, machine, fault)
+        } else {
+            found.add(probe, machine, Err(fault))
+        }
+    }
+}
+
+/// The machine has read `theirs` from its clock between `before` and now, all in seconds since the epoch.
+pub fn compare_clocks(machine: &str, theirs: Option<i64>, before: i64, found: &Outcomes) {
+    let Some(theirs) = theirs else { return };
+    let ahead = theirs - theirs.clamp(before, Timestamp::now().as_second().max(before));
+    let cause = format!(
+        "its clock is {} s {} this machine's",
+        ahead.abs(),
+        if ahead > 0 { "ahead of" } else { "behind" }
+    );
+    let fault = Fault::new(cause, "synchronise the clocks, or certificates and tokens are refused");
+    match ahead.abs() {
+        ..SKEW_NOTED_SECONDS => found.add(Probe::Clock, machine, Ok(())),
+        SKEW_NOTED_SECONDS..=SKEW_MAX_SECONDS => found.warn(Probe::Clock, machine, fault),
+        _ => found.add(Probe::Clock, machine, Err(fault)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_fails_only_far_outside_of_the_time_of_the_question() {
+        let before = Timestamp::now().as_second() - 100;
+        for (offset, expected) in [(90, "passed"), (-30, "warning"), (-61, "FAILED"), (9000, "FAILED")] {
+            let found = Outcomes::default();
+            compare_clocks("a", Some(before + offset), before, &found);
+            assert!(found.summary(AGAIN_AFTER).to_string().starts_with(expected), "{offset}");
+        }
+    }
+}
