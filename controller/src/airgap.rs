@@ -3,7 +3,7 @@
 //! containerd downloads and exports them, in a directory and a process of its own that end with the command. The archive has OCI image
 //! layout; a node imports it from `<data>/images`. Called by `k0s airgap`.
 
-mod login;
+pub(crate) mod login;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

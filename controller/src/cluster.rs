@@ -37,6 +37,7 @@ mod patches;
 mod pod_network;
 mod ranges;
 mod recorded_release;
+mod registries;
 mod rotation;
 mod settings;
 mod stacks;

@@ -30,6 +30,7 @@ mod problem;
 pub(crate) mod recipients;
 #[cfg(test)]
 mod reference;
+pub(crate) mod registries;
 mod schedule;
 mod secret;
 mod source;
@@ -78,6 +79,7 @@ pub use worker_profiles::WorkerProfile;
 
 use field::{Field, choice, section};
 use later::Later;
+pub(crate) use later::registries_in;
 use problem::{Report, rendered};
 
 section! {

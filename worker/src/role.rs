@@ -30,6 +30,7 @@ mod packet_filter;
 mod pod_range;
 pub mod profile;
 pub mod readiness;
+mod registries;
 mod resolv_conf;
 mod runtime;
 mod selinux;
@@ -316,7 +317,8 @@ impl Worker {
             never = deprecations => match never {},
             never = system_images::report(options, &connection, &name) => match never {},
             never = health => match never {},
-            never = readiness::follow(node, readiness, refresh) => match never {},
+            never = Box::pin(registries::follow(options, &connection)) => match never {},
+            never = Box::pin(readiness::follow(node, readiness, refresh)) => match never {},
             never = follow_profile(&plan, &renewed, &source, controllers) => match never {},
             never = follow_machine(group, runtime, machine, &plan, (asked, &renewed)) => match never {},
         }

@@ -88,7 +88,8 @@ fn entry<'a>(entries: &'a Value, registry: &str) -> Option<(&'a String, &'a Valu
     entries.get_key_value(registry).or_else(|| entries.iter().find(|(key, _)| is_match(key)))
 }
 
-fn stored(config: &Value, registry: &str) -> Option<String> {
+/// The header `Authorization` for a registry, if the file itself has its login.
+pub fn stored(config: &Value, registry: &str) -> Option<String> {
     let (_, login) = entry(&config["auths"], registry)?;
     let field = |name: &str| login[name].as_str().map(str::trim).filter(|text| !text.is_empty());
     (field("registrytoken").map(|token| format!("Bearer {token}")))
@@ -131,7 +132,7 @@ async fn ask(program: &str, server: &str) -> io::Result<Value> {
     }
 }
 
-fn basic(user: &str, password: &str) -> String {
+pub fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
 }
 

@@ -30,6 +30,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     leader.add("first-configuration", configuration::FirstConfiguration::new, settings.has_dynamic_config);
     leader.add("endpoints", endpoints::ApiEndpoints::new, endpoints::address(cx).is_some());
     leader.add("images", image_names::ImageNames::new, true);
+    leader.add("registries", registries::Registries::new, true);
     leader.add("certificates", certificates::Certificates::new, true);
     leader.add("inventory", stacks::Inventory::new, true);
     leader.add("manifests", stacks::Sources::new, true);

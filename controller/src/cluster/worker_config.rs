@@ -114,6 +114,7 @@ impl Part for WorkerConfig {
         {
             data["acceptsUpgrades"] = "true".into();
         }
+        objects.extend(super::registries::rights(&format!("system:nodes:registries-1.{}", facts.minor)));
         let manifests = Content::built_in(&lease(facts.minor), objects).manifests;
         let wanted: BTreeSet<_> = manifests.iter().map(|manifest| manifest.checksum.clone()).collect();
         if !facts.api_servers.is_empty() && wanted != facts.checksums {

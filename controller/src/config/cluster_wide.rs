@@ -32,10 +32,11 @@ pub fn merged(own: &ClusterConfig, object: &Value, report: &mut Report) -> Clust
         remove(&mut spec, path);
     }
     let mut config = ClusterConfig::default();
-    if ![Later::default(), own.later()].contains(&Later::take(&mut spec, report)) {
+    let (later, hardening) = (Later::take(&mut spec, report), own.later().hardening);
+    if ![None, hardening].contains(&later.hardening) {
         report.warn("spec.hardening is read from the file of each controller, not from this object");
     }
-    config.set_later(&own.later());
+    config.set_later(&Later { hardening, ..later });
     config.spec.read(spec, &FieldPath::from("spec"), report);
     let Spec { api, storage, install_config, network, backup, .. } = own.spec.clone();
     config.spec.backup = backup;
@@ -59,6 +60,7 @@ pub fn merged(own: &ClusterConfig, object: &Value, report: &mut Report) -> Clust
 
 pub fn object(config: &ClusterConfig) -> Value {
     let mut spec = config.spec.write();
+    json_patch::merge(&mut spec, &Later { hardening: None, ..config.later() }.write());
     for path in NODE_OWN {
         remove(&mut spec, path);
     }

@@ -1,20 +1,24 @@
 //! The fields of `spec` that [`Spec`](super::Spec) cannot have, because a public struct must not grow.
 //!
 //! A file has them beside the others. In a [`ClusterConfig`] they travel in an annotation, as Kubernetes keeps fields that an older version
-//! of a type lacks. Each controller reads them from its own file.
+//! of a type lacks.
 
 use serde_json::{Map, Value};
 
 use super::ClusterConfig;
 use super::field::{Field, choice, section};
 use super::problem::{FieldPath, Report};
+use super::registries::Registry;
+use super::{ParseError, document};
 
 const ANNOTATION: &str = "k0s.k0sproject.io/later-fields";
 
 section! {
-    pub struct Later {
+    pub struct Later: rules {
         /// `cis` applies the settings of the CIS Kubernetes Benchmark. The same on all controllers.
         hardening "hardening" (zero_is_default): Option<Hardening> = None,
+        /// [Mirrors, CAs and logins](../operating/registries.md) for all nodes. A change needs no restart.
+        registries "registries": Vec<Registry> = Vec::new(),
     }
 }
 
@@ -37,13 +41,34 @@ impl Later {
             (own, *fields) = std::mem::take(fields).into_iter().partition(|(name, _)| is_own(name));
         }
         later.read(own.into(), &FieldPath::from("spec"), report);
+        later.check(&FieldPath::from("spec"), report);
         later
     }
+
+    fn rules(&self, at: &FieldPath, report: &mut Report) {
+        for (n, Registry { host, .. }) in self.registries.iter().enumerate() {
+            if self.registries[..n].iter().any(|earlier| earlier.host == *host) {
+                report.duplicate(&at.child("registries").index(n).child("host"), host);
+            }
+        }
+    }
+}
+
+/// `spec.registries` of a file, whatever its other fields are. `None` for an empty file, as an editor leaves it for a moment.
+pub fn registries_in(text: &[u8]) -> Result<Option<Vec<Registry>>, ParseError> {
+    let (mut root, mut report) = (document::parse(text)?.root, Report::default());
+    let later = root.get_mut("spec").map(|spec| Later::take(spec, &mut report)).unwrap_or_default();
+    report.finish()?;
+    Ok((!root.is_null()).then_some(later.registries))
 }
 
 impl ClusterConfig {
     pub(crate) fn is_hardened(&self) -> bool {
         self.later().hardening.is_some()
+    }
+
+    pub(crate) fn registries(&self) -> Vec<Registry> {
+        self.later().registries
     }
 
     pub(super) fn later(&self) -> Later {

@@ -82,7 +82,7 @@ impl Containerd {
                 &paths.containerd_drop_ins(),
                 &imports,
                 !may_lower_oom_scores(),
-            );
+            ) + &registries(drop_ins, &registries_dir(paths));
             files::ensure(&config, text.as_bytes(), Access::new(CONFIG_MODE))?;
         }
         let mut generation = DefaultHasher::new();
@@ -108,6 +108,38 @@ impl Containerd {
             files_generation: generation.finish(),
             ..ComponentSpec::new(NAME, self.search.find(NAME)?)
         })
+    }
+}
+
+/// Has a directory for each registry of `spec.registries`.
+pub(super) fn registries_dir(paths: &Paths) -> PathBuf {
+    paths.containerd_dir().join("registries")
+}
+
+/// The setting that has containerd read `directory`; empty if the user has chosen another source. containerd takes only one.
+fn registries(drop_ins: &Texts, directory: &Path) -> String {
+    let is_set = |registry: &toml::Value| {
+        registry.get("config_path").is_some()
+            || registry
+                .get("mirrors")
+                .and_then(toml::Value::as_table)
+                .is_some_and(|mirrors| !mirrors.is_empty())
+    };
+    let has_own = drop_ins
+        .values()
+        .flat_map(|text| text.parse())
+        .any(|file| named_programs::sections(&file, "registry").any(is_set));
+    // containerd reads these defaults only with certain other settings.
+    let may_use_default = !drop_ins.is_empty()
+        && ["/etc/containerd/certs.d", "/etc/docker/certs.d"]
+            .iter()
+            .any(|default| Path::new(default).exists());
+    match has_own || may_use_default {
+        true => String::new(),
+        false => format!(
+            "\n[plugins.\"io.containerd.cri.v1.images\".registry]\nconfig_path = {}\n",
+            serde_json::json!(directory.to_string_lossy())
+        ),
     }
 }
 
@@ -193,5 +225,12 @@ mod tests {
         assert_eq!(imports(&["a.toml"]), [at("a.toml")]);
         assert_eq!(imports(&["a.toml", "b.toml"]), [at("a.toml"), at("copies/b.toml")]);
         assert_eq!(fs::read(at("copies/b.toml")).unwrap(), b"version = 3");
+    }
+
+    #[test]
+    fn mirrors_of_the_user_exclude_the_directory_of_registries() {
+        assert!(registries(&Texts::new(), Path::new("/r")).ends_with("config_path = \"/r\"\n"));
+        let own = Texts::from([("a".into(), "plugins.cri.registry.mirrors.a.endpoint = []".to_owned())]);
+        assert_eq!(registries(&own, Path::new("/r")), "");
     }
 }

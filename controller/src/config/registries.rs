@@ -1,0 +1,89 @@
+//! `spec.registries`: mirrors, CAs and logins of container registries, for all nodes.
+
+use reqwest::Url;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+
+use super::field::section;
+use super::problem::{FieldPath, Report, quoted};
+use super::secret::{HIDDEN, hidden_in};
+
+/// Stands for every registry.
+pub const ANY: &str = "*";
+
+section! {
+    pub struct Registry: rules {
+        /// As in the names of images, or in the URL of a mirror. The mirrors of `*` serve all registries that have none.
+        host "host": String = String::new(),
+        /// URLs that are tried in this order, before the registry itself.
+        mirrors "mirrors": Vec<String> = Vec::new(),
+        /// PEM text of CAs that are trusted for this host, beside those of the machine.
+        ca "ca": String = String::new(),
+        /// A file with such CAs, on every controller.
+        ca_file "caFile": String = String::new(),
+        /// A file on every controller, with `USER:PASSWORD` or as `docker login` writes it.
+        login_file "loginFile": String = String::new(),
+        /// A Secret in `kube-system`, with `username` and `password` or with `.dockerconfigjson`.
+        login_secret "loginSecret": String = String::new(),
+        /// Accepts any certificate.
+        insecure_skip_verify "insecureSkipVerify": bool = false,
+        /// Connects without TLS.
+        plain_http "plainHTTP": bool = false,
+    }
+}
+
+/// Host and port of a mirror, as its URL has them.
+pub fn host_of(mirror: &str) -> &str {
+    mirror.split('/').nth(2).unwrap_or_default()
+}
+
+pub fn has_certificate(pem: &str) -> bool {
+    CertificateDer::from_pem_slice(pem.as_bytes())
+        .is_ok_and(|der| x509_parser::parse_x509_certificate(&der).is_ok())
+}
+
+fn is_host(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[')
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-:[]".contains(c))
+        && Url::parse(&format!("https://{text}")).is_ok()
+}
+
+impl Registry {
+    fn rules(&self, at: &FieldPath, report: &mut Report) {
+        let only_mirrors =
+            Registry { host: ANY.to_owned(), mirrors: self.mirrors.clone(), ..Registry::default() };
+        if self.host == ANY && *self != only_mirrors {
+            report.forbidden(
+                at,
+                "the host `*` takes only mirrors: give a mirror's CA and login in an entry for its host",
+            );
+        } else if self.host != ANY && !is_host(&self.host) {
+            let shown = self.host.rsplit('@').next().unwrap_or_default();
+            report.invalid(&at.child("host"), quoted(shown), "must be a host with an optional port, such as registry.example.com:5000, without a login, a scheme or a path");
+        }
+        for (n, mirror) in self.mirrors.iter().enumerate() {
+            let has_scheme = ["https://", "http://"].iter().any(|scheme| mirror.starts_with(scheme));
+            let is_plain = mirror.chars().all(|c| c.is_ascii_graphic() && !"?#%".contains(c));
+            if !(has_scheme && is_plain && is_host(host_of(mirror))) {
+                report.invalid(&at.child("mirrors").index(n), quoted(&hidden_in(mirror)), "must be a URL such as https://mirror.example.com:5000; its login belongs in an entry for its host");
+            } else if self.mirrors[..n].contains(mirror) {
+                report.duplicate(&at.child("mirrors").index(n), mirror);
+            }
+        }
+        if !self.ca.is_empty() && !has_certificate(&self.ca) {
+            report.invalid(
+                &at.child("ca"),
+                HIDDEN,
+                "must be the PEM text of a certificate; caFile takes a path",
+            );
+        }
+        for (field, file) in [("caFile", &self.ca_file), ("loginFile", &self.login_file)] {
+            if !file.is_empty() && !file.starts_with('/') {
+                report.invalid(&at.child(field), quoted(file), "must be an absolute path");
+            }
+        }
+        if !self.login_file.is_empty() && !self.login_secret.is_empty() {
+            report.forbidden(&at.child("loginSecret"), "cannot be combined with loginFile");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Keeps containerd's files for registries as the cluster has them. containerd reads them at each pull, so nothing restarts.
+//!
+//! The leader makes them from `spec.registries` (`cluster::registries` in crate `controller`). They stay while the API is unreachable.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fs;
+use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
+
+use backoff::Backoff;
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::Secret;
+use kube::Api;
+use kube::runtime::watcher::watch_object;
+use tokio::time::{sleep, timeout};
+use tower::BoxError;
+
+use super::Options;
+use super::connection::Connection;
+use super::containerd::{self, drop_ins};
+use crate::host::causes::with_causes;
+use crate::host::files::{self, Access};
+use crate::status::problems::{Reporter, Severity};
+
+const SECRET: &str = "k0s-registries";
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
+/// A client keeps the certificate that it was made with.
+const RECONNECT_EVERY: Duration = Duration::from_secs(1800);
+/// Interval of repeating a write that has failed, and of looking whether containerd uses the files.
+const LOOK_EVERY: Duration = Duration::from_secs(20);
+
+/// By directory and by name.
+type Files = BTreeMap<String, BTreeMap<String, String>>;
+
+pub(super) async fn follow(options: &Options, connection: &Connection) -> Infallible {
+    let (reporter, mut retry) = (Reporter::new("registries"), RETRY);
+    loop {
+        // The node's readiness says why the API is unreachable. Controllers of release 100 refuse the watch.
+        let watch = async {
+            let mut secrets = pin!(watch_object(
+                Api::<Secret>::namespaced(connection.client().await.ok()?, "kube-system"),
+                SECRET
+            ));
+            let mut secret = secrets.next().await?.ok()?;
+            retry.reset();
+            loop {
+                apply(secret.as_ref(), options, &reporter);
+                if let Ok(changed) = timeout(LOOK_EVERY, secrets.next()).await {
+                    secret = changed?.ok()?;
+                }
+            }
+        };
+        let _: Result<Option<()>, _> = timeout(RECONNECT_EVERY, watch).await;
+        sleep(retry.next_pause()).await;
+    }
+}
+
+fn apply(secret: Option<&Secret>, options: &Options, reporter: &Reporter) {
+    let directory = containerd::registries_dir(&options.paths);
+    let json =
+        secret.and_then(|secret| secret.data.as_ref()?.get("files")).map_or(&b"{}"[..], |files| &files.0);
+    // The parser's error could quote a login.
+    let wanted = serde_json::from_slice(json).map_err(|_| format!("the Secret {SECRET} is damaged").into());
+    if let Err(error) = wanted.and_then(|wanted| write(&directory, &wanted)) {
+        return reporter.report(Severity::Error, with_causes(&*error), "");
+    }
+    let (paths, shown) = (&options.paths, directory.display().to_string());
+    let is_used = || {
+        let texts = drop_ins::find(&paths.containerd_drop_ins())
+            .into_values()
+            .chain([drop_ins::read(&paths.containerd_config())]);
+        options.own_runtime.is_none() && texts.flatten().any(|text| text.contains(&shown))
+    };
+    let unused = (secret.is_some() && !is_used()).then(|| {
+        "this node's runtime has settings of its own for registries, in place of spec.registries".to_owned()
+    });
+    reporter.show(
+        Severity::Warning,
+        unused,
+        &format!("remove containerd's registry.mirrors, and set its registry.config_path to {shown}"),
+    );
+}
+
+fn write(directory: &Path, wanted: &Files) -> Result<(), BoxError> {
+    let is_name = |name: &String| !name.is_empty() && !name.contains('/') && !name.starts_with('.');
+    if !wanted.iter().all(|(host, files)| is_name(host) && files.keys().all(is_name)) {
+        return Err(format!("the Secret {SECRET} has a path in place of a name").into());
+    }
+    for (host, texts) in wanted {
+        files::ensure_directory(&directory.join(host), Access::new(0o700))?;
+        // The names of CAs sort before `hosts.toml`, which refers to them.
+        for (name, text) in texts {
+            files::ensure(&directory.join(host).join(name), text.as_bytes(), Access::new(0o600))?;
+        }
+    }
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        if entry.path().is_dir() && !wanted.contains_key(&*entry.file_name().to_string_lossy()) {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_follow_the_secret_and_stay_in_their_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = dir.path().join("registries");
+        let write = |host: &str, name: &str| {
+            write(&directory, &[(host.into(), [(name.into(), "text".into())].into())].into())
+        };
+        write("old", "hosts.toml").unwrap();
+        write("new:5000", "hosts.toml").unwrap();
+        assert!(write("..", "x").is_err() && write("a", "../../x").is_err());
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+        assert_eq!(fs::read(directory.join("new:5000/hosts.toml")).unwrap(), b"text");
+    }
+}
