@@ -26,6 +26,7 @@ mod secrets_encrypt;
 mod start;
 mod status;
 mod stop;
+mod support_bundle;
 mod sysinfo;
 mod target;
 mod token;

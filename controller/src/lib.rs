@@ -35,6 +35,7 @@ mod secrets;
 pub mod service;
 mod signals;
 mod skew;
+mod support_bundle;
 mod systemd;
 pub mod upgrade;
 pub mod virtual_address;
