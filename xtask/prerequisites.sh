@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Checks that the named tools are installed and new enough, and names the package to install for each that is not.
 # Usage: xtask/prerequisites.sh [--install] TOOL...   (rust, go, gcc, c++, curl, python, postgresql, mariadb, pgbouncer, prometheus, shellcheck,
-#        docker-registry, keepalived, minio)
+#        docker-registry, keepalived, minio, nftables)
 # With --install it first installs missing tools with apt-get, if it runs as root and Debian has a package.
 # The Makefile calls it before anything can be compiled, so it is not a part of xtask.
 set -uo pipefail
@@ -97,6 +97,11 @@ check_keepalived() {
     complain "keepalived; a long test shares an address with it" "apt-get install keepalived"
 }
 
+check_nftables() {
+    command -v nft >/dev/null && return
+    complain "nft; a long test sets up firewalls with it" "apt-get install nftables"
+}
+
 check_minio() {
     command -v minio >/dev/null && return
     complain "minio; a long test saves backups to it" "micromamba install --channel conda-forge minio-server"
@@ -104,7 +109,7 @@ check_minio() {
 
 check_docker_registry() {
     command -v docker-registry >/dev/null && return
-    complain "docker-registry; a long test gets charts from it" "apt-get install docker-registry"
+    complain "docker-registry; tests get images and charts from it" "apt-get install docker-registry"
 }
 
 install_with_apt() {
@@ -112,6 +117,7 @@ install_with_apt() {
     for tool in "$@"; do
         case $tool in
             gcc | curl | pgbouncer | prometheus | shellcheck | docker-registry | keepalived) command -v "$tool" >/dev/null || packages+=("$tool") ;;
+            nftables) command -v nft >/dev/null || packages+=(nftables) ;;
             python) has_python || packages+=(python3-venv) ;;
             c++) command -v c++ >/dev/null || packages+=(g++) ;;
             postgresql) has_postgresql || packages+=(postgresql) ;;

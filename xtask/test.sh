@@ -27,7 +27,7 @@ tests_status=0
 run_step() {
     case $1 in
         prerequisites)
-            xtask/prerequisites.sh --install rust gcc c++ go curl python postgresql mariadb pgbouncer prometheus shellcheck
+            xtask/prerequisites.sh --install rust gcc c++ go curl python postgresql mariadb pgbouncer prometheus shellcheck docker-registry
             xtask/test/databases.sh
             ;;
         format) cargo fmt --all --check ;;

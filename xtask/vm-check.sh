@@ -11,18 +11,24 @@ apiVersion: v1
 kind: Pod
 metadata: {name: web, namespace: default, labels: {app: web}}
 spec:
-  terminationGracePeriodSeconds: 1
+  terminationGracePeriodSeconds: 20
+  volumes: [{name: marks, hostPath: {path: /root}}]
   containers:
   - name: web
     image: k0s.test/tools:1
     command: [httpd, -f, -p, "8080", -h, /etc]
     resources: {limits: {memory: 32Mi}}
+    volumeMounts: [{name: marks, mountPath: /marks}]
+    lifecycle: {preStop: {exec: {command: [touch, /marks/stopped]}}}
 ---
 apiVersion: v1
 kind: Service
 metadata: {name: web, namespace: default}
 spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
 '
+readonly OTHER_DRIVER='version = 3
+[plugins."io.containerd.cri.v1.runtime".containerd.runtimes.runc.options]
+SystemdCgroup = true'
 
 step() { echo "$SECONDS s after the boot: $*"; }
 
@@ -71,6 +77,7 @@ first_boot() {
         [ "$(systemctl show --value -p TimeoutStopUSec k0scontroller)" = 2min ]
         systemctl show --value -p RequiresMountsFor k0scontroller | grep -w /var/lib/k0s
     fi
+    k0s check --timeout=20m
     local pod
     pod=$(pgrep -ox httpd)
 
@@ -95,7 +102,26 @@ first_boot() {
 second_boot() {
     eventually serves
     k0s kubectl get configmap last
+    k0s check --timeout=20m
     free -m
+    step "a reboot stops the pod in order"
+    [ ! -e stopped ]
+    touch rebooted
+    trap - EXIT
+    reboot
+}
+
+third_boot() {
+    [ -e stopped ]
+    eventually serves
+    if [ -d /run/systemd/system ]; then
+        step "the kubelet follows another cgroup driver"
+        echo "$OTHER_DRIVER" >/etc/k0s/containerd.d/driver.toml
+        eventually test -d /sys/fs/cgroup/kubepods.slice
+        eventually serves
+    fi
+    k0s check --timeout=20m
+    rm -f /etc/k0s/containerd.d/driver.toml
     step "reset"
     k0s stop
     k0s reset
@@ -114,4 +140,4 @@ end() {
 }
 
 trap 'end "$BASH_COMMAND"' EXIT
-if [ -e before ]; then second_boot; else first_boot; fi
+if [ -e rebooted ]; then third_boot; elif [ -e before ]; then second_boot; else first_boot; fi

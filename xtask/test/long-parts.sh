@@ -26,10 +26,11 @@ readonly OFFICIAL=1.34.3
 readonly FUZZ_TARGETS_PER_PART=8
 readonly OF_CLUSTERS='binary_id(controller::e2e)'
 readonly OF_PROGRAMS='test(/^long::(official|first_run)::/)'
+readonly OF_BREAKAGES='test(/^long::breakages::/)'
 mapfile -t fuzz_targets < <(basename -s .rs fuzz/targets/*.rs)
 
 list_parts() {
-    printf '%s\n' build-{tests,release,files,suites} full-{crates,conformance,clusters,long}
+    printf '%s\n' build-{tests,release,files,suites} full-{crates,conformance,clusters,long,breakages}
     seq -f fuzz-%g $(((${#fuzz_targets[@]} - 1) / FUZZ_TARGETS_PER_PART + 1))
     printf '%s\n' soak-{sqlite,raft,group,postgres,mysql}
     if [ -n "${K0S_TEST_OLD_KINE:-}" ]; then echo upgrade-given; else printf 'upgrade-%s\n' "${RELEASED[@]}"; fi
@@ -55,8 +56,9 @@ run_part() {
         full-clusters) full "$OF_CLUSTERS & not test(/^long::/)" ;;
         full-long)
             path=$(release_files)
-            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not $OF_PROGRAMS"
+            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not $OF_PROGRAMS & not $OF_BREAKAGES"
             ;;
+        full-breakages) full "$OF_BREAKAGES" ;;
         fuzz-*) fuzz/run.sh "${FUZZ_SECONDS:-600}" "${fuzz_targets[@]:(variant - 1) * FUZZ_TARGETS_PER_PART:FUZZ_TARGETS_PER_PART}" ;;
         soak-group) soak --storage raft --members 3 ;;
         soak-*) soak --storage "$variant" ;;
@@ -86,7 +88,7 @@ release_files() { cargo xtask release --arches "$(uname -m | sed 's/x86_64/amd64
 soak() { cargo xtask soak "$@" --seed "$K0S_TEST_SEED" --duration "${SOAK_DURATION:-10m}"; }
 
 full() {
-    xtask/prerequisites.sh --install docker-registry keepalived minio
+    xtask/prerequisites.sh --install keepalived minio nftables
     build_release
     K0S_TEST_LONG=1 K0S_TEST_K0S=$CARGO_TARGET_DIR/release/k0s K0S_TEST_KINE=$CARGO_TARGET_DIR/release/kine tests "$1"
 }

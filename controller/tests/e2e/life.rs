@@ -30,6 +30,7 @@ fn a_cluster_serves_kubectl_survives_kills_and_stops_in_order() {
 
     crate::programs::the_server_names_its_build(&cluster);
     crate::programs::a_sole_server_holds_no_leases_and_k0s_keeps_its_endpoints(&cluster);
+    assert!(crate::check::passes(&cluster).contains("pod"), "a cluster without nodes skips their probes");
     many_objects_are_applied(&cluster);
     a_watch_delivers_changes(&cluster);
     a_deployment_gets_its_pods(&cluster);
@@ -143,6 +144,10 @@ fn its_objects_are_those_of_upstream_but_for_the_documented_ones(cluster: &Clust
     }
     let record = format!("ConfigMap kube-system k0s-kubernetes-{}", controller::release::kubernetes_minor());
     expected.extend([&record, "ConfigMap kube-system k0s-certificates"]);
+    let rights = ["Role", "RoleBinding"].map(|kind| {
+        format!("{kind} kube-system system:nodes:registries-{}", controller::release::kubernetes_minor())
+    });
+    expected.extend(rights.iter().map(String::as_str));
     let kinds = cluster.kubectl(&["api-resources", "--verbs=list", "-o", "name"]).replace('\n', ",");
     let columns = "custom-columns=K:.kind,S:.metadata.namespace,N:.metadata.name";
     let listed = || -> BTreeSet<String> {

@@ -1,6 +1,7 @@
 //! Tests that only `make test-long` runs (`.config/nextest.toml`).
 
 mod autopilot;
+mod breakages;
 mod bucket;
 mod charts;
 mod first_run;

@@ -74,6 +74,7 @@ fn prometheus_scrapes_three_controllers_and_alerts_when_one_is_lost() {
         let expression = panel["targets"][0]["expr"].as_str().unwrap();
         until(expression, || (!query(expression).is_empty()).then_some(()));
     }
+    every_series_exists_or_is_listed_as_absent();
     assert!(query(r#"k0s_certificate_days_left{file="ca.crt"} > 3600"#).len() == 3);
 
     // Metrics do not need the API server of their controller.
@@ -99,6 +100,31 @@ fn prometheus_scrapes_three_controllers_and_alerts_when_one_is_lost() {
     machines.get_mut(&3).unwrap().kill();
     until("an alert about the lost controller", || (!query(&firing).is_empty()).then_some(()));
     until("the Service of the API to drop it", || has_api_servers(&machines[&1], 2));
+}
+
+/// Those of etcd's mixin, as release 88.5.3 of kube-prometheus-stack has it.
+const OF_MIXIN: &str = "
+    etcd_disk_backend_commit_duration_seconds_bucket etcd_disk_wal_fsync_duration_seconds_bucket etcd_mvcc_db_total_size_in_bytes
+    etcd_mvcc_db_total_size_in_use_in_bytes etcd_network_client_grpc_received_bytes_total etcd_network_client_grpc_sent_bytes_total
+    etcd_network_peer_received_bytes_total etcd_network_peer_sent_bytes_total etcd_network_peer_round_trip_time_seconds_bucket
+    etcd_network_peer_sent_failures_total etcd_server_has_leader etcd_server_leader_changes_seen_total etcd_server_proposals_failed_total
+    etcd_server_quota_backend_bytes grpc_server_handled_total grpc_server_started_total grpc_server_handling_seconds_bucket
+    process_resident_memory_bytes";
+
+fn every_series_exists_or_is_listed_as_absent() {
+    let [alerts, dashboard, manual] = ["alerts.yaml", "dashboard.json", "../monitoring.md"]
+        .map(|file| fs::read_to_string(shipped(file)).unwrap());
+    let absent =
+        manual.split("\n\n").find(|paragraph| paragraph.contains("these series can be absent")).unwrap();
+    let (used, name) =
+        (alerts + &dashboard, regex::Regex::new(r"\b(k0s|etcd|kine|grpc|apiserver|process)_\w+").unwrap());
+    let ours = name.find_iter(&used).map(|found| (found.as_str(), ""));
+    for (series, job) in ours.chain(OF_MIXIN.split_whitespace().map(|series| (series, r#"{job="etcd"}"#))) {
+        assert!(
+            absent.contains(&format!("`{series}`")) || !query(&format!("{series}{job}")).is_empty(),
+            "{series}"
+        );
+    }
 }
 
 const CERTIFICATE: [&str; 4] = ["--cert", "client.crt", "--key", "client.key"];

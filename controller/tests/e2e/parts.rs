@@ -70,7 +70,8 @@ const ANSWERS: [Write; 7] = [
     ("system images", "-n kube-system configmap k0s-images", "creationTimestamp"),
 ];
 /// Objects that come back after a deletion, each with an edit that is undone.
-const KEPT: [(Write, Option<&str>); 10] = [
+const KEPT: [(Write, Option<&str>); 11] = [
+    (("registries", "-n kube-system secret k0s-registries", "files: "), Some(r#"{"data":null}"#)),
     (
         ("certificates of the cluster", "-n kube-system configmap k0s-certificates", "BEGIN CERTIFICATE"),
         Some(r#"{"data":null}"#),
@@ -105,8 +106,8 @@ const KEPT: [(Write, Option<&str>); 10] = [
     (("definition of UpdateConfig", "crd updateconfigs.autopilot.k0sproject.io", "updateServer"), None),
     (("service k0s-metrics", "-n kube-system endpoints k0s-metrics", "ip: "), Some(r#"{"subsets":null}"#)),
 ];
-/// The first three write no object, and the last only at the start.
-const NOT_REFUSED: [&str; 4] = ["own-keys", "inventory", "ranges", "first-configuration"];
+/// The first four write no object, and the last only at the start.
+const NOT_REFUSED: [&str; 5] = ["nodes", "own-keys", "inventory", "ranges", "first-configuration"];
 
 #[test]
 fn every_part_shows_a_refused_write_and_repeats_it() {
@@ -118,7 +119,8 @@ fn every_part_shows_a_refused_write_and_repeats_it() {
         "--enable-dynamic-config --enable-k0s-cloud-provider --enable-metrics-scraper --metrics-port={port}"
     );
     cluster.arguments.extend(flags.split(' ').map(str::to_owned));
-    let config = fs::read_to_string(cluster.config()).unwrap();
+    let config =
+        fs::read_to_string(cluster.config()).unwrap() + "  registries: [{host: registry.example.com}]\n";
     fs::write(cluster.config(), config.replace("api: {", "api: {externalAddress: 192.0.2.7, ")).unwrap();
     cluster.start();
     cluster.wait_until_up();

@@ -177,6 +177,9 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
         metrics.contains("container=\"coredns\"").then_some(())
     });
 
+    lost_rules_of_the_packet_filter_come_back(&cluster);
+    crate::check::it_passes_and_leaves_nothing(&cluster);
+
     // Pods do not notice that k0s is gone, and the next one finds them.
     let running = containers(&cluster, "");
     cluster.kill();
@@ -199,6 +202,24 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     assert_eq!(host::page(&node_port), None);
     assert_eq!(traces(&cluster), before);
     assert!(!cluster.data_dir().exists());
+}
+
+fn lost_rules_of_the_packet_filter_come_back(cluster: &Cluster) {
+    let nat = |arguments: &str| {
+        cluster
+            .host()
+            .run(&format!("PATH={}/bin:$PATH iptables -w -t nat {arguments}", cluster.data_dir().display()))
+    };
+    let masquerades = || nat("-S POSTROUTING").contains("kube-router-pod-subnets").then_some(());
+    until("the rules of the new kube-router", masquerades);
+    cluster.wait_until_ready();
+    nat("-F POSTROUTING");
+    // The status makes the node look at once.
+    cluster.k0s(&["status"]);
+    until("the loss to be noticed", || {
+        cluster.log().contains("has lost the rules of kube-router").then_some(())
+    });
+    until("the rules to come back", masquerades);
 }
 
 fn new_pod(name: &str) -> String {
@@ -312,6 +333,7 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
         worker
     });
     workers[1].install_copy();
+    workers[1].arguments.push("--enable-metrics-scraper".to_owned());
     let kubelet_dir = workers[0].dir().join("kubelet");
     let own_flags = ["--profile=small".to_owned(), format!("--kubelet-root-dir={}", kubelet_dir.display())];
     workers[0].arguments.extend(own_flags.clone());
@@ -356,6 +378,10 @@ fn workers_run_pods_for_a_controller_that_cannot_reach_them() {
             .then_some(())
     });
 
+    crate::check::it_passes_and_leaves_nothing(&controller);
+    crate::check::a_worker_exports_its_readiness(&controller, &workers[1]);
+    crate::registries::a_node_follows_the_setting_without_a_restart(&controller, &workers[0], "worker-1");
+    crate::support_bundle::no_secret_of_a_cluster_is_in_it(&controller, &workers[0], &token);
     crate::upgrade::only_a_plan_gives_a_node_a_file(&controller, "worker-2");
 
     // It has joined, so it needs no token any more.

@@ -114,6 +114,7 @@ fn the_address_follows_healthy_controllers_and_members_leave_by_their_objects() 
     let mut machines: Machines =
         (1..CLIENT).map(|machine| (machine, controller(&network, machine, instances(machine)))).collect();
     let up = |machines: &mut Machines, machine| machines.get_mut(&machine).unwrap().wait_until_up();
+    machines.get_mut(&1).unwrap().arguments.push("--enable-metrics-scraper".to_owned());
     start(&mut machines, 1);
     up(&mut machines, 1);
     holder(&network, IPV4, &[]);
@@ -136,6 +137,17 @@ fn the_address_follows_healthy_controllers_and_members_leave_by_their_objects() 
         });
     }
     assert!(machines[&2].k0s(&["status", "-o", "yaml"]).contains("\nVirtualAddresses:"));
+    let curl = "curl -s --noproxy '*' --cacert ca.crt --cert admin.crt --key admin.key https://localhost:9444/metrics";
+    let metrics = network.run(1, &format!("cd {}/pki; {curl}", machines[&1].data_dir().display()));
+    assert!(
+        metrics
+            .contains(&format!(r#"k0s_virtual_address_info{{address="{IPV4}",holder="{}"}} 1"#, address(1))),
+        "{metrics}"
+    );
+
+    if effort::is_long() {
+        a_second_holder_and_a_dead_address_are_named(&network, &machines);
+    }
 
     let api_server = |cluster: &Cluster| cluster.component("kube-apiserver").unwrap().0;
     let lost = the_api_answers_after(&network, &mut machines, "a hang of kube-apiserver", |_, lost| {
@@ -161,6 +173,24 @@ fn the_address_follows_healthy_controllers_and_members_leave_by_their_objects() 
         }
         until_healthy(&machines[&new]);
         until("the API to answer", || answer(&network, &machines[&new], IPV4));
+    }
+}
+
+fn a_second_holder_and_a_dead_address_are_named(network: &Network, machines: &Machines) {
+    let iptables = testkit::programs::upstream("xtables-nft-multi");
+    let filter = |arguments: &str| {
+        (1..=3).for_each(|machine| {
+            drop(network.run(machine, &format!("{} iptables {arguments}", iptables.display())))
+        })
+    };
+    for (rule, sign) in [("-p 112".to_owned(), "holds it, too"), (format!("-d {IPV4}"), "does not answer at")]
+    {
+        filter(&format!("-A INPUT {rule} -j DROP"));
+        until(sign, || machines[&2].k0s(&["status"]).contains(sign).then_some(()));
+        let failed = crate::check::outcomes(&machines[&2], &["--timeout=20s"], &["failed"]);
+        assert!(failed.iter().any(|outcome| outcome["probe"] == "virtual-address"), "{failed:?}");
+        filter("-F");
+        assert!(!crate::check::passes(&machines[&2]).contains("virtual-address"));
     }
 }
 
