@@ -32,7 +32,7 @@
 
 - name: pause-image # k3s-io/k3s#1552
   cause: |
-    ctr="ctr -a run/containerd.sock -n k8s.io images"
+    ctr="ctr -a $PWD/run/containerd.sock -n k8s.io images"
     $ctr rm $($ctr ls | grep $($ctr ls | awk '/pause/ { print $3; exit }') | cut -d' ' -f1)
     ip route add unreachable 0.0.0.0/1; ip route add unreachable 128.0.0.0/1; ip route add 10.96.0.0/12 dev eth0
     kc -n default run waits --image=k0s.test/tools:1 --overrides='{"spec": {"nodeName": "worker"}}' -- sleep 999
@@ -71,8 +71,11 @@
   check: 'pod-to-pod .*full MTU are lost'
 
 - name: routes-lost # k3s-io/k3s#3006
-  cause: ip route delete 10.244.0.0/24
-  repair: kc delete pods -l k8s-app=kube-router --field-selector spec.nodeName=worker
+  cause: |
+    # As a network manager does. kube-router adds a lost route again.
+    while sleep 0.01; do ip route flush 10.244.0.0/24; done >/dev/null 2>&1 &
+    echo $! >/run/manager
+  repair: kill $(cat /run/manager)
   check: 'pod-to-pod worker to controller'
   status: CoreDNS on controller does not answer
 
@@ -99,7 +102,7 @@
   cause: iptables -I OUTPUT -p tcp --dport 6443 -j REJECT --reject-with tcp-reset
   repair: iptables -D OUTPUT -p tcp --dport 6443 -j REJECT --reject-with tcp-reset
   check: 'pod worker: .*kubelet'
-  status: '(?i)connection refused'
+  status: the Kubernetes API is unreachable
 
 - name: kube-proxy-hangs # rancher/rke2#4864
   cause: pkill -STOP -x kube-proxy
