@@ -8,6 +8,7 @@
 //! so a check that is killed leaves nothing either. A probe is repeated until it passes or its stage ends.
 
 mod api;
+mod clocks;
 mod control_plane;
 pub mod in_pod;
 mod network;

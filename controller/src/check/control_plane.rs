@@ -16,7 +16,7 @@ use worker::role::readiness::diagnosis::{CHECK_LABEL, seconds, text};
 use super::api::{Api, SYSTEM, request};
 use super::objects::JOBS;
 use super::pods::{self, Server};
-use super::{Check, Fault, Probe, in_pod, name, state};
+use super::{Check, Fault, Probe, clocks, in_pod, name};
 use crate::api_servers::{self, ADDRESS, LABELS, NODE, PREFIX};
 use crate::config::join_host_port;
 
@@ -109,7 +109,7 @@ impl Check<'_> {
             match time_of(&api).await {
                 Ok(time) => {
                     self.outcomes.add(Probe::Api, &machine, Ok(()));
-                    state::compare_clocks(&machine, time, before, &self.outcomes);
+                    clocks::compare(&machine, time, before, &self.outcomes);
                     return Some(Controller { name: machine, lease: name(lease).to_owned(), is_own, api });
                 }
                 Err(Fault { cause, remedy }) => {

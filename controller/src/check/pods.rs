@@ -13,7 +13,7 @@ use worker::role::readiness::diagnosis::{self, condition, items, seconds, text};
 use worker::status::report::{LINKS, Linking, Report};
 
 use super::api::SYSTEM;
-use super::{AGAIN_AFTER, Check, Fault, Probe, SERVERS_BY, in_pod, name, state};
+use super::{AGAIN_AFTER, Check, Fault, Probe, SERVERS_BY, clocks, in_pod, name};
 use crate::plan::KUBE_SCHEDULER;
 
 const SYSTEM_IMAGES: &str = "k0s.k0sproject.io/system-images";
@@ -139,7 +139,7 @@ impl Check<'_> {
         }
         for Server { node, pod, .. } in servers.iter().filter(|server| self.covers(name(&server.node))) {
             self.outcomes.add(Probe::Pod, name(node), Ok(()));
-            state::compare_clocks(name(node), seconds(&pod["status"]["startTime"]), before, &self.outcomes);
+            clocks::compare(name(node), seconds(&pod["status"]["startTime"]), before, &self.outcomes);
         }
         servers
     }
