@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tries k0s as one file on a freshly installed Debian, in a virtual machine with 1 GiB of memory and no way to other machines. It has what
 # the hosts of host.sh can't have: a real service manager, a kernel of its own (with systemd: cgroups of version 2), and power cuts.
-# vm-check.sh runs inside. The processor is emulated, so this works on every machine, and takes half an hour.
+# vm-check.sh runs inside. The processor is emulated, so this works on every machine, and takes a quarter of an hour or more.
 # `worker` and `single` are a worker with 384 MiB and a single node with 768 MiB instead, which vm-small.sh checks.
 #
 # Usage, as root: xtask/vm.sh systemd|openrc|worker|single K0S [ARGUMENT OF QEMU...]
