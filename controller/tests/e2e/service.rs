@@ -152,7 +152,8 @@ fn a_worker_is_a_service(machine: &Machine) {
 
     machine.calls();
     machine.k0s(&format!("stop {directories}"));
-    assert_eq!(machine.calls(), "stop k0sworker\n");
+    // The second call is the worker's, which stops its pods only in a shutdown.
+    assert_eq!(machine.calls(), "stop k0sworker\nis-system-running\n");
 }
 
 /// A token for a cluster that does not exist.
