@@ -102,7 +102,7 @@ fn prometheus_scrapes_three_controllers_and_alerts_when_one_is_lost() {
     until("the Service of the API to drop it", || has_api_servers(&machines[&1], 2));
 }
 
-/// Those of etcd's mixin, as release 88.5.3 of kube-prometheus-stack has it.
+/// The series of etcd's mixin, as release 88.5.3 of kube-prometheus-stack has it.
 const OF_MIXIN: &str = "
     etcd_disk_backend_commit_duration_seconds_bucket etcd_disk_wal_fsync_duration_seconds_bucket etcd_mvcc_db_total_size_in_bytes
     etcd_mvcc_db_total_size_in_use_in_bytes etcd_network_client_grpc_received_bytes_total etcd_network_client_grpc_sent_bytes_total

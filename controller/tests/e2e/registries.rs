@@ -86,7 +86,7 @@ pub fn a_node_follows_the_setting_without_a_restart(controller: &Cluster, worker
     assert_eq!(worker.component("containerd"), containerd);
 }
 
-/// It ends with the worker's host.
+/// The registry exits with the worker's host.
 fn start_registry(controller: &Cluster, worker: &Cluster) {
     let (pki, dir) = (controller.data_dir().join("pki"), worker.dir());
     let config = json!({

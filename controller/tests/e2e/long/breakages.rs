@@ -24,7 +24,7 @@ struct Breakage {
     on_controller: bool,
     cause: String,
     repair: String,
-    /// Whether the repair ends with a restart of the worker's k0s.
+    /// The worker's k0s is restarted after the repair, if this is set.
     #[serde(default)]
     restarts: bool,
     /// Regular expressions for a failed probe as `PROBE SUBJECT: CAUSE`, and for the status of either machine.
