@@ -17,7 +17,7 @@ section! {
     pub struct Later: rules {
         /// `cis` applies the settings of the CIS Kubernetes Benchmark. The same on all controllers.
         hardening "hardening" (zero_is_default): Option<Hardening> = None,
-        /// [Mirrors, CAs and logins](../operating/registries.md) for all nodes. A change needs no restart.
+        /// Mirrors, CAs and logins of registries, for all nodes. A change needs no restart.
         registries "registries": Vec<Registry> = Vec::new(),
     }
 }
