@@ -1,5 +1,7 @@
 //! Listening, limits and HTTP, shared by the join API and the metrics port; and the HTTP client for servers outside of the cluster.
 
+mod client;
+
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
@@ -19,6 +21,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tower::BoxError;
+
+pub use client::client;
 
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 const HEADER_WITHIN: Duration = Duration::from_secs(5);
@@ -90,15 +94,4 @@ impl Drop for Counted {
             }
         }
     }
-}
-
-/// The client for downloads and buckets. It trusts the CAs of this machine, and further ones.
-pub fn client(
-    further: Vec<rustls_pki_types::CertificateDer<'static>>,
-    connect_within: Duration,
-) -> reqwest::ClientBuilder {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(tls_setup::system_authorities().into_iter().chain(further));
-    let tls = tls_setup::client().with_root_certificates(roots).with_no_client_auth();
-    reqwest::Client::builder().tls_backend_preconfigured(tls).connect_timeout(connect_within)
 }
