@@ -12,26 +12,42 @@ pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-/// An empty `file` means the environment.
+/// An empty `file` means the environment, or else the file of AWS's tools.
 pub fn read(file: &str) -> io::Result<AwsCredential> {
     if file.is_empty() {
-        return complete(NAMES.map(variable)).ok_or_else(|| {
-            io::Error::other("there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a file in s3.credentialsFile")
-        });
+        let at_home =
+            std::env::home_dir().map(|home| home.join(".aws/credentials")).filter(|file| file.exists());
+        let shared =
+            variable("AWS_SHARED_CREDENTIALS_FILE").or(at_home.map(|file| file.display().to_string()));
+        return match (complete(NAMES.map(variable)), shared) {
+            (Some(keys), _) => Ok(keys),
+            (None, Some(file)) => of_file(&file, variable("AWS_PROFILE").as_deref()),
+            (None, None) => Err(io::Error::other(
+                "there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a file in s3.credentialsFile",
+            )),
+        };
     }
+    of_file(file, None)
+}
+
+fn of_file(file: &str, profile: Option<&str>) -> io::Result<AwsCredential> {
     let failed =
         |reason: String| io::Error::other(format!("s3.credentialsFile: cannot use {file}: {reason}"));
     let bytes = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
     let text = text::decode(&bytes).map_err(|_| failed("it is not text".to_owned()))?;
-    parse(&text).ok_or_else(|| failed("write aws_access_key_id = ... and aws_secret_access_key = ..., below [default] if it has several profiles".to_owned()))
+    parse(&text, profile).ok_or_else(|| {
+        let place =
+            profile.map_or("[default] if it has several profiles".to_owned(), |name| format!("[{name}]"));
+        failed(format!("write aws_access_key_id = ... and aws_secret_access_key = ..., below {place}"))
+    })
 }
 
 fn complete([key_id, secret_key, token]: [Option<String>; 3]) -> Option<AwsCredential> {
     Some(AwsCredential { key_id: key_id?, secret_key: secret_key?, token })
 }
 
-/// Takes the profile `default`, or the only one.
-fn parse(text: &str) -> Option<AwsCredential> {
+/// Without `wanted`, takes the profile `default`, or the only one.
+fn parse(text: &str, wanted: Option<&str>) -> Option<AwsCredential> {
     let (mut profiles, mut profile) = (BTreeMap::<&str, BTreeMap<String, String>>::new(), "default");
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
         if line.starts_with('[') {
@@ -41,7 +57,8 @@ fn parse(text: &str) -> Option<AwsCredential> {
             profiles.entry(profile).or_default().insert(name.trim().to_uppercase(), value);
         }
     }
-    let values = profiles.get("default").or(profiles.values().next().filter(|_| profiles.len() == 1))?;
+    let only = profiles.values().next().filter(|_| profiles.len() == 1 && wanted.is_none());
+    let values = profiles.get(wanted.unwrap_or("default")).or(only)?;
     complete(NAMES.map(|name| values.get(name).filter(|value| !value.is_empty()).cloned()))
 }
 
@@ -56,11 +73,13 @@ mod tests {
             "# backups\nexport AWS_ACCESS_KEY_ID='id'\nAWS_SECRET_ACCESS_KEY=\"a/b=\"",
             "[only]\naws_access_key_id=id\naws_secret_access_key=a/b=\naws_session_token=",
         ] {
-            let found = parse(text).unwrap();
+            let found = parse(text, None).unwrap();
             assert_eq!((found.key_id.as_str(), found.secret_key.as_str(), found.token), ("id", "a/b=", None));
         }
-        assert!(
-            parse("[a]\naws_access_key_id=id\naws_secret_access_key=s\n[b]\naws_access_key_id=id").is_none()
+        let two = "[a]\naws_access_key_id=id\naws_secret_access_key=s\n[b]\naws_access_key_id=id";
+        assert_eq!(
+            [None, Some("a"), Some("c")].map(|profile| parse(two, profile).is_some()),
+            [false, true, false]
         );
     }
 }
