@@ -47,13 +47,15 @@ use serde_json::Value;
 
 pub use address::{Cidr, HostPort, Port, is_host, join_host_port};
 pub use api::{Api, CUSTOM_CERTIFICATE, CertificateAuthority};
-pub use backup::{Backup, Keep, Location, S3, age, endpoint as s3_endpoint};
+pub use backup::{Backup, Keep, Location, S3, endpoint as s3_endpoint};
+pub(crate) use backup::{LaterBackup, LaterS3};
 pub use cluster_wide::definition;
 pub use cni::{Calico, CalicoMode, Hairpin, KubeRouter, Overlay, Provider};
 pub use components::{
     ControllerManager, InstallConfig, Konnectivity, MetricsServer, Scheduler, SystemUsers, Telemetry,
 };
 pub use document::DocumentError;
+pub use duration::age;
 pub use duration::{DurationOrNanos, GoDuration};
 pub use extensions::{Chart, Extensions, Helm, Repository, StorageExtension, StorageExtensionType};
 pub use feature_gates::FeatureGate;

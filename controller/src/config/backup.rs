@@ -8,8 +8,8 @@ use std::time::Duration;
 use reqwest::Url;
 use serde_json::{Value, json};
 
-use super::duration::GoDuration;
-use super::field::{Field, section};
+use super::duration::age;
+use super::field::{Field, choice, section};
 use super::problem::{FieldPath, Report, quoted, rendered};
 use super::recipients::encryptor;
 use super::schedule::Schedule;

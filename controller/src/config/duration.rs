@@ -6,6 +6,16 @@ use serde_json::{Value, json};
 use super::field::{Field, read_string};
 use super::problem::{FieldPath, Report, quoted, rendered};
 
+/// Days as in `30d`, or a duration as Go writes it.
+pub fn age(text: &str) -> Option<std::time::Duration> {
+    match text.strip_suffix('d') {
+        Some(days) => {
+            days.parse::<u32>().ok().map(|days| std::time::Duration::from_secs(u64::from(days) * 86_400))
+        }
+        None => text.parse::<GoDuration>().ok()?.to_std(),
+    }
+}
+
 impl Field for GoDuration {
     fn read(&mut self, node: Value, at: &FieldPath, report: &mut Report) {
         if let Value::Number(_) = node {

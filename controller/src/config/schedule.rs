@@ -6,7 +6,7 @@ use std::time::Duration;
 use cronexpr::{Crontab, FallbackTimezoneOption, ParseOptions};
 use jiff::Timestamp;
 
-use super::duration::GoDuration;
+use super::duration::age;
 
 const NAMED: [(&str, &str); 7] = [
     ("@hourly", "0 * * * *"),
@@ -32,10 +32,12 @@ impl FromStr for Schedule {
     fn from_str(text: &str) -> Result<Schedule, String> {
         const FORM: &str =
             "write minute, hour, day, month and weekday as in \"0 */6 * * *\", or @daily, or \"@every 2h\"";
+        let zoned =
+            ["CRON_TZ=", "TZ="].iter().find_map(|prefix| text.trim().strip_prefix(prefix)?.split_once(' '));
+        let (zone, text) = zoned.unwrap_or(("", text));
         let text = text.trim();
         if let Some(period) = text.strip_prefix("@every ") {
-            let period = period.trim().parse::<GoDuration>().ok().and_then(|period| period.to_std());
-            return period
+            return age(period.trim())
                 .filter(|period| period.as_secs() > 0)
                 .map(Schedule::Every)
                 .ok_or_else(|| FORM.to_owned());
@@ -43,8 +45,9 @@ impl FromStr for Schedule {
         let mut options = ParseOptions::default();
         options.fallback_timezone_option = FallbackTimezoneOption::System;
         let text = NAMED.iter().find(|(name, _)| *name == text).map_or(text, |(_, fields)| fields);
-        let schedule =
-            Schedule::Cron(Box::new(cronexpr::parse_crontab_with(text, options).map_err(|_| FORM)?));
+        let schedule = Schedule::Cron(Box::new(
+            cronexpr::parse_crontab_with(format!("{text} {zone}").trim_end(), options).map_err(|_| FORM)?,
+        ));
         match schedule.next_after(Timestamp::now()) {
             Some(_) => Ok(schedule),
             None => Err("there is no such day".to_owned()),
@@ -71,9 +74,12 @@ mod tests {
     #[test]
     fn schedules_give_their_next_time_or_are_refused() {
         let now = "2027-01-05T14:02:30Z".parse().unwrap();
-        for (text, next) in
-            [("0 */6 * * * UTC", "2027-01-05T18:00:00Z"), (" @every 10m", "2027-01-05T14:10:00Z")]
-        {
+        for (text, next) in [
+            ("0 */6 * * * UTC", "2027-01-05T18:00:00Z"),
+            (" @every 10m", "2027-01-05T14:10:00Z"),
+            ("@every 1d", "2027-01-06T00:00:00Z"),
+            ("CRON_TZ=UTC @weekly", "2027-01-10T00:00:00Z"),
+        ] {
             assert_eq!(text.parse::<Schedule>().unwrap().next_after(now), Some(next.parse().unwrap()));
         }
         assert!("@daily".parse::<Schedule>().is_ok());
