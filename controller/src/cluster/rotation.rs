@@ -16,8 +16,9 @@ use worker::host::causes::with_causes;
 use worker::host::files::Owner;
 use worker::host::paths::Paths;
 
+use super::applier::summary;
 use super::leases::Roster;
-use crate::reconcile::{Decision, Describe, Driver, Failure, Memory, Part, Subject, api};
+use crate::reconcile::{Decision, Driver, Failure, Memory, Part, Subject, api};
 use crate::secrets::{KEYRING, Keyring, SUBJECT, Store};
 use crate::{api_client, config, plan};
 
@@ -194,17 +195,25 @@ impl Rotation {
 async fn rewrite(store: &Store, keyring: &Keyring, client: &Client) -> Result<bool, Failure> {
     let mut stale = Vec::new();
     store
-        .secrets(|name, key| stale.extend((key != keyring.writer.as_deref()).then(|| name.to_owned())))
+        .secrets(|name, key| {
+            stale.extend((key != keyring.writer.as_deref()).then(|| (name.to_owned(), key.is_none())))
+        })
         .await?;
     // The API server stores an unchanged object again if it has read it with another key than the writer.
-    let touch = |path: String| async move {
+    let touch = |(path, is_clear): (String, bool)| async move {
         let (namespace, name) = path.split_once('/').unwrap_or_default();
         let secrets = Api::<PartialObjectMeta<Secret>>::namespaced(client.clone(), namespace);
-        api::optional(api::merge(&secrets, name, json!({})).await)
-            .map(|_| false)
-            .describe(&format!("cannot rewrite the Secret {path}"))
+        let error = api::optional(api::merge(&secrets, name, json!({})).await).err()?;
+        Some((format!("{path}: {}", api::reason(&error)), is_clear))
     };
-    stream::iter(stale).map(touch).buffered(IN_FLIGHT).fold(Ok(true), |all, one| async { all.and(one) }).await
+    let is_done = stale.is_empty();
+    let (refused, are_clear): (Vec<_>, Vec<_>) =
+        stream::iter(stale).map(touch).buffered(IN_FLIGHT).flat_map(stream::iter).unzip().await;
+    let clear = are_clear.into_iter().filter(|is_clear| *is_clear).count();
+    summary(&refused).map_err(|reasons| {
+        format!("cannot rewrite {} Secrets, {clear} of them in clear text: {reasons}", refused.len())
+    })?;
+    Ok(is_done)
 }
 
 #[cfg(test)]
