@@ -172,13 +172,18 @@ pub fn write(root: &Map<String, Value>) -> String {
 }
 
 fn write_mapping(map: &Map<String, Value>, indent: usize, text: &mut String) {
+    /// YAML looks no more than 1,024 characters ahead for the colon.
+    const IMPLICIT_KEY_BYTES_MAX: usize = 1000;
     let mut entries: Vec<_> = map.iter().collect();
     entries.sort_by_key(|(key, _)| *key);
     for (n, (key, value)) in entries.into_iter().enumerate() {
         if n > 0 {
             text.extend(std::iter::repeat_n(' ', indent));
         }
-        text.push_str(&scalar(&Value::from(key.as_str())));
+        match scalar(&Value::from(key.as_str())) {
+            key if key.len() > IMPLICIT_KEY_BYTES_MAX => text.push_str(&format!("? {key}\n{:indent$}", "")),
+            key => text.push_str(&key),
+        }
         text.push(':');
         write_value(value, indent, text);
     }
