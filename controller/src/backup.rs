@@ -6,33 +6,50 @@
 //!   pki/                       the cluster's keys
 //!   manifests/ images/ helmhome/ charts/
 //!   k0s.yaml                   the configuration
+//!   k0s-origin.json            the release and the flags
 //! ```
 //! `take` writes an archive while the controller runs, `restore` puts one into a data directory, and `unpack` reads what may come from
 //! hostile hands. Called by `k0s backup` and `k0s restore`.
 //!
-//! With `spec.backup`, `scheduler` sends such archives to a `target`, and `recorder` the `changes` between them. Commands find them in
-//! the `catalog`, and get them through a `reader`.
+//! With `spec.backup`, the `scheduler` writes series to a `target` that the cluster has `ownership` of. In the `term` of each, the
+//! `archiver` sends such archives, and the `recorder` and `files` send the changes between them. Commands sort the `catalog` into a
+//! `lineage`, choose a `route` through it, and get its files from a `reader`.
 
+mod archiver;
 pub(crate) mod catalog;
 mod changes;
 pub(crate) mod condition;
 pub(crate) mod encryption;
+mod fetch;
+mod files;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gzip;
+pub(crate) mod lineage;
+pub(crate) mod names;
+pub(crate) mod new_life;
+mod origin;
+mod ownership;
+mod prune;
 pub(crate) mod reader;
+pub(crate) mod record;
 mod recorder;
 mod restore;
+mod retention;
+pub(crate) mod route;
 mod scheduled;
 mod scheduler;
 mod take;
 pub(crate) mod target;
+mod term;
 #[cfg(test)]
 mod tests;
 mod unpack;
 
-pub(crate) use recorder::SEND_QUIET_AFTER;
+pub(crate) use fetch::fetch;
+pub(crate) use origin::Origin;
 pub use restore::{Interrupted, Restore, RestoreError, check_complete};
+pub(crate) use scheduled::Job;
 pub use scheduled::Scheduled;
 pub use take::{BackupError, check_current, configuration, write, write_without_images};
 pub use unpack::UnpackError;
@@ -46,3 +63,8 @@ const CONFIGURATION: &str = "k0s.yaml";
 pub(crate) const KEYS: &str = "pki";
 /// Directories that may have files before a restore. They get those of the archive, too.
 const SHARED: [&str; 4] = ["manifests", "images", "helmhome", "charts"];
+/// Directories whose changes are sent between two archives.
+const CHANGING: [&str; 3] = [KEYS, "manifests", "charts"];
+/// A restore whose data may be newer than its files leaves this file in each stack, and for the charts in `helmhome`. Their objects are
+/// not changed while it exists, and it is removed when they agree with the files.
+pub(crate) const UNCONFIRMED: &str = ".restored";

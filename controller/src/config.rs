@@ -81,7 +81,7 @@ pub use worker_profiles::WorkerProfile;
 
 use field::{Field, choice, section};
 use later::Later;
-pub(crate) use later::registries_in;
+pub(crate) use later::{registries_in, with_registries_of};
 use problem::{Report, rendered};
 
 section! {

@@ -4,10 +4,11 @@ mod api_server;
 mod decoder;
 pub mod manifest;
 mod names;
+pub mod scratch;
+mod served;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::Path;
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -17,12 +18,15 @@ use prost::Message;
 use proto::mvccpb::KeyValue;
 use proto::mvccpb::event::EventType;
 
-use crate::backup::catalog::{Catalog, Point};
+use crate::backup::catalog::{Catalog, Choice};
+use crate::backup::names::shown;
 use crate::backup::reader::Reader;
+use crate::backup::route::Point;
 use crate::backup::{ETCD_SNAPSHOT, KEYS, unpack};
 use crate::secrets::{KEYRING, Keyring, Seals};
 pub use decoder::Decoder;
 pub use names::{Name, Selection};
+pub use served::Served;
 
 /// Stored values at one time.
 pub struct State {
@@ -40,28 +44,22 @@ pub struct Change {
     pub name: Name,
 }
 
-/// The archive is unpacked below `scratch`. Memory is that of the selected objects.
+/// Memory is that of the wanted objects.
 pub fn state(
     reader: &Reader,
     catalog: &Catalog,
-    (point, from): (Point, Option<&str>),
-    selection: &Selection,
-    scratch: &Path,
+    (point, choice): (Point, Choice<'_>),
+    is_wanted: impl Fn(&Name) -> bool,
 ) -> anyhow::Result<State> {
-    let chain = catalog.route(point, from).map_err(anyhow::Error::msg).context("cannot use the target")?;
+    let (_, chain) = catalog.route(point, choice).context("cannot use the target")?;
     let (archive, mut values, mut sealed) = (&chain.archive.file, BTreeMap::new(), Vec::new());
-    let mut take =
-        |pair: KeyValue, is_deleted: bool| match Name::of(&pair.key).filter(|name| selection.has(name)) {
-            Some(name) if is_deleted => drop(values.remove(&name)),
-            Some(name) => drop(values.insert(name, Bytes::copy_from_slice(&pair.value))),
-            None if pair.key == KEYRING && !is_deleted => sealed.push(pair.value.to_vec()),
-            None => {}
-        };
-    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    let unpacked = tempfile::Builder::new().prefix("k0s-history-").permissions(private).tempdir_in(scratch);
-    let unpacked = unpacked.with_context(|| {
-        format!("cannot unpack an archive in {}: name another directory in TMPDIR", scratch.display())
-    })?;
+    let mut take = |pair: KeyValue, is_deleted: bool| match Name::of(&pair.key).filter(&is_wanted) {
+        Some(name) if is_deleted => drop(values.remove(&name)),
+        Some(name) => drop(values.insert(name, Bytes::copy_from_slice(&pair.value))),
+        None if pair.key == KEYRING && !is_deleted => sealed.push(pair.value.to_vec()),
+        None => {}
+    };
+    let unpacked = scratch::directory()?;
     let mut read_archive = || {
         unpack(reader.archive(archive)?, unpacked.path())?;
         let snapshot =
@@ -72,10 +70,12 @@ pub fn state(
         }
         anyhow::Ok(Seals::of(&unpacked.path().join(KEYS))?)
     };
-    let seals = read_archive().with_context(|| format!("cannot use {}", archive.name))?;
+    let seals = read_archive()
+        .map_err(|error| reader.blame(error))
+        .with_context(|| format!("cannot use {}", archive.name))?;
     drop(unpacked);
     let mut reached = Default::default();
-    for revision in reader.replay(&chain, point, &mut reached) {
+    for revision in reader.replay(&chain, &mut reached) {
         for event in revision?.events {
             let is_deleted = event.r#type() == EventType::Delete;
             take(event.kv.unwrap_or_default(), is_deleted);
@@ -86,26 +86,29 @@ pub fn state(
     Ok(State { values, keyring, reached })
 }
 
-/// Calls `visit` with each change since a time, in the cluster of the archive `from` or of the only one.
+/// Calls `visit` with each change since a time, in the chosen cluster. Those of its copies are left out unless chosen.
 pub fn changes(
     reader: &Reader,
     catalog: &Catalog,
-    (since, from): (Timestamp, Option<&str>),
+    (since, choice): (Timestamp, Choice<'_>),
     selection: &Selection,
     mut visit: impl FnMut(Change) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    use crate::backup::catalog::{cluster_of, shown};
-    let cluster = cluster_of(
-        &catalog.archives_of(from).map_err(anyhow::Error::msg).context("cannot use the target")?[0].series,
-    );
-    let mut files: Vec<_> =
-        catalog.changes.iter().filter(|file| cluster_of(&file.series) == cluster).collect();
+    let lineage = catalog.lineage(choice).map_err(anyhow::Error::msg).context("cannot use the target")?;
+    let mut files: Vec<_> = match choice.series.and_then(|name| lineage.place_of(name)) {
+        Some(place) => lineage.line(place).changes().map(|(file, _)| file).collect(),
+        None => lineage
+            .series
+            .iter()
+            .filter(|series| !series.is_rival)
+            .flat_map(|series| &series.changes)
+            .collect(),
+    };
     anyhow::ensure!(
         !files.is_empty(),
         "the target has no changes: set spec.backup.continuous, or compare archives with `k0s history diff`"
     );
     files.retain(|file| file.time >= since);
-    files.sort_by_key(|file| (file.time, file.first));
     let mut last = BTreeMap::new();
     for (file, stored) in reader.download(files) {
         let revisions = stored

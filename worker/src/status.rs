@@ -30,6 +30,24 @@ pub struct Extended {
     /// Each virtual address, and the address of the machine that holds it.
     #[serde(rename = "VirtualAddresses", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub holders: BTreeMap<String, String>,
+    #[serde(rename = "BackupReach", default, skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Reach>,
+}
+
+/// The times, in RFC 3339, to which the cluster can be restored from its scheduled backups.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Reach {
+    pub oldest: String,
+    pub newest: String,
+    /// True if every change is added.
+    #[serde(rename = "Continuous")]
+    pub is_continuous: bool,
+    /// The last time in between that cannot be restored.
+    pub last_gap: Option<[String; 2]>,
+    /// The last time in which no controller sent changes. They were sent afterwards.
+    pub last_pause: Option<[String; 2]>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -65,7 +83,7 @@ pub struct Status {
     /// Not in upstream: the datastore of a controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<Datastore>,
-    /// Not in upstream: present on the controller that takes the scheduled backups.
+    /// Not in upstream: present on a controller with scheduled backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<Backup>,
 }
@@ -76,7 +94,7 @@ pub struct Backup {
     /// RFC 3339: time of the newest archive in the target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_archive: Option<String>,
-    /// Age of the oldest change that the target lacks. Absent unless the backup is continuous.
+    /// Age of the oldest change that the target lacks. Absent unless this controller sends the changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_seconds: Option<u64>,
 }

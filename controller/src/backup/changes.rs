@@ -9,7 +9,7 @@ use prost::Message;
 use proto::mvccpb::Event;
 use sha2::{Digest, Sha256};
 
-use super::catalog::Changes;
+use super::names::Changes;
 
 const FORMAT: u32 = 1;
 const LEVEL: i32 = 1;
@@ -111,6 +111,6 @@ pub fn read(file: &Changes, compressed: impl Read) -> io::Result<Vec<Revision>> 
         == (&file.series, file.first, Some(file.last))
     {
         true => Ok(revisions),
-        false => Err(io::Error::other("it has other changes than its name says")),
+        false => Err(io::Error::new(io::ErrorKind::InvalidData, "it has other changes than its name says")),
     }
 }

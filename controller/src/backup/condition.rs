@@ -1,42 +1,169 @@
-//! The state of the scheduled backups, for `k0s status` and the metrics.
+//! The state of the scheduled backups, for `k0s status` and the metrics of every controller.
 
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use worker::status;
+use tokio::time::sleep;
+use worker::host::paths::Paths;
+use worker::status::problems::{self, Reporter, Severity};
+use worker::status::{self, Reach};
+
+use super::lineage::Lineage;
+use super::names::{Kind, shown};
+use super::record::{Record, Report};
+use super::route::Point;
+use crate::config::Backup;
+use crate::datastore::client::Client;
+
+/// Of problems.
+pub const SUBJECT: &str = "backup";
+const OF_CHANGES: &str = "continuous backup";
+const SHARE_EVERY: Duration = Duration::from_secs(2);
+/// Pauses between two writes of the record if only the newest state has changed, and if only the uptime has.
+const PROGRESS_EVERY: Duration = Duration::from_secs(30);
+const UPTIME_EVERY: Duration = Duration::from_secs(600);
+/// The clocks of controllers differ by less.
+const FUTURE_MIN: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
-pub(super) struct Condition {
-    pub last_archive: Option<Timestamp>,
-    pub is_continuous: bool,
+pub struct Condition {
+    is_in_charge: bool,
+    is_continuous: bool,
+    pub report: Report,
+    pub uptime: Duration,
     /// Since when the oldest change waits that is in no file yet, and the oldest one of the file in flight.
     pub collected: Option<Instant>,
     pub in_flight: Option<Instant>,
 }
 
-/// Clones share the state, which exists while this controller takes the backups.
+/// Clones share the state, which exists on a controller with `spec.backup`.
 #[derive(Clone, Default)]
 pub struct Monitor(Arc<Mutex<Option<Condition>>>);
 
 /// While it exists, this controller takes the backups.
-pub(super) struct InCharge(Monitor);
+pub struct InCharge {
+    monitor: Monitor,
+    target: String,
+    pub old_files: Reporter,
+    rival: Reporter,
+    future: Reporter,
+}
+
+/// The problem that something cannot be saved.
+pub struct Failure(Reporter, String);
+
+impl Failure {
+    /// Reports an error, and ends the problem otherwise.
+    pub fn unless<T>(&self, outcome: io::Result<T>) -> Option<T> {
+        let message = outcome.as_ref().err().map(|error| format!("{}: {error}", self.1));
+        self.0.show(Severity::Error, message, "see spec.backup; k0s tries again");
+        outcome.ok()
+    }
+}
+
+fn text(time: Timestamp) -> String {
+    format!("{time:.0}")
+}
 
 impl InCharge {
-    pub fn new(monitor: &Monitor, is_continuous: bool) -> InCharge {
-        *monitor.lock() =
-            Some(Condition { is_continuous, collected: Some(Instant::now()), ..Condition::default() });
-        InCharge(monitor.clone())
+    pub fn new(monitor: &Monitor, settings: &Backup) -> InCharge {
+        let [old_files, rival, future] = [SUBJECT; 3].map(Reporter::new);
+        let in_charge =
+            InCharge { monitor: monitor.clone(), target: settings.target.clone(), old_files, rival, future };
+        in_charge.note(|condition| {
+            (condition.is_in_charge, condition.is_continuous) = (true, settings.continuous)
+        });
+        in_charge
     }
 
     pub fn note(&self, change: impl FnOnce(&mut Condition)) {
-        self.0.lock().as_mut().map(change);
+        change(self.monitor.lock().get_or_insert_default());
     }
+
+    pub fn failure(&self, what: &str) -> Failure {
+        let subject = if what == "changes" { OF_CHANGES } else { SUBJECT };
+        Failure(Reporter::new(subject), format!("cannot save {what} to {}", self.target))
+    }
+
+    /// The lag grows until the recorder runs again.
+    pub fn pause(&self) {
+        self.note(|now| now.collected = now.in_flight.take().or(now.collected).or(Some(Instant::now())));
+    }
+
+    /// Notes the time of a change that has arrived.
+    pub fn has_sent(&self, time: Timestamp) {
+        self.note(|condition| {
+            condition.in_flight = None;
+            if let Some(reach) = condition.report.reach.as_mut().filter(|reach| reach.is_continuous) {
+                reach.newest = text(time);
+            }
+        });
+    }
+
+    /// Notes what the target has.
+    pub fn survey(&self, lineage: &Lineage) {
+        self.note(|condition| {
+            condition.report.last_archive =
+                lineage.own_archives().next_back().map(|(_, archive)| text(archive.time));
+            condition.report.reach = reach(lineage, condition.is_continuous);
+        });
+        let rival = lineage.open_rival().map(|place| {
+            format!(
+                "a copy of this cluster has written the series {}, so a restore asks which to take",
+                lineage.series[place].name
+            )
+        });
+        self.rival.show(
+            Severity::Error,
+            rival,
+            "give the copy another target, and run `k0s backup adopt` here",
+        );
+        let future = lineage.archives().find(|(_, archive)| archive.time > Timestamp::now() + FUTURE_MIN);
+        let future = future.map(|(_, archive)| {
+            format!("the archive {} is dated {}, in the future", archive.file.name, shown(archive.time))
+        });
+        self.future.show(
+            Severity::Warning,
+            future,
+            "check this machine's clock; if it is right, the archive expires in its turn",
+        );
+    }
+}
+
+fn reach(lineage: &Lineage, is_continuous: bool) -> Option<Reach> {
+    let (head, own) =
+        (lineage.place_of(&lineage.head()?.series)?, lineage.own_archives().collect::<Vec<_>>());
+    let (line, newest) = (lineage.line(head), lineage.chain_from(*own.last()?));
+    // The newest archive may be ahead of the changes.
+    let sent = line.last_changes().map_or(0, |file| file.last);
+    let unbroken =
+        line.archives().find(|archive| lineage.chain(head, archive, Point::Newest).end().1 >= sent);
+    let unbroken = unbroken.filter(|_| is_continuous && newest.after_gap.is_none());
+    let gap = own
+        .windows(2)
+        .find(|pair| Some(pair[1].1) == unbroken)
+        .map(|pair| [lineage.chain_from(pair[0]).end().0, pair[1].1.time]);
+    let resumed =
+        lineage.links().rfind(|link| link.kind == Kind::Resumed && link.shared > 0 && line.has(&link.series));
+    let pause = resumed.and_then(|link| {
+        Some([lineage.line(lineage.place_of(&link.parent)?).last_changes()?.time, link.time])
+    });
+    Some(Reach {
+        oldest: text(own[0].1.time),
+        newest: text(newest.end().0),
+        is_continuous: unbroken.is_some(),
+        last_gap: gap.map(|times| times.map(text)),
+        last_pause: pause.map(|times| times.map(text)),
+    })
 }
 
 impl Drop for InCharge {
     fn drop(&mut self) {
-        *self.0.lock() = None;
+        self.note(|condition| {
+            *condition = Condition { report: condition.report.clone(), ..Condition::default() }
+        });
     }
 }
 
@@ -46,10 +173,58 @@ impl Monitor {
             let lag =
                 condition.in_flight.or(condition.collected).map_or(0, |since| since.elapsed().as_secs());
             status::Backup {
-                last_archive: condition.last_archive.map(|time| format!("{time:.0}")),
+                last_archive: condition.report.last_archive.clone(),
                 lag_seconds: condition.is_continuous.then_some(lag),
             }
         })
+    }
+
+    pub fn reach(&self) -> Option<Reach> {
+        self.lock().as_ref()?.report.reach.clone()
+    }
+
+    /// Writes the report to the record while this controller is in charge, and shows the record's otherwise.
+    pub async fn share(self, paths: Paths) {
+        let (mut of_other, mut written) = (Vec::new(), Instant::now());
+        self.lock().get_or_insert_default();
+        loop {
+            // The datastore's monitor reports that it does not answer.
+            self.exchange(&paths, &mut of_other, &mut written).await.ok();
+            sleep(SHARE_EVERY).await;
+        }
+    }
+
+    async fn exchange(
+        &self,
+        paths: &Paths,
+        of_other: &mut Vec<Reporter>,
+        written: &mut Instant,
+    ) -> io::Result<()> {
+        let datastore = Client::of(&paths.datastore_socket())?;
+        let stored = Record::read(&datastore).await?.report;
+        let (mut report, uptime) = match self.lock().get_or_insert_default() {
+            condition if condition.is_in_charge => (condition.report.clone(), condition.uptime),
+            condition => {
+                of_other.resize_with(stored.problems.len(), || Reporter::new(SUBJECT));
+                for (reporter, problem) in of_other.iter().zip(&stored.problems) {
+                    reporter.report(problem.severity, &problem.message, &problem.remedy);
+                }
+                condition.report = stored;
+                return Ok(());
+            }
+        };
+        of_other.clear();
+        report.problems = problems::current();
+        report.problems.retain(|problem| [SUBJECT, OF_CHANGES].contains(&problem.subject.as_str()));
+        let is_news = (&report.problems, &report.last_archive) != (&stored.problems, &stored.last_archive);
+        if is_news || written.elapsed() > if report == stored { UPTIME_EVERY } else { PROGRESS_EVERY } {
+            Record::update(&datastore, |record| {
+                (record.report, record.uptime) = (report.clone(), record.uptime.max(uptime))
+            })
+            .await?;
+            *written = Instant::now();
+        }
+        Ok(())
     }
 
     /// Gives the last changes the time to reach the target before a stop.
@@ -63,7 +238,7 @@ impl Monitor {
         };
         let begun = Instant::now();
         while is_waiting() && begun.elapsed() < WITHIN {
-            tokio::time::sleep(LOOK_EVERY).await;
+            sleep(LOOK_EVERY).await;
         }
     }
 

@@ -25,11 +25,14 @@ pub fn write<T>(
 }
 
 /// Private keys.
-#[derive(Default)]
-pub struct Identities(Vec<Box<dyn Identity + Send + Sync>>);
+pub struct Identities {
+    keys: Vec<Box<dyn Identity + Send + Sync>>,
+    /// Whoever can write to a target can put such a file there, with a CA and manifests of their own.
+    accepts_clear_text: bool,
+}
 
 impl Identities {
-    pub fn read(files: &[PathBuf]) -> io::Result<Identities> {
+    pub fn read(files: &[PathBuf], accepts_clear_text: bool) -> io::Result<Identities> {
         let mut all = Vec::new();
         for file in files {
             let failed = |reason: String| {
@@ -47,11 +50,11 @@ impl Identities {
                     .ok_or_else(|| failed("it is not a file of age-keygen".to_owned()))?,
             );
         }
-        Ok(Identities(all))
+        Ok(Identities { accepts_clear_text: accepts_clear_text || all.is_empty(), keys: all })
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.keys.is_empty()
     }
 
     /// The content of a file, which may be encrypted.
@@ -60,18 +63,27 @@ impl Identities {
         file.by_ref().take(MAGIC.len() as u64).read_to_end(&mut head)?;
         let is_encrypted = head == MAGIC;
         let file = io::Cursor::new(head).chain(file);
+        let refused = |reason: &str| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         if !is_encrypted {
-            return Ok(Box::new(file));
+            return match self.accepts_clear_text {
+                true => Ok(Box::new(file)),
+                false => refused(
+                    "it is not encrypted, although --identity is given: if you trust it, add --allow-unencrypted",
+                ),
+            };
         }
         match Decryptor::new(file)
-            .and_then(|file| file.decrypt(self.0.iter().map(|key| &**key as &dyn Identity)))
+            .and_then(|file| file.decrypt(self.keys.iter().map(|key| &**key as &dyn Identity)))
         {
             Ok(content) => Ok(Box::new(content)),
+            Err(DecryptError::NoMatchingKeys) if self.keys.is_empty() => {
+                refused("it is encrypted: name the file with its private key in --identity")
+            }
             Err(DecryptError::NoMatchingKeys) => {
-                Err(io::Error::other("it is encrypted: name the file with its private key in --identity"))
+                refused("no key of --identity fits it: add the private key for the encryptTo of that time")
             }
             Err(DecryptError::Io(error)) => Err(error),
-            Err(_) => Err(io::Error::other("its encryption is damaged")),
+            Err(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "its encryption is damaged")),
         }
     }
 }

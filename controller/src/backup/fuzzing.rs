@@ -2,8 +2,9 @@
 
 use jiff::Timestamp;
 
-use super::catalog::{Archive, Catalog, Changes, Point, Stored};
+use super::catalog::{Catalog, Choice, Detail};
 use super::changes;
+use super::route::{Point, reachable};
 
 /// Finds the ways through files with these names, and reads `content`, which is not compressed, as that of each file of changes.
 /// Returns the number of revisions that it has read.
@@ -11,24 +12,25 @@ use super::changes;
 /// # Panics
 /// If a way has a gap.
 pub fn read(names: &str, content: &[u8]) -> usize {
-    let files: Vec<_> = names.lines().map(|name| Stored { name: name.to_owned(), size: 0 }).collect();
-    let (archives, changes) = (
-        files.iter().filter_map(Archive::parse).collect(),
-        files.iter().filter_map(Changes::parse).collect(),
-    );
-    let catalog = Catalog { archives, changes, ..Catalog::default() };
-    for chain in [Point::Newest, Point::Revision(7), Point::Time(Timestamp::UNIX_EPOCH)]
+    let catalog = Catalog::of(names.lines().map(str::to_owned), Detail::EachFile);
+    for (_, chain) in [Point::Newest, Point::Revision(7), Point::Time(Timestamp::UNIX_EPOCH)]
         .into_iter()
-        .flat_map(|point| catalog.route(point, None))
+        .flat_map(|point| catalog.route(point, Choice::default()))
     {
-        let ends = [chain.archive.revision].into_iter().chain(chain.changes.iter().map(|file| file.last));
-        assert!(ends.zip(&chain.changes).all(|(end, next)| next.first <= end + 1));
+        let ends = [chain.archive.revision].into_iter().chain(chain.changes.iter().map(|(_, last)| *last));
+        assert!(ends.zip(&chain.changes).all(|(end, (next, _))| next.first <= end + 1));
     }
     let compressed = zstd::bulk::compress(content, 1).expect("memory takes all");
-    let revisions: Vec<_> =
-        catalog.changes.iter().flat_map(|file| changes::read(file, &compressed[..])).flatten().collect();
+    let revisions: Vec<_> = catalog
+        .clusters
+        .values()
+        .flat_map(|lineage| &lineage.series)
+        .flat_map(|series| &series.changes)
+        .flat_map(|file| changes::read(file, &compressed[..]))
+        .flatten()
+        .collect();
     for revision in &revisions {
-        super::catalog::reachable((revision.time(), revision.number()));
+        reachable((revision.time(), revision.number()));
     }
     revisions.len()
 }

@@ -1,16 +1,18 @@
 //! Reads a target for a command. Blocks. Invariant: a file that does not have its checksum ends in an error.
 
-use std::io::{self, Read};
+use std::cell::Cell;
+use std::io::{self, ErrorKind, Read};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use jiff::Timestamp;
 use sha2::{Digest, Sha256};
 use tokio::runtime::Runtime;
 
-use super::catalog::{self, Catalog, Chain, Changes, Point, Stored};
 use super::changes::{self, Revision};
 use super::encryption::Identities;
+use super::lineage::Moment;
+use super::names::{Changes, Stored};
+use super::route::{self, Chain};
 use super::target::{Pieces, Target};
 
 /// Files of changes that are requested at a time.
@@ -20,6 +22,13 @@ pub struct Reader {
     pub runtime: Runtime,
     pub target: Target,
     pub identities: Identities,
+    /// The error that has ended a download. To the decoders it looks like damage.
+    pub interruption: Cell<Option<io::Error>>,
+}
+
+/// False for an error that says nothing about the file, such as one of the network or a missing key.
+pub fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound)
 }
 
 /// The bytes of a file, with an error after the last if they do not have its checksum.
@@ -32,7 +41,10 @@ pub async fn checked(target: &Target, file: &Stored) -> io::Result<Pieces> {
                 Ok(Some((piece, (pieces, hash, file))))
             }
             None if file.has_checksum(&hash.finalize()) => Ok(None),
-            None => Err(io::Error::other("it is damaged: it does not have the checksum in its name")),
+            None => Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "it is damaged: it does not have the checksum in its name",
+            )),
         }
     });
     Ok(pieces.fuse().boxed())
@@ -44,7 +56,7 @@ pub async fn check(target: &Target, file: &Stored) -> io::Result<()> {
 }
 
 struct Download<'a> {
-    runtime: &'a Runtime,
+    reader: &'a Reader,
     pieces: Pieces,
     unread: Bytes,
 }
@@ -52,7 +64,7 @@ struct Download<'a> {
 impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.unread.is_empty() {
-            let Some(piece) = self.runtime.block_on(self.pieces.try_next())? else { return Ok(0) };
+            let Some(piece) = self.reader.wait(self.pieces.try_next())? else { return Ok(0) };
             self.unread = piece;
         }
         let read = self.unread.split_to(self.unread.len().min(buffer.len()));
@@ -62,14 +74,23 @@ impl Read for Download<'_> {
 }
 
 impl Reader {
-    pub fn catalog(&self) -> io::Result<Catalog> {
-        self.runtime.block_on(Catalog::read(&self.target))
+    /// Waits for a download, and notes its interruption.
+    pub fn wait<T>(&self, download: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        self.runtime.block_on(download).inspect_err(|error| {
+            self.interruption
+                .set((!is_damage(error)).then(|| io::Error::new(error.kind(), error.to_string())));
+        })
+    }
+
+    /// The cause of an error in reading an archive.
+    pub fn blame(&self, error: impl Into<anyhow::Error>) -> anyhow::Error {
+        self.interruption.take().map_or_else(|| error.into(), Into::into)
     }
 
     /// The decrypted content of an archive.
     pub fn archive(&self, file: &Stored) -> io::Result<Box<dyn Read + '_>> {
-        let pieces = self.runtime.block_on(checked(&self.target, file))?;
-        self.identities.open(Download { runtime: &self.runtime, pieces, unread: Bytes::new() })
+        let pieces = self.wait(checked(&self.target, file))?;
+        self.identities.open(Download { reader: self, pieces, unread: Bytes::new() })
     }
 
     /// The stored bytes of each file.
@@ -89,42 +110,51 @@ impl Reader {
         changes::read(file, self.identities.open(stored)?)
     }
 
-    /// Each revision after the chain's archive, up to a point. `reached` has the time and the number of the last one.
+    /// Each revision after the chain's archive, up to its point. `reached` has the last one.
     pub fn replay<'a>(
         &'a self,
-        chain: &Chain<'a>,
-        point: Point,
-        reached: &'a mut (Timestamp, i64),
+        chain: &'a Chain<'a>,
+        reached: &'a mut Moment,
     ) -> impl Iterator<Item = io::Result<Revision>> + use<'a> {
-        *reached = (chain.archive.time, chain.archive.revision);
-        let (mut files, mut unread) = (self.download(chain.changes.clone()), Vec::new().into_iter());
-        let replay = std::iter::from_fn(move || {
-            loop {
-                if let Some(revision) = unread.find(|revision: &Revision| revision.number() > reached.1) {
-                    let is_later = match point {
-                        Point::Newest => false,
-                        Point::Time(time) => revision.time() > time,
-                        Point::Revision(number) => revision.number() > number,
-                    };
-                    if is_later {
-                        return None;
-                    }
-                    *reached = (revision.time(), revision.number());
-                    return Some(Ok(revision));
+        let files = self.download(chain.changes.iter().map(|(file, _)| *file).collect());
+        replay(chain, files.map(|(file, stored)| self.decode(file, &stored?)), reached)
+    }
+}
+
+/// [`Reader::replay`] from the contents of the chain's files.
+pub(super) fn replay<'a>(
+    chain: &'a Chain<'a>,
+    contents: impl Iterator<Item = io::Result<Vec<Revision>>> + 'a,
+    reached: &'a mut Moment,
+) -> impl Iterator<Item = io::Result<Revision>> + 'a {
+    *reached = (chain.archive.time, chain.archive.revision);
+    let (mut files, mut series, mut unread) =
+        (chain.changes.iter().zip(contents), "", Vec::<Revision>::new().into_iter());
+    let replay = std::iter::from_fn(move || {
+        loop {
+            if let Some(revision) = unread.next() {
+                let moment = (revision.time(), revision.number());
+                *reached = chain.includes(series, moment).then_some(moment)?;
+                return Some(Ok(revision));
+            }
+            match files.next()? {
+                ((file, last), Ok(mut revisions)) => {
+                    revisions.retain(|revision| (reached.1 + 1..=*last).contains(&revision.number()));
+                    (series, unread) = (&file.series, revisions.into_iter());
                 }
-                let (file, stored) = files.next()?;
-                match stored.and_then(|stored| self.decode(file, &stored)) {
-                    Ok(revisions) => unread = revisions.into_iter(),
-                    Err(error) => {
-                        let way_out = catalog::reachable(*reached);
-                        return Some(Err(io::Error::other(format!(
-                            "cannot use {}: {error}; {way_out}",
-                            file.file.name
-                        ))));
-                    }
+                ((file, _), Err(error)) => {
+                    let way_out = if is_damage(&error) {
+                        format!("; {}", route::reachable(*reached))
+                    } else {
+                        String::new()
+                    };
+                    return Some(Err(io::Error::other(format!(
+                        "cannot use {}: {error}{way_out}",
+                        file.file.name
+                    ))));
                 }
             }
-        });
-        replay.fuse()
-    }
+        }
+    });
+    replay.fuse()
 }

@@ -7,8 +7,8 @@
 //! full queue stops the watch, never a write. If the datastore has compacted what is missing, a new series begins.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,29 +18,37 @@ use sha2::digest::Output;
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
-use worker::status::problems::{Reporter, Severity};
 
-use super::catalog::{Catalog, Changes, cluster_of};
 use super::changes::{self, Revision, revision_of};
-use super::condition::InCharge;
-use super::encryption;
-use super::scheduled::Scheduled;
+use super::condition::{Failure, InCharge};
+use super::names::Changes;
+use super::term::Term;
+use super::{encryption, record};
 use crate::blocking::blocking;
-use crate::datastore::client::{self, Client};
+use crate::datastore::client;
 
-const SEND_AFTER: Duration = Duration::from_secs(3);
+pub const SEND_AFTER: Duration = Duration::from_secs(3);
 /// For changes of the keys below. The next controller must find the last revision that was sent, and the datastore keeps five minutes.
 pub const SEND_QUIET_AFTER: Duration = Duration::from_secs(180);
-const QUIET: [&[u8]; 4] =
-    [b"/registry/leases/", b"/registry/masterleases/", b"/registry/peerserverleases/", b"compact_rev_key"];
+const QUIET: [&[u8]; 5] = [
+    b"/registry/leases/",
+    b"/registry/masterleases/",
+    b"/registry/peerserverleases/",
+    b"compact_rev_key",
+    record::KEY.as_bytes(),
+];
 /// What encryption adds to a file, with a few keys.
 const ENCRYPTION_BYTES: usize = 8 << 10;
 const QUEUED_FILES_MAX: usize = 3;
 const KNOWN_LEASES_MAX: usize = 256;
 const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// A file is sent only if the target was seen to be this series' within this time.
+const OWNER_EVERY: Duration = Duration::from_secs(10);
 
 struct File {
     name: String,
+    /// Of its last change.
+    time: Timestamp,
     content: Bytes,
     /// Since when its oldest change waits, unless all are quiet.
     since: Option<Instant>,
@@ -57,71 +65,71 @@ struct Batch {
 }
 
 struct Recorder<'a> {
-    scheduled: &'a Scheduled,
-    datastore: Client,
+    term: &'a Term<'a>,
     queue: mpsc::Sender<File>,
     in_charge: &'a InCharge,
-    series: String,
     /// The last revision that was taken into a batch.
     revision: i64,
-    /// The digest that this revision must have, if another process has sent it.
-    tail: Option<String>,
-    /// False until the series has a file, by which the next controller finds it.
+    /// False until the series has a file, from which the next controller can go on.
     has_file: bool,
     batch: Option<Batch>,
     leases: BTreeMap<i64, i64>,
 }
 
-/// Announces each series before its first change.
-pub(super) async fn run(
-    scheduled: &Scheduled,
-    announcer: &watch::Sender<String>,
-    in_charge: &InCharge,
-) -> Infallible {
+/// Returns when the series cannot go on or `is_over` says so, after the last file was sent.
+pub async fn run(term: &Term<'_>, in_charge: &InCharge, mut is_over: watch::Receiver<bool>) {
     let (queue, files) = mpsc::channel(QUEUED_FILES_MAX);
     let record = async {
-        let problem = Reporter::new("continuous backup");
-        let mut recorder = loop {
-            match Recorder::resume(scheduled, queue.clone(), in_charge).await {
-                Ok(recorder) => break recorder,
-                Err(error) => pause(&problem, scheduled, &error).await,
-            }
+        let problem = in_charge.failure("changes");
+        let mut recorder = Recorder {
+            term,
+            queue,
+            in_charge,
+            revision: term.after,
+            has_file: false,
+            batch: None,
+            leases: BTreeMap::new(),
         };
         loop {
-            if let Err(error) = recorder.follow(announcer, &problem).await {
-                pause(&problem, scheduled, &error).await;
+            let followed = recorder.follow(&mut is_over, &problem).await;
+            // Also without a datastore: these may be its last changes.
+            if problem.unless(recorder.flush().await.and(followed)).is_some() {
+                break;
             }
+            sleep(RETRY_AFTER).await;
         }
+        drop(recorder);
+        std::future::pending().await
     };
     tokio::select! {
-        never = record => never,
-        never = send(scheduled, files, in_charge) => never,
+        () = record => {}
+        () = send(term, files, in_charge) => {}
     }
 }
 
-async fn pause(problem: &Reporter, scheduled: &Scheduled, error: &io::Error) {
-    let message = format!("cannot save changes to {}: {error}", scheduled.settings.target);
-    problem.report(Severity::Error, message, "see spec.backup; k0s tries again");
-    sleep(RETRY_AFTER).await;
-}
-
-async fn send(scheduled: &Scheduled, mut files: mpsc::Receiver<File>, in_charge: &InCharge) -> Infallible {
-    let (problem, mut open) = (Reporter::new("continuous backup"), None);
-    loop {
-        let file = files.recv().await.expect("`run` has a sender");
+/// Returns after the last file, or when the target is no longer this series'.
+async fn send(term: &Term<'_>, mut files: mpsc::Receiver<File>, in_charge: &InCharge) {
+    let (problem, mut open, mut checked) = (in_charge.failure("changes"), None, Instant::now());
+    while let Some(file) = files.recv().await {
         in_charge.note(|condition| condition.in_flight = file.since.map(Instant::into_std));
         loop {
             let sent = async {
-                let target = open.take().map_or_else(|| scheduled.target(), Ok)?;
-                target.put_bytes(&file.name, file.content.clone()).await.map(|()| target)
+                let target = open.take().map_or_else(|| term.job.target(), Ok)?;
+                if checked.elapsed() > OWNER_EVERY {
+                    if !term.is_owner(&target).await? {
+                        return Ok(None);
+                    }
+                    checked = Instant::now();
+                }
+                target.put_bytes(&file.name, file.content.clone()).await.map(|()| Some(target))
             };
-            match sent.await {
-                Ok(target) => break open = Some(target),
-                Err(error) => pause(&problem, scheduled, &error).await,
+            match problem.unless(sent.await) {
+                Some(None) => return,
+                Some(target) => break open = target,
+                None => sleep(RETRY_AFTER).await,
             }
         }
-        problem.resolve();
-        in_charge.note(|condition| condition.in_flight = None);
+        in_charge.has_sent(file.time);
     }
 }
 
@@ -140,73 +148,18 @@ async fn seal(compressed: Vec<u8>, keys: Vec<String>) -> io::Result<(Output<Sha2
     .await
 }
 
-/// Keeps the last file of each series.
-fn note_end(ends: &mut BTreeMap<String, Changes>, file: &Changes) {
-    if ends.get(&file.series).is_none_or(|end| end.last < file.last) {
-        ends.insert(file.series.clone(), file.clone());
-    }
-}
-
-/// The end of the newest series. `None` if that is ahead of the datastore, as on a disk that was rolled back: the revisions in between
-/// will get other changes.
-fn continued(ends: BTreeMap<String, Changes>, current: i64) -> Option<Changes> {
-    ends.into_values().max_by_key(|end| end.time).filter(|end| end.last <= current)
-}
-
-impl<'a> Recorder<'a> {
-    /// Goes on after the cluster's newest file.
-    async fn resume(
-        scheduled: &'a Scheduled,
-        queue: mpsc::Sender<File>,
-        in_charge: &'a InCharge,
-    ) -> io::Result<Recorder<'a>> {
-        let (cluster, mut ends) = (scheduled.cluster().await?, BTreeMap::new());
-        let note = |file: &Changes| {
-            if cluster_of(&file.series) == cluster {
-                note_end(&mut ends, file);
-            }
-            false
-        };
-        Catalog::default().add_changes(&scheduled.target()?, note).await?;
-        let datastore = Client::of(&scheduled.paths.datastore_socket())?;
-        let current = datastore.revision().await?;
-        let (series, revision, tail) = match continued(ends, current) {
-            Some(file) => (file.series, file.last, Some(file.tail)),
-            None => (scheduled.new_series().await?, current, None),
-        };
-        let has_file = tail.is_some();
-        Ok(Recorder {
-            scheduled,
-            datastore,
-            queue,
-            in_charge,
-            series,
-            revision,
-            tail,
-            has_file,
-            batch: None,
-            leases: BTreeMap::new(),
-        })
-    }
-
-    /// Returns after it has begun a new series.
-    async fn follow(&mut self, announcer: &watch::Sender<String>, problem: &Reporter) -> io::Result<()> {
-        let mut replies = self.datastore.watch(self.revision + i64::from(self.tail.is_none())).await?;
-        problem.resolve();
+impl Recorder<'_> {
+    /// Returns when the series ends.
+    async fn follow(&mut self, is_over: &mut watch::Receiver<bool>, problem: &Failure) -> io::Result<()> {
+        let mut replies = self.term.datastore.watch(self.revision + 1).await?;
+        problem.unless(Ok(()));
+        let mut end = pin!(async { drop(is_over.wait_for(|is_over| *is_over).await) });
         loop {
-            if self.tail.is_none() {
-                announcer.send_if_modified(|announced| {
-                    *announced != self.series && {
-                        announced.clone_from(&self.series);
-                        true
-                    }
-                });
-                let since = self.batch.as_ref().and_then(|batch| batch.since);
-                self.in_charge.note(|condition| condition.collected = since.map(Instant::into_std));
-            }
-            let due = self.batch.as_ref().map(|batch| batch.due);
+            let (since, due) = self.batch.as_ref().map(|batch| (batch.since, batch.due)).unzip();
+            self.in_charge.note(|condition| condition.collected = since.flatten().map(Instant::into_std));
             let reply = tokio::select! {
                 biased;
+                () = &mut end => return Ok(()),
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     self.flush_unless_queued().await?;
                     continue;
@@ -215,7 +168,10 @@ impl<'a> Recorder<'a> {
             };
             let reply = reply.ok_or_else(|| io::Error::other("the datastore has ended the watch"))?;
             if reply.compact_revision > 0 {
-                return self.begin_series().await;
+                tracing::warn!(
+                    "the datastore has compacted changes that the target lacks: a new archive follows"
+                );
+                return Ok(());
             }
             if reply.canceled {
                 return Err(io::Error::other(format!(
@@ -223,40 +179,26 @@ impl<'a> Recorder<'a> {
                     reply.cancel_reason
                 )));
             }
+            let Some(time) = self.term.now() else { return Ok(()) };
             for events in reply.events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
-                match &self.tail {
-                    None => self.add(events).await?,
-                    Some(tail) if *tail == changes::tail(events) => self.tail = None,
-                    Some(_) => return self.begin_series().await,
-                }
+                self.add(events, time).await?;
             }
         }
     }
 
-    async fn begin_series(&mut self) -> io::Result<()> {
-        self.flush().await?;
-        (self.revision, self.series) = (self.datastore.revision().await?, self.scheduled.new_series().await?);
-        (self.tail, self.has_file) = (None, false);
-        tracing::info!(
-            "the datastore cannot go on from the changes in the target: beginning the series {}",
-            self.series
-        );
-        Ok(())
-    }
-
     /// Takes the events of one revision.
-    async fn add(&mut self, events: &[Event]) -> io::Result<()> {
+    async fn add(&mut self, events: &[Event], time: Timestamp) -> io::Result<()> {
         let (pairs, mut leases) = (events.iter().flat_map(|event| &event.kv), BTreeMap::new());
         let is_quiet = pairs.clone().all(|pair| QUIET.iter().any(|quiet| pair.key.starts_with(quiet)));
         let named: Vec<i64> = pairs.map(|pair| pair.lease).filter(|id| *id != 0).collect();
         for id in named {
             leases.insert(id, self.granted_seconds(id).await?);
         }
-        let (now, time, first) = (Instant::now(), Timestamp::now(), self.revision + 1);
+        let (now, first) = (Instant::now(), self.revision + 1);
         let mut batch = match self.batch.take() {
             Some(batch) => batch,
             None => Batch {
-                content: changes::Writer::new(&self.series, first)?,
+                content: changes::Writer::new(&self.term.link.series, first)?,
                 first,
                 last: (time, Vec::new()),
                 due: now + if self.has_file { SEND_QUIET_AFTER } else { SEND_AFTER },
@@ -283,7 +225,7 @@ impl<'a> Recorder<'a> {
         if self.leases.len() == KNOWN_LEASES_MAX {
             self.leases.clear();
         }
-        let seconds = self.datastore.granted_seconds(lease).await?;
+        let seconds = self.term.datastore.granted_seconds(lease).await?;
         self.leases.insert(lease, seconds);
         Ok(seconds)
     }
@@ -303,13 +245,13 @@ impl<'a> Recorder<'a> {
         let Some(Batch { content, first, last: (time, events), since, .. }) = self.batch.take() else {
             return Ok(());
         };
-        let keys = self.scheduled.settings.encrypt_to.clone();
+        let keys = self.term.job.settings.encrypt_to.clone();
         let is_encrypted = !keys.is_empty();
         let packed = async { seal(content.finish()?, keys).await };
         // After an error, the watch brings these revisions again.
         let (sha256, stored) = packed.await.inspect_err(|_| self.revision = first - 1)?;
         let name = Changes::name(
-            &self.series,
+            &self.term.link.series,
             (first, self.revision),
             time,
             &changes::tail(&events),
@@ -320,31 +262,8 @@ impl<'a> Recorder<'a> {
         self.in_charge
             .note(|condition| condition.in_flight = condition.in_flight.or(since.map(Instant::into_std)));
         self.queue
-            .send(File { name, content: stored.into(), since })
+            .send(File { name, time, content: stored.into(), since })
             .await
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::backup::catalog::Stored;
-
-    #[test]
-    fn a_series_goes_on_only_from_its_end() {
-        let mut ends = BTreeMap::new();
-        for (series, last, second) in [("c-old", 90, 1), ("c-new", 20, 3), ("c-new", 10, 2)] {
-            let (time, file) =
-                (Timestamp::from_second(second).unwrap(), Stored { name: String::new(), size: 0 });
-            note_end(
-                &mut ends,
-                &Changes { series: series.to_owned(), first: last, last, time, tail: String::new(), file },
-            );
-        }
-        assert_eq!(
-            [15, 20, 100].map(|current| continued(ends.clone(), current).map(|end| end.last)),
-            [None, Some(20), Some(20)]
-        );
     }
 }

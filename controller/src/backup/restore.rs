@@ -10,8 +10,9 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use jiff::Timestamp;
 use kine_rs::backend::{Endpoint, sqlite_has_data};
-use kine_rs::bbolt::etcd::TrailerPolicy;
+use kine_rs::bbolt::etcd::{SnapshotReader, TrailerPolicy};
 use kine_rs::conversion::{self, ConversionError};
 use kine_rs::snapshot::{self, Restore as Options};
 use worker::host::causes::with_causes;
@@ -20,8 +21,10 @@ use worker::host::instance::{RuntimeConfigError, RuntimeLock};
 use worker::host::ownership::{Purpose, Share};
 use worker::host::paths::Paths;
 
+use super::origin::{self, Origin};
+use super::record::Restored;
 use super::unpack::{UnpackError, unpack};
-use super::{CONFIGURATION, ETCD_SNAPSHOT, KEYS, KINE_DATABASE, SHARED};
+use super::{CHANGING, CONFIGURATION, ETCD_SNAPSHOT, KEYS, KINE_DATABASE, SHARED, UNCONFIRMED, new_life};
 use crate::config::{self, Datastore, HostAddresses, Overrides, ParseError, StorageType};
 use crate::datastore::existing::{self, Held};
 use crate::pki::authorities;
@@ -31,7 +34,8 @@ use crate::reset::directories;
 const RESTORING: &str = "restoring";
 const DATABASE: &str = "db";
 /// Files in that directory that an unfinished join or restore can have left. Others, such as a database that was moved aside, stay.
-const LEFTOVERS: [&str; 9] = [
+const LEFTOVERS: [&str; 10] = [
+    new_life::NOTE,
     "left",
     "forced",
     "founding",
@@ -45,11 +49,18 @@ const LEFTOVERS: [&str; 9] = [
 const DIRECTORY_MODE: u32 = 0o700;
 const NEW_DIRECTORY: Access = Access::new(0o755);
 
-/// The restored store begins this much later, with nothing before that revision, so that clients of the lost cluster read everything
-/// anew instead of taking other changes for those that they know. etcd's documentation has this number: a week of 1,500 writes a second.
-const BUMP_REVISION: u64 = 1_000_000_000;
-
 type Revisions<'a> = &'a mut dyn Iterator<Item = io::Result<snapshot::Later>>;
+
+/// The parts of a restore from a target that its archive lacks.
+#[derive(Default)]
+pub struct OfTarget<'a> {
+    /// An archive of newer files.
+    pub files: Option<&'a mut dyn Read>,
+    pub highest_revision: i64,
+    /// As in [`Restored`].
+    pub series: String,
+    pub head: String,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
@@ -113,6 +124,15 @@ impl<'a> Restore<'a> {
         later: Revisions<'_>,
         paths: &'a Paths,
     ) -> Result<Restore<'a>, RestoreError> {
+        Restore::of_target(archive, later, OfTarget::default(), paths)
+    }
+
+    pub(super) fn of_target(
+        archive: impl Read,
+        later: Revisions<'_>,
+        rest: OfTarget<'_>,
+        paths: &'a Paths,
+    ) -> Result<Restore<'a>, RestoreError> {
         fs::create_dir_all(&paths.data_dir).map_err(FileError::on("create directory", &paths.data_dir))?;
         Purpose::Run.of(&paths.run_dir).claim(NEW_DIRECTORY)?;
         let lock = RuntimeLock::take(paths)?;
@@ -123,11 +143,16 @@ impl<'a> Restore<'a> {
         }
         let directory = paths.data_dir.join(RESTORING);
         let mut restore = Restore { paths, _lock: lock, directory, is_begun, configuration: None };
-        restore.fill(archive, later)?;
+        restore.fill(archive, later, rest)?;
         Ok(restore)
     }
 
-    fn fill(&mut self, archive: impl Read, later: Revisions<'_>) -> Result<(), RestoreError> {
+    fn fill(
+        &mut self,
+        archive: impl Read,
+        later: Revisions<'_>,
+        rest: OfTarget<'_>,
+    ) -> Result<(), RestoreError> {
         let at = |name: &str| self.directory.join(name);
         files::ensure_directory(&self.directory, Access::new(DIRECTORY_MODE))?;
         // The directory itself stays: it may mark an earlier restore that was interrupted.
@@ -136,6 +161,7 @@ impl<'a> Restore<'a> {
         }
         tracing::info!("unpacking the archive");
         unpack(archive, &self.directory)?;
+        rest.files.map(|files| replace_files(files, &self.directory)).transpose()?;
         let configuration = check_contents(&self.directory)?;
         SHARED.iter().try_for_each(|name| check_fits(&at(name), &self.paths.data_dir.join(name)))?;
         // The restored controller is the first of its cluster, whether the saved one was or not.
@@ -143,14 +169,34 @@ impl<'a> Restore<'a> {
         tracing::info!("Restore step: datastore");
         let database = Endpoint::sqlite(self.database());
         remove(&at(DATABASE))?;
+        // Restoring names the damage of a snapshot that cannot be read.
+        let saved = revision_of(&at(ETCD_SNAPSHOT)).unwrap_or(0);
+        let revision = new_life::first_revision(saved.max(rest.highest_revision), Timestamp::now());
+        let bump = revision.abs_diff(saved);
         if at(ETCD_SNAPSHOT).is_file() {
-            restore_snapshot(&at(ETCD_SNAPSHOT), later, &database)?;
+            let mut later = later.peekable();
+            if later.peek().is_some() {
+                mark_unconfirmed(&self.directory)?;
+            }
+            restore_snapshot(&at(ETCD_SNAPSHOT), &mut later, &database, bump)?;
             remove(&at(ETCD_SNAPSHOT))?;
         } else {
-            restore_database(&at(KINE_DATABASE), &database)?;
+            restore_database(&at(KINE_DATABASE), &database, bump)?;
         }
+        let note = serde_json::to_vec(&Restored { series: rest.series, head: rest.head, revision })
+            .expect("it has plain fields");
+        files::replace(&at(DATABASE).join(new_life::NOTE), &note, Access::new(0o600))?;
         self.configuration = configuration;
         Ok(())
+    }
+
+    pub(crate) fn origin(&self) -> Option<Origin> {
+        Origin::read(&self.directory)
+    }
+
+    /// It has the archive's files.
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// The SQLite file with the cluster's data.
@@ -191,6 +237,25 @@ impl Drop for Restore<'_> {
             tracing::error!("{}", with_causes(&error));
         }
     }
+}
+
+/// Puts newer files in the place of an unpacked archive's.
+fn replace_files(files: impl Read, directory: &Path) -> Result<(), RestoreError> {
+    CHANGING
+        .iter()
+        .chain(&[CONFIGURATION, origin::NAME])
+        .try_for_each(|name| remove(&directory.join(name)))?;
+    Ok(unpack(files, directory)?)
+}
+
+fn mark_unconfirmed(directory: &Path) -> Result<(), FileError> {
+    let stacks =
+        fs::read_dir(directory.join("manifests")).into_iter().flatten().flatten().map(|entry| entry.path());
+    for folder in stacks.filter(|path| path.is_dir()).chain([directory.join("helmhome")]) {
+        let marked = fs::create_dir_all(&folder).and_then(|()| fs::write(folder.join(UNCONFIRMED), ""));
+        marked.map_err(FileError::on("write", &folder))?;
+    }
+    Ok(())
 }
 
 fn check_vacant(paths: &Paths) -> Result<(), RestoreError> {
@@ -276,9 +341,9 @@ fn check_fits(from: &Path, to: &Path) -> Result<(), RestoreError> {
 }
 
 /// Restores the SQLite file of upstream's kine.
-fn restore_database(file: &Path, database: &Endpoint) -> Result<(), RestoreError> {
+fn restore_database(file: &Path, database: &Endpoint, bump_revision: u64) -> Result<(), RestoreError> {
     let failed = |error| RestoreError::Database(Box::new(error));
-    conversion::copy(&Endpoint::sqlite(file), database, BUMP_REVISION).map_err(failed)?;
+    conversion::copy(&Endpoint::sqlite(file), database, bump_revision).map_err(failed)?;
     // A file without tables opens as a new store.
     match database.open().map_err(|error| failed(error.into()))?.state.keys() {
         0 => Err(RestoreError::Incomplete(vec![format!("{KINE_DATABASE} contains no keys")])),
@@ -286,9 +351,24 @@ fn restore_database(file: &Path, database: &Endpoint) -> Result<(), RestoreError
     }
 }
 
-fn restore_snapshot(file: &Path, later: Revisions<'_>, database: &Endpoint) -> Result<(), RestoreError> {
+fn revision_of(snapshot: &Path) -> Option<i64> {
+    let snapshot = SnapshotReader::open(File::open(snapshot).ok()?, TrailerPolicy::Skipped).ok()?;
+    let (mut records, mut revision) =
+        (snapshot.records(), snapshot.image().meta.scheduled_compact.unwrap_or(0));
+    while let Some(record) = records.next().ok()? {
+        revision = revision.max(record.key.main);
+    }
+    Some(revision)
+}
+
+fn restore_snapshot(
+    file: &Path,
+    later: Revisions<'_>,
+    database: &Endpoint,
+    bump_revision: u64,
+) -> Result<(), RestoreError> {
     let source = File::open(file).map_err(FileError::on("read", file))?;
-    let how = Options { trailer: TrailerPolicy::Required, bump_revision: BUMP_REVISION, keeps_alarms: false };
+    let how = Options { trailer: TrailerPolicy::Required, bump_revision, keeps_alarms: false };
     let restored = snapshot::restore_with(source, database, how, later)
         .map_err(|error| RestoreError::Snapshot(Box::new(error)))?;
     for name in &restored.unknown {

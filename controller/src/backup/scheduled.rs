@@ -1,12 +1,16 @@
 //! The settings of scheduled backups, and the target and the names that follow from them.
 
 use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 use worker::host::paths::Paths;
 
+use super::catalog::Catalog;
+use super::names::checksum;
 use super::target::Target;
-use crate::config::{Backup, Location};
+use crate::config::{self, Backup, HostAddresses, LaterBackup, Location};
 use crate::datastore::client::Client;
 
 /// Key of the cluster's name in the datastore.
@@ -21,22 +25,53 @@ pub struct Scheduled {
     pub configuration: String,
 }
 
-impl Scheduled {
-    /// Reads the credentials anew.
-    pub(super) fn target(&self) -> io::Result<Target> {
-        Target::open(&self.settings.target.parse::<Location>().map_err(io::Error::other)?, &self.settings.s3)
+/// [`Scheduled`] with the fields that it cannot gain, because it is public.
+#[derive(Debug, Clone)]
+pub struct Job {
+    pub scheduled: Scheduled,
+    pub later: LaterBackup,
+    /// Its `spec.registries` changes without a restart.
+    pub config_file: Option<PathBuf>,
+    /// Stacks that k0s writes from the configuration.
+    pub own_stacks: Vec<&'static str>,
+}
+
+impl std::ops::Deref for Job {
+    type Target = Scheduled;
+
+    fn deref(&self) -> &Scheduled {
+        &self.scheduled
+    }
+}
+
+impl Job {
+    pub(super) fn location(&self) -> io::Result<Location> {
+        self.settings.target.parse().map_err(io::Error::other)
     }
 
-    /// Names the cluster, through restores and whatever key is replaced.
-    pub(super) async fn cluster(&self) -> io::Result<String> {
-        let datastore = Client::of(&self.paths.datastore_socket())?;
-        if let Some(stored) = datastore.get(IDENTITY).await? {
-            return Ok(String::from_utf8_lossy(&stored.value).into_owned());
+    /// Reads the credentials anew.
+    pub(super) fn target(&self) -> io::Result<Target> {
+        Target::open(
+            &self.location()?,
+            (&self.settings.s3, &self.later.s3.clone().unwrap_or_default()),
+            Duration::ZERO,
+        )
+    }
+
+    pub(super) fn datastore(&self) -> io::Result<Client> {
+        Client::of(&self.paths.datastore_socket())
+    }
+
+    /// Names the cluster, through restores and whatever key is replaced. It is random, unless release 100 has written to the target.
+    pub(super) async fn cluster(&self, datastore: &Client, catalog: &Catalog) -> io::Result<String> {
+        loop {
+            if let Some(stored) = datastore.get(IDENTITY).await? {
+                return Ok(String::from_utf8_lossy(&stored.value).into_owned());
+            }
+            let old = Some(self.name_of_ca()?).filter(|name| catalog.clusters.contains_key(name));
+            let name = old.unwrap_or_else(|| format!("{:08x}", rand::random::<u32>()));
+            datastore.replace(IDENTITY, 0, name.into()).await?;
         }
-        // Every controller would write the same.
-        let name = self.name_of_ca()?;
-        datastore.replace(IDENTITY, 0, name.clone().into()).await?;
-        Ok(name)
     }
 
     /// The name under which release 100 has written to the target.
@@ -46,7 +81,27 @@ impl Scheduled {
         Ok(hex::encode(&Sha256::digest(pem.parse_x509().map_err(io::Error::other)?.public_key().raw)[..4]))
     }
 
-    pub(super) async fn new_series(&self) -> io::Result<String> {
-        Ok(format!("{}-{:08x}", self.cluster().await?, rand::random::<u32>()))
+    /// Differs for controllers that can run at the same time.
+    pub(super) fn machine(&self) -> String {
+        let (system, address) =
+            (rustix::system::uname(), HostAddresses::detect().map(|host| host.address.to_string()));
+        let parts = [
+            system.nodename().to_string_lossy(),
+            address.unwrap_or_default().into(),
+            self.paths.data_dir.to_string_lossy(),
+        ];
+        checksum(&Sha256::digest(parts.join(" ")))
+    }
+
+    pub(super) fn recipients(&self) -> String {
+        checksum(&Sha256::digest(self.settings.encrypt_to.join(" ")))
+    }
+
+    /// The configuration that is in force now. Blocks.
+    pub(super) fn current_configuration(&self) -> String {
+        let file =
+            self.config_file.as_ref().filter(|file| file.is_file()).and_then(|file| std::fs::read(file).ok());
+        file.and_then(|file| config::with_registries_of(&self.configuration, &file))
+            .unwrap_or_else(|| self.configuration.clone())
     }
 }

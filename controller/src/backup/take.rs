@@ -1,7 +1,6 @@
 //! Writes a backup of a running controller.
 //!
-//! The snapshot is consistent in itself. The other files are read one after the other: k0s replaces them whole, and the keys that matter
-//! never change.
+//! The snapshot is consistent in itself. The other files are read one after the other: k0s replaces them whole.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -20,7 +19,7 @@ use worker::host::files::FileError;
 use worker::host::paths::Paths;
 use worker::host::progress;
 
-use super::{CONFIGURATION, ETCD_SNAPSHOT, KEYS, SHARED};
+use super::{CHANGING, CONFIGURATION, ETCD_SNAPSHOT, KEYS, SHARED, origin};
 use crate::config::{ClusterConfig, Datastore, HostAddresses};
 use crate::datastore::client::call::{CallError, current_revision};
 use crate::datastore::members::MembersError;
@@ -98,18 +97,17 @@ fn write_all_but(
     tracing::info!("Backup step: datastore");
     let snapshot = Arriving::from_socket(&paths.datastore_socket()).map_err(BackupError::Datastore)?;
     let taken = (Timestamp::now(), snapshot.revision().unwrap_or_default());
-    let mut archive = Archive {
-        left_out,
-        builder: Builder::new(GzEncoder::new(Closable(Some(out)), Compression::fast())),
-        time: OffsetDateTime::now_utc().unix_timestamp().unsigned_abs(),
-    };
-    if let Err(error) = archive.fill(snapshot, paths, configuration) {
-        // The drop writes the end of the archive, and a pipe's reader would take it for a whole one.
-        archive.builder.get_mut().get_mut().0 = None;
-        return Err(error);
-    }
-    let finished = archive.builder.into_inner().and_then(GzEncoder::finish);
-    finished.and_then(|mut out| out.flush()).map_err(BackupError::Write)?;
+    pack(out, paths, configuration, |archive| {
+        archive.add_snapshot(snapshot)?;
+        for name in [KEYS].iter().chain(&SHARED).filter(|name| Some(**name) != left_out) {
+            let directory = paths.data_dir.join(name);
+            tracing::info!("Backup step: filesystem path `{}`", directory.display());
+            let _bar = progress::waiting(format!("saving {}", directory.display()));
+            archive.add_directory(&directory, Path::new(name))?;
+        }
+        tracing::info!("Backup step: k0s-config");
+        Ok(())
+    })?;
     for (field, file) in files_left_out(configuration, &paths.data_dir) {
         tracing::warn!(
             "the archive lacks {}, which {field} names: keep a copy with the archive, and put it back before the restored cluster starts",
@@ -117,6 +115,54 @@ fn write_all_but(
         );
     }
     Ok(taken)
+}
+
+/// Writes an archive of the files that change while the cluster runs. Blocks.
+pub(super) fn write_files(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
+    pack(out, paths, configuration, |archive| {
+        CHANGING
+            .iter()
+            .try_for_each(|name| archive.add_directory(&paths.data_dir.join(name), Path::new(name)))
+    })
+}
+
+/// Writes an archive of what `fill` adds, the configuration and the origin.
+fn pack<W: Write>(
+    out: W,
+    paths: &Paths,
+    configuration: &str,
+    fill: impl FnOnce(&mut Archive<W>) -> Result<(), BackupError>,
+) -> Result<(), BackupError> {
+    let problems = authorities::problems(&paths.pki_dir());
+    if !problems.is_empty() {
+        return Err(BackupError::Keys(problems));
+    }
+    let mut archive = Archive {
+        builder: Builder::new(GzEncoder::new(Closable(Some(out)), Compression::fast())),
+        time: OffsetDateTime::now_utc().unix_timestamp().unsigned_abs(),
+    };
+    let origin = fs::read_to_string(origin::file(paths)).ok();
+    let mut texts = origin
+        .as_deref()
+        .map(|text| (origin::NAME, text))
+        .into_iter()
+        .chain([(CONFIGURATION, configuration)]);
+    let filled = fill(&mut archive).and_then(|()| {
+        texts.try_for_each(|(name, text)| {
+            archive.add(Path::new(name), SECRET_MODE, text.len() as u64, text.as_bytes())
+        })
+    });
+    if filled.is_err() {
+        // The drop writes the end of the archive, and a pipe's reader would take it for a whole one.
+        archive.builder.get_mut().get_mut().0 = None;
+        return filled;
+    }
+    archive
+        .builder
+        .into_inner()
+        .and_then(GzEncoder::finish)
+        .and_then(|mut out| out.flush())
+        .map_err(BackupError::Write)
 }
 
 /// Existing files that the components' extra arguments name and the archive does not have, each with its field.
@@ -203,16 +249,10 @@ struct Archive<W: Write> {
     builder: Builder<GzEncoder<Closable<W>>>,
     /// Of all files.
     time: u64,
-    /// A directory that is not saved.
-    left_out: Option<&'static str>,
 }
 
 impl<W: Write> Archive<W> {
-    fn fill(&mut self, snapshot: Arriving, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
-        let problems = authorities::problems(&paths.pki_dir());
-        if !problems.is_empty() {
-            return Err(BackupError::Keys(problems));
-        }
+    fn add_snapshot(&mut self, snapshot: Arriving) -> Result<(), BackupError> {
         let len = snapshot.file_len();
         let mut snapshot = Digested {
             snapshot,
@@ -223,17 +263,7 @@ impl<W: Write> Archive<W> {
         let bar = progress::bytes("saving the datastore", Some(len));
         self.add(Path::new(ETCD_SNAPSHOT), SECRET_MODE, len, bar.wrap_read(&mut snapshot))?;
         drop(bar);
-        snapshot.check().map_err(BackupError::Datastore)?;
-        let left_out = self.left_out;
-        for name in [KEYS].iter().chain(&SHARED).filter(|name| Some(**name) != left_out) {
-            let directory = paths.data_dir.join(name);
-            tracing::info!("Backup step: filesystem path `{}`", directory.display());
-            let _bar = progress::waiting(format!("saving {}", directory.display()));
-            self.add_directory(&directory, Path::new(name))?;
-        }
-        tracing::info!("Backup step: k0s-config");
-        let configuration = configuration.as_bytes();
-        self.add(Path::new(CONFIGURATION), SECRET_MODE, configuration.len() as u64, configuration)
+        snapshot.check().map_err(BackupError::Datastore)
     }
 
     /// Adds a file of exactly this length. More content than that is left out: files may grow while they are read.

@@ -5,11 +5,14 @@
 
 mod bucket;
 mod credentials;
+mod requests;
 
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, Seek, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -18,16 +21,17 @@ use worker::host::causes::with_causes;
 use worker::host::files::{self, Access, FileError};
 
 use crate::blocking::blocking;
-use crate::config::{Location, S3};
+use crate::config::{LaterS3, Location, S3};
 use bucket::Bucket;
 
 const PIECE_BYTES: usize = 256 << 10;
 
 pub type Pieces = BoxStream<'static, io::Result<Bytes>>;
 
+#[derive(Clone)]
 pub enum Target {
     Directory(PathBuf),
-    Bucket(Bucket),
+    Bucket(Arc<Bucket>),
 }
 
 fn flattened(error: FileError) -> io::Error {
@@ -54,11 +58,13 @@ async fn write(
 }
 
 impl Target {
-    /// Reads the files that `s3` names, and sends no request.
-    pub fn open(location: &Location, s3: &S3) -> io::Result<Target> {
+    /// Reads the files that `s3` names, and sends no request. Reads of a bucket are repeated for the time of `patience`.
+    pub fn open(location: &Location, s3: (&S3, &LaterS3), patience: Duration) -> io::Result<Target> {
         match location {
             Location::Directory(path) => Ok(Target::Directory(path.clone())),
-            Location::Bucket { name, prefix } => Bucket::open(name, prefix, s3).map(Target::Bucket),
+            Location::Bucket { name, prefix } => {
+                Bucket::open(name, prefix, s3, patience).map(Arc::new).map(Target::Bucket)
+            }
         }
     }
 
@@ -85,10 +91,11 @@ impl Target {
         Ok(())
     }
 
-    pub async fn put(&self, name: &str, mut content: impl Read + Send + 'static) -> io::Result<()> {
+    pub async fn put(&self, name: &str, mut content: fs::File) -> io::Result<()> {
         match self {
             Target::Bucket(bucket) => bucket.put(name, content).await,
             Target::Directory(root) => {
+                content.rewind()?;
                 write(root.join(name), move |file| io::copy(&mut content, file).map(drop)).await
             }
         }

@@ -11,8 +11,12 @@ use serde_json::json;
 use tar::{Builder, EntryType, Header};
 use worker::host::causes::with_causes;
 
+use super::catalog::{Catalog, Choice, Detail};
+use super::ownership::{Candidate, Refusal};
+use super::route::Point;
 use super::*;
 use crate::blocking::blocking;
+use crate::datastore::client::Client;
 use crate::datastore::members::Members;
 use crate::datastore::tests::{ADDRESS, GROUP, Machine, raft};
 
@@ -81,6 +85,45 @@ async fn the_backup_of_an_earlier_build_is_restored() {
     let all = running.call("kv/range", json!({"key": "AA==", "range_end": "AA==", "count_only": true})).await;
     assert_eq!(all["count"], "232");
     running.stop().await;
+}
+
+#[test]
+fn a_target_of_release_100_is_restored_at_each_point_and_its_cluster_goes_on_in_it() {
+    let dir = tempfile::tempdir().unwrap();
+    unpack(&include_bytes!("../../../conformance/fixtures/backup-target-1.tar.gz")[..], dir.path()).unwrap();
+    let reader = reader::Reader {
+        runtime: tokio::runtime::Runtime::new().unwrap(),
+        target: target::Target::Directory(dir.path().join("target")),
+        identities: encryption::Identities::read(&[dir.path().join("backup.key")], true).unwrap(),
+        interruption: None.into(),
+    };
+    let catalog = reader.wait(Catalog::read(&reader.target, Detail::EachFile)).unwrap();
+    let before_restore = Point::Time("2026-12-29T00:15:00Z".parse().unwrap());
+    for (point, expected) in [
+        (Point::Revision(235), "a"),
+        (Point::Revision(238), "ab"),
+        (before_restore, "abc"),
+        (Point::Newest, "ad"),
+    ] {
+        let (machine, (lineage, chain)) =
+            (Machine::without_keys(), catalog.route(point, Choice::default()).unwrap());
+        fetch(&reader, lineage, &chain, &machine.paths).unwrap().0.complete().unwrap();
+        reader.runtime.block_on(async {
+            let running = machine.start(&machine.sqlite()).await.unwrap();
+            let names =
+                Client::of(&running.socket).unwrap().names("/registry/configmaps/default/").await.unwrap();
+            assert_eq!(names.iter().map(|key| char::from(key[key.len() - 1])).collect::<String>(), expected);
+            running.stop().await;
+        });
+    }
+
+    let succeed = |revision| {
+        let candidate =
+            Candidate { record: &Default::default(), target: "t", machine: "", revision, was_writing: false };
+        candidate.succeed(&catalog.clusters["34a885df"], false).map(|next| next.after.unwrap().1)
+    };
+    // A new cluster may have the same CA.
+    assert_eq!([1_000_000_300, 300].map(succeed), [Ok(1_000_000_248), Err(Refusal::Ahead)]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `k0s backup`.
 
 mod inspect;
+mod orders;
 
 use std::fs::{self, File};
 use std::io::IsTerminal;
@@ -9,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use clap::Args;
+use clap::{Args, Subcommand};
 use time::OffsetDateTime;
 use time::macros::format_description;
 use worker::host::files::{self, Access, Owner};
@@ -24,12 +25,12 @@ const MODE: u32 = 0o600;
 #[derive(Debug, Args)]
 pub struct Backup {
     #[command(subcommand)]
-    command: Option<inspect::Inspect>,
+    command: Option<Command>,
     #[command(flatten)]
     paths: PathFlags,
     #[command(flatten)]
     logs: LogFlags,
-    /// Directory for the archive; - writes it to standard output
+    /// Directory for the archive, or the bucket of spec.backup; - writes it to standard output
     #[arg(long, value_name = "DIR", default_value = ".")]
     save_path: PathBuf,
     /// Save this controller's data even if it cannot reach a majority; the newest writes may be missing then
@@ -37,11 +38,26 @@ pub struct Backup {
     without_quorum: bool,
 }
 
+#[derive(Debug, Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Inspect(inspect::Inspect),
+    #[command(flatten)]
+    Order(orders::Order),
+}
+
 impl Backup {
     pub fn run(self) -> anyhow::Result<()> {
         self.logs.install();
         if let Some(command) = self.command {
-            return command.run(&instance::locate(self.paths.choices())?);
+            let located = instance::locate(self.paths.choices())?;
+            return match command {
+                Command::Inspect(command) => command.run(&located),
+                Command::Order(command) => command.run(&located),
+            };
+        }
+        if let Some(bucket) = self.save_path.to_str().filter(|path| path.starts_with("s3://")) {
+            return orders::save_to(bucket, &instance::locate(self.paths.choices())?);
         }
         let directory = self.save_path;
         let is_stdout = directory.as_os_str() == STDIN;

@@ -1,27 +1,26 @@
 //! `k0s history`.
 
-use std::collections::BTreeSet;
+mod printer;
+
 use std::path::PathBuf;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use jiff::Timestamp;
+use kube::Client;
 use worker::host::executables::SearchPath;
 
-use super::target::{PointFlags, TargetFlags, past};
-use super::{LogFlags, PathFlags, instance, print};
-use crate::backup::catalog::{Point, shown};
-use crate::config::document;
-use crate::history::{self, Decoder, Name, Selection, State, manifest};
-
-/// Resources that others refer to, in the order in which `kubectl apply` must get them.
-const FIRST: [&str; 5] = [
-    "namespaces",
-    "customresourcedefinitions.apiextensions.k8s.io",
-    "serviceaccounts",
-    "secrets",
-    "configmaps",
-];
+use self::printer::Printer;
+use super::instance::{self, Located};
+use super::target::{ChoiceFlags, PointFlags, TargetFlags, past};
+use super::{LogFlags, PathFlags, print, status};
+use crate::api_client;
+use crate::backup::catalog::{Catalog, Choice, Detail};
+use crate::backup::names::shown;
+use crate::backup::reader::Reader;
+use crate::backup::route::Point;
+use crate::config::Source;
+use crate::history::{self, Decoder, Name, Selection, Served, State};
 
 #[derive(Debug, Args)]
 pub struct History {
@@ -74,7 +73,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct Objects {
-    /// Such as deploy/web or cm,svc [default: all but events, leases and, in show and diff, objects that Kubernetes makes from others]
+    /// Such as deploy/web or cm,svc [default: all but events, leases and, except in list, objects that Kubernetes makes from others]
     #[arg(value_name = "KIND[/NAME]")]
     object: Option<String>,
     /// Namespace of the objects [default: all]
@@ -83,9 +82,8 @@ struct Objects {
     /// A directory or s3://bucket/prefix [default: spec.backup.target]
     #[arg(long)]
     target: Option<String>,
-    /// Archive of `k0s backup list` to begin with [default: the newest that fits]
-    #[arg(long, value_name = "NAME")]
-    archive: Option<String>,
+    #[command(flatten)]
+    choice: ChoiceFlags,
     #[command(flatten)]
     flags: TargetFlags,
 }
@@ -97,136 +95,111 @@ impl History {
         located.paths.bin_dir = self.bin_dir.map(std::path::absolute).transpose()?.or(located.paths.bin_dir);
         let (Command::List { objects, .. } | Command::Show { objects, .. } | Command::Diff { objects, .. }) =
             &self.command;
-        let (reader, catalog) = objects.flags.open(objects.target.as_deref(), &located)?;
+        let (reader, catalog) = objects.flags.open(objects.target.as_deref(), &located, Detail::EachFile)?;
         let selection = Selection { namespace: objects.namespace.clone(), object: objects.object.clone() };
-        // /tmp is often in memory.
-        let scratch = std::env::var_os("TMPDIR").map_or(PathBuf::from("/var/tmp"), PathBuf::from);
-        let state = |point| {
-            let state =
-                history::state(&reader, &catalog, (point, objects.archive.as_deref()), &selection, &scratch)?;
-            eprintln!(
-                "the last change that the target has by then is of {}, revision {}",
-                shown(state.reached.0),
-                state.reached.1
-            );
-            anyhow::Ok(state)
-        };
-        let printer = |shows_secrets: bool| {
-            anyhow::Ok(Printer {
-                decoder: Decoder::start(&SearchPath::of(&located.paths))?,
-                shows_secrets,
-                shows_derived: objects.object.is_some(),
-            })
-        };
+        let query = Query { located, reader, catalog, choice: objects.choice.choice(), selection };
         match &self.command {
-            Command::List { since, .. } => {
-                let row = |[time, revision, verb, namespace, object]: [&str; 5]| {
-                    print(&format!("{time:<25}  {revision:>10}  {verb:<7}  {namespace:<15}  {object}\n"))
-                };
-                let since = past("--since", since)?;
-                row(["TIME", "REVISION", "CHANGE", "NAMESPACE", "OBJECT"])?;
-                history::changes(
-                    &reader,
-                    &catalog,
-                    (since, objects.archive.as_deref()),
-                    &selection,
-                    |change| {
-                        let Name { resource, namespace, name } = &change.name;
-                        let namespace = if namespace.is_empty() { "-" } else { namespace };
-                        row([
-                            &shown(change.time),
-                            &change.revision.to_string(),
-                            change.verb,
-                            namespace,
-                            &format!("{resource}/{name}"),
-                        ])
-                    },
-                )
-            }
-            Command::Show { point, show_secrets, .. } => {
-                printer(*show_secrets)?.show(&state(point.point()?)?)
-            }
-            Command::Diff { from, to, show_secrets, .. } => {
-                let (from, to) = (past("--from", from)?, to.as_ref().map(|to| past("--to", to)).transpose()?);
-                // `--since 1d` is a fair question to a target that is an hour old.
-                let oldest = catalog.archives_of(objects.archive.as_deref()).ok().map(|all| all[0].time);
-                let from = match oldest.filter(|oldest| from < *oldest && to.is_none_or(|to| to >= *oldest)) {
-                    Some(oldest) => {
-                        tracing::warn!("the target begins at {}: comparing from there", shown(oldest));
-                        oldest
-                    }
-                    None => from,
-                };
-                printer(*show_secrets)?
-                    .diff(&state(Point::Time(from))?, &state(to.map_or(Point::Newest, Point::Time))?)
-            }
+            Command::List { since, .. } => query.list(past("--since", since)?),
+            Command::Show { point, show_secrets, .. } => query.show(point.point()?, *show_secrets),
+            Command::Diff { from, to, show_secrets, .. } => query.diff(
+                past("--from", from)?,
+                to.as_ref().map(|to| past("--to", to)).transpose()?,
+                *show_secrets,
+            ),
         }
     }
 }
 
-struct Printer {
-    decoder: Decoder,
-    shows_secrets: bool,
-    shows_derived: bool,
+struct Query<'a> {
+    located: Located,
+    reader: Reader,
+    catalog: Catalog,
+    choice: Choice<'a>,
+    selection: Selection,
 }
 
-fn yaml(object: &Value) -> String {
-    object.as_object().map(document::write).unwrap_or_default()
-}
-
-impl Printer {
-    /// Null if the object does not exist or is left out.
-    fn object(&mut self, state: &State, name: &Name) -> anyhow::Result<Value> {
-        let Some(value) = state.values.get(name) else { return Ok(Value::Null) };
-        match self.decoder.decode(name, value, &state.keyring)? {
-            Ok(mut object) if self.shows_derived || !manifest::is_derived(&object) => {
-                manifest::clean(&mut object);
-                return Ok(object);
-            }
-            Ok(_) => {}
-            Err(reason) => tracing::warn!("{name} is left out: {reason}"),
-        }
-        Ok(Value::Null)
+impl Query<'_> {
+    fn state(&self, point: Point, is_wanted: fn(&Selection, &Name) -> bool) -> anyhow::Result<State> {
+        let state = history::state(&self.reader, &self.catalog, (point, self.choice), |name| {
+            is_wanted(&self.selection, name)
+        })?;
+        eprintln!(
+            "the last change that the target has by then is of {}, revision {}",
+            shown(state.reached.0),
+            state.reached.1
+        );
+        Ok(state)
     }
 
-    fn show(&mut self, state: &State) -> anyhow::Result<()> {
+    fn check_found(&self, state: &State) -> anyhow::Result<()> {
         ensure!(
-            !state.values.is_empty(),
+            state.values.keys().any(|name| self.selection.has(name)),
             "no such object existed at that time: `k0s history list` shows the kinds, and when objects were created and deleted"
         );
-        let mut names: Vec<&Name> = state.values.keys().collect();
-        names.sort_by_key(|name| {
-            FIRST.iter().position(|first| *first == name.resource).unwrap_or(FIRST.len())
-        });
-        for name in names {
-            let mut object = self.object(state, name)?;
-            if !self.shows_secrets && manifest::hide_values(&mut object, &Value::Null) {
-                // Applied as it is, it would destroy the values.
-                tracing::warn!("{name} is only a comment: --show-secrets prints it");
-                print(&yaml(&object).lines().map(|line| format!("# {line}\n")).collect::<String>())?;
-            } else if !object.is_null() {
-                print(&format!("---\n{}", yaml(&object)))?;
-            }
-        }
         Ok(())
     }
 
-    fn diff(&mut self, earlier: &State, later: &State) -> anyhow::Result<()> {
-        let names: BTreeSet<&Name> = earlier.values.keys().chain(later.values.keys()).collect();
-        for name in names.into_iter().filter(|name| earlier.values.get(name) != later.values.get(name)) {
-            let (mut old, mut new) = (self.object(earlier, name)?, self.object(later, name)?);
-            if !self.shows_secrets {
-                manifest::hide_values(&mut new, &old);
-                manifest::hide_values(&mut old, &Value::Null);
+    fn printer(&self, shows_secrets: bool) -> anyhow::Result<Printer> {
+        let decoder = Decoder::start(&SearchPath::of(&self.located.paths))?;
+        Ok(Printer { decoder, shows_secrets, shows_derived: self.selection.object.is_some() })
+    }
+
+    /// Of the controller that runs here.
+    fn client(&self) -> anyhow::Result<Client> {
+        ensure!(status::of(&self.located)?.role == "controller", "run this command on a controller");
+        let api = self.located.config(&Source::Default)?.spec.api;
+        self.reader.runtime.block_on(async {
+            let client = api_client::admin(&self.located.paths, &api)?;
+            client.apiserver_version().await.context("the API server does not answer")?;
+            Ok(client)
+        })
+    }
+
+    fn list(&self, since: Timestamp) -> anyhow::Result<()> {
+        let row = |[time, revision, verb, namespace, object]: [&str; 5]| {
+            print(&format!("{time:<25}  {revision:>10}  {verb:<7}  {namespace:<15}  {object}\n"))
+        };
+        row(["TIME", "REVISION", "CHANGE", "NAMESPACE", "OBJECT"])?;
+        history::changes(&self.reader, &self.catalog, (since, self.choice), &self.selection, |change| {
+            let Name { resource, namespace, name } = &change.name;
+            let namespace = if namespace.is_empty() { "-" } else { namespace };
+            row([
+                &shown(change.time),
+                &change.revision.to_string(),
+                change.verb,
+                namespace,
+                &format!("{resource}/{name}"),
+            ])
+        })
+    }
+
+    fn show(&self, point: Point, shows_secrets: bool) -> anyhow::Result<()> {
+        let (mut printer, state) = (self.printer(shows_secrets)?, self.state(point, Selection::has)?);
+        self.check_found(&state)?;
+        let served = self.client().ok().map(Served::new);
+        printer.show(&state, |name, object| {
+            if let Some(Err(reason)) =
+                served.as_ref().map(|served| self.reader.runtime.block_on(served.fit(name, object)))
+            {
+                tracing::warn!("{name} may not be accepted: {reason}");
             }
-            let [from, to] = [earlier, later].map(|state| format!("{name}\t{}", shown(state.reached.0)));
-            print(
-                &similar::TextDiff::from_lines(&yaml(&old), &yaml(&new))
-                    .unified_diff()
-                    .header(&from, &to)
-                    .to_string(),
-            )?;
+        })
+    }
+
+    fn diff(&self, mut from: Timestamp, to: Option<Timestamp>, shows_secrets: bool) -> anyhow::Result<()> {
+        // `--since 1d` is a fair question to a target that is an hour old.
+        let mut archives =
+            self.catalog.lineage(self.choice).into_iter().flat_map(|lineage| lineage.archives());
+        if let Some((_, oldest)) =
+            archives.find(|(_, archive)| self.choice.archive.is_none_or(|name| archive.file.name == name))
+            && from < oldest.time
+            && to.is_none_or(|to| to >= oldest.time)
+        {
+            tracing::warn!("the target begins at {}: comparing from there", shown(oldest.time));
+            from = oldest.time;
         }
-        Ok(())
+        let [earlier, later] = [Point::Time(from), to.map_or(Point::Newest, Point::Time)];
+        self.printer(shows_secrets)?
+            .diff(&self.state(earlier, Selection::has)?, &self.state(later, Selection::has)?)
     }
 }

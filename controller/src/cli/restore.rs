@@ -7,20 +7,20 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use kine_rs::snapshot::Later;
 use worker::host::files::{self, Access};
 use worker::host::paths::{PathChoices, Paths};
 use worker::host::progress;
 
-use super::target::{PointFlags, TargetFlags};
+use super::target::{ChoiceFlags, PointFlags, TargetFlags};
 use super::worker::STDIN;
 use super::{LogFlags, PathFlags, instance};
-use crate::backup::catalog::{Point, shown};
-use crate::backup::encryption::Identities;
-use crate::backup::{self, RestoreError, UnpackError};
+use crate::backup::catalog::Detail;
+use crate::backup::names::shown;
+use crate::config::document;
 use crate::plan::KUBE_APISERVER;
 use crate::programs::Program;
 use crate::skew::Evidence;
+use crate::{backup, release};
 
 /// The configuration may have passwords.
 const MODE: u32 = 0o600;
@@ -32,13 +32,12 @@ pub struct Restore {
     #[command(flatten)]
     logs: LogFlags,
     /// An archive (- is standard input), or the directory or s3://bucket/prefix of scheduled backups [default with --config or --at: spec.backup.target]
-    #[arg(value_name = "FILE|TARGET", required_unless_present_any = ["config", "identity", "at", "at_revision", "from"])]
+    #[arg(value_name = "FILE|TARGET", required_unless_present_any = ["config", "identity", "at", "at_revision", "archive", "series"])]
     source: Option<PathBuf>,
     #[command(flatten)]
     point: PointFlags,
-    /// Archive of `k0s backup list` to begin with [default: the newest that fits]
-    #[arg(long = "archive", value_name = "NAME")]
-    from: Option<String>,
+    #[command(flatten)]
+    choice: ChoiceFlags,
     #[command(flatten)]
     target: TargetFlags,
     /// New file for the configuration of the cluster; - is standard output [default: ./k0s_<time of the archive>.yaml, or standard output if
@@ -63,14 +62,21 @@ impl Restore {
             Some(file) => (self.of_file(file, &paths)?, file.clone()),
             None => self.of_target(&paths)?,
         };
-        if let Some(server) = super::runtime()?.block_on(Program::ask(&paths, KUBE_APISERVER))
-            && let Some(reason) = Evidence::in_files(&[restore.database()])?.refusal(&server)
-        {
+        if let Some(reason) = skew(&restore, &paths)? {
             bail!("nothing was restored: {reason}");
         }
         let mut next = "k0s controller".to_owned();
+        if let Some(origin) = restore.origin() {
+            next.extend(
+                origin.flags.iter().flat_map(|flag| shlex::try_quote(flag)).map(|flag| format!(" {flag}")),
+            );
+            if origin.release != release::K0S {
+                tracing::warn!("the cluster ran k0s {}, and this is {}", origin.release, release::K0S);
+            }
+        }
         next.extend(paths.bin_dir.iter().map(|dir| format!(" --bin-dir {}", dir.display())));
         if let Some(configuration) = &restore.configuration {
+            advise_on_backups(configuration);
             let file = self.config_out.unwrap_or_else(|| configuration_file(&archive));
             if file.as_os_str() == STDIN {
                 super::print(
@@ -90,9 +96,12 @@ impl Restore {
     }
 
     fn of_file<'a>(&self, file: &Path, paths: &'a Paths) -> anyhow::Result<backup::Restore<'a>> {
+        let choice = self.choice.choice();
         ensure!(
-            self.point.at.is_none() && self.point.at_revision.is_none() && self.from.is_none(),
-            "--at, --at-revision and --archive need the directory or the bucket of scheduled backups, and {} is neither",
+            self.point.at.is_none()
+                && self.point.at_revision.is_none()
+                && choice.archive.or(choice.series).is_none(),
+            "--at, --at-revision, --archive and --series need the directory or the bucket of scheduled backups, and {} is neither",
             file.display()
         );
         let archive: Box<dyn Read> = match file.as_os_str() == STDIN {
@@ -101,7 +110,7 @@ impl Restore {
         };
         let size = fs::metadata(file).ok().filter(|file| file.is_file()).map(|file| file.len());
         let bar = progress::bytes("restoring", size);
-        let archive = Identities::read(&self.target.identity)?.open(bar.wrap_read(archive));
+        let archive = self.target.identities()?.open(bar.wrap_read(archive));
         Ok(backup::Restore::prepare(
             archive.with_context(|| format!("cannot read {}", file.display()))?,
             paths,
@@ -112,33 +121,37 @@ impl Restore {
     fn of_target<'a>(&self, paths: &'a Paths) -> anyhow::Result<(backup::Restore<'a>, PathBuf)> {
         let (point, given) =
             (self.point.point()?, self.source.as_ref().map(|source| source.to_string_lossy()));
-        let (reader, catalog) =
-            self.target.open(given.as_deref(), &instance::locate(self.paths.clone().choices())?)?;
-        let chain = catalog
-            .route(point, self.from.as_deref())
-            .map_err(anyhow::Error::msg)
-            .context("nothing was restored from the target")?;
-        let (file, mut reached) = (&chain.archive.file, Default::default());
-        let bar = progress::bytes("restoring", Some(file.size));
-        let archive = reader.archive(file).with_context(|| format!("cannot use {}", file.name))?;
-        let mut later = reader.replay(&chain, point, &mut reached).map(|revision| {
-            revision.map(|revision| Later { events: revision.events, leases: revision.leases })
-        });
-        let restore = match backup::Restore::prepare_with(bar.wrap_read(archive), &mut later, paths) {
-            Err(error @ RestoreError::Unpack(UnpackError::Damaged(_))) => Err(error).with_context(|| {
-                format!(
-                    "cannot use {}; begin with an older one of `k0s backup list`, in --archive",
-                    file.name
-                )
-            })?,
-            prepared => prepared?,
-        };
-        drop((later, bar));
-        if matches!(point, Point::Time(time) if time > chain.end().0 + backup::SEND_QUIET_AFTER) {
-            tracing::warn!("the target has no changes between {} and that time", shown(reached.0));
-        }
+        let (reader, catalog) = self.target.open(
+            given.as_deref(),
+            &instance::locate(self.paths.clone().choices())?,
+            Detail::EachFile,
+        )?;
+        let (lineage, chain) =
+            catalog.route(point, self.choice.choice()).context("nothing was restored from the target")?;
+        let (restore, reached) = backup::fetch(&reader, lineage, &chain, paths)?;
         eprintln!("restoring the cluster as it was at {}, revision {}", shown(reached.0), reached.1);
-        Ok((restore, file.name.clone().into()))
+        Ok((restore, chain.files.unwrap_or(chain.archive).file.name.clone().into()))
+    }
+}
+
+/// The reason why the kube-apiserver of `paths` must not run on the restored data.
+pub fn skew(restore: &backup::Restore<'_>, paths: &Paths) -> anyhow::Result<Option<String>> {
+    let Some(server) = super::runtime()?.block_on(Program::ask(paths, KUBE_APISERVER)) else {
+        return Ok(None);
+    };
+    Ok(Evidence::in_files(&[restore.database()])?.refusal(&server))
+}
+
+fn advise_on_backups(configuration: &[u8]) {
+    let documents = document::parse_all(configuration).unwrap_or_default();
+    let Some(backup) = documents.first().and_then(|root| root.pointer("/spec/backup")) else { return };
+    eprintln!(
+        "unless this is a trial, run `k0s backup adopt` after the start, so that the cluster goes on with its backups"
+    );
+    for field in ["caFile", "credentialsFile"] {
+        if let Some(file) = backup["s3"][field].as_str().filter(|file| !Path::new(file).exists()) {
+            tracing::warn!("spec.backup.s3.{field} is {file}, which this machine lacks");
+        }
     }
 }
 

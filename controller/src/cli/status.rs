@@ -71,7 +71,7 @@ fn ask(located: &Located, path: &str) -> anyhow::Result<Bytes> {
     answer.map_err(|error| located.unanswered(error))
 }
 
-fn plain(status::Extended { status, holders }: &status::Extended) -> String {
+fn plain(status::Extended { status, holders, reach }: &status::Extended) -> String {
     let mut text = format!(
         "Version: {}\nProcess ID: {}\nRole: {}\nWorkloads: {}\nSingleNode: {}\n",
         status.version, status.pid, status.role, status.workloads, status.single_node
@@ -84,6 +84,7 @@ fn plain(status::Extended { status, holders }: &status::Extended) -> String {
     text += &status.database.as_ref().map(database).unwrap_or_default();
     text += &status.datastore.as_ref().map(datastore).unwrap_or_default();
     text += &status.backup.as_ref().map(backup).unwrap_or_default();
+    text += &reach.as_ref().map(restorable).unwrap_or_default();
     text.extend(
         holders.iter().map(|(address, holder)| format!("Virtual address: {address} is held by {holder}\n")),
     );
@@ -107,6 +108,20 @@ fn datastore(datastore: &status::Datastore) -> String {
 fn backup(backup: &status::Backup) -> String {
     let lag = backup.lag_seconds.map(|seconds| format!("Backup lag: {seconds} s\n")).unwrap_or_default();
     format!("Last backup: {}\n{lag}", backup.last_archive.as_deref().unwrap_or("none"))
+}
+
+fn restorable(reach: &status::Reach) -> String {
+    let mut text = format!("Backup reaches: from {} to {}\n", reach.oldest, reach.newest);
+    text.extend(
+        reach.last_gap.iter().map(|[from, to]| format!("Backup gap: {from} to {to} cannot be restored\n")),
+    );
+    text.extend(
+        reach
+            .last_pause
+            .iter()
+            .map(|[from, to]| format!("Backup pause: {from} to {to}, no change was lost\n")),
+    );
+    text
 }
 
 fn problem(problem: &Problem) -> String {

@@ -1,6 +1,7 @@
 //! Flags of the commands that read the target of scheduled backups, and the times that they take.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
@@ -8,13 +9,18 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned, civil};
 
 use super::instance::Located;
-use crate::backup::catalog::{self, Catalog, Point};
+use crate::backup::catalog::{Catalog, Choice, Detail};
 use crate::backup::encryption::Identities;
+use crate::backup::names::shown;
 use crate::backup::reader::Reader;
+use crate::backup::route::Point;
 use crate::backup::target::Target;
 use crate::config::{self, Backup, Location, Source};
 
-#[derive(Debug, Clone, Args)]
+/// Time for which a request is repeated while the bucket is busy or unreachable.
+const PATIENCE: Duration = Duration::from_secs(300);
+
+#[derive(Debug, Clone, Default, Args)]
 pub struct TargetFlags {
     /// Configuration whose spec.backup names the target [default: that of the running k0s, else /etc/k0s/k0s.yaml]
     #[arg(short, long, value_name = "FILE")]
@@ -22,6 +28,9 @@ pub struct TargetFlags {
     /// File with the private key of encrypted backups, as age-keygen writes it
     #[arg(short, long, value_name = "FILE")]
     pub identity: Vec<PathBuf>,
+    /// With --identity, also read files that are not encrypted
+    #[arg(long)]
+    allow_unencrypted: bool,
     /// URL of the S3 server
     #[arg(long, value_name = "URL")]
     s3_endpoint: Option<String>,
@@ -31,9 +40,26 @@ pub struct TargetFlags {
     /// PEM file with the CA of the S3 server
     #[arg(long, value_name = "FILE")]
     s3_ca_file: Option<String>,
-    /// File with aws_access_key_id and aws_secret_access_key [default: the variables of these names]
+    /// File with aws_access_key_id and aws_secret_access_key [default: the variables of these names, else ~/.aws/credentials]
     #[arg(long, value_name = "FILE")]
     s3_credentials_file: Option<String>,
+    /// Name the bucket in the path, not in the host
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    s3_path_style: Option<bool>,
+    /// Get the credentials from the cloud's metadata service
+    #[arg(long)]
+    s3_use_metadata_service: bool,
+}
+
+/// One of the histories in a target.
+#[derive(Debug, Clone, Args)]
+pub struct ChoiceFlags {
+    /// Archive of `k0s backup list` to begin with [default: the newest that fits]
+    #[arg(long, value_name = "NAME")]
+    archive: Option<String>,
+    /// Series to end in, if histories compete
+    #[arg(long, value_name = "NAME")]
+    series: Option<String>,
 }
 
 /// A state of the cluster in the past.
@@ -47,17 +73,34 @@ pub struct PointFlags {
     pub at_revision: Option<i64>,
 }
 
+impl ChoiceFlags {
+    pub fn choice(&self) -> Choice<'_> {
+        Choice { archive: self.archive.as_deref(), series: self.series.as_deref() }
+    }
+}
+
 impl TargetFlags {
+    pub fn identities(&self) -> std::io::Result<Identities> {
+        Identities::read(&self.identity, self.allow_unencrypted)
+    }
+
     /// `given` replaces the configuration's target.
-    pub fn open(&self, given: Option<&str>, located: &Located) -> anyhow::Result<(Reader, Catalog)> {
+    pub fn open(
+        &self,
+        given: Option<&str>,
+        located: &Located,
+        detail: Detail,
+    ) -> anyhow::Result<(Reader, Catalog)> {
         let configured = match &self.config {
-            Some(file) => located.config_of(&Source::File(file.clone()))?.spec.backup,
+            Some(file) => Some(located.config_of(&Source::File(file.clone()))?),
             None => match located.config(&Source::Default) {
                 Err(_) if given.is_some() => None,
-                config => config?.spec.backup,
+                config => Some(config?),
             },
         };
-        let Backup { target, mut s3, .. } = configured.unwrap_or_default();
+        let later = configured.as_ref().and_then(|config| config.later_backup().s3).unwrap_or_default();
+        let Backup { target, mut s3, .. } =
+            configured.and_then(|config| config.spec.backup).unwrap_or_default();
         let target = given.unwrap_or(&target);
         ensure!(
             !target.is_empty(),
@@ -74,11 +117,17 @@ impl TargetFlags {
         {
             *field = flag.clone().unwrap_or_else(|| field.clone());
         }
+        s3.path_style = self.s3_path_style.or(s3.path_style);
+        s3.use_metadata_service |= self.s3_use_metadata_service;
         let failed = || format!("cannot read {location}");
-        let target = Target::open(&location, &s3).with_context(failed)?;
-        let reader =
-            Reader { runtime: super::runtime()?, target, identities: Identities::read(&self.identity)? };
-        let catalog = reader.catalog().with_context(failed)?;
+        let target = Target::open(&location, (&s3, &later), PATIENCE).with_context(failed)?;
+        let reader = Reader {
+            runtime: super::runtime()?,
+            target,
+            identities: self.identities()?,
+            interruption: None.into(),
+        };
+        let catalog = reader.runtime.block_on(Catalog::read(&reader.target, detail)).with_context(failed)?;
         Ok((reader, catalog))
     }
 }
@@ -96,8 +145,8 @@ impl PointFlags {
 pub fn past(flag: &str, text: &str) -> anyhow::Result<Timestamp> {
     let now = Timestamp::now().to_zoned(TimeZone::system());
     let time = parse_time(text.trim(), &now).with_context(|| format!("{flag} {text:?}"))?;
-    ensure!(time <= now.timestamp(), "{flag} {text:?} is {}, which is in the future", catalog::shown(time));
-    eprintln!("{flag} is {} ({time})", catalog::shown(time));
+    ensure!(time <= now.timestamp(), "{flag} {text:?} is {}, which is in the future", shown(time));
+    eprintln!("{flag} is {} ({time})", shown(time));
     Ok(time)
 }
 

@@ -9,12 +9,13 @@ use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Resource, ResourceExt};
 use tokio::sync::watch;
 
+use super::addons;
 use super::backlog::Backlog;
 use super::desired::Desired;
 use super::image_choice::Chosen;
 use super::leases::{self, Machine};
 use super::settings::{Settings, Setup};
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, Provider};
 use crate::monitoring::Activity;
 use crate::reconcile::Watches;
 use crate::resources::{Kind, Object};
@@ -53,6 +54,12 @@ impl Controller {
 
     pub fn own_lease(&self) -> String {
         leases::lease(&self.identity())
+    }
+
+    /// The stacks that k0s writes from the configuration.
+    pub fn own_stacks(&self) -> Vec<&'static str> {
+        let calico = (self.own.spec.network.provider == Provider::Calico).then_some(addons::CALICO);
+        addons::STACKS.into_iter().chain(calico).collect()
     }
 
     pub fn machine(&self) -> Machine {

@@ -58,11 +58,17 @@ fn table(cx: &Context) -> Vec<Runner> {
         );
         runners.push(holder);
     }
-    if let Some(backup) = settings.backup.clone() {
+    if let Some(scheduled) = settings.backup.clone() {
+        let job = crate::backup::Job {
+            scheduled,
+            later: cx.own.later_backup(),
+            config_file: cx.setup.config_file.clone(),
+            own_stacks: cx.own_stacks(),
+        };
         let mut holder = Runner::holder_of(leases::BACKUP);
         holder.work(move |cx| {
-            let backup = backup.clone();
-            async move { backup.run_with(&cx.activity.backup).await }
+            let job = job.clone();
+            async move { job.run(&cx.activity.backup).await }
         });
         runners.push(holder);
     }

@@ -18,7 +18,7 @@ section! {
     pub struct Backup: rules {
         /// Times of the archives, as cron writes them, or `@daily`, or `@every 2h`.
         schedule "schedule" (zero_is_default): String = "0 */6 * * *".to_owned(),
-        /// Archives to keep: a number, or an age such as `30d`.
+        /// A number of archives, or the time that a restore can go back, such as `30d`.
         keep "keep": Keep = Keep::Count(14),
         /// A directory, or `s3://bucket/prefix`.
         target "target": String = String::new(),
@@ -40,10 +40,44 @@ section! {
         ca_file "caFile": String = String::new(),
         /// Name the bucket in the path, not in the host. The default for every server but Amazon's.
         path_style "pathStyle": Option<bool> = None,
-        /// File with `aws_access_key_id` and `aws_secret_access_key`. By default the variables of these names are used.
+        /// File with `aws_access_key_id` and `aws_secret_access_key`. By default the variables of these names, else `~/.aws/credentials`.
         credentials_file "credentialsFile": String = String::new(),
         /// Get the credentials from the cloud's metadata service.
         use_metadata_service "useMetadataService": bool = false,
+    }
+}
+
+section! {
+    /// The fields of `spec.backup` that the public [`Backup`] cannot gain.
+    pub struct LaterBackup: rules {
+        /// Archives that stay when `keep` is a time. By default 3.
+        keep_at_least "keepAtLeast": Option<i32> = None,
+        /// Days for which the first archive of each day stays.
+        keep_daily "keepDaily": i32 = 0,
+        /// Likewise, weeks.
+        keep_weekly "keepWeekly": i32 = 0,
+        /// Likewise, months.
+        keep_monthly "keepMonthly": i32 = 0,
+        /// Delete nothing, because the bucket expires old files.
+        append_only "appendOnly": bool = false,
+        s3 "s3": Option<LaterS3> = None,
+    }
+}
+
+section! {
+    pub struct LaterS3: rules {
+        /// For a bucket whose policy demands it.
+        encryption "serverSideEncryption" (zero_is_default): Option<ServerSideEncryption> = None,
+        /// The key for `aws:kms`. By default the bucket's.
+        kms_key_id "kmsKeyID": String = String::new(),
+    }
+}
+
+choice! {
+    pub enum ServerSideEncryption {
+        S3 = "AES256",
+        Kms = "aws:kms",
+        DualKms = "aws:kms:dsse",
     }
 }
 
@@ -51,14 +85,6 @@ section! {
 pub enum Keep {
     Count(u32),
     Age(Duration),
-}
-
-/// Days as in `30d`, or a duration as Go writes it.
-pub fn age(text: &str) -> Option<Duration> {
-    match text.strip_suffix('d') {
-        Some(days) => days.parse::<u32>().ok().map(|days| Duration::from_secs(u64::from(days) * 86_400)),
-        None => text.parse::<GoDuration>().ok()?.to_std(),
-    }
 }
 
 impl Field for Keep {
@@ -160,6 +186,33 @@ impl Backup {
         }
         if let Some(Err(detail)) = (!self.encrypt_to.is_empty()).then(|| encryptor(&self.encrypt_to)) {
             report.invalid(&at.child("encryptTo"), super::HIDDEN, detail);
+        }
+    }
+}
+
+impl LaterBackup {
+    fn rules(&self, at: &FieldPath, report: &mut Report) {
+        for (name, number, least) in [
+            ("keepAtLeast", self.keep_at_least.unwrap_or(1), 1),
+            ("keepDaily", self.keep_daily, 0),
+            ("keepWeekly", self.keep_weekly, 0),
+            ("keepMonthly", self.keep_monthly, 0),
+        ] {
+            if number < least {
+                report.invalid(&at.child(name), number.to_string(), format!("must be at least {least}"));
+            }
+        }
+    }
+}
+
+impl LaterS3 {
+    fn rules(&self, at: &FieldPath, report: &mut Report) {
+        if !self.kms_key_id.is_empty() && matches!(self.encryption, None | Some(ServerSideEncryption::S3)) {
+            report.invalid(
+                &at.child("kmsKeyID"),
+                quoted(&self.kms_key_id),
+                "needs serverSideEncryption: aws:kms",
+            );
         }
     }
 }

@@ -36,7 +36,7 @@ pub fn merged(own: &ClusterConfig, object: &Value, report: &mut Report) -> Clust
     if ![None, hardening].contains(&later.hardening) {
         report.warn("spec.hardening is read from the file of each controller, not from this object");
     }
-    config.set_later(&Later { hardening, ..later });
+    config.set_later(&Later { hardening, backup: own.later().backup, ..later });
     config.spec.read(spec, &FieldPath::from("spec"), report);
     let Spec { api, storage, install_config, network, backup, .. } = own.spec.clone();
     config.spec.backup = backup;

@@ -6,6 +6,7 @@
 use serde_json::{Map, Value};
 
 use super::ClusterConfig;
+use super::backup::LaterBackup;
 use super::field::{Field, choice, section};
 use super::problem::{FieldPath, Report};
 use super::registries::Registry;
@@ -19,6 +20,7 @@ section! {
         hardening "hardening" (zero_is_default): Option<Hardening> = None,
         /// Mirrors, CAs and logins of registries, for all nodes. A change needs no restart.
         registries "registries": Vec<Registry> = Vec::new(),
+        backup "backup": Option<LaterBackup> = None,
     }
 }
 
@@ -31,15 +33,7 @@ choice! {
 impl Later {
     /// Removes them from a document's `spec`.
     pub fn take(spec: &mut Value, report: &mut Report) -> Later {
-        let (mut later, schema, mut own) = (Later::default(), Later::schema(), Map::new());
-        if let Value::Object(fields) = spec {
-            let is_own = |name: &String| {
-                schema["properties"]
-                    .as_object()
-                    .is_some_and(|all| all.keys().any(|known| known.eq_ignore_ascii_case(name)))
-            };
-            (own, *fields) = std::mem::take(fields).into_iter().partition(|(name, _)| is_own(name));
-        }
+        let (mut later, own) = (Later::default(), split_off(spec, &Later::schema()));
         later.read(own.into(), &FieldPath::from("spec"), report);
         later.check(&FieldPath::from("spec"), report);
         later
@@ -54,12 +48,39 @@ impl Later {
     }
 }
 
+/// Removes the fields that `schema` has. A section is shared with `Spec`, so it stays with its other fields.
+fn split_off(node: &mut Value, schema: &Value) -> Map<String, Value> {
+    let mut own = Map::new();
+    let (Value::Object(fields), Some(known)) = (node, schema["properties"].as_object()) else { return own };
+    fields.retain(|name, value| {
+        let Some((_, schema)) = known.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)) else {
+            return true;
+        };
+        let is_section = schema["properties"].is_object();
+        let taken = match is_section {
+            true => Some(split_off(value, schema)).filter(|inner| !inner.is_empty()).map(Value::Object),
+            false => Some(value.take()),
+        };
+        own.extend(taken.map(|taken| (name.clone(), taken)));
+        is_section
+    });
+    own
+}
+
 /// `spec.registries` of a file, whatever its other fields are. `None` for an empty file, as an editor leaves it for a moment.
 pub fn registries_in(text: &[u8]) -> Result<Option<Vec<Registry>>, ParseError> {
     let (mut root, mut report) = (document::parse(text)?.root, Report::default());
     let later = root.get_mut("spec").map(|spec| Later::take(spec, &mut report)).unwrap_or_default();
     report.finish()?;
     Ok((!root.is_null()).then_some(later.registries))
+}
+
+/// A configuration with the `spec.registries` of a file. `None` if it has them already, or if they are not valid.
+pub fn with_registries_of(configuration: &str, file: &[u8]) -> Option<String> {
+    let [old, new] = [configuration.as_bytes(), file].map(|text| registries_in(text).ok().flatten());
+    let mut root = document::parse(configuration.as_bytes()).ok().filter(|_| old != new)?.root;
+    root["spec"]["registries"] = new?.write();
+    root.as_object().map(document::write)
 }
 
 impl ClusterConfig {
@@ -69,6 +90,10 @@ impl ClusterConfig {
 
     pub(crate) fn registries(&self) -> Vec<Registry> {
         self.later().registries
+    }
+
+    pub(crate) fn later_backup(&self) -> LaterBackup {
+        self.later().backup.unwrap_or_default()
     }
 
     pub(super) fn later(&self) -> Later {

@@ -12,8 +12,8 @@ use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::watch_client::WatchClient;
 use proto::etcdserverpb::{
-    Compare, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-    WatchRequest, WatchResponse, request_op, watch_request,
+    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchRequest, WatchResponse, request_op, watch_request,
 };
 use proto::mvccpb::KeyValue;
 use tonic::transport::{Channel, Endpoint};
@@ -102,6 +102,17 @@ impl Client {
             failure: Vec::new(),
         };
         Ok(self.keys().txn(request).await.map_err(failed)?.into_inner().succeeded)
+    }
+
+    /// Returns the revision.
+    pub(crate) async fn put(&self, key: &str, value: Vec<u8>) -> io::Result<i64> {
+        let request = PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() };
+        Ok(self.keys().put(request).await.map_err(failed)?.into_inner().header.unwrap_or_default().revision)
+    }
+
+    pub(crate) async fn delete(&self, key: &str) -> io::Result<()> {
+        let request = DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() };
+        self.keys().delete_range(request).await.map(drop).map_err(failed)
     }
 
     /// Seconds for which a lease was granted; 0 if it is gone.

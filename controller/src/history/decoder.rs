@@ -12,19 +12,21 @@ use serde_json::{Value, json};
 use worker::host::executables::SearchPath;
 
 use super::Name;
-use super::api_server::ApiServer;
+use super::api_server::{ApiServer, Store};
+use super::names::is_custom;
 use crate::plan::KUBE_APISERVER;
 use crate::secrets::Keyring;
 
 const PROGRAM: &str = "k0s-decode";
 
-pub enum Decoder {
-    Own(OwnProgram),
+pub struct Decoder {
+    own: Option<OwnProgram>,
     /// kube-apiserver's file, and the servers that were started, by their configuration of keys.
-    Official(PathBuf, BTreeMap<String, ApiServer>),
+    server: Option<PathBuf>,
+    servers: BTreeMap<String, ApiServer>,
 }
 
-pub struct OwnProgram {
+struct OwnProgram {
     child: Child,
     answers: BufReader<ChildStdout>,
 }
@@ -32,15 +34,16 @@ pub struct OwnProgram {
 impl Decoder {
     /// `k0s-decode` is used if it belongs to the cluster's kube-apiserver: another release would not know all fields.
     pub fn start(search: &SearchPath) -> anyhow::Result<Decoder> {
-        match (search.find(PROGRAM), search.find(KUBE_APISERVER)) {
+        let (own, server) = match (search.find(PROGRAM), search.find(KUBE_APISERVER)) {
             (Ok(own), server) if server.iter().all(|server| server.parent() == own.parent()) => {
-                OwnProgram::start(&own).map(Decoder::Own)
+                (Some(OwnProgram::start(&own)?), server.ok())
             }
-            (_, server) => Ok(Decoder::Official(server?, BTreeMap::new())),
-        }
+            (_, server) => (None, Some(server?)),
+        };
+        Ok(Decoder { own, server, servers: BTreeMap::new() })
     }
 
-    /// The object, or the reason why the value is none.
+    /// The object, or the reason why the value is none. A built-in kind has a version that this release serves.
     pub fn decode(
         &mut self,
         name: &Name,
@@ -51,20 +54,26 @@ impl Decoder {
         if encrypted.is_none() && value.starts_with(b"k8s:enc:") {
             return Ok(Err("it is encrypted with a key that k0s has not made".to_owned()));
         }
-        // Custom resources.
-        if let Ok(object @ Value::Object(_)) = serde_json::from_slice(value) {
-            return Ok(Ok(object));
-        }
-        let server = match self {
-            Decoder::Own(own) => return own.decode(encrypted.unwrap_or(("", value))),
-            Decoder::Official(program, servers) => match servers.entry(keyring.configuration()) {
-                Entry::Occupied(running) => running.into_mut(),
-                Entry::Vacant(place) => place.insert(ApiServer::start(program, keyring)?),
-            },
+        let stored = match (serde_json::from_slice(value), &mut self.own) {
+            (Ok(object @ Value::Object(_)), _) => Ok(object),
+            (_, Some(own)) => own.decode(encrypted.unwrap_or(("", value)))?,
+            _ => Err("it is not an object that this release of Kubernetes serves by default".to_owned()),
         };
-        Ok(server.decode(name, value)?.ok_or_else(|| {
-            "it is not an object that this release of Kubernetes serves by default".to_owned()
-        }))
+        // Definitions and APIServices are still stored as v1beta1.
+        let is_served = |object: &Value| {
+            let version = object["apiVersion"].as_str().unwrap_or_default();
+            is_custom(&name.resource) || !version.contains("alpha") && !version.contains("beta")
+        };
+        let Some(program) = self.server.as_ref().filter(|_| !stored.as_ref().is_ok_and(is_served)) else {
+            return Ok(stored);
+        };
+        let server = match self.servers.entry(keyring.configuration()) {
+            Entry::Occupied(running) => running.into_mut(),
+            Entry::Vacant(place) => {
+                place.insert(ApiServer::start(program, Store::open(None)?, keyring, &[])?)
+            }
+        };
+        Ok(server.decode(name, value)?.map_or(stored, Ok))
     }
 }
 

@@ -13,17 +13,20 @@ const OF_THE_SERVER: [&str; 9] = [
     "selfLink",
     "uid",
 ];
-/// The first is a copy of the object, with a Secret's values.
-const ANNOTATIONS: [&str; 5] = [
-    "kubectl.kubernetes.io/last-applied-configuration",
-    "k0s.k0sproject.io/last-applied-configuration",
+/// Copies of the object, with a Secret's values.
+pub const LAST_APPLIED: [&str; 2] =
+    ["kubectl.kubernetes.io/last-applied-configuration", "k0s.k0sproject.io/last-applied-configuration"];
+const ANNOTATIONS: [&str; 6] = [
+    LAST_APPLIED[0],
+    LAST_APPLIED[1],
+    "deprecated.daemonset.template.generation",
     "deployment.kubernetes.io/revision",
     "kubernetes.io/service-account.uid",
     "pv.kubernetes.io/bind-completed",
 ];
 const JOB_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 
-fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
+pub fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
     if let Some(map) = object.pointer_mut(pointer).and_then(Value::as_object_mut) {
         map.retain(|field, _| !fields.contains(&field.as_str()));
     }
@@ -67,6 +70,15 @@ pub fn clean(object: &mut Value) {
     if object["metadata"]["annotations"].as_object().is_some_and(Map::is_empty) {
         remove(object, "/metadata", &["annotations"]);
     }
+    if object["apiVersion"] == "v1" {
+        // No pod can be created with them.
+        remove(object, "/spec", &["ephemeralContainers"]);
+        // A volume takes the next claim of that name.
+        remove(object, "/spec/claimRef", &["uid", "resourceVersion"]);
+    }
+    if let Some(Value::Array(finalizers)) = object.pointer_mut("/metadata/finalizers") {
+        finalizers.retain(|name| name != "foregroundDeletion" && name != "orphan");
+    }
     if object["type"] == "kubernetes.io/service-account-token" {
         // The token names the uid of the old account. Kubernetes fills in a new one.
         remove(object, "", &["data"]);
@@ -78,6 +90,28 @@ pub fn clean(object: &mut Value) {
         remove(object, "/spec", &["selector"]);
         remove(object, "/metadata/labels", &JOB_LABELS);
         remove(object, "/spec/template/metadata/labels", &JOB_LABELS);
+    }
+}
+
+/// Sets the fields to null that the pods of a workload have gained since, so that `kubectl apply` removes them.
+pub fn cancel_added(object: &mut Value, live: &Value) {
+    for pointer in ["/spec/template/spec", "/spec/jobTemplate/spec/template/spec"] {
+        if let Some((old, live)) = object.pointer_mut(pointer).zip(live.pointer(pointer)) {
+            cancel(old, live);
+        }
+    }
+}
+
+fn cancel(old: &mut Value, live: &Value) {
+    for (field, live) in live.as_object().into_iter().flatten() {
+        let Some(old) = old.as_object_mut().map(|old| old.entry(field).or_insert(Value::Null)) else {
+            return;
+        };
+        let is_containers = ["containers", "initContainers"].contains(&field.as_str());
+        for old in old.as_array_mut().filter(|_| is_containers).into_iter().flatten() {
+            let same = live.as_array().and_then(|all| all.iter().find(|live| live["name"] == old["name"]));
+            cancel(old, same.unwrap_or(&Value::Null));
+        }
     }
 }
 

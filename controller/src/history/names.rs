@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+pub const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 /// Directories whose name is not that of their resource.
 const RENAMED: [(&str, &str); 5] = [
     ("services/specs/", "services/"),
@@ -20,6 +21,12 @@ const SHORT_NAMES: &str = "cj=cronjobs cm=configmaps crd=customresourcedefinitio
     ing=ingresses limits=limitranges netpol=networkpolicies no=nodes ns=namespaces pc=priorityclasses pdb=poddisruptionbudgets \
     po=pods pv=persistentvolumes pvc=persistentvolumeclaims quota=resourcequotas rc=replicationcontrollers rs=replicasets \
     sa=serviceaccounts sc=storageclasses sts=statefulsets svc=services";
+/// Resources that others refer to.
+const FIRST: &str = "namespaces customresourcedefinitions.apiextensions.k8s.io priorityclasses runtimeclasses storageclasses \
+    servicecidrs persistentvolumes serviceaccounts secrets configmaps clusterroles roles persistentvolumeclaims services";
+/// Resources that can refuse or change others.
+const LAST: &str = "limitranges resourcequotas apiservices.apiregistration.k8s.io mutatingadmissionpolicybindings \
+    validatingadmissionpolicybindings mutatingwebhookconfigurations validatingwebhookconfigurations";
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
@@ -35,6 +42,11 @@ pub struct Selection {
     pub namespace: Option<String>,
     /// `KIND` or `KIND/NAME`; several kinds are separated by commas.
     pub object: Option<String>,
+}
+
+/// True for the resource of a CustomResourceDefinition.
+pub fn is_custom(resource: &str) -> bool {
+    resource.contains('.') && ![DEFINITIONS, "apiservices.apiregistration.k8s.io"].contains(&resource)
 }
 
 impl Name {
@@ -55,8 +67,19 @@ impl Name {
         })
     }
 
-    pub fn plural(&self) -> &str {
-        self.resource.split('.').next().unwrap_or_default()
+    /// Of an object of the whole cluster.
+    pub fn global(resource: &str, name: &str) -> Name {
+        Name { resource: resource.to_owned(), namespace: String::new(), name: name.to_owned() }
+    }
+
+    /// Objects are created in this order.
+    pub fn rank(&self) -> (u8, usize) {
+        let place = |list: &str| list.split_whitespace().position(|resource| resource == self.resource);
+        match (place(FIRST), place(LAST)) {
+            (Some(place), _) => (0, place),
+            (_, Some(place)) => (2, place),
+            _ => (1, self.resource.contains('.').into()),
+        }
     }
 
     /// The reverse of [`Name::of`].

@@ -61,15 +61,21 @@ pub fn metrics(
         held.with_label_values(&[address, holder]).set(1.0);
     }
     if let Some(backup) = activity.backup.current() {
-        let last =
-            backup.last_archive.and_then(|time| time.parse::<jiff::Timestamp>().ok()).unwrap_or_default();
-        gauge(
-            "k0s_backup_last_archive_timestamp_seconds",
-            "Time of the newest archive in the target; 0 without one.",
-            &[],
-        )?
-        .with_label_values::<&str>(&[])
-        .set(last.as_second() as f64);
+        let reach = activity.backup.reach();
+        let (oldest, newest) = reach.clone().map(|reach| (reach.oldest, reach.newest)).unzip();
+        for (name, what, time) in [
+            ("k0s_backup_last_archive_timestamp_seconds", "newest archive", backup.last_archive),
+            ("k0s_backup_oldest_state_timestamp_seconds", "oldest state", oldest),
+            ("k0s_backup_newest_state_timestamp_seconds", "newest state", newest),
+        ] {
+            let time: jiff::Timestamp = time.and_then(|time| time.parse().ok()).unwrap_or_default();
+            gauge(name, &format!("Time of the {what} in the target; 0 without one."), &[])?
+                .with_label_values::<&str>(&[])
+                .set(time.as_second() as f64);
+        }
+        gauge("k0s_backup_continuous", "1 if the target gets every change.", &[])?
+            .with_label_values::<&str>(&[])
+            .set(reach.is_some_and(|reach| reach.is_continuous).into());
         if let Some(seconds) = backup.lag_seconds {
             gauge("k0s_backup_lag_seconds", "Age of the oldest change that the target lacks.", &[])?
                 .with_label_values::<&str>(&[])

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// Annotation of the Plan with the attempt that its status is about.
+pub const ATTEMPT: &str = "autopilot.k0sproject.io/attempt";
+
 pub type Plan = super::Object<Kind>;
 
 #[derive(Debug, Clone, Default)]

@@ -101,7 +101,14 @@ impl Node {
         let extend = move |status| Extended {
             status: Status { backup: backup.current(), ..status },
             holders: holders.current(),
+            reach: backup.reach(),
         };
+        if options.config.spec.backup.is_some() {
+            tasks.spawn("monitor of the backups", activity.backup.clone().share(options.paths.clone()));
+        }
+        if let Err(error) = backup::Origin::of(&source.status.args).publish(&options.paths) {
+            tracing::warn!("backups will not name this controller's flags: {}", with_causes(&error));
+        }
         tasks.spawn("status socket", status.run_extended(source, Box::new(extend)));
         if let Some(timeout) = sd_notify::watchdog_enabled() {
             tasks.spawn("watchdog", feed_watchdog(timeout));
@@ -272,6 +279,9 @@ impl Node {
                 starting.resolve();
                 are_ready.send(()).ok();
             };
+            if !is_external {
+                backup::new_life::begin(&options.paths).await;
+            }
             own_keys.catch_up(&mut prepared.certificates).await;
             let has_keyring = !is_external
                 && secrets::prepare(

@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256};
 
 use crate::config::GoDuration;
 use crate::release::Release;
+pub use crate::resources::plan::ATTEMPT;
 use crate::resources::plan::{
     self as resource, Platforms, Progress, Roles, State, Status, Target, TargetState,
 };
@@ -20,8 +21,6 @@ use crate::upgrade::signal::{self, File, Phase, Role, Signal};
 
 /// Plans with other names are ignored.
 pub const NAME: &str = "autopilot";
-/// Annotation of the Plan with the attempt that its status is about.
-pub const ATTEMPT: &str = "autopilot.k0sproject.io/attempt";
 /// Annotation of a Plan with the time for a drain, and for a new release to become healthy.
 pub const TIMEOUT: &str = "autopilot.k0sproject.io/timeout";
 /// Time for a machine to notice its signal.

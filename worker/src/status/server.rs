@@ -110,7 +110,11 @@ impl StatusServer {
 
     /// Runs until it is dropped.
     pub async fn run(self, source: StatusSource) {
-        self.run_extended(source, Box::new(|status| Extended { status, holders: Default::default() })).await;
+        self.run_extended(
+            source,
+            Box::new(|status| Extended { status, holders: Default::default(), reach: None }),
+        )
+        .await;
     }
 
     /// As `run`, with a closure that completes each status.

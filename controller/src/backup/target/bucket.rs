@@ -1,35 +1,40 @@
-//! A target in an S3 bucket. Invariant: no error has a credential or a reply's body, which may quote one.
+//! A target in an S3 bucket.
 
-use std::io::{self, Read};
+use std::fs::File;
+use std::io::{self, Read, Seek};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::{self, StreamExt};
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use futures::stream::{self, StreamExt, TryStreamExt};
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::client::{HttpClient, HttpConnector};
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
-use object_store::{ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
-use rustls::{CertificateError, InvalidMessage};
+use object_store::{ClientOptions, GetOptions, GetRange, ObjectStore, ObjectStoreExt, RetryConfig};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use tokio::time::timeout;
 
 use super::Pieces;
 use super::credentials::{self, variable};
+use super::requests::{ANSWER_WITHIN, Retries, explained, within};
 use crate::blocking::blocking;
-use crate::config::{self, S3};
+use crate::config::{self, LaterS3, S3};
 use crate::https;
 
 /// The least that S3 allows. With its 10,000 parts, a file may have 52 GB.
 const PART_BYTES: u64 = 5 << 20;
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
-/// Time for a request, besides that for its body.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-const BYTES_PER_SECOND_MIN: usize = 8_000;
+/// Of the library, which makes them at once.
 const RETRIES: usize = 2;
 
 pub struct Bucket {
     store: AmazonS3,
+    /// Object Lock demands a checksum with each upload, and older servers refuse one.
+    with_checksums: AmazonS3,
+    needs_checksums: AtomicBool,
+    retries: Retries,
     prefix: String,
 }
 
@@ -49,7 +54,12 @@ fn given(field: &str, variables: &[&str]) -> Option<String> {
 }
 
 impl Bucket {
-    pub fn open(name: &str, prefix: &str, s3: &S3) -> io::Result<Bucket> {
+    pub fn open(
+        name: &str,
+        prefix: &str,
+        (s3, later): (&S3, &LaterS3),
+        patience: Duration,
+    ) -> io::Result<Bucket> {
         let authorities =
             given(&s3.ca_file, &["AWS_CA_BUNDLE"]).map(|file| authorities(&file)).transpose()?;
         let client = https::client(authorities.unwrap_or_default(), CONNECT_WITHIN);
@@ -91,10 +101,23 @@ impl Bucket {
             if !all.flat_map(|text| text.bytes()).all(|byte| byte.is_ascii() && !byte.is_ascii_control()) {
                 return Err(io::Error::other("a credential has a character that is not printable ASCII"));
             }
-            builder = builder
-                .with_credentials(std::sync::Arc::new(object_store::StaticCredentialProvider::new(keys)));
+            builder = builder.with_credentials(Arc::new(object_store::StaticCredentialProvider::new(keys)));
         }
-        Ok(Bucket { store: builder.build().map_err(explained)?, prefix: prefix.to_owned() })
+        let encryption = later.encryption.map_or("", |kind| kind.as_str());
+        for (key, value) in
+            [("aws_server_side_encryption", encryption), ("aws_sse_kms_key_id", &later.kms_key_id)]
+        {
+            if !value.is_empty() {
+                builder = builder.with_config(key.parse().map_err(explained)?, value);
+            }
+        }
+        Ok(Bucket {
+            store: builder.clone().build().map_err(explained)?,
+            with_checksums: builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(explained)?,
+            needs_checksums: AtomicBool::new(false),
+            retries: Retries::within(patience),
+            prefix: prefix.to_owned(),
+        })
     }
 
     fn path(&self, name: &str) -> io::Result<Path> {
@@ -102,52 +125,71 @@ impl Bucket {
     }
 
     pub async fn list(&self, folder: &str, mut visit: impl FnMut(String, u64)) -> io::Result<()> {
-        let path = self.path(folder)?;
-        let mut visit = |found: ObjectMeta| {
-            visit(format!("{folder}{}", found.location.filename().unwrap_or_default()), found.size)
-        };
-        if folder.is_empty() {
-            within(0, self.store.list_with_delimiter(Some(&path))).await?.objects.into_iter().for_each(visit);
-            return Ok(());
-        }
-        let mut all = self.store.list(Some(&path));
-        while let Some(found) = within(0, async { all.next().await.transpose() }).await? {
-            if found.location.parts().count() == path.parts().count() + 1 {
-                visit(found);
+        let prefix = Some(format!("{}/", self.path(folder)?)).filter(|prefix| prefix != "/");
+        let mut options =
+            PaginatedListOptions { delimiter: Some("/".into()), ..PaginatedListOptions::default() };
+        let depth = self.path(folder)?.parts().count() + 1;
+        loop {
+            let page =
+                self.retries.run(|| self.store.list_paginated(prefix.as_deref(), options.clone())).await?;
+            // Some tools store a folder as an empty object.
+            for found in page.result.objects.iter().filter(|found| found.location.parts().count() == depth) {
+                visit(format!("{folder}{}", found.location.filename().unwrap_or_default()), found.size);
+            }
+            options.page_token = page.page_token.filter(|token| !token.is_empty());
+            if options.page_token.is_none() {
+                return Ok(());
             }
         }
-        Ok(())
     }
 
-    pub async fn put(&self, name: &str, content: impl Read + Send + 'static) -> io::Result<()> {
-        let (path, (mut part, mut rest)) = (self.path(name)?, next_part(content).await?);
-        if (part.len() as u64) < PART_BYTES {
-            return self.put_bytes(name, part).await;
-        }
-        let mut upload = within(0, self.store.put_multipart(&path)).await?;
-        let sent = async {
-            while !part.is_empty() {
-                within(part.len(), upload.put_part(part.into())).await?;
-                (part, rest) = next_part(rest).await?;
-            }
-            within(PART_BYTES as usize, upload.complete()).await.map(drop)
-        };
-        let sent = sent.await;
-        if sent.is_err() {
-            within(0, upload.abort()).await.ok();
-        }
-        sent
+    pub async fn put(&self, name: &str, content: File) -> io::Result<()> {
+        let path = self.path(name)?;
+        self.upload(|store| put_file(store, &path, &content)).await
     }
 
     pub async fn put_bytes(&self, name: &str, content: Bytes) -> io::Result<()> {
-        within(content.len(), self.store.put(&self.path(name)?, content.into())).await.map(drop)
+        let path = self.path(name)?;
+        self.upload(|store| within(content.len(), store.put(&path, content.clone().into()))).await.map(drop)
     }
 
-    pub async fn get(&self, name: &str) -> io::Result<Pieces> {
-        let pieces = within(0, self.store.get(&self.path(name)?)).await?.into_stream();
-        let pieces = stream::try_unfold(pieces, |mut pieces| async move {
-            Ok(within(0, async { pieces.next().await.transpose() }).await?.map(|piece| (piece, pieces)))
-        });
+    /// Tries the other way with checksums if the server calls the request invalid.
+    async fn upload<'a, T, F: Future<Output = io::Result<T>>>(
+        &'a self,
+        send: impl Fn(&'a AmazonS3) -> F,
+    ) -> io::Result<T> {
+        let store = |with_checksums| if with_checksums { &self.with_checksums } else { &self.store };
+        let known = self.needs_checksums.load(Ordering::Relaxed);
+        match send(store(known)).await {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+            outcome => return outcome,
+        }
+        send(store(!known)).await.inspect(|_| self.needs_checksums.store(!known, Ordering::Relaxed))
+    }
+
+    /// A download that breaks off goes on where it was.
+    pub async fn get(self: &Arc<Self>, name: &str) -> io::Result<Pieces> {
+        let path = self.path(name)?;
+        let first = self.retries.run(|| self.store.get(&path)).await?.into_stream();
+        let pieces = stream::try_unfold(
+            (Arc::clone(self), path, first, 0),
+            |(own, path, mut rest, offset)| async move {
+                let resume = || async {
+                    let range = (offset > 0).then_some(GetRange::Offset(offset));
+                    let mut rest = own
+                        .store
+                        .get_opts(&path, GetOptions { range, ..GetOptions::default() })
+                        .await?
+                        .into_stream();
+                    Ok((rest.try_next().await?, rest))
+                };
+                let (piece, rest) = match within(0, rest.try_next()).await {
+                    Ok(piece) => (piece, rest),
+                    Err(_) => own.retries.run(resume).await?,
+                };
+                Ok(piece.map(|piece| (piece.clone(), (own, path, rest, offset + piece.len() as u64))))
+            },
+        );
         Ok(pieces.boxed())
     }
 
@@ -164,56 +206,28 @@ fn authorities(file: &str) -> io::Result<Vec<CertificateDer<'static>>> {
     if found.is_empty() { Err(failed("it has no PEM certificate".to_owned())) } else { Ok(found) }
 }
 
-async fn next_part<R: Read + Send + 'static>(mut content: R) -> io::Result<(Bytes, R)> {
-    blocking(move || {
-        let mut part = Vec::new();
-        content.by_ref().take(PART_BYTES).read_to_end(&mut part)?;
-        Ok((part.into(), content))
-    })
-    .await
+async fn put_file(store: &AmazonS3, path: &Path, mut content: &File) -> io::Result<()> {
+    content.rewind()?;
+    let mut part = next_part(content).await?;
+    if (part.len() as u64) < PART_BYTES {
+        return within(part.len(), store.put(path, part.into())).await.map(drop);
+    }
+    let mut upload = within(0, store.put_multipart(path)).await?;
+    let sent = async {
+        while !part.is_empty() {
+            within(part.len(), upload.put_part(part.into())).await?;
+            part = next_part(content).await?;
+        }
+        within(PART_BYTES as usize, upload.complete()).await.map(drop)
+    };
+    let sent = sent.await;
+    if sent.is_err() {
+        within(0, upload.abort()).await.ok();
+    }
+    sent
 }
 
-/// Waits for a request that sends this many bytes.
-async fn within<T>(bytes: usize, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
-    let limit = ANSWER_WITHIN + Duration::from_secs((bytes / BYTES_PER_SECOND_MIN) as u64);
-    timeout(limit, request)
-        .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the server does not answer"))?
-        .map_err(explained)
-}
-
-/// The library's messages have the whole reply, and times that differ at each attempt. Its type for a reply is private, so
-/// the status and S3's code are taken from the text. They only choose the words of the message.
-fn explained(error: object_store::Error) -> io::Error {
-    let cause = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source()).last();
-    let cause = cause.map(ToString::to_string).unwrap_or_default();
-    let code =
-        cause.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>")).map(|(code, _)| code);
-    let remedy = match code {
-        Some("NoSuchBucket") => ": create the bucket, or correct its name",
-        Some("InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken") => ": correct the credentials",
-        Some("AccessDenied") => ": the credentials must allow to list, get, put and delete",
-        Some("AuthorizationHeaderMalformed" | "PermanentRedirect") => ": correct s3.region",
-        Some("RequestTimeTooSkewed") => ": correct this machine's clock",
-        _ => "",
-    };
-    let is_tls = |expected: rustls::Error| tls_setup::cause(&error) == Some(&expected);
-    let message = match (code, cause.split_once("status code: ")) {
-        (Some(code), _) => format!("the server answers {code}{remedy}"),
-        (None, _) if cause.contains("HTTPS server") || cause.contains("HTTPS port") => {
-            "the server expects TLS: begin s3.endpoint with https://".to_owned()
-        }
-        (None, None) if is_tls(InvalidMessage::InvalidContentType.into()) => {
-            "the server does not speak TLS: correct the port, or begin s3.endpoint with http://".to_owned()
-        }
-        (None, Some((_, rest))) => {
-            format!("the server answers {}", rest.split(':').next().unwrap_or_default())
-        }
-        (None, None) if is_tls(CertificateError::UnknownIssuer.into()) => {
-            format!("{cause}: name the server's CA in s3.caFile")
-        }
-        (None, None) => cause.clone(),
-    };
-    let is_absent = matches!(error, object_store::Error::NotFound { .. });
-    io::Error::new(if is_absent { io::ErrorKind::NotFound } else { io::ErrorKind::Other }, message)
+async fn next_part(content: &File) -> io::Result<Bytes> {
+    let (content, mut part) = (content.try_clone()?, Vec::new());
+    blocking(move || content.take(PART_BYTES).read_to_end(&mut part).map(|_| part.into())).await
 }

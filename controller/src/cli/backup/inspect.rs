@@ -1,18 +1,23 @@
 //! `k0s backup list` and `k0s backup verify`.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
+use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
+use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
-use worker::host::causes::with_causes;
 
-use crate::backup::catalog::{Catalog, Changes, Stored, reachable, shown};
+use crate::backup::catalog::{Catalog, Choice, Detail};
+use crate::backup::lineage::{Lineage, Series};
+use crate::backup::names::{Stored, shown};
 use crate::backup::reader::{self, Reader};
+use crate::backup::route::{Point, reachable};
 use crate::cli::instance::Located;
 use crate::cli::status::Format;
 use crate::cli::target::TargetFlags;
+use crate::config;
 
 #[derive(Debug, Subcommand)]
 pub enum Inspect {
@@ -26,7 +31,12 @@ pub enum Inspect {
         out: Option<Format>,
     },
     /// Read every scheduled archive and all changes of a target, and report what is damaged, missing or foreign
-    Verify(Named),
+    Verify {
+        #[command(flatten)]
+        target: Named,
+        #[command(flatten)]
+        age: AgeFlag,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -37,13 +47,41 @@ pub struct Named {
     flags: TargetFlags,
 }
 
+#[derive(Debug, Args)]
+pub struct AgeFlag {
+    /// Fail if the state is older than this, such as 10m or 1d
+    #[arg(long, value_name = "AGE", value_parser = |text: &str| config::age(text).ok_or("write an age such as 10m or 1d"))]
+    max_age: Option<Duration>,
+}
+
+impl Named {
+    pub fn open(&self, located: &Located, detail: Detail) -> anyhow::Result<(Reader, Catalog)> {
+        self.flags.open(self.target.as_deref(), located, detail)
+    }
+}
+
+impl AgeFlag {
+    pub fn fault(&self, time: Timestamp) -> Option<String> {
+        let age = Timestamp::now().duration_since(time);
+        (age.unsigned_abs() > self.max_age?).then(|| match SignedDuration::from_secs(age.as_secs()) {
+            age if age.is_negative() => {
+                format!("the state is dated {}, in the future, so --max-age cannot be checked", shown(time))
+            }
+            age => format!("the state is {age:#} old, which is more than --max-age"),
+        })
+    }
+}
+
 impl Inspect {
     pub fn run(self, located: &Located) -> anyhow::Result<()> {
-        let (Inspect::List { target, .. } | Inspect::Verify(target)) = &self;
-        let (reader, catalog) = target.flags.open(target.target.as_deref(), located)?;
         match self {
-            Inspect::List { out, .. } => crate::cli::print(&list(&catalog, out)?),
-            Inspect::Verify(_) => verify(&reader, catalog),
+            Inspect::List { target, out } => {
+                crate::cli::print(&list(&target.open(located, Detail::Outline)?.1, out)?)
+            }
+            Inspect::Verify { target, age } => {
+                let (reader, catalog) = target.open(located, Detail::EachFile)?;
+                verify(&reader, catalog, &age)
+            }
         }
     }
 }
@@ -58,82 +96,116 @@ fn list(catalog: &Catalog, format: Option<Format>) -> anyhow::Result<String> {
         table += &row(["by hand", "-", "-", &size(file), &file.name]);
         all.push(json!({"name": file.name, "bytes": file.size}));
     }
-    for archive in &catalog.archives {
-        let (file, (until, last)) = (&archive.file, catalog.chain(archive).end());
-        let changes = if last > archive.revision { shown(until) } else { "-".to_owned() };
-        table +=
-            &row([&shown(archive.time), &archive.revision.to_string(), &changes, &size(file), &file.name]);
-        all.push(json!({
-            "name": file.name, "bytes": file.size, "series": archive.series, "time": archive.time.to_string(),
-            "revision": archive.revision, "lastTime": until.to_string(), "lastRevision": last,
-        }));
+    for lineage in catalog.clusters.values() {
+        for (place, archive) in lineage.archives() {
+            let (file, (until, last)) = (&archive.file, lineage.chain_from((place, archive)).end());
+            let (is_pinned, series) = (catalog.pins.contains(&file.name), &lineage.series[place]);
+            let changes = if last > archive.revision { shown(until) } else { "-".to_owned() };
+            let notes = [(is_pinned, "  (pinned)"), (series.is_rival, "  (of a copy)")];
+            let name = notes
+                .iter()
+                .filter(|(applies, _)| *applies)
+                .fold(file.name.clone(), |name, (_, note)| name + note);
+            table +=
+                &row([&shown(archive.time), &archive.revision.to_string(), &changes, &size(file), &name]);
+            all.push(json!({
+                "name": file.name, "bytes": file.size, "series": archive.series, "time": archive.time.to_string(),
+                "revision": archive.revision, "lastTime": until.to_string(), "lastRevision": last,
+                "parent": series.link.as_ref().map(|link| &link.parent).filter(|parent| !parent.is_empty()),
+                "pinned": is_pinned, "ofCopy": series.is_rival,
+            }));
+        }
     }
     format.map_or(Ok(table), |format| format.write(&all))
 }
 
-fn verify(reader: &Reader, mut catalog: Catalog) -> anyhow::Result<()> {
-    ensure!(!catalog.archives.is_empty(), "the target has no scheduled archive");
-    let has_key = |file: &Stored| !file.is_encrypted() || !reader.identities.is_empty();
+fn verify(reader: &Reader, mut catalog: Catalog, age: &AgeFlag) -> anyhow::Result<()> {
+    catalog.clusters.retain(|_, lineage| lineage.archives().next().is_some());
+    ensure!(!catalog.clusters.is_empty(), "the target has no scheduled archive");
     let mut faults: Vec<String> =
         catalog.foreign.iter().map(|file| format!("{}: it is not a file of k0s", file.name)).collect();
-    // The controller may have deleted an old file since the listing.
-    let mut passes = |file: &Stored, outcome: io::Result<()>| {
-        let fault = outcome.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound);
-        faults.extend(fault.map(|error| format!("{}: {}", file.name, with_causes(error))));
-        outcome.is_ok()
-    };
-    let _bar = worker::host::progress::waiting("reading the target");
-    catalog.archives.retain(|archive| {
-        let file = &archive.file;
-        let outcome = match has_key(file) {
-            true => reader
-                .archive(file)
-                .and_then(|content| {
-                    io::copy(&mut flate2::read::MultiGzDecoder::new(content), &mut io::sink())
-                })
-                .map(drop),
-            false => reader.runtime.block_on(reader::check(&reader.target, file)),
+    let (mut archives, mut changes, mut ends) = (0, 0, String::new());
+    let bar = worker::host::progress::waiting("reading the target");
+    for lineage in catalog.clusters.values_mut() {
+        for series in &mut lineage.series {
+            keep_sound(reader, series, &mut faults)?;
+            (archives, changes) = (archives + series.archives.len(), changes + series.changes.len());
+        }
+        faults.extend(gaps(lineage));
+        let Some(newest) = lineage.own_archives().next_back().map(|newest| lineage.chain_from(newest)) else {
+            continue;
         };
-        passes(file, outcome)
-    });
-    let is_sound = |(file, stored): (&Changes, io::Result<Vec<u8>>)| {
-        let outcome = stored.and_then(|stored| {
-            if has_key(&file.file) { reader.decode(file, &stored).map(drop) } else { Ok(()) }
-        });
-        passes(&file.file, outcome).then(|| file.clone())
-    };
-    catalog.changes = reader.download(catalog.changes.iter().collect()).filter_map(is_sound).collect();
-    drop(_bar);
-
-    let gap = |archive| Some(catalog.chain(archive)).and_then(|chain| Some((chain.after_gap?, chain.end())));
-    let gaps: BTreeMap<_, _> = catalog
-        .archives
-        .iter()
-        .filter_map(gap)
-        .map(|(next, end)| ((&next.series, next.first), end))
-        .collect();
-    faults.extend(gaps.iter().map(|((series, next), end)| {
-        format!(
-            "the series {series} lacks the revisions {} to {}; before them, {}",
-            end.1 + 1,
-            next - 1,
-            reachable(*end)
-        )
-    }));
-    let mut report: String = faults.iter().map(|fault| format!("{fault}\n")).collect();
-    report += &format!(
-        "{} archives and {} files of changes are sound\n",
-        catalog.archives.len(),
-        catalog.changes.len()
-    );
-    if let Some(newest) = catalog.archives.last() {
-        report += &format!("{}\n", reachable(catalog.chain(newest).end()));
-        if !has_key(&newest.file) {
-            report +=
+        if newest.after_gap.is_none() {
+            faults.extend(
+                lineage
+                    .route(Point::Newest, Choice::default())
+                    .err()
+                    .map(|reason| format!("the target: {reason}")),
+            );
+        }
+        faults.extend(age.fault(newest.end().0));
+        ends += &format!("{}\n", reachable(newest.end()));
+        if !has_key(reader, &newest.archive.file) {
+            ends +=
                 "encrypted files were only compared with their checksums; --identity also decrypts them\n";
         }
     }
-    crate::cli::print(&report)?;
+    drop(bar);
+    let report: String = faults.iter().map(|fault| format!("{fault}\n")).collect();
+    crate::cli::print(&format!(
+        "{report}{archives} archives and {changes} files of changes are sound\n{ends}"
+    ))?;
     ensure!(faults.is_empty(), "the target has faults");
     Ok(())
+}
+
+fn has_key(reader: &Reader, file: &Stored) -> bool {
+    !file.is_encrypted() || !reader.identities.is_empty()
+}
+
+/// Reads each file, and removes those with a fault from the series. Fails if the target cannot be read.
+fn keep_sound(reader: &Reader, series: &mut Series, faults: &mut Vec<String>) -> anyhow::Result<()> {
+    let mut unusable = BTreeSet::new();
+    let mut judge = |file: &Stored, outcome: io::Result<()>| {
+        let Err(error) = outcome else { return Ok(()) };
+        if let Some(error) = reader.interruption.take() {
+            return Err(error).with_context(|| format!("cannot read {}", file.name));
+        }
+        // The controller may have deleted an old file since the listing.
+        faults.extend((error.kind() != io::ErrorKind::NotFound).then(|| format!("{}: {error}", file.name)));
+        unusable.insert(file.name.clone());
+        anyhow::Ok(())
+    };
+    for file in series.archives.iter().chain(&series.files).map(|archive| &archive.file) {
+        let unpack =
+            |content| io::copy(&mut flate2::read::MultiGzDecoder::new(content), &mut io::sink()).map(drop);
+        match has_key(reader, file) {
+            true => judge(file, reader.archive(file).and_then(unpack))?,
+            false => judge(file, reader.wait(reader::check(&reader.target, file)))?,
+        }
+    }
+    for (file, stored) in reader.download(series.changes.iter().collect()) {
+        let decode = |stored: Vec<u8>| {
+            if has_key(reader, &file.file) { reader.decode(file, &stored).map(drop) } else { Ok(()) }
+        };
+        judge(&file.file, reader.wait(async { stored }).and_then(decode))?;
+    }
+    series.archives.retain(|archive| !unusable.contains(&archive.file.name));
+    series.changes.retain(|changes| !unusable.contains(&changes.file.name));
+    Ok(())
+}
+
+fn gaps(lineage: &Lineage) -> BTreeSet<String> {
+    let gap = |archive| {
+        let chain = lineage.chain_from(archive);
+        let (next, end) = (chain.after_gap?, chain.end());
+        Some(format!(
+            "the series {} lacks the revisions {} to {}; before them, {}",
+            next.series,
+            end.1 + 1,
+            next.first - 1,
+            reachable(end)
+        ))
+    };
+    lineage.archives().filter_map(gap).collect()
 }

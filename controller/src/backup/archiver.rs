@@ -1,0 +1,206 @@
+//! Takes the archives of a series, and has old files deleted.
+//!
+//! Invariant: the target and the datastore say what is due, so any controller can go on after a kill.
+
+use std::io;
+use std::time::Duration;
+
+use backoff::Backoff;
+use jiff::Timestamp;
+use tokio::time::{Instant, sleep};
+use worker::host::causes::with_causes;
+use worker::status::problems::Severity;
+
+use super::catalog::{Catalog, Detail};
+use super::condition::InCharge;
+use super::files::Files;
+use super::lineage::Lineage;
+use super::names::ARCHIVE;
+use super::record::{Record, Saved};
+use super::route::Point;
+use super::scheduled::Job;
+use super::target::Target;
+use super::term::Term;
+use super::{prune, take};
+use crate::config::Schedule;
+use crate::key_rotation::Store;
+
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
+/// Pause between two looks at the clock, the files and the records.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+const OWNER_EVERY: Duration = Duration::from_secs(60);
+/// The target is searched for missing files this often.
+const SURVEY_EVERY: Duration = Duration::from_secs(3600);
+/// Time in which an original takes the target back from its copy. The copy deletes nothing meanwhile.
+const PROBATION: Duration = Duration::from_secs(150);
+/// Without `continuous`, the time from a change of a file to its archive. Further changes often follow.
+const FILES_AFTER: Duration = Duration::from_secs(10);
+/// Then the next series begins, so that a bucket which expires old files keeps the newest link.
+const SERIES_MAX: Duration = Duration::from_hours(24);
+
+struct Archiver<'a> {
+    term: &'a Term<'a>,
+    in_charge: &'a InCharge,
+    /// An archive that the record lacks, as while the datastore is full.
+    unrecorded: Option<Saved>,
+    files: Files,
+    files_differ_since: Option<Instant>,
+    /// Of the next archive.
+    due: Timestamp,
+    survey_at: Instant,
+    owner_at: Instant,
+}
+
+/// Returns when the series must end, or `is_over` says so. It breaks off no upload.
+pub async fn run(term: &Term<'_>, in_charge: &InCharge, is_over: impl Fn() -> bool) {
+    let (files, now) = (Files::default(), Instant::now());
+    let mut archiver = Archiver {
+        term,
+        in_charge,
+        unrecorded: None,
+        files,
+        files_differ_since: None,
+        due: Timestamp::MIN,
+        survey_at: now,
+        owner_at: now,
+    };
+    let (problem, mut retry, mut again_at) = (in_charge.failure("an archive"), RETRY, now);
+    let mut last_wish = 0;
+    while !is_over() && term.now().is_some() && term.begun.elapsed() < SERIES_MAX {
+        in_charge.note(|condition| condition.uptime = term.uptime());
+        let record = Record::read(&term.datastore).await;
+        let wish = record.as_ref().map_or(last_wish, |record| record.wanted_revision);
+        if std::mem::replace(&mut last_wish, wish) != wish || again_at <= Instant::now() {
+            match problem.unless(async { archiver.look(record?).await }.await) {
+                Some(true) => retry.reset(),
+                Some(false) => return,
+                None => (archiver.survey_at, again_at) = (now, Instant::now() + retry.next_pause()),
+            }
+        }
+        let until_due = archiver.due.duration_since(Timestamp::now()).try_into().unwrap_or(LOOK_EVERY);
+        sleep(LOOK_EVERY.min(until_due)).await;
+    }
+}
+
+/// The time of the next archive of the series that owns a lineage. `None` if it needs one now.
+pub fn next_due(
+    lineage: &Lineage,
+    saved: &Saved,
+    (schedule, is_continuous): (&Schedule, bool),
+    now: Timestamp,
+) -> Option<Timestamp> {
+    let head = lineage.place_of(&lineage.head()?.series)?;
+    let newest = match is_continuous {
+        true => lineage
+            .line(head)
+            .archives()
+            .next_back()
+            .filter(|archive| lineage.chain(head, archive, Point::Newest).after_gap.is_none())?,
+        false => lineage.own_archives().rfind(|(place, _)| *place <= head)?.1,
+    };
+    // One from the future was taken with another clock.
+    let due = schedule.next_after(newest.time).unwrap_or(Timestamp::MAX);
+    (newest.file.name == saved.name && newest.time <= now && now < due).then_some(due)
+}
+
+impl Archiver<'_> {
+    /// Returns false if the series must end.
+    async fn look(&mut self, mut record: Record) -> io::Result<bool> {
+        let (term, job) = (self.term, self.term.job);
+        if record.series != term.link.series || record.wants_adoption {
+            return Ok(false);
+        }
+        if let Some(saved) = self.unrecorded.take() {
+            record.saved.clone_from(&saved);
+            self.record(saved).await;
+        }
+        if !job.settings.continuous {
+            self.files.look(job).await;
+            let since = self.files_differ_since.unwrap_or_else(Instant::now);
+            self.files_differ_since = (self.files.digest != record.saved.files).then_some(since);
+        }
+        let is_wanted = record.wanted_revision > record.saved.revision
+            || record.saved.recipients != job.recipients()
+            || self.files_differ_since.is_some_and(|since| since.elapsed() >= FILES_AFTER)
+            || Store::in_datastore(&job.paths).read().await?.0.lacks_archive;
+        if is_wanted || self.due <= Timestamp::now() || self.survey_at <= Instant::now() {
+            return self.round(record.saved, is_wanted).await;
+        }
+        if self.owner_at > Instant::now() {
+            return Ok(true);
+        }
+        self.owner_at = Instant::now() + OWNER_EVERY;
+        term.is_owner(&job.target()?).await
+    }
+
+    async fn round(&mut self, mut saved: Saved, is_wanted: bool) -> io::Result<bool> {
+        let (term, target, settings) = (self.term, self.term.job.target()?, &self.term.job.settings);
+        let schedule: Schedule = settings.schedule.parse().map_err(io::Error::other)?;
+        let mut catalog = Catalog::read(&target, Detail::Outline).await?;
+        let Some(lineage) = term.own_in(&catalog) else { return Ok(false) };
+        self.in_charge.survey(lineage);
+        let mut outcome = Ok(true);
+        match next_due(lineage, &saved, (&schedule, settings.continuous), Timestamp::now())
+            .filter(|_| !is_wanted)
+        {
+            Some(due) => self.due = due,
+            None => match self.take(&target).await {
+                Ok(new) => {
+                    (saved, self.due) =
+                        (new, schedule.next_after(Timestamp::now()).unwrap_or(Timestamp::MAX));
+                    catalog = Catalog::read(&target, Detail::Outline).await?;
+                }
+                // The target may be full, so old files are deleted all the same.
+                Err(error) => outcome = Err(error),
+            },
+        }
+        self.survey_at = Instant::now() + SURVEY_EVERY;
+        if term.may_be_copy && term.begun.elapsed() < PROBATION {
+            self.survey_at = term.begun + PROBATION;
+        } else if term.is_owner(&target).await? && self.prune(&target, &catalog, &saved).await {
+            catalog = Catalog::read(&target, Detail::Outline).await?;
+        }
+        term.own_in(&catalog).inspect(|lineage| self.in_charge.survey(lineage));
+        outcome
+    }
+
+    async fn take(&mut self, target: &Target) -> io::Result<Saved> {
+        let (job, rotations) = (self.term.job, Store::in_datastore(&self.term.job.paths));
+        let (rotation, _) = rotations.read().await?;
+        take::check_current(&job.paths).await.map_err(|error| io::Error::other(with_causes(&error)))?;
+        let write = |job: &Job, out: &mut dyn io::Write| {
+            take::write_without_images(out, &job.paths, &job.current_configuration())
+        };
+        let archive = self.term.upload(target, ARCHIVE, write).await?;
+        tracing::info!("saved the archive {} to {}", archive.file.name, job.settings.target);
+        let saved = Saved {
+            name: archive.file.name,
+            revision: archive.revision,
+            files: self.files.digest.clone(),
+            recipients: job.recipients(),
+        };
+        self.record(saved.clone()).await;
+        if rotation.lacks_archive {
+            rotations.update(&rotation, |rotation| rotation.lacks_archive = false).await?;
+        }
+        Ok(saved)
+    }
+
+    async fn record(&mut self, saved: Saved) {
+        let recorded = Record::update(&self.term.datastore, |record| record.saved.clone_from(&saved)).await;
+        self.unrecorded = recorded.is_err().then_some(saved);
+    }
+
+    /// Returns true if the target may have changed.
+    async fn prune(&self, target: &Target, catalog: &Catalog, saved: &Saved) -> bool {
+        let term = self.term;
+        let pruned = prune::run(term.job, target, catalog, term.cluster(), (saved, term.uptime())).await;
+        let message = pruned
+            .as_ref()
+            .err()
+            .map(|error| format!("old files stay in {}: {error}", term.job.settings.target));
+        let remedy = "allow deletions, or let the bucket expire old files and set spec.backup.appendOnly";
+        self.in_charge.old_files.show(Severity::Warning, message, remedy);
+        pruned.unwrap_or(true)
+    }
+}

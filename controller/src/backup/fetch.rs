@@ -1,0 +1,69 @@
+//! Prepares a restore from the files of a chain. Blocks.
+
+use std::io::{self, Read, Seek};
+
+use anyhow::Context;
+use kine_rs::snapshot::Later;
+use worker::host::paths::Paths;
+use worker::host::progress;
+
+use super::lineage::{Lineage, Moment};
+use super::names::{Archive, shown};
+use super::reader::{Reader, is_damage};
+use super::recorder::{SEND_AFTER, SEND_QUIET_AFTER};
+use super::restore::{OfTarget, Restore, RestoreError};
+use super::route::{Chain, Point};
+use super::unpack::UnpackError;
+
+/// Also returns the state that it has reached.
+pub fn fetch<'a>(
+    reader: &Reader,
+    lineage: &Lineage,
+    chain: &Chain<'_>,
+    paths: &'a Paths,
+) -> anyhow::Result<(Restore<'a>, Moment)> {
+    let mut files = chain.files.map(|files| download(reader, files, paths)).transpose()?;
+    let head = lineage.head().map(|head| head.series.clone()).unwrap_or_default();
+    let rest = OfTarget {
+        files: files.as_mut().map(|file| file as &mut dyn Read),
+        highest_revision: lineage.highest_revision(),
+        series: chain.series.to_owned(),
+        head,
+    };
+    let (file, mut reached) = (&chain.archive.file, Moment::default());
+    let (bar, failed) = (progress::bytes("restoring", Some(file.size)), format!("cannot use {}", file.name));
+    let archive = reader.archive(file).context(failed.clone())?;
+    let mut later = reader
+        .replay(chain, &mut reached)
+        .map(|revision| revision.map(|revision| Later { events: revision.events, leases: revision.leases }));
+    let prepared = Restore::of_target(bar.wrap_read(archive), &mut later, rest, paths);
+    drop((later, bar));
+    let restore = match (prepared, reader.interruption.take()) {
+        (_, Some(error)) => Err(error).context(failed)?,
+        (Err(error @ RestoreError::Unpack(UnpackError::Damaged(_))), _) => Err(error)
+            .context(format!("{failed}; begin with an older one of `k0s backup list`, in --archive"))?,
+        (prepared, _) => prepared?,
+    };
+    let idle = if chain.changes.is_empty() { SEND_AFTER } else { SEND_QUIET_AFTER };
+    if matches!(chain.point, Point::Time(time) if time > chain.end().0 + idle) {
+        tracing::warn!("the target has no changes between {} and that time", shown(reached.0));
+    }
+    Ok((restore, reached))
+}
+
+/// Into a file, so that its download does not wait for the archive's.
+fn download(reader: &Reader, files: &Archive, paths: &Paths) -> anyhow::Result<std::fs::File> {
+    let made = std::fs::create_dir_all(&paths.data_dir).and_then(|()| tempfile::tempfile_in(&paths.data_dir));
+    let mut copy = made.with_context(|| format!("cannot write to {}", paths.data_dir.display()))?;
+    if let Err(error) = reader.archive(&files.file).and_then(|mut content| io::copy(&mut content, &mut copy))
+    {
+        let way_out = if is_damage(&error) {
+            "; remove it from the target to restore with the files before it"
+        } else {
+            ""
+        };
+        anyhow::bail!("cannot use {}: {error}{way_out}", files.file.name);
+    }
+    copy.rewind()?;
+    Ok(copy)
+}

@@ -1,0 +1,109 @@
+//! Notices changes of the files that a restore needs, and sends them beside the changes of the datastore.
+
+use std::convert::Infallible;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use backoff::Backoff;
+use jiff::Timestamp;
+use sha2::{Digest, Sha256};
+use tokio::time::sleep;
+
+use super::condition::InCharge;
+use super::names::{FILES, checksum};
+use super::scheduled::Job;
+use super::term::Term;
+use super::{CHANGING, origin, take};
+use crate::blocking::blocking;
+
+/// Written before the files are sent. That gives them a revision, and makes the changes up to it go out.
+const KEY: &str = "/k0s/backup/files";
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+const RETRY: Backoff = Backoff::new(LOOK_EVERY, Duration::from_secs(60));
+
+/// A file with its inode, its size, and the time of its last change.
+type Stamp = (PathBuf, u64, u64, (i64, i64));
+
+/// Reads the files only when their stamps have changed.
+#[derive(Default)]
+pub struct Files {
+    stamps: Vec<Stamp>,
+    pub digest: String,
+}
+
+impl Files {
+    pub async fn look(&mut self, job: &Job) {
+        let (mut own, job) = (std::mem::take(self), job.clone());
+        *self = blocking(move || {
+            own.update(&job);
+            own
+        })
+        .await;
+    }
+
+    fn update(&mut self, job: &Job) {
+        let mut stamps = Vec::new();
+        let directories = CHANGING.map(|name| job.paths.data_dir.join(name));
+        for path in directories.iter().chain(&job.config_file).chain([&origin::file(&job.paths)]) {
+            stamp(path, &mut stamps);
+        }
+        if !job.settings.continuous {
+            // They change with the number of nodes, which is not worth an archive.
+            let own: Vec<_> =
+                job.own_stacks.iter().map(|stack| job.paths.manifests_dir().join(stack)).collect();
+            stamps.retain(|(path, ..)| !own.iter().any(|stack| path.starts_with(stack)));
+        }
+        stamps.sort();
+        if stamps == self.stamps {
+            return;
+        }
+        let mut hash = Sha256::new_with_prefix(job.current_configuration());
+        for (path, ..) in stamps.iter().filter(|(path, ..)| Some(path) != job.config_file.as_ref()) {
+            hash.update(path.as_os_str().as_encoded_bytes());
+            // Writing the archive reports a file that cannot be read.
+            File::open(path).and_then(|mut file| io::copy(&mut file, &mut hash)).ok();
+        }
+        *self = Files { stamps, digest: checksum(&hash.finalize()) };
+    }
+}
+
+/// Leaves out hidden files, such as those of editors and of git. The kernel ends a circle of links.
+fn stamp(path: &Path, stamps: &mut Vec<Stamp>) {
+    match fs::metadata(path) {
+        Ok(found) if found.is_file() => {
+            stamps.push((path.to_owned(), found.ino(), found.len(), (found.ctime(), found.ctime_nsec())))
+        }
+        _ => {
+            let entries = fs::read_dir(path).into_iter().flatten().flatten();
+            entries
+                .filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."))
+                .for_each(|entry| stamp(&entry.path(), stamps));
+        }
+    }
+}
+
+/// Sends the files at the beginning of a series, and after each change.
+pub async fn send(term: &Term<'_>, in_charge: &InCharge) -> Infallible {
+    let (mut files, mut sent, mut retry) = (Files::default(), String::new(), RETRY);
+    let problem = in_charge.failure("the configuration and the manifests");
+    loop {
+        files.look(term.job).await;
+        if files.digest != sent {
+            let upload = async {
+                let moment = (Timestamp::now(), term.datastore.put(KEY, files.digest.clone().into()).await?);
+                let write = move |job: &Job, out: &mut dyn io::Write| {
+                    take::write_files(out, &job.paths, &job.current_configuration()).map(|()| moment)
+                };
+                term.upload(&term.job.target()?, FILES, write).await
+            };
+            match problem.unless(upload.await) {
+                Some(_) => (sent, retry) = (files.digest.clone(), RETRY),
+                None => sleep(retry.next_pause()).await,
+            }
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}

@@ -1,0 +1,190 @@
+//! The series of one cluster in a target, in their order. Pure.
+//!
+//! A series is what one process has written while its clock was steady. Its number gives its place, and its link names its parent. Times
+//! order only the files within a series.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::names::{Archive, Changes, Kind, Link, number_of};
+
+/// Time and revision of a state of the cluster.
+pub type Moment = (Timestamp, i64);
+
+/// Its lists are in the order of their revisions.
+#[derive(Debug, Default)]
+pub struct Series {
+    pub name: String,
+    /// Release 100 has written none.
+    pub link: Option<Link>,
+    pub archives: Vec<Archive>,
+    /// Archives without the datastore.
+    pub files: Vec<Archive>,
+    pub changes: Vec<Changes>,
+    /// True if a copy has written it beside the cluster that owns the target now.
+    pub is_rival: bool,
+}
+
+#[derive(Debug, Default)]
+pub struct Lineage {
+    /// The oldest first.
+    pub series: Vec<Series>,
+}
+
+/// A series after the ancestors whose changes it continues, each with the last revision that it gives.
+pub struct Line<'a>(Vec<(&'a Series, i64)>);
+
+impl Series {
+    /// Its newest state. `None` if it has no data.
+    pub fn end(&self) -> Option<Moment> {
+        let changes = self.changes.iter().max_by_key(|file| file.last).map(|file| (file.time, file.last));
+        let archive = self.archives.last().map(|archive| (archive.time, archive.revision));
+        changes.into_iter().chain(archive).max_by_key(|(time, revision)| (*revision, *time))
+    }
+
+    pub fn revision(&self) -> i64 {
+        self.end().map_or(0, |(_, revision)| revision)
+    }
+
+    pub fn is(&self, kind: Kind) -> bool {
+        self.link.as_ref().is_some_and(|link| link.kind == kind)
+    }
+}
+
+impl Lineage {
+    pub fn of(mut series: Vec<Series>) -> Lineage {
+        let linked = |series: &Series| Some((series.link.clone()?, series.revision()));
+        let links: Vec<_> = series.iter().filter_map(linked).collect();
+        // A cluster that has gone back to release 100 writes series without a number between those with one.
+        let number_before = |series: &Series| {
+            if let Some((child, _)) = links.iter().find(|(link, _)| link.parent == series.name) {
+                return number_of(&child.series)?.checked_sub(1);
+            }
+            let (time, revision) = series.end()?;
+            let earlier = links.iter().filter(|(link, end)| link.time <= time && *end <= revision);
+            earlier.filter_map(|(link, _)| number_of(&link.series)).max()
+        };
+        series.sort_by_cached_key(|series| match number_of(&series.name) {
+            Some(number) => (number, None, series.name.clone()),
+            None => (number_before(series).unwrap_or(0), Some(series.revision()), series.name.clone()),
+        });
+        let mut lineage = Lineage { series };
+        lineage.mark_rivals();
+        lineage
+    }
+
+    /// Follows the parents from the newest series. What a restore or an adoption has passed over was the cluster at its time.
+    fn mark_rivals(&mut self) {
+        let mut end = self.series.len();
+        while let Some(place) = end.checked_sub(1) {
+            let link = self.series[place]
+                .link
+                .as_ref()
+                .filter(|link| matches!(link.kind, Kind::Resumed | Kind::Renewed));
+            end = link
+                .and_then(|link| self.place_of(&link.parent))
+                .map_or(place, |parent| place.min(parent + 1));
+            self.series[end..place].iter_mut().for_each(|series| series.is_rival = true);
+        }
+    }
+
+    pub fn place_of(&self, name: &str) -> Option<usize> {
+        self.series.iter().position(|series| series.name == name)
+    }
+
+    pub fn links(&self) -> impl DoubleEndedIterator<Item = &Link> {
+        self.series.iter().filter_map(|series| series.link.as_ref())
+    }
+
+    /// The link of the series that owns the target.
+    pub fn head(&self) -> Option<&Link> {
+        self.links().next_back()
+    }
+
+    /// Each with the place of its series, the oldest first.
+    pub fn archives(&self) -> impl DoubleEndedIterator<Item = (usize, &Archive)> {
+        self.series
+            .iter()
+            .enumerate()
+            .flat_map(|(place, series)| series.archives.iter().map(move |archive| (place, archive)))
+    }
+
+    /// Without those of rivals.
+    pub fn own_archives(&self) -> impl DoubleEndedIterator<Item = (usize, &Archive)> {
+        self.archives().filter(|(place, _)| !self.series[*place].is_rival)
+    }
+
+    pub fn highest_revision(&self) -> i64 {
+        self.series.iter().map(Series::revision).max().unwrap_or(0)
+    }
+
+    /// The highest uptime that its files show.
+    pub fn uptime(&self) -> Duration {
+        let at_end = |series: &Series| {
+            let link = series.link.as_ref()?;
+            Some(series.end().map_or(link.uptime, |(time, _)| link.uptime_at(time)))
+        };
+        self.series.iter().filter_map(at_end).max().unwrap_or_default()
+    }
+
+    /// The place of the newest rival with data that no person has decided against.
+    pub fn open_rival(&self) -> Option<usize> {
+        let mut undecided =
+            self.series.iter().enumerate().rev().take_while(|(_, series)| !series.is(Kind::Adopted));
+        undecided
+            .find(|(_, series)| series.is_rival && series.link.is_some() && series.end().is_some())
+            .map(|(place, _)| place)
+    }
+
+    pub fn line(&self, mut place: usize) -> Line<'_> {
+        let (mut line, mut limit) = (Vec::new(), i64::MAX);
+        loop {
+            line.push((&self.series[place], limit));
+            let link = self.series[place].link.as_ref().filter(|link| link.shared > 0);
+            let parent = link
+                .and_then(|link| self.series[..place].iter().rposition(|series| series.name == link.parent));
+            let Some((link, parent)) = link.zip(parent) else { break };
+            (place, limit) = (parent, limit.min(link.shared));
+        }
+        line.reverse();
+        Line(line)
+    }
+}
+
+impl<'a> Line<'a> {
+    pub fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|(series, _)| series.name == name)
+    }
+
+    pub fn archives(&self) -> impl DoubleEndedIterator<Item = &'a Archive> {
+        self.0.iter().flat_map(|&(series, limit)| {
+            series.archives.iter().filter(move |archive| archive.revision <= limit)
+        })
+    }
+
+    pub fn files(&self) -> impl DoubleEndedIterator<Item = &'a Archive> {
+        self.0
+            .iter()
+            .flat_map(|&(series, limit)| series.files.iter().filter(move |files| files.revision <= limit))
+    }
+
+    /// Each file with the last revision that it gives.
+    pub fn changes(&self) -> impl Iterator<Item = (&'a Changes, i64)> {
+        self.0.iter().flat_map(|&(series, limit)| {
+            series
+                .changes
+                .iter()
+                .filter(move |file| file.first <= limit)
+                .map(move |file| (file, file.last.min(limit)))
+        })
+    }
+
+    /// The file from which the next series goes on.
+    pub fn last_changes(&self) -> Option<&'a Changes> {
+        self.changes()
+            .filter(|(file, last)| file.last == *last)
+            .map(|(file, _)| file)
+            .max_by_key(|file| file.last)
+    }
+}

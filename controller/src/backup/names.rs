@@ -1,0 +1,210 @@
+//! The names of a target's files, which are its catalog. `docs/internals/formats/backup-target.md` describes them.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+
+/// Beginnings of names.
+pub const ARCHIVE: &str = "k0s_scheduled_";
+pub const CHANGES: &str = "changes/";
+pub const FILES: &str = "files/";
+pub const LINKS: &str = "lineage/";
+pub const PINS: &str = "pins/";
+const ENCRYPTED: &str = ".age";
+const TIME: &str = "%Y%m%dT%H%M%S%.3fZ";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stored {
+    pub name: String,
+    pub size: u64,
+}
+
+/// An archive of everything, or, below [`FILES`], one without the datastore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Archive {
+    pub time: Timestamp,
+    pub series: String,
+    pub revision: i64,
+    pub file: Stored,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Changes {
+    pub series: String,
+    pub first: i64,
+    pub last: i64,
+    pub time: Timestamp,
+    /// Digest of the last revision. A controller goes on from there only if its datastore has the same.
+    pub tail: String,
+    pub file: Stored,
+}
+
+/// The empty file that begins a series.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Link {
+    pub series: String,
+    pub kind: Kind,
+    /// The series that its data comes from. Empty if there is none.
+    pub parent: String,
+    /// The revision up to which the parent's files are its own history. 0 if its changes do not follow them.
+    pub shared: i64,
+    pub time: Timestamp,
+    /// Time for which the cluster had taken backups by then, by monotonic clocks.
+    pub uptime: Duration,
+    /// Digest of the writer's host name, address and data directory.
+    pub machine: String,
+}
+
+/// The reason why a series began.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// The target was empty.
+    Founded,
+    /// Another process of the cluster went on.
+    Resumed,
+    /// The parent's process went on.
+    Renewed,
+    /// The cluster was restored in the place of the last writer.
+    Restored,
+    /// A person gave the target to this cluster.
+    Adopted,
+}
+
+const KINDS: [(Kind, &str); 5] = [
+    (Kind::Founded, "founded"),
+    (Kind::Resumed, "resumed"),
+    (Kind::Renewed, "renewed"),
+    (Kind::Restored, "restored"),
+    (Kind::Adopted, "adopted"),
+];
+
+/// A time for people, in this machine's zone.
+pub fn shown(time: Timestamp) -> String {
+    time.to_zoned(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+}
+
+/// The part of a SHA-256 that a name has.
+pub fn checksum(sha256: &[u8]) -> String {
+    hex::encode(&sha256[..8])
+}
+
+pub fn series(cluster: &str, number: u32, random: u32) -> String {
+    format!("{cluster}-{number:06}-{random:08x}")
+}
+
+/// The place of a series in its lineage. Those of release 100 have none.
+pub fn number_of(series: &str) -> Option<u32> {
+    series.split_once('-')?.1.split_once('-')?.0.parse().ok()
+}
+
+pub fn cluster_of(series: &str) -> &str {
+    series.split('-').next().unwrap_or_default()
+}
+
+fn fields<'a, const N: usize>(name: &'a str, prefix: &str, suffix: &str) -> Option<[&'a str; N]> {
+    let stem = name.strip_suffix(ENCRYPTED).unwrap_or(name).strip_prefix(prefix)?.strip_suffix(suffix)?;
+    let fields: [&str; N] = stem.split('_').collect::<Vec<_>>().try_into().ok()?;
+    hex::decode(fields[N - 1]).is_ok_and(|checksum| checksum.len() == 8).then_some(fields)
+}
+
+fn revision(text: &str) -> Option<i64> {
+    text.parse().ok().filter(|revision| (0..i64::MAX).contains(revision))
+}
+
+impl Stored {
+    pub fn is_encrypted(&self) -> bool {
+        self.name.ends_with(ENCRYPTED)
+    }
+
+    pub fn has_checksum(&self, sha256: &[u8]) -> bool {
+        self.name.contains(&format!("_{}.", checksum(sha256)))
+    }
+
+    /// True for the part of an archive that a controller was writing to a directory when it was killed.
+    pub fn is_unfinished(&self) -> bool {
+        self.name.strip_prefix('.').is_some_and(|name| name.starts_with(ARCHIVE) && name.ends_with(".new"))
+    }
+}
+
+impl Archive {
+    pub fn name(
+        prefix: &str,
+        time: Timestamp,
+        series: &str,
+        revision: i64,
+        sha256: &[u8],
+        is_encrypted: bool,
+    ) -> String {
+        let (time, suffix) = (time.strftime(TIME), if is_encrypted { ENCRYPTED } else { "" });
+        format!("{prefix}{time}_{series}_{revision}_{}.tar.gz{suffix}", checksum(sha256))
+    }
+
+    pub(super) fn parse(prefix: &str, file: &Stored) -> Option<Archive> {
+        let [time, series, number, _] = fields(&file.name, prefix, ".tar.gz")?;
+        Some(Archive {
+            time: time.parse().ok()?,
+            series: series.to_owned(),
+            revision: revision(number)?,
+            file: file.clone(),
+        })
+    }
+}
+
+impl Changes {
+    pub fn name(
+        series: &str,
+        (first, last): (i64, i64),
+        time: Timestamp,
+        tail: &str,
+        sha256: &[u8],
+        is_encrypted: bool,
+    ) -> String {
+        let (time, suffix) = (time.strftime(TIME), if is_encrypted { ENCRYPTED } else { "" });
+        format!("{CHANGES}{series}_{first:012}_{last:012}_{time}_{tail}_{}.zst{suffix}", checksum(sha256))
+    }
+
+    pub(super) fn parse(file: &Stored) -> Option<Changes> {
+        let [series, first, last, time, tail, _] = fields(&file.name, CHANGES, ".zst")?;
+        let (first, last, time) = (revision(first)?, revision(last)?, time.parse().ok()?);
+        Some(Changes {
+            series: series.to_owned(),
+            first,
+            last,
+            time,
+            tail: tail.to_owned(),
+            file: file.clone(),
+        })
+    }
+}
+
+impl Link {
+    pub fn name(&self) -> String {
+        let Link { series, parent, shared, machine, .. } = self;
+        let (_, kind) = KINDS.iter().find(|(kind, _)| *kind == self.kind).expect("each has a name");
+        format!(
+            "{LINKS}{series}_{kind}_{parent}_{shared}_{}_{}_{machine}",
+            self.time.strftime(TIME),
+            self.uptime.as_millis()
+        )
+    }
+
+    pub(super) fn parse(name: &str) -> Option<Link> {
+        let [series, kind, parent, shared, time, uptime, machine] = fields(name, LINKS, "")?;
+        number_of(series)?;
+        Some(Link {
+            series: series.to_owned(),
+            kind: KINDS.iter().find(|(_, name)| *name == kind)?.0,
+            parent: parent.to_owned(),
+            shared: revision(shared)?,
+            time: time.parse().ok()?,
+            uptime: Duration::from_millis(uptime.parse().ok()?),
+            machine: machine.to_owned(),
+        })
+    }
+
+    /// The uptime at a time of its series.
+    pub fn uptime_at(&self, time: Timestamp) -> Duration {
+        self.uptime + Duration::try_from(time.duration_since(self.time)).unwrap_or_default()
+    }
+}

@@ -1,0 +1,57 @@
+//! Deletes the files that `retention` no longer needs. Invariant: no file of another cluster or with another kind of name is deleted.
+
+use std::io;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::catalog::Catalog;
+use super::names::{CHANGES, Changes, Stored};
+use super::record::Saved;
+use super::retention::Retention;
+use super::scheduled::Job;
+use super::target::Target;
+
+/// Refusals in a row after which the other files are not tried. A single file may be locked.
+const REFUSALS_MAX: usize = 10;
+
+/// Returns true if it has deleted anything.
+pub async fn run(
+    job: &Job,
+    target: &Target,
+    catalog: &Catalog,
+    cluster: &str,
+    (saved, uptime): (&Saved, Duration),
+) -> io::Result<bool> {
+    let Some(lineage) = catalog.clusters.get(cluster).filter(|_| !job.later.append_only) else {
+        return Ok(false);
+    };
+    let retention = Retention {
+        keep: job.settings.keep,
+        later: &job.later,
+        pins: &catalog.pins,
+        now: Timestamp::now(),
+        uptime,
+    };
+    let (expired, mut changes) = (retention.expired(lineage, &saved.name), Vec::new());
+    let note = |name, size| {
+        changes.extend(
+            Changes::parse(&Stored { name, size })
+                .filter(|file| expired.has(file))
+                .map(|file| file.file.name),
+        );
+    };
+    target.list(CHANGES, note).await?;
+    changes.sort();
+    let unfinished = catalog.others.iter().filter(|file| file.is_unfinished() && file.name.contains(cluster));
+    let (mut outcome, mut refusals) = (Ok(false), 0);
+    for name in unfinished.map(|file| &file.name).chain(&expired.names).chain(&changes) {
+        let deleted = target.delete(name).await;
+        refusals = if deleted.is_ok() { 0 } else { refusals + 1 };
+        outcome = outcome.and(deleted).map(|()| true);
+        if refusals == REFUSALS_MAX {
+            break;
+        }
+    }
+    outcome
+}

@@ -1,0 +1,103 @@
+//! The key of the datastore in which a cluster remembers its backups. Controllers and commands speak to each other through it.
+
+use std::io;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use worker::status::Reach;
+use worker::status::problems::Problem;
+
+use crate::datastore::client::Client;
+
+pub const KEY: &str = "/k0s/backup/record";
+/// Attempts to change a record that others change, too.
+const ATTEMPTS_MAX: usize = 10;
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Record {
+    /// The last series that this cluster has begun, and its target.
+    pub series: String,
+    pub target: String,
+    /// A series whose link may be on its way to the target.
+    pub pending: String,
+    /// Set from a restore until the first series after it.
+    pub restored: Option<Restored>,
+    /// True once the target has had changes that this datastore lacks. Its revisions will pass them, and hide that.
+    pub is_behind: bool,
+    /// Set by `k0s backup adopt`.
+    pub wants_adoption: bool,
+    /// Set by `k0s backup now`: an archive must have at least this revision.
+    pub wanted_revision: i64,
+    pub saved: Saved,
+    pub uptime: Duration,
+    pub report: Report,
+}
+
+/// The names are empty after the restore of a single file.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Restored {
+    /// The series that the data comes from.
+    pub series: String,
+    /// The series that owned the target then.
+    pub head: String,
+    /// Above every revision of the backup.
+    pub revision: i64,
+}
+
+/// The newest archive that was read back.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Saved {
+    pub name: String,
+    pub revision: i64,
+    /// Digests of its files and of `encryptTo`.
+    pub files: String,
+    pub recipients: String,
+}
+
+/// The status of the controller in charge, for the others.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Report {
+    pub last_archive: Option<String>,
+    pub reach: Option<Reach>,
+    pub problems: Vec<Problem>,
+}
+
+impl Record {
+    pub async fn read(datastore: &Client) -> io::Result<Record> {
+        Ok(Record::with_version(datastore).await?.0)
+    }
+
+    async fn with_version(datastore: &Client) -> io::Result<(Record, i64)> {
+        let Some(stored) = datastore.get(KEY).await? else { return Ok(Default::default()) };
+        Ok((serde_json::from_slice(&stored.value)?, stored.mod_revision))
+    }
+
+    /// Writes nothing if `change` changes nothing.
+    pub async fn update<T>(datastore: &Client, change: impl Fn(&mut Record) -> T) -> io::Result<T> {
+        for _ in 0..ATTEMPTS_MAX {
+            let (old, version) = Record::with_version(datastore).await?;
+            let mut new = old.clone();
+            let outcome = change(&mut new);
+            if new == old || datastore.replace(KEY, version, serde_json::to_vec(&new)?).await? {
+                return Ok(outcome);
+            }
+        }
+        Err(io::Error::other("other controllers keep changing the record of the backups"))
+    }
+
+    /// Notes that the target has the link of a series. Returns false if that is not the pending one.
+    pub fn confirm(&mut self, series: &str, target: &str) -> bool {
+        if self.pending != series {
+            return false;
+        }
+        if self.wants_adoption {
+            self.saved = Saved::default();
+        }
+        (self.series, self.target) = (std::mem::take(&mut self.pending), target.to_owned());
+        (self.restored, self.is_behind, self.wants_adoption) = (None, false, false);
+        true
+    }
+}

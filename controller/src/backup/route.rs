@@ -1,0 +1,281 @@
+//! Chooses the files that lead to a state of the cluster. Pure.
+//!
+//! Invariant: a chain has one history without a gap. If several histories have the state that was asked for, the user must choose.
+
+use jiff::Timestamp;
+
+use super::catalog::{Catalog, Choice};
+use super::lineage::{Lineage, Moment};
+use super::names::{Archive, Changes, shown};
+
+/// The state that a restore is to give.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Point {
+    Newest,
+    Time(Timestamp),
+    Revision(i64),
+}
+
+/// An archive, and the changes that follow it without a gap.
+pub struct Chain<'a> {
+    /// The series in which it ends.
+    pub series: &'a str,
+    pub point: Point,
+    pub archive: &'a Archive,
+    /// The files at the point, if they are newer than the archive's.
+    pub files: Option<&'a Archive>,
+    /// Each with the last revision that it gives.
+    pub changes: Vec<(&'a Changes, i64)>,
+    /// The next file after revisions that are lost.
+    pub after_gap: Option<&'a Changes>,
+}
+
+/// The way out of a fault after this state.
+pub fn reachable((time, revision): Moment) -> String {
+    format!("the cluster can be restored up to {} (--at-revision {revision})", shown(time))
+}
+
+impl Point {
+    /// Only the times of the point's own series count: its ancestors are earlier, whatever their clocks said.
+    fn includes(self, (time, revision): Moment, is_of_ancestor: bool) -> bool {
+        match self {
+            Point::Newest => true,
+            Point::Time(wanted) => is_of_ancestor || time <= wanted,
+            Point::Revision(wanted) => revision <= wanted,
+        }
+    }
+}
+
+impl Chain<'_> {
+    /// The newest state in its files.
+    pub fn end(&self) -> Moment {
+        self.changes
+            .last()
+            .map_or((self.archive.time, self.archive.revision), |(file, last)| (file.time, *last))
+    }
+
+    /// False for a state after the point.
+    pub fn includes(&self, series: &str, moment: Moment) -> bool {
+        self.point.includes(moment, series != self.series)
+    }
+}
+
+impl Catalog {
+    pub fn route(&self, point: Point, choice: Choice<'_>) -> anyhow::Result<(&Lineage, Chain<'_>)> {
+        let lineage = self.lineage(choice).map_err(anyhow::Error::msg)?;
+        Ok((lineage, lineage.route(point, choice).map_err(anyhow::Error::msg)?))
+    }
+}
+
+impl Lineage {
+    /// From an archive towards the series at `place`. Files may overlap.
+    pub fn chain<'a>(&'a self, place: usize, archive: &'a Archive, point: Point) -> Chain<'a> {
+        let (line, series) = (self.line(place), &self.series[place].name);
+        let mut chain = Chain { series, point, archive, files: None, changes: Vec::new(), after_gap: None };
+        for (n, (file, last)) in line.changes().enumerate() {
+            let reached = chain.end().1;
+            if point == Point::Revision(reached) {
+                break;
+            }
+            if file.first > reached + 1 {
+                // Retention leaves older archives without changes. Those of the line then begin around a later archive.
+                let is_pruned = n == 0 && line.archives().any(|later| later.revision > reached);
+                chain.after_gap = (!is_pruned).then_some(file);
+                break;
+            }
+            chain.changes.extend((last > reached).then_some((file, last)));
+            if last > reached && !chain.includes(&file.series, (file.time, last)) {
+                break;
+            }
+        }
+        chain.files = line.files().rfind(|files| {
+            (archive.revision + 1..=chain.end().1).contains(&files.revision)
+                && chain.includes(&files.series, (files.time, files.revision))
+        });
+        chain
+    }
+
+    /// As far as the changes after an archive go.
+    pub fn chain_from<'a>(&'a self, (place, archive): (usize, &'a Archive)) -> Chain<'a> {
+        let is_heir = |later: &usize| {
+            self.series[*later].is_rival == self.series[place].is_rival
+                && self.line(*later).archives().any(|own| own == archive)
+        };
+        self.chain((place..self.series.len()).rfind(is_heir).unwrap_or(place), archive, Point::Newest)
+    }
+
+    pub fn route(&self, point: Point, choice: Choice<'_>) -> Result<Chain<'_>, String> {
+        let is_chosen = |archive: &&Archive| choice.archive.is_none_or(|name| archive.file.name == name);
+        let chosen_line = choice.series.and_then(|name| self.place_of(name)).map(|place| self.line(place));
+        let is_usable = |place: &usize| {
+            let series = &self.series[*place];
+            chosen_line.as_ref().is_none_or(|line| line.has(&series.name))
+                && series.end().is_some()
+                && self.line(*place).archives().any(|archive| is_chosen(&archive))
+        };
+        let usable: Vec<usize> = (0..self.series.len()).filter(is_usable).collect();
+        let base = |place: usize| {
+            self.line(place).archives().filter(is_chosen).rfind(|archive| {
+                point.includes((archive.time, archive.revision), archive.series != self.series[place].name)
+            })
+        };
+        let mut places = match point {
+            Point::Newest => self.newest(&usable),
+            Point::Time(time) => self.at_time(&usable, time),
+            Point::Revision(revision) => self.at_revision(&usable, revision),
+        };
+        places.retain(|place| base(*place).is_some());
+        let place = match (&places[..], choice.series) {
+            ([only], _) | ([.., only], Some(_)) => *only,
+            ([], _) => {
+                let oldest =
+                    self.archives().map(|(_, archive)| archive).find(is_chosen).ok_or("it has no archive")?;
+                return Err(format!(
+                    "it does not reach back that far: its oldest state is of {}, revision {}",
+                    shown(oldest.time),
+                    oldest.revision
+                ));
+            }
+            _ => return Err(self.question(&places)),
+        };
+        let chain = self.chain(place, base(place).expect("the others were left out"), point);
+        let (reached, way_out) = (chain.end().1, reachable(chain.end()));
+        match (chain.after_gap, point) {
+            (Some(next), _) => {
+                Err(format!("it lacks the revisions {} to {}: {way_out}", reached + 1, next.first - 1))
+            }
+            (None, Point::Revision(wanted)) if wanted > reached => {
+                Err(format!("it lacks the revision {wanted}: {way_out}"))
+            }
+            _ => Ok(chain),
+        }
+    }
+
+    fn end(&self, place: usize) -> Moment {
+        self.series[place].end().unwrap_or_default()
+    }
+
+    fn newest(&self, usable: &[usize]) -> Vec<usize> {
+        let own = || usable.iter().copied().filter(|place| !self.series[*place].is_rival);
+        let Some(last) = own().next_back() else { return usable.last().copied().into_iter().collect() };
+        // Without a link, only the agreement of revisions and clocks shows the order.
+        let by_clock = own()
+            .max_by_key(|place| self.end(*place).0)
+            .filter(|place| *place != last && self.series[last].link.is_none());
+        self.open_rival()
+            .filter(|rival| usable.contains(rival))
+            .into_iter()
+            .chain(by_clock)
+            .chain([last])
+            .collect()
+    }
+
+    /// The series that have a state before the time and one after it, or else the one that ended last before it.
+    fn at_time(&self, usable: &[usize], time: Timestamp) -> Vec<usize> {
+        let has_begun = |place: &usize| {
+            let series = &self.series[*place];
+            let link = series.link.as_ref().filter(|link| link.shared > 0 && !series.changes.is_empty());
+            link.is_some_and(|link| link.time <= time)
+                || series.archives.iter().any(|archive| archive.time <= time)
+        };
+        let mut places: Vec<_> =
+            usable.iter().copied().filter(|place| has_begun(place) && time <= self.end(*place).0).collect();
+        let own: Vec<_> = usable.iter().copied().filter(|place| !self.series[*place].is_rival).collect();
+        if !places.iter().any(|place| own.contains(place)) {
+            let is_last_before = |n: &usize| has_begun(&own[*n]) && !own.get(n + 1).is_some_and(has_begun);
+            places.extend(
+                (0..own.len()).filter(is_last_before).map(|n| own[n]).max_by_key(|place| self.end(*place).0),
+            );
+        }
+        places.sort_unstable();
+        places
+    }
+
+    /// The series that have the revision, or else the last with an archive before it.
+    fn at_revision(&self, usable: &[usize], revision: i64) -> Vec<usize> {
+        let has_it = |place: &usize| {
+            let series = &self.series[*place];
+            series.archives.iter().any(|archive| archive.revision == revision)
+                || series.changes.iter().any(|file| (file.first..=file.last).contains(&revision))
+        };
+        let mut places: Vec<_> = usable.iter().copied().filter(has_it).collect();
+        // A series may repeat revisions that it shares with its parent.
+        places.dedup_by(|later, earlier| {
+            self.series[*later].link.as_ref().is_some_and(|link| link.shared >= revision)
+                && self.line(*later).has(&self.series[*earlier].name)
+        });
+        if places.is_empty() {
+            places.extend(
+                usable
+                    .iter()
+                    .rfind(|place| self.line(**place).archives().any(|archive| archive.revision <= revision)),
+            );
+        }
+        places
+    }
+
+    fn question(&self, places: &[usize]) -> String {
+        let option = |place: &usize| {
+            let (series, (time, revision)) = (&self.series[*place], self.end(*place));
+            let note = if series.is_rival { ", written by a copy" } else { "" };
+            format!("--series {} (until {}, revision {revision}{note})", series.name, shown(time))
+        };
+        let options: Vec<_> = places.iter().map(option).collect();
+        format!(
+            "its histories compete, as after a copy has run or a clock was set: choose {}",
+            options.join(" or ")
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::catalog::Detail;
+    use crate::backup::names::ARCHIVE;
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(1_800_000_000 + second).unwrap()
+    }
+
+    #[test]
+    fn a_route_has_the_files_that_a_point_needs_and_stops_at_a_gap() {
+        // Each revision is made at the second of its number.
+        let archive =
+            |series, second, revision| Archive::name(ARCHIVE, at(second), series, revision, &[1; 8], false);
+        let changes = [
+            ("c-1", 5, 12),
+            ("c-1", 13, 20),
+            ("c-1", 15, 18),
+            ("c-1", 19, 35),
+            ("c-1", 41, 50),
+            ("c-2", 36, 40),
+        ]
+        .map(|(series, first, last)| Changes::name(series, (first, last), at(last), "ab", &[1; 8], true));
+        let route = |further: Option<String>, point| {
+            let names = changes
+                .iter()
+                .cloned()
+                .chain([archive("c-1", 10, 10), archive("c-1", 30, 30)])
+                .chain(further);
+            let catalog = Catalog::of(names, Detail::EachFile);
+            let (_, chain) = catalog.route(point, Choice::default()).map_err(|error| error.to_string())?;
+            Ok::<_, String>((
+                chain.archive.revision,
+                chain.changes.iter().map(|(_, last)| *last).collect::<Vec<_>>(),
+            ))
+        };
+        assert_eq!(route(None, Point::Revision(10)), Ok((10, vec![])));
+        assert_eq!(route(None, Point::Revision(21)), Ok((10, vec![12, 20, 35])));
+        assert_eq!(route(None, Point::Time(at(14))), Ok((10, vec![12, 20])));
+        assert_eq!(route(None, Point::Time(at(31))), Ok((30, vec![35])));
+        for point in [Point::Newest, Point::Time(at(45)), Point::Revision(36)] {
+            let error = route(None, point).unwrap_err();
+            assert!(error.contains("revisions 36 to 40") && error.contains("--at-revision 35"), "{error}");
+        }
+        assert!(route(None, Point::Time(at(9))).unwrap_err().contains("oldest state"));
+        assert!(route(Some(archive("other-1", 60, 60)), Point::Newest).unwrap_err().contains("--archive"));
+        // Release 100 has let a restored copy write beside its original.
+        assert!(route(Some(archive("c-3", 20, 1000)), Point::Newest).unwrap_err().contains("--series c-3"));
+    }
+}

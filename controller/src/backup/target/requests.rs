@@ -1,0 +1,112 @@
+//! Time limits, retries and errors of the requests to a bucket.
+//!
+//! Invariant: no error has a credential or a reply's body, which may quote one.
+
+use std::io::{self, ErrorKind};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use backoff::Backoff;
+use object_store::client::HttpError;
+use rustls::{CertificateError, InvalidMessage};
+use tokio::time::{Instant, sleep, timeout};
+
+/// Time for a request, besides that for its body.
+pub const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const BYTES_PER_SECOND_MIN: usize = 8_000;
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
+
+/// Repeats requests after errors that may pass.
+pub struct Retries {
+    within: Duration,
+    /// Until then, an unreachable server is more likely a wrong address.
+    has_answered: AtomicBool,
+}
+
+impl Retries {
+    pub fn within(within: Duration) -> Retries {
+        Retries { within, has_answered: AtomicBool::new(false) }
+    }
+
+    pub async fn run<T, F: Future<Output = object_store::Result<T>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> io::Result<T> {
+        let (begun, mut retry, mut has_warned) = (Instant::now(), RETRY, false);
+        loop {
+            let error = match within(0, request()).await {
+                Ok(reply) => {
+                    self.has_answered.store(true, Ordering::Relaxed);
+                    return Ok(reply);
+                }
+                Err(error) => error,
+            };
+            let may_pass = match error.kind() {
+                ErrorKind::TimedOut | ErrorKind::NotConnected => self.has_answered.load(Ordering::Relaxed),
+                kind => kind == ErrorKind::ResourceBusy,
+            };
+            if !may_pass || begun.elapsed() >= self.within {
+                return Err(error);
+            }
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!("{error}: trying again for {} s", self.within.as_secs());
+            }
+            sleep(retry.next_pause()).await;
+        }
+    }
+}
+
+/// Waits for a request that sends this many bytes.
+pub async fn within<T>(
+    bytes: usize,
+    request: impl Future<Output = object_store::Result<T>>,
+) -> io::Result<T> {
+    let limit = ANSWER_WITHIN + Duration::from_secs((bytes / BYTES_PER_SECOND_MIN) as u64);
+    timeout(limit, request)
+        .await
+        .map_err(|_| io::Error::new(ErrorKind::TimedOut, "the server does not answer"))?
+        .map_err(explained)
+}
+
+/// The library's messages have the whole reply, and times that differ at each attempt. Its type for a reply is private, so
+/// the status and S3's code are taken from the text.
+pub fn explained(error: object_store::Error) -> io::Error {
+    let causes = || std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+    let cause = causes().last().map(ToString::to_string).unwrap_or_default();
+    let status = cause.split_once("status code: ").and_then(|(_, rest)| rest.split(':').next());
+    let code =
+        cause.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>")).map(|(code, _)| code);
+    let remedy = match code {
+        Some("NoSuchBucket") => ": create the bucket, or correct its name",
+        Some("InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken") => ": correct the credentials",
+        Some("AccessDenied") => {
+            ": the credentials must allow to list, get, put and delete, and the bucket may demand s3.serverSideEncryption"
+        }
+        Some("AuthorizationHeaderMalformed" | "PermanentRedirect") => ": correct s3.region",
+        Some("RequestTimeTooSkewed") => ": correct this machine's clock",
+        _ => "",
+    };
+    let is_tls = |expected: rustls::Error| tls_setup::cause(&error) == Some(&expected);
+    let message = match (code, status) {
+        (Some(code), _) => format!("the server answers {code}{remedy}"),
+        (None, _) if cause.contains("HTTPS server") || cause.contains("HTTPS port") => {
+            "the server expects TLS: begin s3.endpoint with https://".to_owned()
+        }
+        (None, None) if is_tls(InvalidMessage::InvalidContentType.into()) => {
+            "the server does not speak TLS: correct the port, or begin s3.endpoint with http://".to_owned()
+        }
+        (None, Some(status)) => format!("the server answers {status}"),
+        (None, None) if is_tls(CertificateError::UnknownIssuer.into()) => {
+            format!("{cause}: name the server's CA in s3.caFile")
+        }
+        (None, None) => cause.clone(),
+    };
+    let kind = match status.and_then(|status| status.get(..3)?.parse::<u16>().ok()) {
+        _ if matches!(error, object_store::Error::NotFound { .. }) => ErrorKind::NotFound,
+        Some(400) => ErrorKind::InvalidInput,
+        Some(408 | 429 | 500 | 502..) => ErrorKind::ResourceBusy,
+        None if causes().any(<dyn std::error::Error>::is::<HttpError>) => ErrorKind::NotConnected,
+        _ => ErrorKind::Other,
+    };
+    io::Error::new(kind, message)
+}

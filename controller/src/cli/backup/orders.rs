@@ -1,0 +1,147 @@
+//! The commands that change a target: `k0s backup now`, `adopt`, `pin` and `unpin`.
+//!
+//! The first two note their wish in the datastore, and wait for the controller that is in charge.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use tokio::time::{Instant, sleep};
+use worker::status::problems::Severity;
+
+use crate::backup::catalog::{Choice, Detail};
+use crate::backup::names::PINS;
+use crate::backup::record::Record;
+use crate::cli::instance::Located;
+use crate::cli::target::TargetFlags;
+use crate::cli::{print, runtime, status};
+use crate::config::{Location, Source};
+use crate::datastore::client::Client;
+
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+const SAVED_WITHIN: Duration = Duration::from_secs(3600);
+/// Time for the controller to try again after an error.
+const FAILS_AFTER: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Subcommand)]
+pub enum Order {
+    /// Save an archive to spec.backup.target, and print its name
+    Now {
+        /// Keep it until `k0s backup unpin`
+        #[arg(long)]
+        pin: bool,
+    },
+    /// Give spec.backup.target to this cluster; any other copy of it stops writing there
+    Adopt,
+    /// Keep an archive, whatever spec.backup.keep says
+    Pin(Pin),
+    /// Let a pinned archive expire
+    Unpin(Pin),
+}
+
+#[derive(Debug, Args)]
+pub struct Pin {
+    /// A name of `k0s backup list`
+    archive: String,
+    #[command(flatten)]
+    flags: TargetFlags,
+}
+
+impl Order {
+    pub fn run(self, located: &Located) -> anyhow::Result<()> {
+        match self {
+            Order::Now { pin } => {
+                let archive = save(located, false)?;
+                print(&format!("{archive}\n"))?;
+                if pin { Pin { archive, flags: TargetFlags::default() }.set(true, located) } else { Ok(()) }
+            }
+            Order::Adopt => print(&format!(
+                "the target is this cluster's, and has the new archive {}\n",
+                save(located, true)?
+            )),
+            Order::Pin(pin) => pin.set(true, located),
+            Order::Unpin(pin) => pin.set(false, located),
+        }
+    }
+}
+
+/// `--save-path s3://...`.
+pub fn save_to(bucket: &str, located: &Located) -> anyhow::Result<()> {
+    let target = configured(located)?;
+    ensure!(
+        bucket.parse::<Location>() == target.parse(),
+        "--save-path takes a directory, or the bucket of spec.backup.target, which is {target}"
+    );
+    Order::Now { pin: false }.run(located)
+}
+
+fn configured(located: &Located) -> anyhow::Result<String> {
+    ensure!(status::of(located)?.role == "controller", "run this command on a controller");
+    let backup = located.config(&Source::Default)?.spec.backup;
+    Ok(backup
+        .context(
+            "this controller has no spec.backup: set it and restart k0s, or use `k0s backup --save-path DIR`",
+        )?
+        .target)
+}
+
+/// Returns the name of the archive.
+fn save(located: &Located, adopts: bool) -> anyhow::Result<String> {
+    configured(located)?;
+    runtime()?.block_on(async {
+        let datastore = Client::of(&located.paths.datastore_socket())?;
+        // Noting the wish makes this revision, or a later one.
+        let revision = datastore.revision().await? + 1;
+        Record::update(&datastore, |record| {
+            record.wanted_revision = record.wanted_revision.max(revision);
+            record.wants_adoption |= adopts;
+        })
+        .await?;
+        let saved = until_saved(&datastore, revision).await;
+        if saved.is_err() && adopts {
+            // The target may be another one by the time that it answers.
+            Record::update(&datastore, |record| record.wants_adoption = false).await?;
+        }
+        saved
+    })
+}
+
+async fn until_saved(datastore: &Client, revision: i64) -> anyhow::Result<String> {
+    let (_bar, begun) = (worker::host::progress::waiting("saving an archive"), Instant::now());
+    let mut last_sound = begun;
+    while begun.elapsed() < SAVED_WITHIN {
+        let record = Record::read(datastore).await?;
+        if record.saved.revision >= revision && !record.wants_adoption {
+            return Ok(record.saved.name);
+        }
+        match record.report.problems.iter().find(|problem| problem.severity == Severity::Error) {
+            Some(problem) if last_sound.elapsed() > FAILS_AFTER => {
+                bail!("the archive is not saved yet: {problem}")
+            }
+            Some(_) => {}
+            None => last_sound = Instant::now(),
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    bail!("the archive is not saved yet: see `k0s status`")
+}
+
+impl Pin {
+    fn set(&self, is_pinned: bool, located: &Located) -> anyhow::Result<()> {
+        let ((reader, catalog), archive) = (self.flags.open(None, located, Detail::Outline)?, &self.archive);
+        let name = format!("{PINS}{archive}");
+        if !is_pinned {
+            ensure!(catalog.pins.contains(archive), "{archive} is not pinned: see `k0s backup list`");
+            return reader.runtime.block_on(reader.target.delete(&name)).context("cannot unpin the archive");
+        }
+        catalog
+            .lineage(Choice { archive: Some(archive), series: None })
+            .map_err(anyhow::Error::msg)
+            .context("cannot use the target")?;
+        reader
+            .runtime
+            .block_on(reader.target.put_bytes(&name, Bytes::new()))
+            .context("cannot pin the archive")
+    }
+}

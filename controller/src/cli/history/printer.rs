@@ -1,0 +1,84 @@
+//! Prints objects of an earlier state, and their differences.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::backup::names::shown;
+use crate::cli::print;
+use crate::config::document;
+use crate::history::{Decoder, Name, State, manifest};
+
+/// After this time, the difference of one object is not made the shortest.
+const COMPARE_WITHIN: Duration = Duration::from_secs(2);
+
+pub struct Printer {
+    pub decoder: Decoder,
+    pub shows_secrets: bool,
+    pub shows_derived: bool,
+}
+
+fn yaml(object: &Value) -> String {
+    object.as_object().map(document::write).unwrap_or_default()
+}
+
+impl Printer {
+    /// Null if the object does not exist or is left out.
+    fn object(&mut self, state: &State, name: &Name) -> anyhow::Result<Value> {
+        let Some(value) = state.values.get(name) else { return Ok(Value::Null) };
+        match self.decoder.decode(name, value, &state.keyring)? {
+            Ok(mut object) if self.shows_derived || !manifest::is_derived(&object) => {
+                manifest::clean(&mut object);
+                return Ok(object);
+            }
+            Ok(_) => {}
+            Err(reason) => tracing::warn!("{name} is left out: {reason}"),
+        }
+        Ok(Value::Null)
+    }
+
+    pub fn show(&mut self, state: &State, fit: impl Fn(&Name, &mut Value)) -> anyhow::Result<()> {
+        let mut names: Vec<&Name> = state.values.keys().collect();
+        names.sort_by_cached_key(|name| name.rank());
+        for name in names {
+            let mut object = self.object(state, name)?;
+            if object.is_null() {
+                continue;
+            }
+            fit(name, &mut object);
+            if !self.shows_secrets && manifest::hide_values(&mut object, &Value::Null) {
+                // Applied as it is, it would destroy the values.
+                tracing::warn!("{name} is only a comment: --show-secrets prints it");
+                print(&yaml(&object).lines().map(|line| format!("# {line}\n")).collect::<String>())?;
+            } else {
+                print(&format!("---\n{}", yaml(&object)))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn diff(&mut self, earlier: &State, later: &State) -> anyhow::Result<()> {
+        let names: BTreeSet<&Name> = earlier.values.keys().chain(later.values.keys()).collect();
+        for name in names.into_iter().filter(|name| earlier.values.get(name) != later.values.get(name)) {
+            let objects = [self.object(earlier, name)?, self.object(later, name)?];
+            self.difference(name, objects, [&shown(earlier.reached.0), &shown(later.reached.0)])?;
+        }
+        Ok(())
+    }
+
+    pub fn difference(
+        &self,
+        name: &Name,
+        [mut old, mut new]: [Value; 2],
+        times: [&str; 2],
+    ) -> anyhow::Result<()> {
+        if !self.shows_secrets {
+            manifest::hide_values(&mut new, &old);
+            manifest::hide_values(&mut old, &Value::Null);
+        }
+        let ([from, to], old, new) = (times.map(|time| format!("{name}\t{time}")), yaml(&old), yaml(&new));
+        let difference = similar::TextDiff::configure().timeout(COMPARE_WITHIN).diff_lines(&old, &new);
+        print(&difference.unified_diff().header(&from, &to).to_string())
+    }
+}
