@@ -41,6 +41,7 @@ mod registries;
 mod rotation;
 mod settings;
 mod stacks;
+mod unconfirmed;
 mod worker_config;
 
 use std::future::pending;

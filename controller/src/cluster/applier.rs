@@ -25,7 +25,7 @@ use kube::{Api, Client, ResourceExt};
 use tokio::time::timeout;
 
 use super::addons::CALICO_DEFINITIONS;
-use super::objects::{Manifest, STACK};
+use super::objects::{CHECKSUM, Manifest, STACK};
 use crate::reconcile::{Failure, api};
 use kinds::{Kind, Kinds};
 use ledger::{Id, Ledger};
@@ -117,6 +117,29 @@ impl Applier {
         }
         errors.sort();
         errors
+    }
+
+    /// The changes that applying and pruning a stack would make.
+    pub async fn differences(&self, stack: &str, manifests: &[Manifest]) -> Result<Vec<String>, Failure> {
+        let leftovers = self.ledger().leftovers(stack);
+        let mut found: Vec<_> = leftovers.iter().map(|(id, _)| format!("delete {id}")).collect();
+        let mut kinds = Kinds::new(self.client.clone());
+        for manifest in manifests {
+            let (mut id, mut live) = (Id::of(manifest), None);
+            if let Ok(kind) = kinds.find(&manifest.types).await {
+                id.namespace.take_if(|_| !kind.is_namespaced);
+                live = api::optional(
+                    self.api(&kind.resource, &id).get_metadata(&api::path_segment(&id.name)).await,
+                )?;
+            }
+            match live {
+                None => found.push(format!("create {id}")),
+                Some(live) if live.annotations().get(CHECKSUM) == Some(&manifest.checksum) => {}
+                Some(_) if self.ledger().stacks_with(&id).count() > 1 => {}
+                Some(_) => found.push(format!("change {id}")),
+            }
+        }
+        Ok(found)
     }
 
     async fn apply_object(&self, stack: &str, kind: &Kind, manifest: &Manifest) -> Result<Written, String> {

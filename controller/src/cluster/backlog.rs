@@ -15,6 +15,8 @@ pub struct Backlog {
     pub stacks: watch::Sender<BTreeMap<String, Stack>>,
     /// True once the ledger has the workloads, which show which of k0s' own stacks are installed.
     pub has_workloads: watch::Sender<bool>,
+    /// True once the ledger has the objects of all kinds.
+    pub has_inventory: watch::Sender<bool>,
     /// Asks for the manifests to be read again.
     pub read_again: watch::Sender<()>,
 }
@@ -62,6 +64,7 @@ impl Backlog {
             applier: Applier::new(client),
             stacks: watch::Sender::default(),
             has_workloads: watch::Sender::default(),
+            has_inventory: watch::Sender::default(),
             read_again: watch::Sender::default(),
         }
     }

@@ -27,6 +27,7 @@ use self::declared::{Declaration, OtherFiles};
 use self::program::Program;
 use self::release::Operation;
 use super::context::Context;
+use super::unconfirmed::Unconfirmed;
 use crate::config::Helm;
 use crate::reconcile::{Cache, Decision, Failure, Part, Subject, Watches, all, api, leadership};
 use crate::resources::chart::{Chart, NAMESPACE};
@@ -103,6 +104,9 @@ impl Part for Charts {
             true => Some(declared::other_files(&self.cx).await?),
             false => None,
         };
+        if let Some(mark) = Unconfirmed::in_directory(&settings.paths.helm_dir()) {
+            mark.confirm(&declared::differences(&helm, &objects))?;
+        }
         Ok(Facts { helm, objects, secrets, written, others })
     }
 

@@ -10,6 +10,7 @@ mod inventory;
 mod own;
 mod sources;
 
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +25,16 @@ use super::applier::{TURN, summary};
 use super::backlog::{Backlog, Edition, Stack};
 use super::context::Context;
 use super::manifests::Content;
+use super::unconfirmed::Unconfirmed;
 use crate::reconcile::{Decision, Failure, Part, Subject, Watches};
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
 
 pub struct Stacks {
     backlog: Arc<Backlog>,
+    directory: PathBuf,
+    /// Those that k0s writes from the configuration.
+    own: Vec<&'static str>,
     /// Held by the stack whose turn it is. The others get it in the order in which they have asked.
     turn: Mutex<()>,
 }
@@ -83,7 +88,12 @@ impl Part for Stacks {
 impl Stacks {
     pub fn new(cx: Context, watches: &mut Watches) -> Stacks {
         watches.value(&cx.backlog.stacks);
-        Stacks { backlog: cx.backlog, turn: Mutex::default() }
+        Stacks {
+            directory: cx.settings.paths.manifests_dir(),
+            own: cx.own_stacks(),
+            backlog: cx.backlog,
+            turn: Mutex::default(),
+        }
     }
 
     async fn apply(&self, name: &str, stack: &Stack, content: &Content) -> Result<(), Failure> {
@@ -91,6 +101,15 @@ impl Stacks {
             // No event says that a file has become readable.
             self.backlog.read_again.send_replace(());
             return summary(&content.errors);
+        }
+        if let Some(mark) = Unconfirmed::in_directory(&self.directory.join(name)) {
+            let mut differences = Vec::new();
+            if stack.edition != Edition::BuiltIn && !self.own.contains(&name) {
+                // The inventory reports what it waits for.
+                self.backlog.has_inventory.subscribe().wait_for(|has| *has).await.ok();
+                differences = self.backlog.applier.differences(name, &content.manifests).await?;
+            }
+            mark.confirm(&differences)?;
         }
         let applying = self.backlog.applier.apply(name, &content.manifests);
         let refused = if stack.has_failed { applying.await } else { self.in_turn(applying).await };

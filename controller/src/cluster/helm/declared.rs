@@ -127,6 +127,25 @@ pub fn is_dropped(object: &Chart, helm: &Helm, others: &OtherFiles) -> bool {
         && !others.values().any(has_it)
 }
 
+/// The releases that this configuration would install, change or uninstall.
+pub fn differences(helm: &Helm, objects: &[Chart]) -> Vec<String> {
+    let essence = |spec: &Spec| {
+        (
+            spec.chart_name.clone(),
+            spec.version.clone(),
+            config::document::parse_all(spec.values.as_bytes()).ok(),
+        )
+    };
+    let written = declarations(helm, objects, &BTreeMap::new()).into_iter().filter_map(
+        |Declaration { name, spec, .. }| match objects.iter().find(|object| object.name_any() == name) {
+            Some(object) => (essence(&object.spec) != essence(&spec)).then(|| format!("change {name}")),
+            None => Some(format!("install {name}")),
+        },
+    );
+    let dropped = objects.iter().filter(|object| is_dropped(object, helm, &OtherFiles::new()));
+    dropped.map(|object| format!("uninstall {}", object.name_any())).chain(written).collect()
+}
+
 impl Declaration {
     /// Returns it with the new versions.
     pub async fn write(mut self, cx: &Context) -> kube::Result<Declaration> {

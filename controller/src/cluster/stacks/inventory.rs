@@ -77,6 +77,7 @@ impl Part for Inventory {
         let unlisted = unlisted.get_or_insert_default();
         unlisted.retain(|other| other != kind);
         backlog.has_workloads.send_replace(!unlisted.iter().any(is_workload));
+        backlog.has_inventory.send_replace(unlisted.iter().all(|kind| DERIVED.contains(&kind.kind.as_str())));
         backlog.stacks.send_modify(|_| {});
         Ok(())
     }
