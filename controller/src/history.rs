@@ -1,6 +1,7 @@
 //! The objects of a cluster at an earlier time, and their changes, read from the target of its backups. Blocks.
 
 mod api_server;
+mod census;
 mod decoder;
 pub mod manifest;
 mod names;
@@ -24,6 +25,7 @@ use crate::backup::reader::Reader;
 use crate::backup::route::Point;
 use crate::backup::{ETCD_SNAPSHOT, KEYS, unpack};
 use crate::secrets::{KEYRING, Keyring, Seals};
+pub use census::Census;
 pub use decoder::Decoder;
 pub use names::{Name, Selection};
 pub use served::Served;

@@ -1,5 +1,6 @@
 //! `k0s backup`.
 
+mod drill;
 mod inspect;
 mod orders;
 
@@ -42,6 +43,8 @@ pub struct Backup {
 enum Command {
     #[command(flatten)]
     Inspect(inspect::Inspect),
+    /// Restore into a scratch directory, and read every object through an API server that reaches nothing
+    Drill(drill::Drill),
     #[command(flatten)]
     Order(orders::Order),
 }
@@ -53,6 +56,7 @@ impl Backup {
             let located = instance::locate(self.paths.choices())?;
             return match command {
                 Command::Inspect(command) => command.run(&located),
+                Command::Drill(command) => command.run(located),
                 Command::Order(command) => command.run(&located),
             };
         }
