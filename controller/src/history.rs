@@ -7,6 +7,7 @@ pub mod manifest;
 mod names;
 pub mod scratch;
 mod served;
+pub mod undo;
 
 use std::collections::BTreeMap;
 use std::fs::File;

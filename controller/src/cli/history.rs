@@ -20,6 +20,7 @@ use crate::backup::names::shown;
 use crate::backup::reader::Reader;
 use crate::backup::route::Point;
 use crate::config::Source;
+use crate::history::undo::{self, Undo};
 use crate::history::{self, Decoder, Name, Selection, Served, State};
 
 #[derive(Debug, Args)]
@@ -69,6 +70,20 @@ enum Command {
         #[arg(long)]
         show_secrets: bool,
     },
+    /// Put objects back as they were; it deletes none
+    #[command(group = clap::ArgGroup::new("when").args(["at", "at_revision"]).required(true))]
+    Undo {
+        #[command(flatten)]
+        objects: Objects,
+        #[command(flatten)]
+        point: PointFlags,
+        /// Only show the differences
+        #[arg(long)]
+        dry_run: bool,
+        /// Print the values of Secrets
+        #[arg(long)]
+        show_secrets: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -93,8 +108,10 @@ impl History {
         self.logs.install();
         let mut located = instance::locate(self.paths.choices())?;
         located.paths.bin_dir = self.bin_dir.map(std::path::absolute).transpose()?.or(located.paths.bin_dir);
-        let (Command::List { objects, .. } | Command::Show { objects, .. } | Command::Diff { objects, .. }) =
-            &self.command;
+        let (Command::List { objects, .. }
+        | Command::Show { objects, .. }
+        | Command::Diff { objects, .. }
+        | Command::Undo { objects, .. }) = &self.command;
         let (reader, catalog) = objects.flags.open(objects.target.as_deref(), &located, Detail::EachFile)?;
         let selection = Selection { namespace: objects.namespace.clone(), object: objects.object.clone() };
         let query = Query { located, reader, catalog, choice: objects.choice.choice(), selection };
@@ -106,6 +123,9 @@ impl History {
                 to.as_ref().map(|to| past("--to", to)).transpose()?,
                 *show_secrets,
             ),
+            Command::Undo { point, dry_run, show_secrets, .. } => {
+                query.undo(point.point()?, *dry_run, *show_secrets)
+            }
         }
     }
 }
@@ -201,5 +221,26 @@ impl Query<'_> {
         let [earlier, later] = [Point::Time(from), to.map_or(Point::Newest, Point::Time)];
         self.printer(shows_secrets)?
             .diff(&self.state(earlier, Selection::has)?, &self.state(later, Selection::has)?)
+    }
+
+    fn undo(&self, point: Point, is_dry: bool, shows_secrets: bool) -> anyhow::Result<()> {
+        let (client, mut printer, state) =
+            (self.client()?, self.printer(shows_secrets)?, self.state(point, undo::may_need)?);
+        self.check_found(&state)?;
+        let mut undo =
+            Undo::plan(&self.reader.runtime, client, (&state, &mut printer.decoder), &self.selection)?;
+        for step in &undo.steps {
+            printer.difference(&step.name, step.difference.clone(), ["now", &shown(state.reached.0)])?;
+        }
+        drop(printer);
+        match undo.steps.len() {
+            0 => eprintln!("there is nothing to put back"),
+            count if is_dry => eprintln!("objects that would be put back: {count}"),
+            // A closed pipe must not end the undo halfway.
+            _ => undo.run(|name, verb| drop(print(&format!("{name}: {verb}\n")))),
+        }
+        undo.left.iter().for_each(|(name, reason)| eprintln!("{name}: {reason}"));
+        ensure!(is_dry || undo.left.is_empty(), "objects that are not as they were: {}", undo.left.len());
+        Ok(())
     }
 }
