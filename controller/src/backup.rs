@@ -26,6 +26,8 @@ mod files;
 pub mod fuzzing;
 mod gzip;
 pub(crate) mod lineage;
+#[cfg(test)]
+mod model;
 pub(crate) mod names;
 pub(crate) mod new_life;
 mod origin;
