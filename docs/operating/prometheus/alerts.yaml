@@ -37,6 +37,27 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Changes do not reach the backup's target. `k0s status` on {{ $labels.instance }} says why."
+      - alert: K0sBackupStands
+        # Also when no controller takes the backups. An idle cluster sends its changes every three minutes.
+        expr: time() - k0s_backup_newest_state_timestamp_seconds > 600 and k0s_backup_continuous == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A restore would lose the last {{ $value | humanizeDuration }}. See `k0s status` on {{ $labels.instance }}."
+      - alert: K0sBackupHasShrunk
+        # Retention never takes more than two thirds at once, unless it keeps a single archive.
+        expr: 3 * (time() - k0s_backup_oldest_state_timestamp_seconds) < time() - 3600 - (k0s_backup_oldest_state_timestamp_seconds offset 1h > 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A restore can go back much less far than an hour ago. See `k0s backup list` on {{ $labels.instance }}."
+      - alert: K0sBackupIsAbsent
+        # Remove it if the cluster is saved in another way.
+        expr: absent(k0s_backup_last_archive_timestamp_seconds)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "No controller reports scheduled backups."
       - alert: K0sCertificateExpires
         expr: k0s_certificate_days_left < 14
         for: 10m
