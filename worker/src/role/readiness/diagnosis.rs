@@ -280,7 +280,7 @@ pub fn shortage(node: &Value) -> Option<&'static str> {
 
 /// The error in a line of the kubelet about a sandbox that it could not create. A pod's status does not have it.
 pub fn sandbox_error(line: &str) -> Option<String> {
-    let line = Some(line).filter(|line| line.contains("\"Failed to create sandbox for pod\""))?;
+    let line = Some(line).filter(|line| line.contains("\"CreatePodSandbox for pod failed\""))?;
     let error = line.split_once(" err=\"")?.1.rsplit_once("\" pod=")?.0;
     Some(without_ids(&error.replace("\\\"", "\"")))
 }
@@ -342,7 +342,7 @@ mod tests {
             Some(failed("the pod kube-router-x cannot get its image i:1", IMAGES))
         );
 
-        let line = r#"E0102 1 kuberuntime_sandbox.go:71] "Failed to create sandbox for pod" err="rpc error: code = Unknown desc = failed to pull image \"pause\"" pod="kube-system/a""#;
+        let line = r#"E0102 1 kuberuntime_manager.go:71] "CreatePodSandbox for pod failed" err="rpc error: code = Unknown desc = failed to pull image \"pause\"" pod="kube-system/a""#;
         let error = sandbox_error(line);
         let seen = Seen { sandbox_error: error.as_deref(), ..seen(&node, &pods[..1]) };
         assert_eq!(seen.reason(), Some(failed("no pod can start: failed to pull image \"pause\"", IMAGES)));

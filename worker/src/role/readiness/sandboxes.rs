@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn each_new_attempt_counts_once_also_after_a_rotation() {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let line = "E0102 1 x.go:71] \"Failed to create sandbox for pod\" err=\"rpc error: desc = no addresses\" pod=\"shop/a\"\n";
+        let line = "E0102 1 x.go:71] \"CreatePodSandbox for pod failed\" err=\"rpc error: desc = no addresses\" pod=\"shop/a\"\n";
         std::fs::write(&log, line).unwrap();
         let mut sandboxes = Sandboxes::new(log.path().into());
         for (lines, expected) in [(3, 2), (3, 2), (1, 3)] {
