@@ -40,7 +40,7 @@ pub async fn serve() -> io::Result<()> {
     Ok(())
 }
 
-/// A target is `echo=ADDRESS:PORT`, `connect=ADDRESS:PORT`, or `dns=DOMAIN` with an optional `@ADDRESS`.
+/// A target is `echo=ADDRESS:PORT`, `connect=ADDRESS:PORT`, or `dns=NAME` with an optional `@ADDRESS`.
 pub async fn probe(targets: &[String], patience: Duration) -> String {
     let end = Instant::now() + patience;
     let repeat = async |target: &String| loop {
@@ -59,12 +59,12 @@ async fn attempt(target: &str, within: Duration) -> io::Result<()> {
     if kind == "dns" {
         let settings = std::fs::read_to_string("/etc/resolv.conf")?;
         let of_pod = settings.lines().find_map(|line| line.strip_prefix("nameserver ")).unwrap_or_default();
-        let (domain, server) = place.split_once('@').unwrap_or((place, of_pod));
+        let (name, server) = place.split_once('@').unwrap_or((place, of_pod));
         let server: IpAddr = server.trim().parse().map_err(io::Error::other)?;
-        return dns::answers((server, 53).into(), domain)
+        return dns::answers((server, 53).into(), name)
             .await
             .then_some(())
-            .ok_or(io::Error::other(format!("{SILENT} from {server}")));
+            .ok_or(io::Error::other(format!("no address from {server}")));
     }
     let mut stream = timeout(within, TcpStream::connect(place)).await.map_err(late(SILENT))??;
     if kind == "echo" {

@@ -171,27 +171,31 @@ impl Check<'_> {
             self.outcomes.skip(Probe::Dns, "", "the cluster has no CoreDNS");
             return Ok(Vec::new());
         }
-        let (domain, endpoints) =
-            (&self.options.config.spec.network.cluster_domain, self.endpoints("kube-dns").await?);
+        // A CoreDNS that has lost the API still knows the old services.
+        let question = format!(
+            "{}.kube-system.svc.{}",
+            self.objects.name, self.options.config.spec.network.cluster_domain
+        );
+        let endpoints = self.endpoints("kube-dns").await?;
         let of_pod = |endpoint: &Value| {
             let cause = format!(
-                "the pod of CoreDNS on {} resolves no name of the cluster",
+                "the pod of CoreDNS on {} does not resolve a new service",
                 text(&endpoint["nodeName"])
             );
-            target(Probe::Dns, format!("dns={domain}@{}", text(&endpoint["addresses"][0])), cause, CORE_DNS)
+            target(Probe::Dns, format!("dns={question}@{}", text(&endpoint["addresses"][0])), cause, CORE_DNS)
         };
         let (cause, remedy) = match endpoints.is_empty() {
             true => (
                 "the service kube-dns has no pod of CoreDNS that is ready",
                 "see `k0s kubectl -n kube-system describe deployment/coredns service/kube-dns`",
             ),
-            false => ("the cluster's DNS resolves no name for a pod", CORE_DNS),
+            false => ("the cluster's DNS does not resolve a new service for a pod", CORE_DNS),
         };
         Ok(endpoints
             .iter()
             .take(PEERS_MAX)
             .map(of_pod)
-            .chain([target(Probe::Dns, format!("dns={domain}"), cause.to_owned(), remedy)])
+            .chain([target(Probe::Dns, format!("dns={question}"), cause.to_owned(), remedy)])
             .collect())
     }
 

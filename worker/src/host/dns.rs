@@ -1,9 +1,14 @@
 //! Asks the cluster's DNS one question. An answer shows that CoreDNS, services and the pod network all work from this node.
 
+use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use futures::stream::{FuturesUnordered, StreamExt};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
@@ -12,31 +17,72 @@ use super::addresses::any_address;
 const ATTEMPTS: u32 = 3;
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const HEADER_BYTES: usize = 12;
+/// containerd keeps the network namespaces of pods here.
+const NETWORKS: &str = "/var/run/netns";
+const PODS_MAX: usize = 8;
 
-/// Returns true if the server knows the name of the service `kubernetes`.
-pub async fn answers(server: SocketAddr, cluster_domain: &str) -> bool {
-    let name = format!("kubernetes.default.svc.{}", cluster_domain.trim_end_matches('.'));
+/// Returns true if the server knows the name.
+pub async fn answers(server: SocketAddr, name: &str) -> bool {
     for _ in 0..ATTEMPTS {
-        // Each attempt has a port of its own: the kernel would send a second packet to the pod that got the first.
-        if let Ok(Ok(true)) = timeout(ANSWER_WITHIN, ask(server, &name)).await {
+        if answers_once(server, name, None).await {
             return true;
         }
     }
     false
 }
 
+/// [`answers`] for a node. A network policy may admit only pods, so further attempts also come from the networks of some.
+pub async fn answers_node(server: SocketAddr, name: &str) -> bool {
+    for attempt in 0..ATTEMPTS {
+        let pods = std::fs::read_dir(NETWORKS).into_iter().flatten().flatten();
+        let pods =
+            pods.filter(|entry| attempt > 0 && entry.file_name().as_encoded_bytes().starts_with(b"cni-"));
+        let networks = pods.take(PODS_MAX).map(|entry| Some(entry.path())).chain([None]);
+        let asked: FuturesUnordered<_> =
+            networks.map(|network| answers_once(server, name, network)).collect();
+        if asked.any(std::future::ready).await {
+            return true;
+        }
+    }
+    false
+}
+
+/// Each attempt has a port of its own: the kernel would send a second packet to the pod that got the first.
+async fn answers_once(server: SocketAddr, name: &str, network: Option<PathBuf>) -> bool {
+    matches!(
+        timeout(ANSWER_WITHIN, async { ask(socket(server, network)?, server, name).await }).await,
+        Ok(Ok(true))
+    )
+}
+
+/// A socket stays in the network namespace of the thread that has made it.
+fn socket(server: SocketAddr, network: Option<PathBuf>) -> io::Result<UdpSocket> {
+    let bind = move || std::net::UdpSocket::bind((any_address(server.ip()), 0));
+    let bind_in = move |network| {
+        move_into_link_name_space(File::open(network)?.as_fd(), Some(LinkNameSpaceType::Network))?;
+        bind()
+    };
+    let socket = match network {
+        Some(network) => {
+            std::thread::Builder::new().spawn(move || bind_in(network))?.join().expect("it does not panic")?
+        }
+        None => bind()?,
+    };
+    socket.set_nonblocking(true)?;
+    UdpSocket::from_std(socket)
+}
+
 /// The messages are those of RFC 1035, section 4.1.
-async fn ask(server: SocketAddr, name: &str) -> io::Result<bool> {
+async fn ask(socket: UdpSocket, server: SocketAddr, name: &str) -> io::Result<bool> {
     let id: [u8; 2] = rand::random();
     // Recursion is desired, and there is one question.
     let mut query = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
-    for label in name.split('.') {
+    for label in name.trim_end_matches('.').split('.') {
         query.push(label.len() as u8);
         query.extend(label.as_bytes());
     }
     // Type A and class IN. In an IPv6 cluster the answer is empty, but no error.
     query.extend([0, 0, 1, 0, 1]);
-    let socket = UdpSocket::bind((any_address(server.ip()), 0)).await?;
     socket.connect(server).await?;
     socket.send(&query).await?;
     let mut header = [0; HEADER_BYTES];
@@ -61,7 +107,7 @@ mod tests {
                 socket.send_to(&message[..length], client).await.unwrap();
             }
         });
-        assert!(answers(server, "k8s1.").await);
+        assert!(answers(server, "kubernetes.default.svc.k8s1.").await);
         assert!(!answers(server, "other").await);
     }
 }

@@ -239,7 +239,8 @@ impl<'a> Examiner<'a> {
     async fn ask_dns(&mut self, client: &Client, seen: &Seen<'_>) -> Result<(), Reason> {
         let Node { name, profile, .. } = self.node;
         let Some(service) = profile.cluster_dns() else { return Ok(()) };
-        let answers = |server: IpAddr| dns::answers((server, DNS_PORT).into(), profile.cluster_domain());
+        let question = format!("kubernetes.default.svc.{}", profile.cluster_domain());
+        let answers = |server: IpAddr| dns::answers_node((server, DNS_PORT).into(), &question);
         let endpoints = self
             .get(client, &format!("{SYSTEM}/endpoints/kube-dns?resourceVersion=0"))
             .await

@@ -16,7 +16,8 @@
 
 - name: addresses-used-up # k3s-io/k3s#4682
   cause: |
-    for n in $(seq 2 254); do file=/var/lib/cni/networks/mynet/10.244.1.$n; [ -e $file ] || echo leaked >$file; done
+    cd /var/lib/cni/networks/mynet; last=$(cat last_reserved_ip.0)
+    for n in $(seq 2 254); do file=${last%.*}.$n; [ -e $file ] || echo leaked >$file; done
     kc -n default run waits --image=k0s.test/tools:1 --overrides='{"spec": {"nodeName": "worker"}}' -- sleep 999
   repair: rm $(grep -l leaked /var/lib/cni/networks/mynet/*); kc -n default delete pod waits --now
   check: 'pod worker: .*no IP addresses available'
@@ -25,7 +26,7 @@
 - name: runtime-program
   cause: |
     printf 'version = 3\n[plugins."io.containerd.cri.v1.runtime".containerd.runtimes.runc.options]\nBinaryName = "/usr/bin/nvidia-runtime"\n' >/etc/k0s/containerd.d/gpu.toml
-    until k0s status | grep -q nvidia-runtime; do sleep 1; done
+    for _ in $(seq 120); do k0s status | grep -q nvidia-runtime && break; sleep 1; done
   repair: rm /etc/k0s/containerd.d/gpu.toml
   check: 'worker: .*nvidia-runtime'
   status: no pod can start.*nvidia-runtime
@@ -180,3 +181,18 @@
   repair: pkill -CONT -x kube-controller
   check: kube-controller-manager gives a new service no endpoints
   status: 'Problem: kube-controller-manager'
+
+- name: read-only-logs # kubernetes/kubernetes#99126
+  cause: |
+    mount --bind /var/log/pods /var/log/pods; mount -o remount,bind,ro /var/log/pods
+    kc -n default run waits --image=k0s.test/tools:1 --overrides='{"spec": {"nodeName": "worker"}}' -- sleep 999
+  repair: mount -o remount,bind,rw /var/log/pods; kc -n default delete pod waits --now
+  check: 'pod worker: .*read-only file system'
+  status: not ready.*read-only file system
+
+- name: coredns-is-stale # k3s-io/k3s#3767
+  on_controller: true
+  cause: |
+    for pod in $(kc get pods -l k8s-app=kube-dns -o jsonpath='{.items[*].status.podIP}'); do iptables -t mangle -A POSTROUTING -d $pod -p tcp --sport 6443 -j DROP; done
+  repair: iptables -t mangle -F POSTROUTING; kc delete pods -l k8s-app=kube-dns
+  check: 'dns worker: the pod of CoreDNS on controller'
