@@ -4,6 +4,7 @@
 //! its lease, sandboxes can be made, the pods of its network are ready, and the cluster's DNS answers it. `diagnosis` decides; this reads the
 //! cluster, with the rights of any node, and writes only when a problem changes.
 
+mod bridge;
 #[doc(hidden)]
 pub mod diagnosis;
 mod host;
@@ -38,6 +39,7 @@ use crate::status::problems::{Reporter, Severity};
 pub use crate::status::refresh::Refresh;
 use crate::status::report::{self, Report};
 use crate::supervise::StatusBoard;
+use bridge::Bridge;
 use diagnosis::{Reason, Seen, condition, items, text};
 use host::Host;
 use sandboxes::Sandboxes;
@@ -71,6 +73,7 @@ struct Examiner<'a> {
     node: Node<'a>,
     host: Host<'a>,
     pod_range: PodRange,
+    bridge: Bridge,
     sandboxes: Sandboxes,
     /// When this worker has started, in seconds since the epoch.
     started: i64,
@@ -132,12 +135,17 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
     }
 }
 
+fn has_kube_router(pods: &[Value]) -> bool {
+    pods.iter().any(|pod| pod["metadata"]["labels"]["k8s-app"] == "kube-router")
+}
+
 impl<'a> Examiner<'a> {
     fn new(node: Node<'a>) -> Examiner<'a> {
         let kubelet = node.components.snapshot().into_iter().find(|found| found.name == kubelet::NAME);
         Examiner {
             host: Host::new(node.options),
             pod_range: PodRange::new(),
+            bridge: Bridge::default(),
             sandboxes: Sandboxes::new(node.options.paths.logs_dir().join("kubelet.log")),
             started: kubelet.and_then(|kubelet| kubelet.started_at_unix_seconds).unwrap_or(0) as i64,
             ranges: None,
@@ -171,6 +179,9 @@ impl<'a> Examiner<'a> {
             self.report_shortage(node);
             let ranges: Vec<&str> = items(&node["spec"]["podCIDRs"]).filter_map(Value::as_str).collect();
             self.pod_range.follow(&ranges, &self.node.runtime).await;
+            if has_kube_router(pods) {
+                self.bridge.follow(&ranges, &self.node.runtime).await;
+            }
             self.host.ports = Vec::from_iter(
                 node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64().map(|port| port as u16),
             );
@@ -254,9 +265,7 @@ impl<'a> Examiner<'a> {
             .filter_map(|pod| Some((text(&pod["ip"]).parse().ok()?, pod["nodeName"].as_str()?)))
             .take(PEERS_MAX)
             .collect();
-        if !peers.is_empty()
-            && seen.pods.iter().any(|pod| pod["metadata"]["labels"]["k8s-app"] == "kube-router")
-        {
+        if !peers.is_empty() && has_kube_router(seen.pods) {
             self.host.ports.push(BGP_PORT);
         }
         let (has_answer, of_peers) =
