@@ -163,6 +163,17 @@ impl Check<'_> {
         self.objects.owned(&format!("{}-{role}-{:08x}", self.objects.name, rand::random::<u32>()), role, spec)
     }
 
+    /// It has resources only if a quota demands them, so that it fits on a full node.
+    async fn create_pod(&self, mut pod: Value) -> Result<Value, Fault> {
+        let path = format!("{SYSTEM}/pods");
+        match self.api.create(&path, &pod).await {
+            Err(fault) if fault.cause.contains("must specify") => {}
+            created => return created,
+        }
+        pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"cpu": "500m", "memory": "128Mi"}});
+        self.api.create(&path, &pod).await
+    }
+
     /// Creates each node's pod, and waits until it has the phase, has failed, or the stage ends.
     pub(super) async fn run_pods(
         &self,
@@ -170,8 +181,7 @@ impl Check<'_> {
         phase: &str,
         by: u32,
     ) -> Vec<Result<Value, Fault>> {
-        let path = format!("{SYSTEM}/pods");
-        let mut found = join_all(pods.iter().map(|(_, pod)| self.api.create(&path, pod))).await;
+        let mut found = join_all(pods.iter().map(|(_, pod)| self.create_pod(pod.clone()))).await;
         let mut warnings = Vec::new();
         // A client's container ends a second or two before its pod.
         let has_phase = |pod: &Value| match phase {

@@ -151,9 +151,33 @@ fn fifty_checks_in_a_row_pass_and_a_killed_one_leaves_nothing() {
     nodes.run(
         true,
         "k0s check --timeout=30s >/dev/null 2>&1 &
-        until kc get services | grep -q k0s-check; do sleep 0.1; done
+        for _ in $(seq 600); do kc get services | grep -q k0s-check && break; sleep 0.1; done
         kill -KILL $(pgrep -P $!)",
     );
     assert_ne!(leftovers(&nodes.controller), "");
     until("Kubernetes to remove the objects", || leftovers(&nodes.controller).is_empty().then_some(()));
+}
+
+#[test]
+fn a_strict_cluster_passes_and_gets_a_lost_bridge_back() {
+    if !host::is_possible("a_strict_cluster_passes_and_gets_a_lost_bridge_back") {
+        return;
+    }
+    let nodes = Nodes::start();
+    // Until its next sync, kube-router masquerades what pods send to the new node, so no policy knows them.
+    nodes.run(true, "kc delete pods -l k8s-app=kube-router --field-selector spec.nodeName=controller");
+    nodes.run(false, "ip link delete kube-bridge");
+    until("the repair", || nodes.worker.log().contains("kube-bridge was deleted").then_some(()));
+    nodes.get_clean();
+    let only_pods = "\n---\n{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: dns, namespace: kube-system},
+        spec: {podSelector: {matchLabels: {k8s-app: kube-dns}}, ingress: [{from: [{namespaceSelector: {}}]}]}}";
+    crate::pods::apply(&nodes.controller, only_pods);
+    nodes.run(
+        true,
+        "kc create quota all --hard=requests.cpu=20,requests.memory=20Gi,limits.cpu=20,limits.memory=20Gi",
+    );
+    for _ in 0..3 {
+        assert_eq!(nodes.failures(), "");
+        assert!(!nodes.status().contains("\nProblem: "), "{}", nodes.status());
+    }
 }
