@@ -94,6 +94,13 @@ impl Check<'_> {
         let written = written.and(nodes.as_ref().map(drop).map_err(Fault::clone));
         self.outcomes.add(Probe::Write, "", written.clone());
         let Ok(nodes) = nodes else { return state::of_own_machine(self, own, &self.outcomes) };
+        if nodes.is_empty() && own.is_ok_and(|own| own.workloads) {
+            let fault = Fault::new(
+                "this controller should run pods, and the cluster has no node yet",
+                "see `k0s status`, and run the check again",
+            );
+            self.outcomes.add(Probe::Pod, "", Err(fault));
+        }
         let (controllers, nodes) = (self.controllers().await, self.choose(nodes));
         let mut servers = Vec::new();
         if written.is_ok() && !nodes.is_empty() {
@@ -102,7 +109,7 @@ impl Check<'_> {
         }
         self.outcomes.skip_rest(
             &Probe::OF_PODS,
-            match nodes.is_empty() {
+            match nodes.is_empty() && self.options.nodes.is_empty() {
                 true => "the cluster has no nodes",
                 false => "it needs a pod of the check, and none has run",
             },
