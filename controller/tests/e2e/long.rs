@@ -8,6 +8,8 @@ mod first_run;
 mod keepalived;
 mod networks;
 mod official;
+mod ownership;
 mod point_in_time;
 mod release;
 mod rotation;
+mod undo;

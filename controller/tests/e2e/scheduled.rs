@@ -57,6 +57,23 @@ pub fn saved(cluster: &Cluster, mark: &str) -> i64 {
     })
 }
 
+/// Returns the status.
+pub fn until_status(cluster: &Cluster, sign: &str) -> String {
+    until(&format!("the status to show {sign:?}"), || {
+        Some(cluster.k0s(&["status"])).filter(|status| status.contains(sign))
+    })
+}
+
+/// Adds a ConfigMap to the stack `apps`, and waits for it.
+pub fn add_manifest(cluster: &Cluster, name: &str) {
+    let stack = cluster.data_dir().join("manifests/apps");
+    fs::create_dir_all(&stack).unwrap();
+    let object =
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "default"}});
+    fs::write(stack.join(format!("{name}.yaml")), object.to_string()).unwrap();
+    until("the stack", || config_maps(cluster).remove(name));
+}
+
 fn files(directory: &Path) -> Vec<PathBuf> {
     let mut files: Vec<_> = fs::read_dir(directory)
         .unwrap()
@@ -99,6 +116,17 @@ fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
     };
 
     apply(&cluster, SHOP);
+    add_manifest(&cluster, "of-stack");
+    until("the files to be saved", || {
+        let newest = fs::read(files(&target.join("files")).pop()?).ok()?;
+        let archive = age::decrypt(&key, &newest).ok()?;
+        let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(&archive[..]));
+        archive
+            .entries()
+            .unwrap()
+            .any(|entry| entry.unwrap().path().unwrap().ends_with("of-stack.yaml"))
+            .then_some(())
+    });
     let (whole, time) = (saved(&cluster, "whole").to_string(), jiff::Timestamp::now().to_string());
     let expected = config_maps(&cluster);
     let status = cluster.k0s(&["secrets-encrypt", "status"]);
@@ -151,7 +179,13 @@ fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
         json!({"tea": "010", "sale": "no"})
     );
     cluster.kubectl(&["-n", "shop", "get", "deployment/web", "service/web", "secret/login"]);
+    cluster.kubectl(&["-n", "shop", "set", "env", "deployment/web", "WRONG=1"]);
+    assert!(history(&cluster, &["undo", "--at", &time]).ends_with("\ndeployments/web in shop: replaced\n"));
+    assert!(!cluster.kubectl(&["-n", "shop", "get", "deployment/web", "-oyaml"]).contains("WRONG"));
     saved(&cluster, "back");
+    let drilled = cluster.k0s(&["backup", "drill", &identity, "--max-age=1h"]);
+    assert!(drilled.contains("1 Secrets, of which 1 were decrypted"), "{drilled}");
+    error_of(cluster.command(&["backup", "verify", "--max-age=1ms"]));
     let last = write(&cluster, "last");
     cluster.signal("TERM");
     cluster.wait_until_ended();
@@ -193,7 +227,14 @@ fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
     restored.wait_until_up();
     assert_eq!(config_maps(&restored), expected);
     assert_eq!(restored.kubectl_json(&["-n", "shop", "get", "secret/login"])["data"]["password"], PASSWORD);
-    saved(&restored, "restored");
-    until("the old archive to be deleted", || (!archives[0].exists()).then_some(()));
-    assert!(by_hand.exists());
+    let stack = restored.data_dir().join("manifests/apps");
+    until("the stack to be confirmed", || (files(&stack) == [stack.join("of-stack.yaml")]).then_some(()));
+    until_status(&restored, "k0s backup adopt");
+    assert_eq!(files(&target).len(), 2);
+    restored.k0s(&["backup", "adopt"]);
+    assert!(error_of(restored.command(&["backup", "drill", &identity])).contains("--allow-unencrypted"));
+    let pinned = target.join(restored.k0s(&["backup", "now", "--pin"]).trim());
+    let passing = [(); 2].map(|()| target.join(restored.k0s(&["backup", "now"]).trim()));
+    until("the archive without a pin to be deleted", || (!passing[0].exists()).then_some(()));
+    assert!(by_hand.exists() && pinned.exists() && !archives[0].exists());
 }

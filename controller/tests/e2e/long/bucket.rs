@@ -13,7 +13,7 @@ use testkit::{disk, requirement};
 
 use crate::controllers::{join, on, start};
 use crate::refusals::error_of;
-use crate::scheduled::{PASSWORD, config_maps, saved, write};
+use crate::scheduled::{PASSWORD, config_maps, saved, until_status, write};
 
 const TEST: &str = "a_cluster_comes_back_from_a_bucket_with_its_secrets";
 const SERVER: usize = 5;
@@ -105,7 +105,9 @@ fn a_cluster_comes_back_from_a_bucket_with_its_secrets() {
     saved(&machines[&2], "rotated");
     let expected = config_maps(&machines[&2]);
     machines[&2].k0s(&["backup", "verify"]);
-    assert!((2..=3).all(|machine| !machines[&machine].log().contains("beginning the series")));
+    for machine in 2..=3 {
+        assert!(!until_status(&machines[&machine], "Backup reaches: ").contains("Backup gap"));
+    }
     (2..=3).for_each(|machine| machines.get_mut(&machine).unwrap().kill());
 
     let new = machines.get_mut(&4).unwrap();

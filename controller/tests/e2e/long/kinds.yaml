@@ -1,0 +1,65 @@
+# One object of each kind that Kubernetes stores.
+apiVersion: v1
+kind: List
+items:
+  - {apiVersion: v1, kind: Namespace, metadata: {name: sample}}
+  - {apiVersion: v1, kind: ServiceAccount, metadata: {name: sample}}
+  - {apiVersion: v1, kind: ConfigMap, metadata: {name: sample}, data: {a: 'no'}}
+  - {apiVersion: v1, kind: Secret, metadata: {name: sample}, data: {a: aHVudGVyMg==}}
+  - {apiVersion: v1, kind: Endpoints, metadata: {name: sample}, subsets: [{addresses: [{ip: 10.1.1.1}]}]}
+  - {apiVersion: v1, kind: Event, metadata: {name: sample}, involvedObject: {namespace: default, name: a}, reason: A}
+  - {apiVersion: v1, kind: LimitRange, metadata: {name: sample}, spec: {limits: [{type: PersistentVolumeClaim, max: {storage: 9Gi}}]}}
+  - {apiVersion: v1, kind: Node, metadata: {name: sample}, spec: {unschedulable: true}}
+  - {apiVersion: v1, kind: PersistentVolume, metadata: {name: sample}, spec: {capacity: {storage: 1Gi}, accessModes: [ReadWriteOnce], hostPath: {path: /a}}}
+  - {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: sample}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+  - {apiVersion: v1, kind: Pod, metadata: {name: sample}, spec: {serviceAccountName: sample, containers: [{name: a, image: a}]}}
+  - {apiVersion: v1, kind: PodTemplate, metadata: {name: sample}, template: {metadata: {labels: {a: b}}, spec: {containers: [{name: a, image: a}]}}}
+  - {apiVersion: v1, kind: ReplicationController, metadata: {name: sample}, spec: {template: {metadata: {labels: {a: b}}, spec: {containers: [{name: a, image: a}]}}}}
+  - {apiVersion: v1, kind: ResourceQuota, metadata: {name: sample}, spec: {hard: {count/none.example.com: '1'}}}
+  - {apiVersion: v1, kind: Service, metadata: {name: sample}, spec: {type: LoadBalancer, externalTrafficPolicy: Local, ports: [{port: 80}]}}
+  - {apiVersion: admissionregistration.k8s.io/v1, kind: MutatingAdmissionPolicy, metadata: {name: sample}, spec: {matchConstraints: {resourceRules: [{apiGroups: [none], apiVersions: [v1], operations: [CREATE], resources: [none]}]}, reinvocationPolicy: Never, mutations: [{patchType: ApplyConfiguration, applyConfiguration: {expression: 'Object{}'}}]}}
+  - {apiVersion: admissionregistration.k8s.io/v1, kind: MutatingAdmissionPolicyBinding, metadata: {name: sample}, spec: {policyName: sample}}
+  - {apiVersion: admissionregistration.k8s.io/v1, kind: MutatingWebhookConfiguration, metadata: {name: sample}, webhooks: [{name: a.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {service: {name: a, namespace: a}}}]}
+  - {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: sample}, spec: {matchConstraints: {resourceRules: [{apiGroups: [none], apiVersions: [v1], operations: [CREATE], resources: [none]}]}, validations: [{expression: 'true'}]}}
+  - {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: sample}, spec: {policyName: sample, validationActions: [Deny]}}
+  - {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: sample}, webhooks: [{name: a.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {service: {name: a, namespace: a}}}]}
+  - {apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: pods.example.com}, spec: {group: example.com, scope: Cluster, names: {plural: pods, kind: Gadget}, versions: [{name: v1, served: true, storage: true, subresources: {status: {}}, additionalPrinterColumns: [{name: A, type: string, jsonPath: .a}], schema: {openAPIV3Schema: {type: object}}}]}}
+  - {apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.other.example.com}, spec: {group: other.example.com, version: v1, groupPriorityMinimum: 1, versionPriority: 1}}
+  - {apiVersion: apps/v1, kind: ControllerRevision, metadata: {name: sample}, revision: 1, data: {a: b}}
+  - {apiVersion: apps/v1, kind: DaemonSet, metadata: {name: sample}, spec: {selector: {matchLabels: {a: b}}, template: {metadata: {labels: {a: b}}, spec: {containers: [{name: a, image: a}]}}}}
+  - {apiVersion: apps/v1, kind: Deployment, metadata: {name: sample}, spec: {selector: {matchLabels: {a: b}}, template: {metadata: {labels: {a: b}}, spec: {containers: [{name: a, image: a}]}}}}
+  - {apiVersion: apps/v1, kind: ReplicaSet, metadata: {name: sample}, spec: {selector: {matchLabels: {a: b}}, template: {metadata: {labels: {a: b}}, spec: {containers: [{name: a, image: a}]}}}}
+  - {apiVersion: apps/v1, kind: StatefulSet, metadata: {name: sample}, spec: {selector: {matchLabels: {a: b}}, template: {metadata: {labels: {a: b}}, spec: {containers: [{name: a, image: a}]}}}}
+  - {apiVersion: autoscaling/v2, kind: HorizontalPodAutoscaler, metadata: {name: sample}, spec: {maxReplicas: 2, scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: a}}}
+  - {apiVersion: batch/v1, kind: CronJob, metadata: {name: sample}, spec: {schedule: '@daily', jobTemplate: {spec: {template: {spec: {restartPolicy: Never, containers: [{name: a, image: a}]}}}}}}
+  - {apiVersion: batch/v1, kind: Job, metadata: {name: sample}, spec: {template: {spec: {restartPolicy: Never, containers: [{name: a, image: a}]}}}}
+  - {apiVersion: certificates.k8s.io/v1, kind: CertificateSigningRequest, metadata: {name: sample}, spec: {signerName: example.com/a, usages: [client auth], request: REQUEST}}
+  - {apiVersion: certificates.k8s.io/v1, kind: ClusterTrustBundle, metadata: {name: sample}, spec: {trustBundle: AUTHORITY}}
+  - {apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: sample}, spec: {holderIdentity: a}}
+  - {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: sample}, addressType: IPv4, endpoints: [{addresses: [10.1.1.1]}]}
+  - {apiVersion: flowcontrol.apiserver.k8s.io/v1, kind: FlowSchema, metadata: {name: sample}, spec: {priorityLevelConfiguration: {name: exempt}}}
+  - {apiVersion: flowcontrol.apiserver.k8s.io/v1, kind: PriorityLevelConfiguration, metadata: {name: sample}, spec: {type: Limited, limited: {limitResponse: {type: Reject}}}}
+  - {apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: sample}, spec: {controller: example.com/a}}
+  - {apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: sample}, spec: {defaultBackend: {service: {name: a, port: {number: 80}}}}}
+  - {apiVersion: networking.k8s.io/v1, kind: IPAddress, metadata: {name: 192.0.2.1}, spec: {parentRef: {resource: a, name: a}}}
+  - {apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: sample}, spec: {podSelector: {}}}
+  - {apiVersion: networking.k8s.io/v1, kind: ServiceCIDR, metadata: {name: sample}, spec: {cidrs: [198.51.100.0/24]}}
+  - {apiVersion: node.k8s.io/v1, kind: RuntimeClass, metadata: {name: sample}, handler: a}
+  - {apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: sample}, spec: {minAvailable: 1}}
+  - {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: sample}, rules: [{apiGroups: [''], resources: [pods], verbs: [get]}]}
+  - {apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: sample}, rules: [{apiGroups: [''], resources: [pods], verbs: [get]}]}
+  - {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, metadata: {name: sample}, roleRef: {kind: ClusterRole, name: sample}}
+  - {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: sample}, roleRef: {kind: Role, name: sample}}
+  - {apiVersion: resource.k8s.io/v1, kind: DeviceClass, metadata: {name: sample}, spec: {}}
+  - {apiVersion: resource.k8s.io/v1, kind: DeviceTaintRule, metadata: {name: sample}, spec: {taint: {key: a, effect: NoSchedule}}}
+  - {apiVersion: resource.k8s.io/v1, kind: ResourceClaim, metadata: {name: sample}, spec: {devices: {requests: [{name: a, exactly: {deviceClassName: a}}]}}}
+  - {apiVersion: resource.k8s.io/v1, kind: ResourceClaimTemplate, metadata: {name: sample}, spec: {spec: {devices: {requests: [{name: a, exactly: {deviceClassName: a}}]}}}}
+  - {apiVersion: resource.k8s.io/v1, kind: ResourceSlice, metadata: {name: sample}, spec: {driver: example.com, allNodes: true, pool: {name: a, generation: 1, resourceSliceCount: 1}}}
+  - {apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: sample}, value: 7}
+  - {apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: sample}, spec: {}}
+  - {apiVersion: storage.k8s.io/v1, kind: CSINode, metadata: {name: sample}, spec: {drivers: [{name: a, nodeID: a}]}}
+  - {apiVersion: storage.k8s.io/v1, kind: CSIStorageCapacity, metadata: {name: sample}, storageClassName: a}
+  - {apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: sample}, provisioner: example.com/a}
+  - {apiVersion: storage.k8s.io/v1, kind: VolumeAttachment, metadata: {name: sample}, spec: {attacher: a, nodeName: a, source: {persistentVolumeName: a}}}
+  - {apiVersion: storage.k8s.io/v1, kind: VolumeAttributesClass, metadata: {name: sample}, driverName: a, parameters: {a: b}}
+  - {apiVersion: storagemigration.k8s.io/v1, kind: StorageVersionMigration, metadata: {name: sample}, spec: {resource: {group: apps, resource: deployments}}}
