@@ -1,4 +1,4 @@
-//! The cost of continuous backups for a busy controller, and the time that a restore needs for the changes after an archive.
+//! The cost of continuous backups for a busy controller, and the times of a restore and of a drill.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use proto::etcdserverpb::RangeRequest;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use proto::etcdserverpb::{PutRequest, RangeRequest};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -14,12 +15,13 @@ use crate::effort::{CLIENTS, CREATE_BYTES, Effort, SETTLE, mb};
 use crate::endpoint::{Connection, Endpoint};
 use crate::load::{self, Pace, Plan};
 use crate::process::Process;
-use crate::request::{Create, fill};
+use crate::request::{Create, value};
 use crate::running::Running;
 use crate::server::free_ports;
 
 /// 1 GB of values.
-const RESTORED_KEYS: u64 = 1_000_000;
+const CONFIG_MAPS: u64 = 100_000;
+const CONFIG_MAP_BYTES: usize = 10_000;
 const CHANGES: u64 = 100_000;
 const WAIT_MAX: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(250);
@@ -62,7 +64,8 @@ impl Backup {
         let dir = tempfile::tempdir_in(work_dir)?;
         let dir = dir.path();
         let controller = self.start(dir, false).await?;
-        fill(&controller.connections, "/stored/", 0..RESTORED_KEYS, CREATE_BYTES).await?;
+        let store = async |n| controller.connections[0].kv().put(config_map(n)).await.map(drop);
+        stream::iter(0..CONFIG_MAPS).map(Ok).try_for_each_concurrent(CLIENTS as usize, store).await?;
         controller.running.stop().await?;
         let controller = self.start(dir, true).await?;
         let archived = self.wait_for_revision(dir, 0).await?["revision"].to_string();
@@ -77,10 +80,12 @@ impl Backup {
         controller.running.stop().await?;
         fs::remove_dir_all(dir.join("data"))?;
 
-        println!("| restore of the archive | with the changes |");
+        println!("| restore of the archive | with the changes | drill |");
         for _ in 0..rounds {
-            let alone = self.restore(dir, &["--at-revision", &archived]).await?;
-            println!("| {alone} | {} |", self.restore(dir, &[]).await?);
+            let alone =
+                self.time(dir, &["restore", "--config-out=/dev/null", "--at-revision", &archived]).await?;
+            let whole = self.time(dir, &["restore", "--config-out=/dev/null"]).await?;
+            println!("| {alone} | {whole} | {} |", self.time(dir, &["backup", "drill"]).await?);
         }
         Ok(())
     }
@@ -95,7 +100,7 @@ impl Backup {
     async fn start(&self, dir: &Path, saves: bool) -> Result<Controller> {
         let [port, join_port] = free_ports(2)?[..] else { unreachable!("two were asked for") };
         let mut spec = json!({
-            "api": {"port": port, "k0sApiPort": join_port},
+            "api": {"port": port, "k0sApiPort": join_port, "extraArgs": {"watch-cache": "false"}},
             "storage": {"type": "etcd", "etcd": {"peerAddress": "127.0.0.1"}},
         });
         if saves {
@@ -126,11 +131,11 @@ impl Backup {
     }
 
     /// Describes the time and the peak of memory.
-    async fn restore(&self, dir: &Path, arguments: &[&str]) -> Result<String> {
-        let mut command = self.command(dir, &["restore", "--config-out=/dev/null"]);
+    async fn time(&self, dir: &Path, arguments: &[&str]) -> Result<String> {
+        let mut command = self.command(dir, arguments);
+        command.arg("--bin-dir").arg(&self.upstream).env("TMPDIR", dir);
         let (begun, mut peak) = (Instant::now(), 0);
-        let mut running =
-            Running::start(command.arg(dir.join("target")).args(arguments), &dir.join("restore"))?;
+        let mut running = Running::start(command.arg(dir.join("target")), &dir.join("restore"))?;
         let status = loop {
             peak = Process { pid: running.child.id() }.peak_rss_bytes().unwrap_or(peak);
             match running.child.try_wait()? {
@@ -139,8 +144,9 @@ impl Backup {
             }
         };
         let elapsed = begun.elapsed();
-        ensure!(status.success(), "k0s restore: {}", fs::read_to_string(&running.log)?);
-        fs::remove_dir_all(dir.join("data"))?;
+        ensure!(status.success(), "k0s {arguments:?}: {}", fs::read_to_string(&running.log)?);
+        // A drill leaves none.
+        fs::remove_dir_all(dir.join("data")).ok();
         Ok(format!("{elapsed:.1?}, {:.0} MB", mb(peak)))
     }
 }
@@ -156,6 +162,23 @@ impl Controller {
         };
         Ok(load::run(plan, None, (0..CLIENTS).map(create).collect()).await?.flawless()?)
     }
+}
+
+/// As kube-apiserver stores it, with random `binaryData`.
+fn config_map(n: u64) -> PutRequest {
+    let message = |fields: &[(u32, &[u8])]| {
+        let mut bytes = Vec::new();
+        fields
+            .iter()
+            .for_each(|(tag, field)| prost::encoding::bytes::encode(*tag, &field.to_vec(), &mut bytes));
+        bytes
+    };
+    let metadata = message(&[(1, n.to_string().as_bytes()), (3, b"default")]);
+    let object = message(&[(1, &metadata), (3, &message(&[(1, b"data"), (2, &value(CONFIG_MAP_BYTES, n))]))]);
+    let typed = message(&[(1, &message(&[(1, b"v1"), (2, b"ConfigMap")])), (2, &object)]);
+    let (key, value) =
+        (format!("/registry/configmaps/default/{n}").into(), [b"k8s\0", &typed[..]].concat().into());
+    PutRequest { key, value, ..PutRequest::default() }
 }
 
 async fn until<T>(mut ask: impl FnMut() -> Option<T>) -> Result<T> {

@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 enum Experiment {
     /// Creates with and without continuous backup
     Writes,
-    /// Restores of 1 GB, with and without 100,000 later changes
+    /// Restores of 1 GB, with and without 100,000 later changes, and drills
     Restores,
 }
 
