@@ -3,13 +3,15 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use procfs::process::MountInfo;
 use worker::host::mounts;
 use worker::supervise::cgroup_prefix;
 
 /// Groups that the kubelet makes for pods, by either of its drivers, with everything below them.
-const OF_PODS: [&str; 2] = ["kubepods", "kubepods.slice"];
+const OF_PODS: [&str; 2] = ["kubepods", SLICE];
+const SLICE: &str = "kubepods.slice";
 /// The group that the kubelet moves containerd to. On hosts with systemd it may belong to another containerd, and then it stays.
 const OF_CONTAINERD: [&str; 2] = ["system.slice/containerd.service", "system.slice"];
 
@@ -28,7 +30,19 @@ pub fn remove_pods() -> io::Result<()> {
             remove_if_unused(&hierarchy.join(name))?;
         }
     }
-    Ok(())
+    stop_slice()
+}
+
+/// With the kubelet's driver `systemd`, the groups are units, and systemd would make them again. They have no process any more.
+fn stop_slice() -> io::Result<()> {
+    if !Path::new("/run/systemd/transient").join(SLICE).exists() {
+        return Ok(());
+    }
+    let status = Command::new("systemctl").args(["stop", SLICE]).status()?;
+    status
+        .success()
+        .then_some(())
+        .ok_or_else(|| io::Error::other(format!("`systemctl stop {SLICE}` has failed")))
 }
 
 /// Removes the group that OpenRC has made for a service. OpenRC leaves it if pods outlive the service's stop.
