@@ -18,6 +18,7 @@ use super::scheduled::Job;
 use super::term::Term;
 use super::{CHANGING, origin, take};
 use crate::blocking::blocking;
+use crate::pki::leaves;
 
 /// Written before the files are sent. That gives them a revision, and makes the changes up to it go out.
 const KEY: &str = "/k0s/backup/files";
@@ -50,6 +51,9 @@ impl Files {
         for path in directories.iter().chain(&job.config_file).chain([&origin::file(&job.paths)]) {
             stamp(path, &mut stamps);
         }
+        stamps.retain(|(path, ..)| {
+            !path.strip_prefix(job.paths.pki_dir()).is_ok_and(leaves::is_issued_at_start)
+        });
         if !job.settings.continuous {
             // They change with the number of nodes, which is not worth an archive.
             let own: Vec<_> =

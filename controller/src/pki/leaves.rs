@@ -131,6 +131,15 @@ const LEAVES: [Leaf; 9] = [
 /// The certificate of the join API.
 pub const JOIN_API: &str = "k0s-api";
 
+/// True for a file below `pki` that a start writes by itself.
+pub(crate) fn is_issued_at_start(file: &Path) -> bool {
+    let is_of_pair = file.extension().is_some_and(|extension| extension == "crt" || extension == "key");
+    LEAVES.iter().any(|leaf| {
+        is_of_pair && file.with_extension("") == Path::new(leaf.name)
+            || leaf.kubeconfig.is_some_and(|name| file == Path::new(name))
+    })
+}
+
 /// When the certificates were issued, and for how long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Issued {

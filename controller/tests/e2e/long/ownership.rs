@@ -3,7 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use serde_json::json;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
 use testkit::node::Cluster;
 use testkit::process::run;
 use testkit::wait::until;
@@ -12,7 +14,7 @@ use crate::pods::apply;
 use crate::refusals::error_of;
 use crate::scheduled::{add_manifest, config_maps, list, saved, until_status, write};
 
-fn controller(backup: &serde_json::Value) -> Cluster {
+fn controller(backup: &Value) -> Cluster {
     let mut cluster = Cluster::new();
     cluster.run_api_alone();
     crate::scheduled::configure(&cluster, backup);
@@ -107,4 +109,27 @@ fn a_restore_undoes_nothing_with_older_files_and_resumes_no_plan() {
     });
     add_manifest(&restored, "newer");
     assert!(kept() && config_maps(&restored).contains_key("last"));
+}
+
+#[test]
+fn a_restart_changes_no_file_that_would_take_an_archive() {
+    let target = tempfile::tempdir().unwrap();
+    let mut cluster = controller(&json!({"target": target.path(), "schedule": "@yearly"}));
+    let [before, after] = [(); 2].map(|()| {
+        start(&mut cluster);
+        cluster.k0s(&["backup", "now"]);
+        let mut read = Command::new("curl");
+        read.arg("--unix-socket").arg(cluster.run_dir().join("kine/kine.sock"));
+        read.args([
+            "-s",
+            "http://localhost/v3/kv/range",
+            "-d",
+            &json!({"key": STANDARD.encode("/k0s/backup/record")}).to_string(),
+        ]);
+        let reply: Value = serde_json::from_str(&run(&mut read)).unwrap();
+        cluster.kill();
+        serde_json::from_slice::<Value>(&STANDARD.decode(reply["kvs"][0]["value"].as_str().unwrap()).unwrap())
+            .unwrap()
+    });
+    assert_eq!(before["saved"]["files"].as_str().unwrap(), after["saved"]["files"]);
 }
