@@ -231,3 +231,74 @@ async fn next_part(content: &File) -> io::Result<Bytes> {
     let (content, mut part) = (content.try_clone()?, Vec::new());
     blocking(move || content.take(PART_BYTES).read_to_end(&mut part).map(|_| part.into())).await
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{BufRead, BufReader, Write};
+
+    use crate::config::{HostAddresses, Overrides, StorageType};
+
+    /// A bucket whose server answers the head of each request, which is in lower case, with a status, further headers and a body.
+    fn bucket(mut answer: impl FnMut(&str) -> (u16, &'static str) + Send + 'static) -> Arc<Bucket> {
+        let (listener, keys) =
+            (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::NamedTempFile::new().unwrap());
+        std::fs::write(&keys, "aws_access_key_id=a\naws_secret_access_key=b").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let head: String = BufReader::new(&stream)
+                    .lines()
+                    .map(Result::unwrap)
+                    .take_while(|line| !line.is_empty())
+                    .collect();
+                let (status, rest) = answer(&head.to_lowercase());
+                write!(stream, "HTTP/1.1 {status} -\r\nconnection: close\r\netag: e\r\n{rest}").unwrap();
+            }
+        });
+        let s3 = serde_json::json!({"endpoint": endpoint, "credentialsFile": keys.path(), "serverSideEncryption": "aws:kms", "kmsKeyID": "k"});
+        let text = serde_json::json!({"spec": {"backup": {"target": "s3://b", "s3": s3}}}).to_string();
+        let overrides =
+            Overrides { storage: None, default_storage: StorageType::Etcd, data_dir: keys.path() };
+        let config =
+            config::parse(text.as_bytes(), &overrides, &HostAddresses::detect().unwrap()).unwrap().config;
+        let (later, s3) = (config.later_backup().s3.unwrap(), config.spec.backup.unwrap().s3);
+        Arc::new(Bucket::open("b", "", (&s3, &later), Duration::from_secs(60)).unwrap())
+    }
+
+    #[tokio::test]
+    async fn an_upload_has_a_checksum_only_for_a_server_that_demands_one() {
+        for demands_it in [false, true] {
+            let bucket = bucket(move |head| {
+                let is_encrypted = head.contains("encryption: aws:kms") && head.contains("kms-key-id: k");
+                (
+                    if is_encrypted && head.contains("x-amz-checksum-sha256:") == demands_it {
+                        200
+                    } else {
+                        400
+                    },
+                    "\r\n",
+                )
+            });
+            bucket.put_bytes("a", Bytes::new()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_download_outlasts_a_broken_connection_and_a_busy_server_but_not_a_refusal() {
+        let mut requests = 0;
+        let bucket = bucket(move |head| {
+            requests += 1;
+            match requests {
+                1 => (200, "content-length: 4\r\n\r\nab"),
+                ..=8 => (503, "\r\n<Code>SlowDown</Code>"),
+                _ if head.contains("range: bytes=2-") => {
+                    (206, "content-length: 2\r\ncontent-range: bytes 2-3/4\r\n\r\ncd")
+                }
+                _ => (403, "\r\n<Code>AccessDenied</Code>"),
+            }
+        });
+        assert_eq!(bucket.get("a").await.unwrap().try_collect::<Vec<_>>().await.unwrap().concat(), b"abcd");
+        assert!(bucket.get("a").await.is_err_and(|error| error.kind() == io::ErrorKind::Other));
+    }
+}
