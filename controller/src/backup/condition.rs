@@ -187,21 +187,23 @@ impl Monitor {
     pub async fn share(self, paths: Paths) {
         let (mut of_other, mut written) = (Vec::new(), Instant::now());
         self.lock().get_or_insert_default();
+        let datastore = Client::of(&paths.datastore_socket());
         loop {
             // The datastore's monitor reports that it does not answer.
-            self.exchange(&paths, &mut of_other, &mut written).await.ok();
+            if let Ok(datastore) = &datastore {
+                self.exchange(datastore, &mut of_other, &mut written).await.ok();
+            }
             sleep(SHARE_EVERY).await;
         }
     }
 
     async fn exchange(
         &self,
-        paths: &Paths,
+        datastore: &Client,
         of_other: &mut Vec<Reporter>,
         written: &mut Instant,
     ) -> io::Result<()> {
-        let datastore = Client::of(&paths.datastore_socket())?;
-        let stored = Record::read(&datastore).await?.report;
+        let stored = Record::read(datastore).await?.report;
         let (mut report, uptime) = match self.lock().get_or_insert_default() {
             condition if condition.is_in_charge => (condition.report.clone(), condition.uptime),
             condition => {
@@ -218,7 +220,7 @@ impl Monitor {
         report.problems.retain(|problem| [SUBJECT, OF_CHANGES].contains(&problem.subject.as_str()));
         let is_news = (&report.problems, &report.last_archive) != (&stored.problems, &stored.last_archive);
         if is_news || written.elapsed() > if report == stored { UPTIME_EVERY } else { PROGRESS_EVERY } {
-            Record::update(&datastore, |record| {
+            Record::update(datastore, |record| {
                 (record.report, record.uptime) = (report.clone(), record.uptime.max(uptime))
             })
             .await?;
