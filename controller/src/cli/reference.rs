@@ -21,8 +21,13 @@ const SHARED: [(&str, &str, &str); 6] = [
         "join-token token-file verbose debug ignore-pre-flight-checks kubelet-root-dir profile labels taints \
          kubelet-extra-args enable-cloud-provider cri-socket iptables-mode",
     ),
-    ("targets", "restore", "config identity s3-endpoint s3-region s3-ca-file s3-credentials-file"),
-    ("objects", "history list", "KIND[/NAME] namespace target archive"),
+    (
+        "targets",
+        "restore",
+        "config identity allow-unencrypted s3-endpoint s3-region s3-ca-file s3-credentials-file s3-path-style \
+         s3-use-metadata-service",
+    ),
+    ("objects", "history list", "KIND[/NAME] namespace target archive series"),
     ("times", "restore", "at at-revision"),
 ];
 
