@@ -12,7 +12,7 @@ mod next;
 mod rights;
 mod targets;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kube::api::{ListParams, ObjectMeta};
@@ -48,6 +48,8 @@ struct Seen {
     signal: Option<Signal>,
     since: Instant,
     obstacle: Option<String>,
+    /// The pods that its drain has begun with.
+    pods: Option<BTreeSet<String>>,
 }
 
 impl Part for Pilot {
@@ -112,6 +114,7 @@ impl Pilot {
                 signal: Signal::of(&machine),
                 since: Instant::now(),
                 obstacle: None,
+                pods: None,
             });
             let (platform, is_open) =
                 (targets::platform(&machine), machine.labels.is_some_and(|labels| labels.contains_key(OPEN)));
@@ -181,7 +184,7 @@ impl Pilot {
                 Some(true)
             }
             Change::Clear(controllers) => {
-                if let Some(obstacle) = self.obstacle(controllers, node).await? {
+                if let Some(obstacle) = self.obstacle(id, controllers, node).await? {
                     self.seen.get().entry(id.clone()).and_modify(|seen| seen.obstacle = Some(obstacle));
                     return Ok(());
                 }
@@ -208,11 +211,21 @@ impl Pilot {
     }
 
     /// Drains the node when these controllers are healthy. Returns what is still to be waited for.
-    async fn obstacle(&self, controllers: &[String], node: Option<String>) -> kube::Result<Option<String>> {
+    async fn obstacle(
+        &self,
+        id: &Id,
+        controllers: &[String],
+        node: Option<String>,
+    ) -> kube::Result<Option<String>> {
         let unhealthy =
             if controllers.is_empty() { None } else { self.unhealthy_controller(controllers).await? };
         match (unhealthy, node) {
-            (None, Some(node)) => drain::step(&self.cx.client, &node).await,
+            (None, Some(node)) => {
+                let mut pods = self.seen.get().get(id).and_then(|seen| seen.pods.clone());
+                let obstacle = drain::step(&self.cx.client, &node, &mut pods).await;
+                self.seen.get().entry(id.clone()).and_modify(|seen| seen.pods = pods);
+                obstacle
+            }
             (unhealthy, _) => Ok(unhealthy),
         }
     }

@@ -3,6 +3,8 @@
 //! Invariant: a node is marked in the same write that cordons it, and only a marked node is uncordoned. One that an operator has
 //! cordoned stays so.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{EvictParams, ListParams};
 use kube::{Api, Client, ResourceExt};
@@ -16,8 +18,13 @@ const OTHERS_MAX: u32 = 50;
 
 /// Cordons the node and evicts its pods. Returns what is still to be waited for.
 ///
-/// A node whose pods have nowhere to go keeps them: they run on while k0s restarts.
-pub async fn step(client: &Client, name: &str) -> kube::Result<Option<String>> {
+/// A node whose pods have nowhere to go keeps them: they run on while k0s restarts. As with `kubectl drain`, only the pods of the
+/// `first` list count, by their uids: the replacement of one that tolerates every taint may come back.
+pub async fn step(
+    client: &Client,
+    name: &str,
+    first: &mut Option<BTreeSet<String>>,
+) -> kube::Result<Option<String>> {
     let nodes: Api<Node> = Api::all(client.clone());
     let Some(node) = nodes.get_opt(name).await? else { return Ok(None) };
     if !node.annotations().contains_key(CORDONED) {
@@ -35,7 +42,9 @@ pub async fn step(client: &Client, name: &str) -> kube::Result<Option<String>> {
     let on_node = ListParams::default()
         .fields(&format!("spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed"));
     let (mut refused, mut stopping) = (None, None);
-    for pod in Api::<Pod>::all(client.clone()).list_metadata(&on_node).await? {
+    let all = Api::<Pod>::all(client.clone()).list_metadata(&on_node).await?;
+    let first = first.get_or_insert_with(|| all.iter().filter_map(ResourceExt::uid).collect());
+    for pod in all.iter().filter(|pod| pod.uid().is_some_and(|uid| first.contains(&uid))) {
         let is_bound_here =
             pod.owner_references().iter().any(|owner| ["DaemonSet", "Node"].contains(&owner.kind.as_str()));
         if is_bound_here {

@@ -31,6 +31,20 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: app}
 spec: {minAvailable: 1, selector: {matchLabels: {app: app}}}
+---
+# Its replacement comes back to the cordoned node.
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: operator}
+spec:
+  selector: {matchLabels: {app: operator}}
+  template:
+    metadata: {labels: {app: operator}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      tolerations: [{operator: Exists}]
+      nodeSelector: {kubernetes.io/hostname: worker-1}
+      containers: [{name: app, image: 'k0s.test/tools:1', command: [sleep, '1000000']}]
 ";
 
 /// Stops the writer also when the test fails.
