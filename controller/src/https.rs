@@ -1,6 +1,8 @@
 //! Listening, limits and HTTP, shared by the join API and the metrics port; and the HTTP client for servers outside of the cluster.
 
 mod client;
+#[cfg(test)]
+pub mod mock;
 
 use std::collections::HashMap;
 use std::convert::Infallible;

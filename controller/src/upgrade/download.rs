@@ -2,6 +2,8 @@
 //!
 //! Invariant: a file that fails a check is removed. No message has the password or the query of a URL.
 
+mod http;
+
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,17 +16,15 @@ use reqwest::Url;
 use sha2::{Digest, Sha256};
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use worker::host::causes::with_causes;
 use worker::host::files::FileError;
 use worker::host::progress;
 
 use super::signature::Keys;
-use crate::https;
+use http::Transfer;
 
-/// Time without a byte after which an attempt fails.
-const SILENT_MAX: Duration = Duration::from_secs(60);
-const ATTEMPTS: u32 = 3;
-const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// Time without progress after which a download fails, and the same for a small file.
+const PATIENCE: Duration = Duration::from_secs(900);
+const SMALL_PATIENCE: Duration = Duration::from_secs(60);
 /// Limit for checksums, signatures and channel files.
 const SMALL_BYTES_MAX: usize = 1 << 20;
 /// Room that a download leaves on its disk, which may be the datastore's.
@@ -97,7 +97,7 @@ impl Source {
 
     /// Content of a small file.
     pub async fn read(&self, token: Option<&str>) -> Result<Vec<u8>, DownloadError> {
-        let (mut pieces, mut content) = (self.open(token).await?.0, Vec::new());
+        let (mut pieces, mut content) = (self.open(token, SMALL_PATIENCE, false).await?.0, Vec::new());
         while let Some(piece) = pieces.try_next().await? {
             content.extend_from_slice(&piece);
             if content.len() > SMALL_BYTES_MAX {
@@ -124,7 +124,12 @@ impl Source {
     }
 
     /// The content, and its size if that is known.
-    async fn open(&self, token: Option<&str>) -> Result<(Pieces, Option<u64>), DownloadError> {
+    async fn open(
+        &self,
+        token: Option<&str>,
+        patience: Duration,
+        is_unchecked: bool,
+    ) -> Result<(Pieces, Option<u64>), DownloadError> {
         let own = self.clone();
         let url = match self {
             Source::Url(url) => url,
@@ -139,24 +144,20 @@ impl Source {
                 return Ok((pieces.map_err(failed).boxed(), Some(size)));
             }
         };
-        let failed = move |error: reqwest::Error| {
-            let is_final = error.status().is_some_and(|status| status.is_client_error());
-            own.failed(with_causes(&error.without_url()), is_final)
+        let failed = move |failure: http::Failure| own.failed(failure.reason, failure.is_final);
+        let mut transfer = Transfer::new(url, token, patience, is_unchecked).map_err(&failed)?;
+        let (Some(first), size) = (transfer.next().await.map_err(&failed)?, transfer.size) else {
+            return Ok((stream::empty().boxed(), Some(0)));
         };
-        let client =
-            https::client(Vec::new(), SILENT_MAX).read_timeout(SILENT_MAX).build().map_err(&failed)?;
-        let mut request = client.get(url.clone());
-        if let Some(token) = token {
-            request = request.bearer_auth(token);
-        }
-        let reply = request.send().await.and_then(reqwest::Response::error_for_status).map_err(&failed)?;
-        let size = reply.content_length();
-        Ok((reply.bytes_stream().map_err(failed).boxed(), size))
+        let rest = stream::try_unfold(transfer, |mut transfer| async move {
+            Ok(transfer.next().await?.map(|piece| (piece, transfer)))
+        });
+        Ok((stream::iter([Ok(first)]).chain(rest).map_err(failed).boxed(), size))
     }
 
     /// Returns the SHA-256 of what was written.
-    async fn copy_to(&self, path: &Path) -> Result<Vec<u8>, DownloadError> {
-        let (mut pieces, size) = self.open(None).await?;
+    async fn copy_to(&self, path: &Path, is_unchecked: bool) -> Result<Vec<u8>, DownloadError> {
+        let (mut pieces, size) = self.open(None, PATIENCE, is_unchecked).await?;
         let unwritable = |error| FileError::on("write", path)(error);
         let mut file = File::options()
             .write(true)
@@ -229,14 +230,7 @@ async fn copy_and_check(
             ))
         }
     };
-    let mut attempts = 1;
-    let digest = loop {
-        match source.copy_to(to).await {
-            Err(DownloadError::Get { is_final: false, .. }) if attempts < ATTEMPTS => attempts += 1,
-            copied => break copied?,
-        }
-        tokio::time::sleep(RETRY_AFTER).await;
-    };
+    let digest = source.copy_to(to, sha256.is_none() && signed.is_none()).await?;
     let found = hex::encode(&digest);
     if let Some(expected) = sha256.map(str::trim).filter(|expected| !expected.eq_ignore_ascii_case(&found)) {
         return Err(DownloadError::Checksum {

@@ -235,27 +235,12 @@ async fn next_part(content: &File) -> io::Result<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::{BufRead, BufReader, Write};
-
     use crate::config::{HostAddresses, Overrides, StorageType};
 
-    /// A bucket whose server answers the head of each request, which is in lower case, with a status, further headers and a body.
-    fn bucket(mut answer: impl FnMut(&str) -> (u16, &'static str) + Send + 'static) -> Arc<Bucket> {
-        let (listener, keys) =
-            (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::NamedTempFile::new().unwrap());
+    fn bucket(answer: impl FnMut(&str) -> (u16, &'static str) + Send + 'static) -> Arc<Bucket> {
+        let (endpoint, keys) =
+            (format!("http://{}", https::mock::serve(answer)), tempfile::NamedTempFile::new().unwrap());
         std::fs::write(&keys, "aws_access_key_id=a\naws_secret_access_key=b").unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        std::thread::spawn(move || {
-            for mut stream in listener.incoming().flatten() {
-                let head: String = BufReader::new(&stream)
-                    .lines()
-                    .map(Result::unwrap)
-                    .take_while(|line| !line.is_empty())
-                    .collect();
-                let (status, rest) = answer(&head.to_lowercase());
-                write!(stream, "HTTP/1.1 {status} -\r\nconnection: close\r\netag: e\r\n{rest}").unwrap();
-            }
-        });
         let s3 = serde_json::json!({"endpoint": endpoint, "credentialsFile": keys.path(), "serverSideEncryption": "aws:kms", "kmsKeyID": "k"});
         let text = serde_json::json!({"spec": {"backup": {"target": "s3://b", "s3": s3}}}).to_string();
         let overrides =
@@ -277,7 +262,7 @@ mod tests {
                     } else {
                         400
                     },
-                    "\r\n",
+                    "etag: e\r\n\r\n",
                 )
             });
             bucket.put_bytes("a", Bytes::new()).await.unwrap();

@@ -1,0 +1,238 @@
+//! Reads a URL over a link that breaks, from a server that may be busy.
+//!
+//! Invariant: each byte of the file is returned once. No error has the URL.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use backoff::Backoff;
+use bytes::Bytes;
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
+use reqwest::header::{CONTENT_RANGE, ETAG, HeaderValue, LAST_MODIFIED, RANGE, RETRY_AFTER};
+use reqwest::{RequestBuilder, Response, StatusCode, Url, redirect};
+use tokio::time::{Instant, sleep};
+use worker::host::causes::with_causes;
+
+use crate::https;
+
+/// Time without a byte after which an attempt fails.
+const SILENT_MAX: Duration = Duration::from_secs(60);
+/// Attempts at a server that has never answered, whose address is more likely wrong.
+const FIRST_ATTEMPTS: u32 = 3;
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+const REDIRECTS_MAX: usize = 10;
+
+pub struct Failure {
+    pub reason: String,
+    pub is_final: bool,
+    /// The pause that the server has asked for.
+    pause: Duration,
+}
+
+pub struct Transfer {
+    request: RequestBuilder,
+    /// Time without a new byte after which it fails.
+    patience: Duration,
+    reply: Option<Response>,
+    /// Positions in the file: of the reply's next byte, and of the first that was not returned yet.
+    read: u64,
+    returned: u64,
+    has_answered: bool,
+    /// Compared only where no checksum follows: the mirrors behind one name may differ in it.
+    version: Option<HeaderValue>,
+    is_unchecked: bool,
+    pub size: Option<u64>,
+}
+
+fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+}
+
+/// True if nobody on the way can change the reply.
+pub fn is_protected(url: &Url) -> bool {
+    url.scheme() == "https" || is_loopback(url)
+}
+
+impl From<reqwest::Error> for Failure {
+    fn from(error: reqwest::Error) -> Failure {
+        let is_refusal = error
+            .status()
+            .is_some_and(|status| status.is_client_error() && ![408, 429].contains(&status.as_u16()));
+        Failure {
+            is_final: is_refusal || error.is_redirect(),
+            reason: with_causes(&error.without_url()),
+            pause: Duration::ZERO,
+        }
+    }
+}
+
+fn refusal(reason: &str) -> Failure {
+    Failure { reason: reason.to_owned(), is_final: true, pause: Duration::ZERO }
+}
+
+/// `Retry-After` has seconds or a date.
+fn pause_of(reply: &Response) -> Option<Duration> {
+    let text = reply.headers().get(RETRY_AFTER)?.to_str().ok()?.trim();
+    let until_date =
+        || DateTimeParser::new().parse_timestamp(text).ok()?.duration_since(Timestamp::now()).try_into().ok();
+    text.parse().ok().map(Duration::from_secs).or_else(until_date)
+}
+
+impl Transfer {
+    /// `is_unchecked`: no checksum and no signature will be compared, so no redirect and no proxy may expose the reply.
+    pub fn new(
+        url: &Url,
+        token: Option<&str>,
+        patience: Duration,
+        is_unchecked: bool,
+    ) -> Result<Transfer, Failure> {
+        let is_local = is_unchecked && is_loopback(url);
+        let policy = redirect::Policy::custom(move |next| {
+            match is_unchecked && next.url().scheme() != "https" && !(is_local && is_loopback(next.url())) {
+                true => next.error("it leads to plain HTTP, which needs a sha256"),
+                false => redirect::Policy::limited(REDIRECTS_MAX).redirect(next),
+            }
+        });
+        let client = https::client(Vec::new(), SILENT_MAX).read_timeout(SILENT_MAX).redirect(policy);
+        let request = if is_local { client.no_proxy() } else { client }.build()?.get(url.clone());
+        let request = token.into_iter().fold(request, RequestBuilder::bearer_auth);
+        Ok(Transfer {
+            request,
+            patience,
+            reply: None,
+            read: 0,
+            returned: 0,
+            has_answered: false,
+            version: None,
+            is_unchecked,
+            size: None,
+        })
+    }
+
+    /// `None` after the last piece.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+        let (begun, mut retry, mut attempts) = (Instant::now(), RETRY, 0);
+        loop {
+            let failure = match self.attempt().await {
+                Ok(piece) => return Ok(piece),
+                Err(failure) => failure,
+            };
+            attempts += 1;
+            let pause = retry.next_pause().max(failure.pause);
+            let is_late = pause > self.patience.saturating_sub(begun.elapsed());
+            if failure.is_final || is_late || !self.has_answered && attempts == FIRST_ATTEMPTS {
+                return Err(failure);
+            }
+            tracing::warn!("the download goes on in {} s: {}", pause.as_secs(), failure.reason);
+            sleep(pause).await;
+        }
+    }
+
+    async fn attempt(&mut self) -> Result<Option<Bytes>, Failure> {
+        let mut reply = match self.reply.take() {
+            Some(reply) => reply,
+            None => self.ask().await?,
+        };
+        while let Some(piece) = reply.chunk().await? {
+            // A server without ranges begins anew.
+            let known = self.returned - self.read;
+            self.read += piece.len() as u64;
+            if self.read > self.returned {
+                (self.returned, self.reply) = (self.read, Some(reply));
+                return Ok(Some(piece.slice(known as usize..)));
+            }
+        }
+        match self.read < self.size.unwrap_or(self.returned) {
+            true => Err(Failure { is_final: false, ..refusal("the reply ends before the file") }),
+            false => Ok(None),
+        }
+    }
+
+    async fn ask(&mut self) -> Result<Response, Failure> {
+        let mut request = self.request.try_clone().ok_or_else(|| refusal("its token is not valid"))?;
+        if self.returned > 0 {
+            request = request.header(RANGE, format!("bytes={}-", self.returned));
+        }
+        let reply = request.send().await?;
+        self.has_answered = true;
+        let pause = pause_of(&reply).unwrap_or_default();
+        let reply = reply.error_for_status().map_err(|error| Failure { pause, ..error.into() })?;
+        let version = reply.headers().get(ETAG).or(reply.headers().get(LAST_MODIFIED)).cloned();
+        if self.returned == 0 {
+            (self.version, self.size) = (version, reply.content_length());
+        } else if self.is_unchecked && version != self.version {
+            return Err(refusal("it has changed during the download"));
+        }
+        let start = || {
+            reply
+                .headers()
+                .get(CONTENT_RANGE)?
+                .to_str()
+                .ok()?
+                .strip_prefix("bytes ")?
+                .split_once('-')?
+                .0
+                .parse()
+                .ok()
+        };
+        let start = if reply.status() == StatusCode::PARTIAL_CONTENT { start() } else { Some(0) };
+        self.read = start
+            .filter(|start| *start <= self.returned)
+            .ok_or_else(|| refusal("the server has sent another range"))?;
+        Ok(reply)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each reply is for a request whose head has the text before it.
+    async fn get(replies: &'static [(&str, u16, &str)]) -> Result<String, String> {
+        let mut replies = replies.iter();
+        let address = crate::https::mock::serve(move |head| {
+            replies
+                .next()
+                .filter(|(sign, ..)| head.contains(sign))
+                .map_or((400, "\r\n"), |(_, status, rest)| (*status, rest))
+        });
+        let mut transfer =
+            Transfer::new(&format!("http://{address}").parse().unwrap(), None, Duration::from_secs(60), true)
+                .ok()
+                .unwrap();
+        let mut text = String::new();
+        while let Some(piece) = transfer.next().await.map_err(|failure| failure.reason)? {
+            text += std::str::from_utf8(&piece).unwrap();
+        }
+        Ok(text)
+    }
+
+    const BROKEN: (&str, u16, &str) = ("", 200, "content-length: 6\r\n\r\nab");
+
+    #[tokio::test]
+    async fn a_download_goes_on_after_a_break_with_or_without_ranges() {
+        let replies = &[
+            ("", 429, "retry-after: 1\r\n\r\n"),
+            BROKEN,
+            ("range: bytes=2-", 206, "content-range: bytes 2-3/6\r\n\r\ncd"),
+            ("range: bytes=4-", 200, "\r\nabcdef"),
+        ];
+        assert_eq!(get(replies).await.unwrap(), "abcdef");
+    }
+
+    #[tokio::test]
+    async fn another_version_a_long_pause_and_an_exposed_redirect_end_it() {
+        assert!(
+            get(&[BROKEN, ("", 200, "etag: new\r\n\r\nuvwxyz")]).await.unwrap_err().contains("has changed")
+        );
+        assert!(get(&[("", 429, "retry-after: 86400\r\n\r\n")]).await.unwrap_err().contains("429"));
+        assert!(
+            get(&[("", 302, "location: http://a.invalid\r\n\r\n")])
+                .await
+                .unwrap_err()
+                .contains("needs a sha256")
+        );
+    }
+}
