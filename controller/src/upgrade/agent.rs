@@ -280,16 +280,21 @@ impl Agent {
         }
     }
 
-    fn wanted(file: &File) -> Result<Wanted, (Phase, String)> {
-        if file.sha256.trim().is_empty() {
-            return Err(failed("the Plan has no sha256 for this platform"));
+    fn wanted(file: &File, paths: &Paths) -> Result<Wanted, (Phase, String)> {
+        let source = Source::parse(&file.url).map_err(failed)?;
+        let sha256 = Some(file.sha256.clone()).filter(|sha256| !sha256.trim().is_empty());
+        // With a key, the download demands a signature.
+        if sha256.is_none() && !paths.release_key().exists() {
+            if !source.is_protected() {
+                return Err(failed(format!(
+                    "the Plan has no sha256 for {source}, which anybody on the way could change: add it, or use https"
+                )));
+            }
+            tracing::warn!(
+                "the Plan has no sha256 for {source}, and this machine has no release key: the file is trusted as it comes"
+            );
         }
-        let version = (!file.forceupdate).then(|| file.version.clone());
-        Ok(Wanted {
-            source: Source::parse(&file.url).map_err(failed)?,
-            sha256: Some(file.sha256.clone()),
-            version,
-        })
+        Ok(Wanted { source, sha256, version: (!file.forceupdate).then(|| file.version.clone()) })
     }
 
     async fn prepare(&self, signal: &Signal, file: &File) -> Result<(), (Phase, String)> {
@@ -307,7 +312,7 @@ impl Agent {
         let upgrade = Upgrade::prepare_with(
             &self.paths,
             installed,
-            &Agent::wanted(file)?,
+            &Agent::wanted(file, &self.paths)?,
             Older::by_version(&file.version),
         )
         .await
@@ -342,7 +347,7 @@ impl Agent {
 
     /// Puts a bundle where the worker imports it.
     async fn get_images(&self, file: &File) -> Result<(), (Phase, String)> {
-        let Wanted { source, sha256, .. } = Agent::wanted(file)?;
+        let Wanted { source, sha256, .. } = Agent::wanted(file, &self.paths)?;
         let shown = source.to_string();
         let name = shown.rsplit('/').next().unwrap_or_default().trim_start_matches('.');
         let bundle = self.paths.images_dir().join(if name.is_empty() { "images.tar" } else { name });
@@ -390,5 +395,23 @@ mod tests {
             })
             .assert(expected);
         }
+    }
+
+    #[test]
+    fn a_file_without_a_checksum_needs_a_protected_way() {
+        let machine = crate::datastore::tests::Machine::without_keys();
+        let is_taken = |url: &str| {
+            Agent::wanted(&File { url: url.to_owned(), ..File::default() }, &machine.paths).is_ok()
+        };
+        assert!(
+            ["https://a/k0s", "file:///k0s", "http://localhost/k0s", "http://[::1]:80/k0s"]
+                .into_iter()
+                .all(is_taken)
+        );
+        assert!(
+            !["http://a/k0s", "http://localhost.example.com/k0s", "http://localhost@10.0.0.1/k0s"]
+                .into_iter()
+                .any(is_taken)
+        );
     }
 }

@@ -119,6 +119,11 @@ impl Source {
         }
     }
 
+    /// True if nobody on the way can change the file.
+    pub(super) fn is_protected(&self) -> bool {
+        !matches!(self, Source::Url(url) if !http::is_protected(url))
+    }
+
     fn failed(&self, reason: String, is_final: bool) -> DownloadError {
         DownloadError::Get { from: self.to_string(), reason, is_final }
     }

@@ -196,7 +196,9 @@ impl Command {
                 return Err(format!("{field}.url must begin with https://, http:// or file://"));
             }
             Source::parse(&url).map_err(|reason| format!("{field}.url: {reason}"))?;
-            if !hex::decode(&sha256).is_ok_and(|bytes| bytes.len() == Sha256::output_size()) {
+            if !sha256.is_empty()
+                && !hex::decode(&sha256).is_ok_and(|bytes| bytes.len() == Sha256::output_size())
+            {
                 return Err(format!(
                     "{field}.sha256 is {sha256:?}: give the 64 digits that `sha256sum` prints for the file"
                 ));
@@ -357,8 +359,8 @@ mod tests {
         for (version, file, expected) in [
             (
                 "v1.37.4+k0s.101",
-                json!({"url": right["url"]}),
-                "k0supdate.platforms.linux-amd64.sha256 is \"\"",
+                json!({"url": right["url"], "sha256": "ab"}),
+                "k0supdate.platforms.linux-amd64.sha256 is \"ab\"",
             ),
             (
                 "v1.37.4+k0s.101",
