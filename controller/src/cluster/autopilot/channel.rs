@@ -45,7 +45,17 @@ const FINALIZER: &str = "updateconfig.autopilot.k0sproject.io";
 struct Index {
     version: String,
     #[serde(rename = "downloadURLs", default)]
-    files: Vec<BTreeMap<String, String>>,
+    files: Files,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(untagged)]
+enum Files {
+    #[default]
+    None,
+    OfEachPlatform(Vec<BTreeMap<String, String>>),
+    /// Upstream's form for `type: cron`: `k0s` and `airgap`, each with the URLs of the platforms.
+    OfEachKind(BTreeMap<String, BTreeMap<String, String>>),
 }
 
 pub struct Channels {
@@ -112,7 +122,18 @@ impl Channels {
         let offered = Release::parse(&index.version)
             .ok_or_else(|| format!("{source} has the version {:?}", index.version))?;
         let last = self.plans.get_opt(NAME).await?;
-        if offered <= Release::own() || last.as_ref().is_some_and(|last| !may_replace(last, &index.version)) {
+        // Upstream's `cron` compares no versions.
+        let is_forced = config.spec.upgrade_strategy.r#type != "periodic"
+            && config
+                .spec
+                .plan_spec
+                .commands
+                .iter()
+                .flat_map(|command| &command.k0supdate)
+                .any(|update| update.forceupdate == Some(true));
+        if offered <= Release::own() && !is_forced
+            || last.as_ref().is_some_and(|last| !may_replace(last, &index.version))
+        {
             return Ok(());
         }
         let commands = commands(config.spec.plan_spec.commands.clone(), &index, &source);
@@ -211,14 +232,31 @@ fn is_due(
             && answered.is_none_or(|answered| time.duration_since(answered).unsigned_abs() >= period)),
         "cron" | "" => {
             let cron = if strategy.cron.is_empty() { "@hourly" } else { &strategy.cron };
-            let schedule: Schedule =
-                cron.parse().map_err(|reason| format!("upgradeStrategy.cron is {cron:?}: {reason}"))?;
-            Ok(schedule
-                .next_after(answered.unwrap_or(*since).max(time - CRON_WINDOW))
+            let next = next_time(cron, answered.unwrap_or(*since).max(time - CRON_WINDOW));
+            Ok(next
+                .map_err(|reason| format!("upgradeStrategy.cron is {cron:?}: {reason}"))?
                 .is_some_and(|next| next <= time))
         }
         other => Err(format!("upgradeStrategy.type is {other:?}: must be periodic or cron")),
     }
+}
+
+/// Of six fields, the first has the seconds as in upstream, unless the last is a time zone.
+fn next_time(cron: &str, after: Timestamp) -> Result<Option<Timestamp>, String> {
+    let (plain, cron) = (cron.parse::<Schedule>(), cron.replace('?', "*"));
+    let fields: Vec<_> = cron.split_whitespace().collect();
+    if plain.is_ok() || fields.len() != 6 {
+        return Ok(plain?.next_after(after));
+    }
+    // Seconds are written as minutes are, so a clock that is 60 times as fast finds them.
+    let (seconds, minutes): (Schedule, Schedule) =
+        (format!("{} * * * * UTC", fields[0]).parse()?, fields[1..].join(" ").parse()?);
+    let in_minute = |minute: Timestamp| {
+        let passed = (after.as_second() - minute.as_second()).max(-1);
+        let second = seconds.next_after(Timestamp::from_second(passed * 60).ok()?)?.as_second() / 60;
+        (second < 60).then(|| minute + second.seconds())
+    };
+    Ok([after - 1.minute(), after].into_iter().find_map(|from| in_minute(minutes.next_after(from)?)))
 }
 
 fn index_of(server: &str, channel: &str) -> Result<Source, String> {
@@ -287,7 +325,17 @@ fn commands(mut commands: Vec<Command>, index: &Index, source: &Source) -> Vec<C
             };
             Some((format!("{}-{}", file.get("os")?, file.get("arch")?), download))
         };
-        (index.version.clone(), index.files.iter().filter_map(download).collect())
+        let unchecked = |(platform, url): (&String, &String)| {
+            (platform.clone(), Download { url: source.resolve(url), sha256: String::new() })
+        };
+        let platforms = match &index.files {
+            Files::None => Platforms::new(),
+            Files::OfEachPlatform(files) => files.iter().filter_map(download).collect(),
+            Files::OfEachKind(kinds) => {
+                kinds.get(url.trim_end_matches("Bundle")).into_iter().flatten().map(unchecked).collect()
+            }
+        };
+        (index.version.clone(), platforms)
     };
     for command in &mut commands {
         if let Some(update) = &mut command.k0supdate {
@@ -378,5 +426,29 @@ mod tests {
             })
             .assert(expected);
         }
+    }
+
+    #[test]
+    fn six_fields_begin_with_the_seconds_unless_they_end_with_a_zone() {
+        for (cron, expected) in [
+            ("* * * * * *", "03:00:21"),
+            ("*/15 * * * * ?", "03:00:30"),
+            ("10 */5 * * * *", "03:05:10"),
+            ("0 * * * * *", "03:01:00"),
+            ("0 4 * * * UTC", "04:00:00"),
+        ] {
+            let next = next_time(cron, "2026-12-26T03:00:20Z".parse().unwrap()).unwrap().unwrap();
+            assert_eq!(next.strftime("%T").to_string(), expected, "{cron}");
+        }
+        assert!(next_time("60 * * * * *", Timestamp::now()).is_err());
+    }
+
+    #[test]
+    fn upstreams_channel_file_for_cron_is_read() {
+        let index =
+            serde_saphyr::from_str("{version: v0.0.0, downloadURLs: {k0s: {linux-arm: 'https://a/k0s'}}}")
+                .unwrap();
+        let commands = commands(Vec::new(), &index, &index_of("https://a", "").unwrap());
+        assert_eq!(json!(commands)[0]["k0supdate"]["platforms"]["linux-arm"]["url"], "https://a/k0s");
     }
 }
