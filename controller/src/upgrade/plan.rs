@@ -23,6 +23,8 @@ use crate::upgrade::signal::{self, File, Phase, Role, Signal};
 pub const NAME: &str = "autopilot";
 /// Annotation of a Plan with the time for a drain, and for a new release to become healthy.
 pub const TIMEOUT: &str = "autopilot.k0sproject.io/timeout";
+/// Annotation of a Plan. While it is `true`, no further machine begins.
+pub const PAUSED: &str = "autopilot.k0sproject.io/paused";
 /// Time for a machine to notice its signal.
 const ANSWER_WITHIN: Duration = Duration::from_secs(300);
 /// The machine itself gives up a download that stalls.
@@ -37,6 +39,7 @@ pub struct Plan {
     /// Differs for every change of the specification, and for every new object.
     pub attempt: String,
     pub commands: Vec<Command>,
+    pub is_paused: bool,
     timeout: Option<String>,
 }
 
@@ -118,6 +121,7 @@ impl Plan {
             id: object.spec.id.clone(),
             attempt,
             commands,
+            is_paused: object.annotations().get(PAUSED).is_some_and(|value| value == "true"),
             timeout: object.annotations().get(TIMEOUT).cloned(),
         }
     }

@@ -155,23 +155,30 @@ fn advance(
     for (role, n) in progress.due(plan.commands[at].concurrent()) {
         let target = progress.targets(role)[n].clone();
         let (id, is_pending) = ((role, target.name.clone()), target.state == TargetState::SignalPending);
-        let standing =
-            match facts.machines.get(&id).map(|machine| (machine, plan.signal(at, &machine.platform))) {
-                _ if is_pending && has_failed => continue,
-                None => Standing::Ended(Err("its object was deleted".to_owned())),
-                Some((_, None)) => Standing::Ended(Err("the Plan has no file for its platform".to_owned())),
-                Some(_) if is_pending => {
-                    holds.push(plan::hold(role, &target.name));
-                    Standing::InFlight(None)
+        let standing = match facts
+            .machines
+            .get(&id)
+            .map(|machine| (machine, plan.signal(at, &machine.platform)))
+        {
+            _ if is_pending && has_failed => continue,
+            _ if is_pending && plan.is_paused => {
+                notes.push(format!("{}: waits, because the Plan has the annotation {}", id.1, plan::PAUSED));
+                continue;
+            }
+            None => Standing::Ended(Err("its object was deleted".to_owned())),
+            Some((_, None)) => Standing::Ended(Err("the Plan has no file for its platform".to_owned())),
+            Some(_) if is_pending => {
+                holds.push(plan::hold(role, &target.name));
+                Standing::InFlight(None)
+            }
+            Some((machine, Some(planned))) => {
+                let (standing, next) = follow((role, machine), planned, progress, &facts.now);
+                if let Some((kind, signal)) = next {
+                    change(decision, (&id, machine), kind, signal);
                 }
-                Some((machine, Some(planned))) => {
-                    let (standing, next) = follow((role, machine), planned, progress, &facts.now);
-                    if let Some((kind, signal)) = next {
-                        change(decision, (&id, machine), kind, signal);
-                    }
-                    standing
-                }
-            };
+                standing
+            }
+        };
         has_failed |= matches!(standing, Standing::Failing | Standing::Ended(Err(_)));
         let state = match standing {
             Standing::InFlight(_) | Standing::Failing => TargetState::SignalSent,
@@ -290,5 +297,12 @@ mod tests {
             facts.object.as_mut().unwrap().metadata.uid = Some("new".to_owned());
             Decision::of::<Pilot>(facts).check(name, expected);
         }
+    }
+
+    #[test]
+    fn a_paused_plan_ends_the_machine_in_flight_and_begins_no_other() {
+        let mut facts = running(Some(Phase::Completed), false);
+        facts.object.as_mut().unwrap().annotations_mut().insert(plan::PAUSED.to_owned(), "true".to_owned());
+        Decision::of::<Pilot>(facts).check(name, &["[SignalCompleted, SignalPending] 0 b: waits"]);
     }
 }
