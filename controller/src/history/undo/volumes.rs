@@ -10,6 +10,7 @@ use crate::history::names::Name;
 use crate::reconcile::api;
 
 pub const VOLUMES: &str = "persistentvolumes";
+const POLICY: &str = "persistentVolumeReclaimPolicy";
 
 /// The volume of a claim.
 pub fn of_claim(object: &Value) -> Option<Name> {
@@ -19,8 +20,22 @@ pub fn of_claim(object: &Value) -> Option<Name> {
 
 /// True for a volume whose data is deleted with its claim.
 pub fn went_with_its_claim(object: &Value) -> bool {
-    object["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
-        && object["spec"]["claimRef"]["uid"].is_string()
+    object["spec"][POLICY] == "Delete" && object["spec"]["claimRef"]["uid"].is_string()
+}
+
+/// Keeps the replacement of a `live` volume or claim from losing data.
+pub fn protect(name: &Name, stored: &mut Value, live: &Value) -> Result<(), String> {
+    // With its old policy, a released volume would be deleted at once.
+    if name.resource == VOLUMES && live["spec"][POLICY] == "Retain" {
+        stored["spec"][POLICY] = "Retain".into();
+    }
+    match of_claim(stored).filter(|old| !live.is_null() && of_claim(live).as_ref() != Some(old)) {
+        Some(old) => Err(format!(
+            "it no longer has the volume {}: if that was retained, delete the claim and repeat the undo",
+            old.name
+        )),
+        None => Ok(()),
+    }
 }
 
 async fn get(client: &Client, volume: &Name) -> kube::Result<Option<Value>> {

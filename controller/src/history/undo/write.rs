@@ -79,6 +79,7 @@ async fn pair(served: &Served, name: &Name, stored: &Value) -> Result<Option<Pai
     let resource = kind.convert(&mut stored)?;
     let live = served.get(&resource, name).await?;
     let lasting = live.clone().filter(|live| !is_deleted(live)).unwrap_or_default();
+    volumes::protect(name, &mut stored, &lasting)?;
     for (_, field) in ASSIGNED
         .iter()
         .filter(|(resource, field)| *resource == name.resource && !lasting["spec"][field].is_null())

@@ -146,11 +146,10 @@ fn definitions_owners_volumes_and_the_largest_objects_come_back() {
     );
     for name in ["kept", "lost"] {
         let (size, modes) = (json!({"storage": "1Gi"}), ["ReadWriteOnce"]);
-        let policy = if name == "kept" { "Retain" } else { "Delete" };
         object(
             "PersistentVolume",
             name,
-            json!({"spec": {"capacity": size, "accessModes": modes, "persistentVolumeReclaimPolicy": policy, "nfs": {"server": "a", "path": "/"}}}),
+            json!({"spec": {"capacity": size, "accessModes": modes, "persistentVolumeReclaimPolicy": "Delete", "nfs": {"server": "a", "path": "/"}}}),
         );
         object(
             "PersistentVolumeClaim",
@@ -170,6 +169,8 @@ fn definitions_owners_volumes_and_the_largest_objects_come_back() {
     };
     let (expected, at) = (contents(), mark(&cluster, "whole"));
 
+    cluster.kubectl(&["patch", "pv/kept", r#"-p={"spec": {"persistentVolumeReclaimPolicy": "Retain"}}"#]);
+    assert_eq!(cluster.k0s(&["history", "undo", "pv/kept", &at]), "");
     cluster.kubectl(&["delete", "crd/widgets.example.com"]);
     cluster.k0s(&["history", "undo", "crd/widgets.example.com", &at]);
     assert!(get("widget/large")["spec"] == expected[0]);
@@ -195,6 +196,7 @@ fn definitions_owners_volumes_and_the_largest_objects_come_back() {
         (get("pv/kept")["spec"]["claimRef"]["uid"] == get("pvc/kept")["metadata"]["uid"]).then_some(())
     });
     apply(&cluster, &cluster.k0s(&["history", "show", "widget/odd", &at]));
+    assert!(!cluster.command(&["history", "undo", "pvc/lost", &at]).output().unwrap().status.success());
 
     // A drill calls no webhook. The cluster is stopped, so that it calls none either.
     let webhook = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
