@@ -32,11 +32,13 @@ pub fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
     }
 }
 
-/// Such a Job would run again.
-fn is_finished_job(object: &Value) -> bool {
+/// Such a Job or pod would run again.
+fn is_finished(object: &Value) -> bool {
     let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-    object["kind"] == "Job"
-        && conditions.any(|is| is["status"] == "True" && (is["type"] == "Complete" || is["type"] == "Failed"))
+    object["kind"] == "Pod" && ["Succeeded", "Failed"].iter().any(|phase| object["status"]["phase"] == *phase)
+        || object["kind"] == "Job"
+            && conditions
+                .any(|is| is["status"] == "True" && (is["type"] == "Complete" || is["type"] == "Failed"))
 }
 
 /// True if the object is made again from others, or should not come back.
@@ -45,7 +47,7 @@ pub fn is_derived(object: &Value) -> bool {
     let is_owned = metadata["ownerReferences"]
         .as_array()
         .is_some_and(|owners| owners.iter().any(|owner| owner["controller"] == true));
-    is_finished_job(object)
+    is_finished(object)
         || match (object["kind"].as_str(), metadata["name"].as_str()) {
             // Their owner would make others: a new password, an empty volume.
             (Some("Secret" | "PersistentVolumeClaim"), _) => false,

@@ -3,7 +3,7 @@
 use kube::api::{DynamicObject, PostParams};
 use kube::core::{GroupVersionKind, TypeMeta};
 use kube::discovery::{self, ApiResource, Scope};
-use kube::{Client, ResourceExt};
+use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 
 use super::volumes;
@@ -141,21 +141,48 @@ pub async fn put(
         served.api(&resource, &name.namespace),
         PostParams { dry_run: false, field_manager: Some(api::FIELD_MANAGER.to_owned()) },
     );
-    if live.is_some() {
-        objects.replace(&api::path_segment(&name.name), &parameters, &object).await?;
-        return Ok("replaced");
-    }
-    volumes::reserve(client, stored).await?;
-    match objects.create(&parameters, &object).await {
-        Err(kube::Error::Api(status))
-            if name.resource == "services" && status.message.contains("spec.clusterIPs") =>
-        {
-            let mut object = object;
-            remove(&mut object.data, "/spec", &["clusterIP", "clusterIPs"]);
-            objects.create(&parameters, &object).await?;
-            Ok("created with another address")
+    let verb = match live {
+        Some(_) => {
+            objects.replace(&api::path_segment(&name.name), &parameters, &object).await.map(|_| "replaced")?
         }
-        created => Ok(created.map(|_| "created")?),
+        None => {
+            volumes::reserve(client, stored).await?;
+            create(&objects, &parameters, object, name).await?
+        }
+    };
+    // Otherwise the next server-side apply, such as Helm's, conflicts with k0s. A write that changes fields cannot set them.
+    if let Some(managers) = stored["metadata"].get("managedFields") {
+        api::merge(&objects, &name.name, json!({"metadata": {"managedFields": managers}})).await?;
+    }
+    Ok(verb)
+}
+
+/// A Service gives up its address and its node ports if others have them now.
+async fn create(
+    objects: &Api<DynamicObject>,
+    parameters: &PostParams,
+    mut object: DynamicObject,
+    name: &Name,
+) -> kube::Result<&'static str> {
+    let mut verb = "created";
+    loop {
+        let Err(error) = objects.create(parameters, &object).await else { return Ok(verb) };
+        let (before, is_about) =
+            (object.data.clone(), |field| name.resource == "services" && api::reason(&error).contains(field));
+        if is_about("spec.clusterIPs") {
+            remove(&mut object.data, "/spec", &["clusterIP", "clusterIPs"]);
+        } else if is_about("port is already allocated") {
+            remove(&mut object.data, "/spec", &["healthCheckNodePort"]);
+            object.data["spec"]["ports"]
+                .as_array_mut()
+                .into_iter()
+                .flatten()
+                .for_each(|port| remove(port, "", &["nodePort"]));
+        }
+        if object.data == before {
+            return Err(error);
+        }
+        verb = "created with another address or other node ports";
     }
 }
 

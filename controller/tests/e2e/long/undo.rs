@@ -102,6 +102,19 @@ fn every_kind_is_put_back_after_a_change_and_after_its_deletion() {
     delete();
     assert!(!history(&["undo"]).contains(PASSWORD));
     is_whole();
+    let managers =
+        cluster.kubectl(&["get", "deployment/sample", "-ojsonpath={.metadata.managedFields[*].manager}"]);
+    assert_eq!(managers, "kubectl-create");
+    cluster.kubectl(&["delete", "service/sample"]);
+    let mut usurper = expected.iter().find(|object| object["kind"] == "Service").unwrap().clone();
+    usurper["metadata"]["name"] = "usurper".into();
+    apply(&cluster, &usurper.to_string());
+    assert!(
+        cluster
+            .k0s(&["history", "undo", "svc/sample", &at])
+            .contains("services/sample in default: created with another")
+    );
+    cluster.kubectl(&["delete", "service/usurper"]);
     let drilled: Value = serde_json::from_str(&cluster.k0s(&["backup", "drill", &at, "-ojson"])).unwrap();
     assert!(
         drilled["notes"] == json!([]) && drilled["objects"].as_object().unwrap().len() >= expected.len(),
