@@ -67,7 +67,11 @@ impl Lineage {
         };
         series.sort_by_cached_key(|series| match number_of(&series.name) {
             Some(number) => (number, None, series.name.clone()),
-            None => (number_before(series).unwrap_or(0), Some(series.revision()), series.name.clone()),
+            None => (
+                number_before(series).unwrap_or(0),
+                series.end().map(|(time, revision)| (revision, time)),
+                series.name.clone(),
+            ),
         });
         let mut lineage = Lineage { series };
         lineage.mark_rivals();

@@ -181,11 +181,12 @@ impl Lineage {
         let mut places: Vec<_> =
             usable.iter().copied().filter(|place| has_begun(place) && time <= self.end(*place).0).collect();
         let own: Vec<_> = usable.iter().copied().filter(|place| !self.series[*place].is_rival).collect();
-        if !places.iter().any(|place| own.contains(place)) {
-            let is_last_before = |n: &usize| has_begun(&own[*n]) && !own.get(n + 1).is_some_and(has_begun);
-            places.extend(
-                (0..own.len()).filter(is_last_before).map(|n| own[n]).max_by_key(|place| self.end(*place).0),
-            );
+        let nearest = own.iter().filter(|place| has_begun(place)).max_by_key(|place| self.end(**place).0);
+        if let Some(nearest) = nearest.filter(|_| !places.iter().any(|place| own.contains(place))) {
+            // Later series with a clock that was set back may be before the time, too.
+            let last =
+                own.iter().filter(|place| *place > nearest).take_while(|place| has_begun(place)).last();
+            places.extend(last.into_iter().chain([nearest]));
         }
         places.sort_unstable();
         places
@@ -277,5 +278,26 @@ mod tests {
         assert!(route(Some(archive("other-1", 60, 60)), Point::Newest).unwrap_err().contains("--archive"));
         // Release 100 has let a restored copy write beside its original.
         assert!(route(Some(archive("c-3", 20, 1000)), Point::Newest).unwrap_err().contains("--series c-3"));
+    }
+
+    #[test]
+    fn a_time_beside_a_step_of_the_clock_is_never_answered_with_a_far_older_state() {
+        let route = |archives: &[(&str, i64, i64)], point| {
+            let names = archives.iter().map(|(series, second, revision)| {
+                Archive::name(ARCHIVE, at(*second), series, *revision, &[1; 8], false)
+            });
+            Catalog::of(names, Detail::EachFile)
+                .route(point, Choice::default())
+                .ok()
+                .map(|(_, chain)| chain.archive.revision)
+        };
+        let stepped =
+            [("c-1-a", 0, 1), ("c-2-a", 3600, 2), ("c-3-a", 20, 3), ("c-4-a", -90, 4), ("c-5-a", 40, 5)];
+        assert_eq!(
+            [5, 35, 45].map(|second| route(&stepped, Point::Time(at(second)))),
+            [Some(1), None, Some(5)]
+        );
+        // Release 100 has taken two archives of an idle cluster.
+        assert_eq!(route(&[("c-b", 0, 7), ("c-a", 5, 7)], Point::Newest), Some(7));
     }
 }
