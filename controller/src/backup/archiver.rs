@@ -28,6 +28,7 @@ use crate::key_rotation::Store;
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// Pause between two looks at the clock, the files and the records.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// The owner and the newest archive are checked this often.
 const OWNER_EVERY: Duration = Duration::from_secs(60);
 /// The target is searched for missing files this often.
 const SURVEY_EVERY: Duration = Duration::from_secs(3600);
@@ -130,7 +131,9 @@ impl Archiver<'_> {
             return Ok(true);
         }
         self.owner_at = Instant::now() + OWNER_EVERY;
-        term.is_owner(&job.target()?).await
+        let (target, mut has_archive) = (job.target()?, false);
+        target.list("", |name, _| has_archive |= name == record.saved.name).await?;
+        if has_archive { term.is_owner(&target).await } else { self.round(record.saved, false).await }
     }
 
     async fn round(&mut self, mut saved: Saved, is_wanted: bool) -> io::Result<bool> {

@@ -4,9 +4,11 @@ use std::io::{self, Read, Seek};
 
 use anyhow::Context;
 use kine_rs::snapshot::Later;
+use proto::mvccpb::KeyValue;
 use worker::host::paths::Paths;
 use worker::host::progress;
 
+use super::files;
 use super::lineage::{Lineage, Moment};
 use super::names::{Archive, shown};
 use super::reader::{Reader, is_damage};
@@ -33,8 +35,17 @@ pub fn fetch<'a>(
     let (file, mut reached) = (&chain.archive.file, Moment::default());
     let (bar, failed) = (progress::bytes("restoring", Some(file.size)), format!("cannot use {}", file.name));
     let archive = reader.archive(file).context(failed.clone())?;
+    let (of_files, mut lacks_files) = (chain.files.unwrap_or(chain.archive), false);
+    let announces_files = |pair: &KeyValue| pair.key == files::KEY && pair.mod_revision > of_files.revision;
     let mut later = reader
         .replay(chain, &mut reached)
+        .inspect(|revision| {
+            lacks_files |= revision
+                .iter()
+                .flat_map(|revision| &revision.events)
+                .flat_map(|event| &event.kv)
+                .any(announces_files);
+        })
         .map(|revision| revision.map(|revision| Later { events: revision.events, leases: revision.leases }));
     let prepared = Restore::of_target(bar.wrap_read(archive), &mut later, rest, paths);
     drop((later, bar));
@@ -44,6 +55,12 @@ pub fn fetch<'a>(
             .context(format!("{failed}; begin with an older one of `k0s backup list`, in --archive"))?,
         (prepared, _) => prepared?,
     };
+    if lacks_files {
+        tracing::warn!(
+            "the target lacks the newest configuration and manifests: those of {} are restored",
+            shown(of_files.time)
+        );
+    }
     let idle = if chain.changes.is_empty() { SEND_AFTER } else { SEND_QUIET_AFTER };
     if matches!(chain.point, Point::Time(time) if time > chain.end().0 + idle) {
         tracing::warn!("the target has no changes between {} and that time", shown(reached.0));

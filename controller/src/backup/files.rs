@@ -21,7 +21,7 @@ use crate::blocking::blocking;
 use crate::pki::leaves;
 
 /// Written before the files are sent. That gives them a revision, and makes the changes up to it go out.
-const KEY: &str = "/k0s/backup/files";
+pub const KEY: &str = "/k0s/backup/files";
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 const RETRY: Backoff = Backoff::new(LOOK_EVERY, Duration::from_secs(60));
 

@@ -90,9 +90,10 @@ fn a_restore_undoes_nothing_with_older_files_and_resumes_no_plan() {
     assert!(!until_status(&original, "Backup pause: ").contains("Backup gap"));
     original.kill();
 
-    // As in a target of release 100.
     fs::remove_dir_all(target.join("files")).unwrap();
-    restored.k0s(&["restore", target.to_str().unwrap(), "--config-out=/dev/null"]);
+    let output =
+        restored.command(&["restore", target.to_str().unwrap(), "--config-out=/dev/null"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("lacks the newest configuration"), "{output:?}");
     start(&mut restored);
     for sign in [
         "would delete ConfigMap default/new",
