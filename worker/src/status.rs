@@ -39,6 +39,8 @@ pub struct Extended {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Reach {
+    /// Host name of the controller that writes them.
+    pub writer: String,
     pub oldest: String,
     pub newest: String,
     /// True if every change is added.

@@ -151,6 +151,7 @@ fn reach(lineage: &Lineage, is_continuous: bool) -> Option<Reach> {
         Some([lineage.line(lineage.place_of(&link.parent)?).last_changes()?.time, link.time])
     });
     Some(Reach {
+        writer: rustix::system::uname().nodename().to_string_lossy().into_owned(),
         oldest: text(own[0].1.time),
         newest: text(newest.end().0),
         is_continuous: unbroken.is_some(),
@@ -218,7 +219,9 @@ impl Monitor {
         of_other.clear();
         report.problems = problems::current();
         report.problems.retain(|problem| [SUBJECT, OF_CHANGES].contains(&problem.subject.as_str()));
-        let is_news = (&report.problems, &report.last_archive) != (&stored.problems, &stored.last_archive);
+        let writer = |report: &Report| report.reach.as_ref().map(|reach| reach.writer.clone());
+        let is_news = (&report.problems, &report.last_archive, writer(&report))
+            != (&stored.problems, &stored.last_archive, writer(&stored));
         if is_news || written.elapsed() > if report == stored { UPTIME_EVERY } else { PROGRESS_EVERY } {
             Record::update(datastore, |record| {
                 (record.report, record.uptime) = (report.clone(), record.uptime.max(uptime))

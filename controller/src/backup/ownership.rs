@@ -18,7 +18,7 @@ pub enum Refusal {
     Foreign,
     #[error("this cluster was restored, and the one that it comes from may still use the target")]
     Restored,
-    #[error("another copy of this cluster has written to it since")]
+    #[error("another copy of this cluster has written to it since, or this cluster's disk was rolled back")]
     Taken,
     #[error("it has changes that this cluster lacks, as after a disk was copied or rolled back")]
     Ahead,

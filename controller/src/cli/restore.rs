@@ -74,6 +74,9 @@ impl Restore {
                 tracing::warn!("the cluster ran k0s {}, and this is {}", origin.release, release::K0S);
             }
         }
+        next.extend(
+            self.paths.choices().data_dir.map(|_| format!(" --data-dir {}", paths.data_dir.display())),
+        );
         next.extend(paths.bin_dir.iter().map(|dir| format!(" --bin-dir {}", dir.display())));
         if let Some(configuration) = &restore.configuration {
             advise_on_backups(configuration);

@@ -111,7 +111,10 @@ fn backup(backup: &status::Backup) -> String {
 }
 
 fn restorable(reach: &status::Reach) -> String {
-    let mut text = format!("Backup reaches: from {} to {}\n", reach.oldest, reach.newest);
+    let mut text = format!(
+        "Backup taken by: {}\nBackup reaches: from {} to {}\n",
+        reach.writer, reach.oldest, reach.newest
+    );
     text.extend(
         reach.last_gap.iter().map(|[from, to]| format!("Backup gap: {from} to {to} cannot be restored\n")),
     );

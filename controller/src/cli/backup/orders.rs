@@ -88,8 +88,8 @@ fn configured(located: &Located) -> anyhow::Result<String> {
 
 /// Returns the name of the archive.
 fn save(located: &Located, adopts: bool) -> anyhow::Result<String> {
-    configured(located)?;
-    runtime()?.block_on(async {
+    let target = configured(located)?;
+    let archive = runtime()?.block_on(async {
         let datastore = Client::of(&located.paths.datastore_socket())?;
         // Noting the wish makes this revision, or a later one.
         let revision = datastore.revision().await? + 1;
@@ -104,7 +104,12 @@ fn save(located: &Located, adopts: bool) -> anyhow::Result<String> {
             Record::update(&datastore, |record| record.wants_adoption = false).await?;
         }
         saved
-    })
+    })?;
+    ensure!(
+        !matches!(target.parse(), Ok(Location::Directory(path)) if !path.join(&archive).exists()),
+        "the controller that `k0s status` names has saved {archive} to its own {target}: all controllers must share that directory"
+    );
+    Ok(archive)
 }
 
 async fn until_saved(datastore: &Client, revision: i64) -> anyhow::Result<String> {
