@@ -95,11 +95,7 @@ impl Certificate {
 
 impl Output {
     fn print(&self, document: &impl Serialize, text: String) -> anyhow::Result<()> {
-        print(&match self.out {
-            None => text,
-            Some(Format::Json) => serde_json::to_string_pretty(document)? + "\n",
-            Some(Format::Yaml) => serde_saphyr::to_string(document)?,
-        })
+        print(&self.out.map_or(Ok(text), |format| format.write(document))?)
     }
 }
 
