@@ -65,6 +65,45 @@ pub fn may_need(selection: &Selection, name: &Name) -> bool {
         || Selection::default().has(name) && holders(name).iter().any(|holder| selection.has(holder))
 }
 
+/// Compares stored objects with the cluster's.
+struct Comparer<'a> {
+    runtime: &'a Runtime,
+    served: Served,
+    state: &'a State,
+    /// For each namespace and definition that was met: true if it is being deleted.
+    going: BTreeMap<Name, bool>,
+}
+
+impl Comparer<'_> {
+    /// `None` if the object stays as it is. One that is not selected is only created.
+    fn step(&mut self, name: &Name, stored: Value, selection: &Selection) -> Result<Option<Step>, String> {
+        let is_named = selection.has(name) && selection.object.is_some();
+        if !is_named && (manifest::is_derived(&stored) || OF_MACHINES.contains(&name.resource.as_str())) {
+            return Ok(None);
+        }
+        let [mut now, then] = self
+            .runtime
+            .block_on(write::compare(&self.served, name, &stored))
+            .map_err(|refusal| refusal.reason)?;
+        // It may still exist, but goes with its namespace or its definition.
+        if holders(name).into_iter().any(|holder| self.is_going(holder)) {
+            now = Value::Null;
+        }
+        let is_needed = match now.is_null() {
+            true => is_named || !volumes::went_with_its_claim(&stored),
+            false => selection.has(name) && now != then,
+        };
+        Ok(is_needed.then(|| Step { name: name.clone(), stored, difference: [now, then] }))
+    }
+
+    fn is_going(&mut self, holder: Name) -> bool {
+        *self.going.entry(holder).or_insert_with_key(|holder| {
+            self.state.values.contains_key(holder)
+                && self.runtime.block_on(write::is_going(&self.served, holder))
+        })
+    }
+}
+
 impl<'a> Undo<'a> {
     /// Changes nothing.
     pub fn plan(
@@ -73,56 +112,32 @@ impl<'a> Undo<'a> {
         (state, decoder): (&State, &mut Decoder),
         selection: &Selection,
     ) -> anyhow::Result<Undo<'a>> {
-        let (served, mut going) = (Served::new(client.clone()), BTreeMap::new());
-        let mut undo = Undo { runtime, client, steps: Vec::new(), left: BTreeMap::new() };
-        let (mut open, mut seen): (Vec<_>, _) =
-            (state.values.keys().filter(|name| selection.has(name)).cloned().collect(), BTreeSet::new());
+        let mut comparer =
+            Comparer { runtime, served: Served::new(client.clone()), state, going: BTreeMap::new() };
+        let mut open: Vec<_> = state.values.keys().filter(|name| selection.has(name)).cloned().collect();
+        let (mut steps, mut left, mut seen) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
         while let Some(name) = open.pop() {
             let Some(value) = state.values.get(&name).filter(|_| seen.insert(name.clone())) else { continue };
-            let (is_selected, is_named) =
-                (selection.has(&name), selection.has(&name) && selection.object.is_some());
-            let compared = decoder.decode(&name, value, &state.keyring)?.and_then(|stored| {
-                if !is_named
-                    && (manifest::is_derived(&stored) || OF_MACHINES.contains(&name.resource.as_str()))
-                {
-                    return Ok(None);
+            match decoder
+                .decode(&name, value, &state.keyring)?
+                .and_then(|stored| comparer.step(&name, stored, selection))
+            {
+                Err(reason) => drop(left.insert(name, reason)),
+                Ok(Some(missing)) if missing.difference[0].is_null() => {
+                    open.extend(holders(&name).into_iter().chain(volumes::of_claim(&missing.stored)));
+                    if selection.has(&name) && [NAMESPACES, DEFINITIONS].contains(&name.resource.as_str()) {
+                        open.extend(
+                            state.values.keys().filter(|held| holders(held).contains(&name)).cloned(),
+                        );
+                    }
+                    steps.push(missing);
                 }
-                let mut difference = runtime
-                    .block_on(write::compare(&served, &name, &stored))
-                    .map_err(|refusal| refusal.reason)?;
-                // It may still exist, but goes with its namespace or its definition.
-                let mut is_going = |holder: Name| {
-                    *going.entry(holder).or_insert_with_key(|holder| {
-                        state.values.contains_key(holder)
-                            && runtime.block_on(write::is_going(&served, holder))
-                    })
-                };
-                if holders(&name).into_iter().any(&mut is_going) {
-                    difference[0] = Value::Null;
-                }
-                Ok(Some(Step { name: name.clone(), stored, difference }))
-            });
-            let step = compared.map_err(|reason| undo.left.insert(name.clone(), reason));
-            let Some(step) = step.ok().flatten().filter(|step| step.difference[0] != step.difference[1])
-            else {
-                continue;
-            };
-            if step.difference[0].is_null() {
-                if !is_named && volumes::went_with_its_claim(&step.stored) {
-                    continue;
-                }
-                open.extend(holders(&name).into_iter().chain(volumes::of_claim(&step.stored)));
-                if is_selected && [NAMESPACES, DEFINITIONS].contains(&name.resource.as_str()) {
-                    open.extend(state.values.keys().filter(|held| holders(held).contains(&name)).cloned());
-                }
-            } else if !is_selected {
-                continue;
+                Ok(changed) => steps.extend(changed),
             }
-            undo.steps.push(step);
         }
-        undo.steps.sort_by_cached_key(|step| (step.name.rank(), step.name.clone()));
-        undo.left.extend(runtime.block_on(volumes::drop_lost(&undo.client, &mut undo.steps))?);
-        Ok(undo)
+        steps.sort_by_cached_key(|step| (step.name.rank(), step.name.clone()));
+        left.extend(runtime.block_on(volumes::drop_lost(&client, &mut steps))?);
+        Ok(Undo { runtime, client, steps, left })
     }
 
     /// Calls `report` with each object that it has `created` or `replaced`.
