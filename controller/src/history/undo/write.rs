@@ -43,7 +43,12 @@ impl From<kube::Error> for Refusal {
     fn from(error: kube::Error) -> Refusal {
         let is_final =
             matches!(&error, kube::Error::Api(status) if [400, 403, 413, 422].contains(&status.code));
-        Refusal { reason: api::reason(&error), may_pass: !is_final }
+        let reason = api::reason(&error);
+        // kube-controller-manager gives a new namespace its account, and a new quota its status.
+        let is_early = ["error looking up service account", "status unknown for quota"]
+            .iter()
+            .any(|sign| reason.contains(sign));
+        Refusal { reason, may_pass: !is_final || is_early }
     }
 }
 
