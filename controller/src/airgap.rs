@@ -126,7 +126,8 @@ pub fn bundle_with_logins(
     }
     let _bar = progress::waiting("writing the archive");
     let mut export = containerd.ctr();
-    export.args(["images", "export", "--platform", &download.platform]).arg(output).args(&names);
+    // Through the transfer service, ctr can exit with 0 before it has written the end of the archive.
+    export.args(["images", "export", "--local", "--platform", &download.platform]).arg(output).args(&names);
     // With `-` the archive goes to standard output.
     run(export.stdout(Stdio::inherit()))
 }
