@@ -64,11 +64,15 @@ fn one_place_backs_off() {
 
 #[test]
 fn one_place_downloads() {
-    let download = "controller/src/upgrade/download.rs";
+    let download = "controller/src/upgrade/download/http.rs";
     // The S3 library makes the requests to a bucket.
     let bucket = "controller/src/backup/target/bucket.rs";
     check(&["https::client("], download, &[bucket]);
-    check(&["reqwest::Client", "reqwest::get", "Client::builder"], "controller/src/https.rs", &[bucket]);
+    check(
+        &["reqwest::Client", "reqwest::get", "Client::builder"],
+        "controller/src/https/client.rs",
+        &[bucket],
+    );
     check(&["client::conn::"], "worker/src/host/http.rs", &[]);
 }
 
