@@ -13,7 +13,7 @@ pub mod reference;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
-use std::io;
+use std::io::{self, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -44,7 +44,20 @@ const ARCHIVES: [&str; 10] = ["tar", "gz", "tgz", "zst", "xz", "txz", "bz2", "lz
 #[doc(hidden)]
 pub fn names_in(file: &Path) -> io::Result<Vec<String>> {
     let format = archive::Format::of(file)?.ok_or_else(|| io::Error::other("it is no archive"))?;
-    Ok(format.contents(fs::File::open(file)?)?.names.into_iter().collect())
+    let mut file = fs::File::open(file)?;
+    let contents = format.contents(&mut file)?;
+    // Seeking past the end of a file is no error.
+    match file.stream_position()? > file.metadata()?.len() {
+        true => Err(io::Error::other(import::CUT_OFF)),
+        false => Ok(contents.names.into_iter().collect()),
+    }
+}
+
+/// Held during an import: containerd lists an image before it is known to be whole.
+pub(super) static IMPORTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+fn time_of(file: &fs::Metadata) -> String {
+    format!("{}.{:09}", file.mtime(), file.mtime_nsec())
 }
 
 /// Time of modification of each file.
@@ -144,6 +157,19 @@ impl Bundles {
         }
     }
 
+    /// Imports a file that the caller then renames to `name`.
+    ///
+    /// # Errors
+    /// Also if one of its images is not whole.
+    #[doc(hidden)]
+    pub async fn import_as(&self, path: &Path, name: &Path) -> Result<(), ImportError> {
+        let file =
+            fs::metadata(path).map_err(|source| ImportError::Read { path: path.to_owned(), source })?;
+        let unusable = Import { bundles: self, path, name, modified: &time_of(&file) }.run().await?;
+        let broken = unusable.into_iter().find(|what| what.ends_with(import::NOT_WHOLE));
+        broken.map_or(Ok(()), |reason| Err(ImportError::Refused { path: name.to_owned(), reason }))
+    }
+
     /// Keeps containerd's images in line with the files.
     pub async fn follow(mut self) -> Infallible {
         loop {
@@ -191,7 +217,7 @@ impl Bundles {
         for path in paths {
             let cause = match fs::metadata(&path) {
                 Ok(file) if file.is_file() => {
-                    files.insert(path, format!("{}.{:09}", file.mtime(), file.mtime_nsec()));
+                    files.insert(path, time_of(&file));
                     continue;
                 }
                 Ok(_) if path.ends_with("lost+found") => continue,
@@ -224,7 +250,7 @@ impl Bundles {
             }
             let imported = match has_ending(path, &UNFINISHED) {
                 true => Err(ImportError::Unfinished { path: path.clone() }),
-                false => Import { bundles: self, path, modified }.run().await,
+                false => Import { bundles: self, path, name: path, modified }.run().await,
             };
             match imported {
                 Ok(unusable) => {

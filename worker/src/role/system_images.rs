@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::Options;
 use super::connection::Connection;
 use super::containerd::client::Client;
-use super::images::PINNED;
+use super::images::{IMPORTING, PINNED};
 use super::profile::Profile;
 
 /// Annotation of the Node: its system images, separated by commas. Those that are in a bundle come first.
@@ -67,7 +67,9 @@ pub(super) async fn report(options: &Options, connection: &Connection, node: &st
     let mut written = Instant::now();
     loop {
         let round = async {
+            let no_import = IMPORTING.lock().await;
             let images = stored(options).await?.join(",");
+            drop(no_import);
             if reported.as_ref() != Some(&images) || written.elapsed() > WRITE_AGAIN_AFTER {
                 written = Instant::now();
                 let nodes = Api::<Node>::all(connection.client().await.ok()?);

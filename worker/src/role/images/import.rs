@@ -13,17 +13,21 @@ use tokio::process::Command;
 
 use super::archive::{Contents, Format};
 use super::reference::Reference;
-use super::{Bundles, ImportError, pinned};
+use super::{Bundles, IMPORTING, ImportError, pinned};
 use crate::host::progress::{self, ProgressBar};
 use crate::role::containerd::client::{Client, NAMESPACE, Target};
 
 /// Time for one call of `ctr`, and one more second for each [`BYTES_PER_SECOND_MIN`] of the file.
 const CTR_WITHIN: Duration = Duration::from_secs(5 * 60);
 const BYTES_PER_SECOND_MIN: u64 = 256 * 1024;
+pub(super) const CUT_OFF: &str = "the archive is cut off";
+pub(super) const NOT_WHOLE: &str = "lacks some of its content";
 
 pub(super) struct Import<'a> {
     pub bundles: &'a Bundles,
     pub path: &'a Path,
+    /// The path by which the labels know the file.
+    pub name: &'a Path,
     /// Time of the file's modification.
     pub modified: &'a str,
 }
@@ -31,7 +35,7 @@ pub(super) struct Import<'a> {
 impl Import<'_> {
     /// Imports the file unless containerd has its images already. Returns a description of each thing in it that pods cannot use.
     pub async fn run(&self) -> Result<Vec<String>, ImportError> {
-        let started = Instant::now();
+        let (_turn, started) = (IMPORTING.lock().await, Instant::now());
         let format = Format::of(self.path).map_err(|source| self.unreadable(source))?;
         let format = format.ok_or_else(|| ImportError::NoArchive { path: self.path.to_owned() })?;
         let (file, bar) = self.open("reading")?;
@@ -40,7 +44,7 @@ impl Import<'_> {
             contents.expect("reading does not panic").map_err(|source| self.unreadable(source))?;
 
         let client = Client::new(&self.bundles.socket);
-        let source = self.path.display().to_string();
+        let source = self.name.display().to_string();
         let known = pinned(&client).await?;
         let is_imported = |name: &String| {
             known
@@ -60,7 +64,11 @@ impl Import<'_> {
                 continue;
             };
             if is_new {
-                self.unpack(name, &target).await;
+                if !self.unpack(name, &target).await {
+                    self.ctr(["images", "rm", "--", name], Stdio::null()).await?;
+                    unusable.push(format!("{name} {NOT_WHOLE}"));
+                    continue;
+                }
                 images += 1;
             }
             // Also without an import: earlier releases gave an image no further names.
@@ -99,13 +107,19 @@ impl Import<'_> {
         stored
     }
 
-    async fn unpack(&self, name: &str, target: &Target) {
+    /// Returns false if the archive lacks a part of the image.
+    async fn unpack(&self, name: &str, target: &Target) -> bool {
         let _bar = progress::waiting(format!("unpacking {name}"));
-        if let Err(error) =
-            self.ctr(["snapshots", "unpack", "--sync-fs", &target.digest], Stdio::null()).await
-        {
-            tracing::warn!("{name} is left packed until a pod needs it: {error}");
+        match self.ctr(["snapshots", "unpack", "--sync-fs", &target.digest], Stdio::null()).await {
+            Err(ImportError::Refused { reason, .. })
+                if reason.contains("content digest") && reason.contains("not found") =>
+            {
+                return false;
+            }
+            Err(error) => tracing::warn!("{name} is left packed until a pod needs it: {error}"),
+            Ok(()) => {}
         }
+        true
     }
 
     async fn ctr(&self, arguments: [&str; 4], input: Stdio) -> Result<(), ImportError> {
@@ -146,7 +160,7 @@ impl Import<'_> {
 
     fn unreadable(&self, source: io::Error) -> ImportError {
         let is_cut = source.kind() == io::ErrorKind::UnexpectedEof;
-        let source = if is_cut { io::Error::other("the archive is cut off") } else { source };
+        let source = if is_cut { io::Error::other(CUT_OFF) } else { source };
         ImportError::Read { path: self.path.to_owned(), source }
     }
 }
