@@ -1,8 +1,15 @@
 //! The API servers of the cluster, as the endpoints of the service `kubernetes` and the controllers' leases list them.
 
-use k8s_openapi::api::core::v1::Endpoints;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use crate::config::join_host_port;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Endpoints;
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+
+use crate::config::{self, join_host_port};
+use crate::reconcile::leadership::NAMESPACE;
 
 /// Selects the lease that each controller has of its own.
 pub const LABELS: &str = "app.kubernetes.io/component=controller,app.kubernetes.io/name=k0s";
@@ -34,6 +41,19 @@ pub fn addresses(endpoints: &Endpoints) -> Vec<String> {
         }
     }
     addresses
+}
+
+/// The URLs of this controller's API server and of those whose controllers have not given up their lease.
+pub async fn urls(client: &Client, own: &config::Api) -> kube::Result<BTreeMap<IpAddr, String>> {
+    let leases = Api::<Lease>::namespaced(client.clone(), NAMESPACE)
+        .list(&ListParams::default().labels(LABELS))
+        .await?;
+    let others = leases.into_iter().filter_map(|lease| {
+        let address: IpAddr = lease.annotations().get(ADDRESS)?.parse().ok()?;
+        lease.spec?.holder_identity.filter(|holder| !holder.is_empty())?;
+        Some((address, format!("https://{}", join_host_port(address, own.port.get()))))
+    });
+    Ok(others.chain([(own.address, own.local_url())]).collect())
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ mod control_node;
 mod controllers;
 mod definitions;
 mod desired;
+mod emulation_end;
 mod endpoints;
 mod helm;
 mod image_choice;

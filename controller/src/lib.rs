@@ -16,6 +16,7 @@ mod compat;
 pub mod config;
 pub mod datastore;
 pub mod election;
+mod emulation;
 #[cfg(test)]
 mod generated_page;
 mod history;

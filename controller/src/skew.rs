@@ -15,6 +15,7 @@ use worker::host::paths::Paths;
 use crate::config::{Api, Datastore};
 use crate::datastore::client::Client;
 use crate::datastore::existing;
+use crate::emulation::FLAG;
 use crate::plan;
 use crate::programs::Program;
 use crate::release::Kubernetes;
@@ -102,6 +103,12 @@ impl Evidence {
         self.recorded.or(self.of_profiles).is_some()
     }
 
+    /// The data's minor release, if this server is of the next one and the user has it emulate none.
+    pub fn to_emulate(&self, server: &Program, api: &Api) -> Option<u32> {
+        let minor = self.recorded.or(self.of_profiles)?;
+        (server.release?.minor == minor.saturating_add(1) && emulated_minor(api).is_none()).then_some(minor)
+    }
+
     /// [`Evidence::refusal`] for a start with these settings, which may emulate a release that fits.
     pub fn refusal_of_start(&self, server: &Program, api: &Api) -> Option<String> {
         if let Some(minor) = emulated_minor(api) {
@@ -150,7 +157,6 @@ impl Evidence {
 
 /// The minor release in whose form kube-apiserver stores objects, if the user has it emulate an earlier one.
 pub fn emulated_minor(api: &Api) -> Option<u32> {
-    const FLAG: &str = "emulated-version";
     let given = plan::last_value(&api.raw_args, FLAG).or(api.extra_args.get(FLAG).map(String::as_str))?;
     given
         .split(',')

@@ -27,6 +27,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     each.add("control-node", control_node::OwnControlNode::new, runs("autopilot"));
     each.add("members", members::EtcdMembers::new, settings.has_peers && settings.members.is_some());
     each.add("release", recorded_release::RecordedRelease::new, cx.setup.kubernetes.is_some());
+    each.add("emulation", emulation_end::EmulationEnd::new, cx.setup.emulated.borrow().is_some());
     leader.add("first-configuration", configuration::FirstConfiguration::new, settings.has_dynamic_config);
     leader.add("endpoints", endpoints::ApiEndpoints::new, endpoints::address(cx).is_some());
     leader.add("images", image_names::ImageNames::new, true);

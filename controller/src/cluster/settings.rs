@@ -49,6 +49,8 @@ pub(crate) struct Setup {
     pub is_sole: bool,
     /// The release that kube-apiserver has named. Without it, k0s assumes the one that it was built for.
     pub kubernetes: Option<Kubernetes>,
+    /// The earlier minor release that k0s has the components emulate.
+    pub emulated: tokio::sync::watch::Sender<Option<u32>>,
     pub config_file: Option<std::path::PathBuf>,
     /// `--metrics-port` of `k0s worker`.
     pub worker_metrics_port: Option<u16>,

@@ -15,18 +15,18 @@ use worker::supervise::{ComponentSpec, Group, StartError};
 use super::own_keys::Order;
 use super::prepare::{Prepared, planned};
 use super::{Options, RunError};
-use crate::cluster;
 use crate::config::ClusterConfig;
 use crate::election::Elections;
 use crate::pki::succession::Key;
 use crate::plan::{self, Facts};
+use crate::{cluster, emulation};
 
 /// Starts kube-apiserver, then its clients with the cluster's configuration, calls `ready`, and applies every change from then on.
 pub(super) async fn run(
     group: &mut Group,
     cluster: &mut cluster::Handle,
     options: &Options,
-    (prepared, mut orders): (Prepared, mpsc::Receiver<Order>),
+    (prepared, mut orders, mut to_emulate): (Prepared, mpsc::Receiver<Order>, watch::Receiver<Option<u32>>),
     ports: &watch::Sender<Vec<PortClaim>>,
     elections: &Elections,
     ready: impl FnOnce(),
@@ -34,31 +34,34 @@ pub(super) async fn run(
     let Prepared { mut certificates, mut facts, search, of_api_server, .. } = prepared;
     let mut config = Arc::new(options.config.clone());
     facts.has_peers &= !elections.are_spared();
-    start_api_server(group, &planned(&of_api_server, &facts, &search)?.stages, options).await?;
-    cluster.use_new_credentials();
-    let stages = |config: &ClusterConfig, facts: &Facts| {
-        let mut stages = planned(config, facts, &search)?.stages;
+    let mut emulated = *to_emulate.borrow_and_update();
+    let stages = |config: &ClusterConfig, facts: &Facts, emulated| {
+        let of = |config| planned(&emulation::configured(config, emulated), facts, &search);
+        let mut stages = of(config)?.stages;
         // A mistake in the cluster-wide configuration must not take away the API that is needed to correct it.
-        stages[0] = planned(&of_api_server, facts, &search)?.stages.swap_remove(0);
+        stages[0] = of(&of_api_server)?.stages.swap_remove(0);
         Ok::<_, MissingExecutable>(stages)
     };
+    start_api_server(group, &stages(&config, &facts, emulated)?, options).await?;
+    cluster.use_new_credentials();
     // The cluster may have another configuration than this controller's file, and no component shall start twice.
     let first = cluster.first().await;
     if let Some(konnectivity) = &mut facts.konnectivity {
         konnectivity.servers = first.controllers;
     }
     let own = match first.config != config {
-        true => Some(stages(&config, &facts)?),
+        true => Some(stages(&config, &facts, emulated)?),
         false => None,
     };
-    if change(group, cluster, stages(&first.config, &facts)?, own).await? {
+    if change(group, cluster, stages(&first.config, &facts, emulated)?, own).await? {
         config = first.config;
     }
     tracing::info!("all components are ready");
     ready();
+    let stuck = Reporter::new("emulated release");
     loop {
         ports.send_replace(plan::control_plane(&config, &facts).ports);
-        let mut wanted = config.clone();
+        let (mut wanted, mut next_emulated) = (config.clone(), emulated);
         tokio::select! {
             () = certificates.renewed() => {
                 facts.renewals += 1;
@@ -76,20 +79,26 @@ pub(super) async fn run(
                 let needs_restart = !change.record.keys.keys().eq([&Key::Datastore]);
                 let mut outcome = certificates.change(change).await;
                 if outcome.is_ok() && needs_restart {
-                    outcome = restart(group, stages(&config, &facts)?).await.map_err(|error| error.to_string());
+                    outcome = restart(group, stages(&config, &facts, emulated)?).await.map_err(|error| error.to_string());
                     cluster.use_new_credentials();
                 }
                 answer.send(outcome).ok();
             }
             desired = cluster.changed() => wanted = desired.config,
+            Ok(()) = to_emulate.changed() => next_emulated = *to_emulate.borrow(),
             () = elections.requested() => {
                 tracing::info!("a second controller joins: the components elect their leaders from now on");
                 facts.has_peers = true;
             }
         }
-        let last = Some(stages(&config, &facts)?);
-        match change(group, cluster, stages(&wanted, &facts)?, last).await {
-            Ok(true) => config = wanted,
+        let last = Some(stages(&config, &facts, emulated)?);
+        match change(group, cluster, stages(&wanted, &facts, next_emulated)?, last).await {
+            Ok(true) => (config, emulated) = (wanted, next_emulated),
+            Ok(false) if next_emulated != emulated => stuck.report(
+                Severity::Error,
+                "a component starts only while it emulates the earlier minor release",
+                "`k0s logs k0s` names the setting: correct it before k0s restarts",
+            ),
             Ok(false) => {}
             Err(error) => {
                 tracing::error!("cannot restart a component with its previous settings: {error}")

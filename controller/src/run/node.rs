@@ -42,6 +42,7 @@ use crate::programs::{self, Program};
 use crate::secrets;
 use crate::skew::Evidence;
 use crate::systemd::feed_watchdog;
+use crate::upgrade::Record;
 use crate::upgrade::agent::Agent;
 use crate::virtual_address::VirtualAddresses;
 use crate::{api_client, backup, cluster, join};
@@ -147,13 +148,11 @@ impl Node {
             config_file: options.config_file.clone(),
             ..setup
         };
+        let (mut evidence, emulated) = (Evidence::default(), setup.emulated.clone());
         if let Some(server) = &server {
             let (datastore, paths) = (options.datastore.clone(), options.paths.clone());
-            check_skew(
-                &blocking(move || Evidence::before_start(&datastore, &paths)).await?,
-                server,
-                options,
-            )?;
+            evidence = blocking(move || Evidence::before_start(&datastore, &paths)).await?;
+            check_skew(&evidence, server, options)?;
             let runs = |name: &str| !options.disabled.iter().any(|disabled| disabled.name() == name);
             for warning in programs::warnings(&options.paths, server, runs).await {
                 tracing::warn!("{warning}");
@@ -273,7 +272,17 @@ impl Node {
             datastore::existing::remember(&options.datastore, &options.paths)?;
             let is_external = matches!(options.datastore, config::Datastore::ExternalEtcd(_));
             if let Some(server) = server.as_ref().filter(|_| !is_external) {
-                check_skew(&stored_release(options).await, server, options)?;
+                evidence = stored_release(options).await;
+                check_skew(&evidence, server, options)?;
+            }
+            // Otherwise the record rises at once.
+            if let Some(server) = server.as_ref().filter(|_| has_peers || Record::is_on_trial(&options.paths))
+                && let Some(minor) = evidence.to_emulate(server, &options.config.spec.api)
+            {
+                tracing::info!(
+                    "the components emulate Kubernetes 1.{minor} until all controllers have passed their trials"
+                );
+                emulated.send_replace(Some(minor));
             }
             let ready = || {
                 starting.resolve();
@@ -293,7 +302,7 @@ impl Node {
                 .await;
             prepared.facts.has_keyring = has_keyring;
             tokio::select! {
-                ended = components::run(group, cluster, options, (prepared, orders), &ports, &elections, ready) => ended,
+                ended = components::run(group, cluster, options, (prepared, orders, emulated.subscribe()), &ports, &elections, ready) => ended,
                 never = Box::pin(activity.driver.run("own-keys", |_| own_keys)) => match never {},
                 never = Box::pin(rotation.run(&activity.driver)), if has_keyring => match never {},
             }
