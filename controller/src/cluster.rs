@@ -25,6 +25,7 @@ mod endpoints;
 mod helm;
 mod image_choice;
 mod image_names;
+mod image_pulls;
 mod leases;
 mod manifests;
 mod members;

@@ -6,6 +6,7 @@
 //! 3. any build that every node has, if the published image cannot be pulled;
 //! 4. the image that the k0s project publishes.
 //!
+//! A build of a later release is never chosen, so a cluster that goes back takes its add-ons along.
 //! Nodes can write what they like, so only tags of these two repositories are ever chosen.
 
 use std::collections::BTreeMap;
@@ -35,6 +36,8 @@ pub struct Chosen {
     pub choices: Choices,
     /// True until the first nodes have reported. A pod with the wrong image would hold up an air-gapped node until its pulls time out.
     pub is_provisional: bool,
+    /// Images that are due, each with the one that runs in its place for now.
+    pub held: BTreeMap<String, String>,
 }
 
 /// The images that we build and the user has left at their defaults. kube-proxy's gets the release of the API server.
@@ -72,6 +75,25 @@ pub fn use_in(images: &mut Images, kubernetes: Kubernetes, choices: &Choices) {
     }
 }
 
+/// The images that follow the release of k0s, as pods name them.
+pub fn of_release(images: &Images, kubernetes: Kubernetes, choices: &Choices) -> Vec<String> {
+    let (mut copy, calico, default) = (images.clone(), &images.calico, Images::default().calico);
+    let calico = [
+        (&calico.cni, default.cni),
+        (&calico.node, default.node),
+        (&calico.kube_controllers, default.kube_controllers),
+    ];
+    let calico = calico.into_iter().filter_map(|(image, default)| (*image == default).then_some(image));
+    let all = defaults_in(&mut copy, kubernetes).into_iter().map(|image| &*image).chain(calico);
+    all.map(|image| choices.get(last_part(image)).cloned().unwrap_or_else(|| images.reference(image)))
+        .collect()
+}
+
+fn is_of_later_release(name: &str) -> bool {
+    let number = || name.strip_prefix(OWN)?.split_once("-k0s.")?.1.split('-').next()?.parse::<u32>().ok();
+    number() > release::NUMBER.parse().ok()
+}
+
 pub fn decide(
     images: &Images,
     kubernetes: Kubernetes,
@@ -92,7 +114,7 @@ pub fn decide(
         let is_a_build = |name: &&String| {
             name.split_once(':').is_some_and(|(name, tag)| {
                 (name == image.image || name.strip_prefix(OWN) == Some(part)) && Image::is_tag(tag)
-            })
+            }) && !is_of_later_release(name)
         };
         let has_the_version = |name: &String| name.contains(&format!(":{version}-"));
         let mut builds = nodes.values().flatten().flatten().filter(is_a_build);
@@ -108,7 +130,9 @@ pub fn decide(
             may_exist && (has_the_version(name) && common.contains(name) || !common.contains(&&published))
         });
         let is_missing = !common.contains(&&published) && cannot_pull(&published);
-        let chosen = current.or(kept).or(common.first().copied().filter(|_| is_missing));
+        let has_gone_back =
+            recorded.get(part).is_some_and(|name| is_of_later_release(name)) && !common.contains(&&published);
+        let chosen = current.or(kept).or(common.first().copied().filter(|_| is_missing || has_gone_back));
 
         let problem = match (chosen, chosen.and_then(lacking)) {
             (Some(name), Some(node)) if nodes[node].is_some() || cannot_pull(name) => {
@@ -134,12 +158,13 @@ mod tests {
 
     const KUBERNETES: Kubernetes = Kubernetes { minor: 34, patch: 3 };
 
-    /// Images of kube-proxy: the published one, two builds of this release, an older one, and a foreign one.
+    /// Images of kube-proxy: the published one, two builds of this release, an older one, a later one, and a foreign one.
     fn image(letter: char) -> String {
         match letter {
             'p' => "quay.io/k0sproject/kube-proxy:v1.34.3".to_owned(),
             'a' | 'b' => format!("{OWN}kube-proxy:v1.34.3-k0s.{}-{letter}", release::NUMBER),
             'o' => format!("{OWN}kube-proxy:v1.34.2-k0s.7-a"),
+            'l' => format!("{OWN}kube-proxy:v1.34.3-k0s.9999-a"),
             _ => "example.com/kube-proxy:v1.34.3".to_owned(),
         }
     }
@@ -171,6 +196,9 @@ mod tests {
             ("o", &["po", "po"], false, 'p', false),
             ("", &["o"], false, 'p', false),
             ("", &["o"], true, 'o', true),
+            ("l", &["la"], false, 'a', false),
+            ("l", &["lo"], false, 'o', true),
+            ("l", &["lp"], false, 'p', false),
             ("x", &["x"], true, 'p', false),
         ] {
             assert_eq!(

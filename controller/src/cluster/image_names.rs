@@ -1,19 +1,21 @@
 //! Chooses between our builds of the system images and the k0s project's, and records the choice in the cluster.
 //!
 //! Invariant: the cluster changes to an image that no registry has only when every node has reported it, and records that before a
-//! manifest names it. `image_choice` decides; `stacks` puts the result in place of the defaults of `spec.images`.
+//! manifest names it. `image_choice` decides, `image_pulls` delays a change, and `stacks` puts the result in place of the defaults of `spec.images`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use kube::ResourceExt;
 use kube::api::{ListParams, PartialObjectMeta};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::context::{Context, SYSTEM};
 use super::image_choice::{self, Choices, Chosen, Holdings};
+use super::image_pulls::{self, CANNOT_PULL, PULL_WITHIN, Pull, Pulled};
 use crate::config::Images;
 use crate::reconcile::{Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api, named};
 use crate::release::Kubernetes;
@@ -26,6 +28,9 @@ const SUBJECT: &str = "system images";
 /// A node reports no more.
 const IMAGES_MAX: usize = 64;
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const PULL_AGAIN_AFTER: Duration = Duration::from_secs(600);
+/// Leaves room for the step that publishes the choice.
+const PULLS_IN_FLIGHT_MAX: usize = 16;
 /// Time for the first nodes of a cluster to report. Those of earlier releases and of upstream k0s never do.
 const REPORTED_WITHIN: Duration = Duration::from_secs(10);
 
@@ -42,6 +47,9 @@ pub struct ImageNames {
     cx: Context,
     nodes: Cache<Option<Vec<String>>>,
     reports: Memory<Reports>,
+    pulled: watch::Sender<Pulled>,
+    /// Of the failed pulls that are remembered.
+    first_failure: Memory<Option<Instant>>,
 }
 
 /// State of the reports of a cluster's first nodes.
@@ -63,17 +71,55 @@ pub struct Facts {
     failed_pulls: Option<BTreeSet<String>>,
     awaits_reports: bool,
     runs_pods: bool,
+    running: Vec<String>,
+    pulled: Pulled,
+    is_emulated: bool,
 }
 
 #[derive(Debug)]
-pub struct Step {
-    record: Option<Choices>,
-    publish: Option<Chosen>,
+pub enum Step {
+    Choose {
+        record: Option<Choices>,
+        publish: Option<Chosen>,
+    },
+    /// With this pull policy.
+    Pull(Pull, &'static str),
 }
 
 impl Facts {
     fn choose(&self, cannot_pull: &dyn Fn(&str) -> bool) -> image_choice::Decision {
         image_choice::decide(&self.images, self.kubernetes, &self.recorded, &self.nodes, cannot_pull)
+    }
+
+    /// Has the nodes pull the images that are due, and returns those that must wait, with the running ones.
+    fn hold(&self, choices: &Choices, decision: &mut Decision<Step>) -> BTreeMap<String, String> {
+        let mut held = BTreeMap::new();
+        for wanted in image_choice::of_release(&self.images, self.kubernetes, choices) {
+            let Some(running) = image_pulls::replaced(&wanted, &self.running) else { continue };
+            let pulls = image_pulls::needed(&wanted, &self.nodes, &self.pulled);
+            if let Some((node, reason)) =
+                pulls.iter().find_map(|pull| Some((&pull.node, self.pulled.get(pull)?.clone().err()?)))
+            {
+                let remedy = "give the node this release's image bundle, or delete it if it is gone";
+                decision.problem(
+                    Subject::warning(SUBJECT).key(&wanted).remedy(remedy),
+                    format!(
+                        "the cluster keeps {running}, because the node {node} cannot get {wanted}: {reason}"
+                    ),
+                );
+                decision.again_after = Some(PULL_AGAIN_AFTER / 10);
+            }
+            // kube-proxy must not be newer than an API server.
+            if !pulls.is_empty() || self.is_emulated && wanted.contains("/kube-proxy:") {
+                held.insert(wanted, running.clone());
+            }
+            for pull in pulls.into_iter().filter(|pull| !self.pulled.contains_key(pull)) {
+                let subject = Subject::warning(SUBJECT).key(format!("{pull:?}"));
+                let step = Step::Pull(pull, self.images.default_pull_policy.as_str());
+                decision.step(subject, step).within(2 * PULL_WITHIN).in_flight_max(PULLS_IN_FLIGHT_MAX);
+            }
+        }
+        held
     }
 }
 
@@ -89,7 +135,14 @@ impl Part for ImageNames {
         let (cx, nodes) = (&self.cx, self.nodes.read()?);
         let images = cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?.spec.images;
         let record = cx.within::<ConfigMap>(SYSTEM).get_opt(RECORD).await?;
+        let running = image_pulls::running(cx).await?;
+        if self.first_failure.get().take_if(|at| at.elapsed() > PULL_AGAIN_AFTER).is_some() {
+            self.pulled.send_modify(|pulled| pulled.retain(|_, outcome| outcome.is_ok()));
+        }
         let mut facts = Facts {
+            running,
+            pulled: self.pulled.borrow().clone(),
+            is_emulated: cx.setup.emulated.borrow().is_some(),
             images,
             kubernetes: cx.setup.kubernetes.unwrap_or_default(),
             recorded: record.and_then(|record| record.data).unwrap_or_default(),
@@ -117,15 +170,21 @@ impl Part for ImageNames {
         let record = (choices != facts.recorded).then(|| choices.clone());
         let (nodes, is_provisional) =
             (facts.nodes.len() as u32, facts.nodes.is_empty() || facts.awaits_reports);
+        let held = facts.hold(&choices, decision);
         // This controller's own node comes in a moment, and its pods start sooner without a rollout.
         let publish =
-            (!(is_provisional && facts.runs_pods)).then_some(Chosen { nodes, choices, is_provisional });
-        decision.step(Subject::warning(SUBJECT), Step { record, publish });
-        decision.again_after =
-            (facts.failed_pulls.is_some() || facts.awaits_reports).then_some(LOOK_AGAIN_AFTER);
+            (!(is_provisional && facts.runs_pods)).then_some(Chosen { nodes, choices, is_provisional, held });
+        decision.step(Subject::warning(SUBJECT), Step::Choose { record, publish });
+        if facts.failed_pulls.is_some() || facts.awaits_reports {
+            decision.again_after = Some(LOOK_AGAIN_AFTER);
+        }
     }
 
-    async fn act(&self, Step { record, publish }: &Step) -> Result<(), Failure> {
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        let (record, publish) = match step {
+            Step::Choose { record, publish } => (record, publish),
+            Step::Pull(pull, policy) => return self.pull(pull, policy).await,
+        };
         if let Some(choices) = record {
             let record = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": RECORD}, "data": choices});
             api::apply(&self.cx.within::<ConfigMap>(SYSTEM), &record).await.describe("cannot record them")?;
@@ -138,7 +197,10 @@ impl Part for ImageNames {
 
 impl ImageNames {
     pub fn new(cx: Context, watches: &mut Watches) -> ImageNames {
+        let pulled = watch::Sender::default();
+        watches.value(&pulled);
         watches.value(&cx.desired);
+        watches.value(&cx.setup.emulated);
         watches.changes(cx.within::<ConfigMap>(SYSTEM), named(RECORD));
         let images = |node: PartialObjectMeta<Node>| {
             let is_linux = node.labels().get("kubernetes.io/os").is_none_or(|os| os == "linux");
@@ -153,7 +215,25 @@ impl ImageNames {
                 )
             })
         };
-        ImageNames { nodes: watches.cache(cx.all(), all(), images), cx, reports: Memory::default() }
+        ImageNames {
+            nodes: watches.cache(cx.all(), all(), images),
+            cx,
+            reports: Memory::default(),
+            pulled,
+            first_failure: Memory::default(),
+        }
+    }
+
+    async fn pull(&self, pull: &Pull, policy: &str) -> Result<(), Failure> {
+        let outcome = pull
+            .run(&self.cx, policy)
+            .await
+            .describe(&format!("cannot have {} pull {}", pull.node, pull.image))?;
+        if outcome.is_err() {
+            self.first_failure.get().get_or_insert_with(Instant::now);
+        }
+        self.pulled.send_modify(|pulled| drop(pulled.insert(pull.clone(), outcome)));
+        Ok(())
     }
 
     fn awaits_reports(&self, nodes: &Holdings) -> bool {
@@ -182,7 +262,7 @@ impl ImageNames {
                 status.init_container_statuses.into_iter().chain(status.container_statuses).flatten()
             {
                 let reason = container.state.and_then(|state| state.waiting?.reason).unwrap_or_default();
-                if ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull"].contains(&reason.as_str()) {
+                if CANNOT_PULL.contains(&reason.as_str()) {
                     failed.insert(container.image);
                 }
             }
@@ -208,6 +288,28 @@ mod tests {
                 Decision::of::<ImageNames>(Facts { nodes, awaits_reports, runs_pods, ..Facts::default() });
             decision.assert(&[expected]);
             assert_eq!(decision.again_after.is_some(), awaits_reports);
+        }
+    }
+
+    #[test]
+    fn an_add_on_keeps_its_image_until_every_node_has_the_next_one() {
+        let (images, held) = (Images::default(), ": \"a/kube-proxy:old\"}");
+        let image = images.reference(&images.kube_proxy);
+        for (outcome, is_emulated, expected) in [
+            (None, false, &["node: \"silent\"", held][..]),
+            (Some(Err("no route".to_owned())), false, &[held, "the node silent cannot get"]),
+            (Some(Ok(())), false, &["held: {}"]),
+            (Some(Ok(())), true, &[held]),
+        ] {
+            let pull = Pull { image: image.clone(), node: "silent".to_owned() };
+            Decision::of::<ImageNames>(Facts {
+                nodes: [("has".to_owned(), Some(vec![image.clone()])), (pull.node.clone(), None)].into(),
+                running: vec!["a/kube-proxy:old".to_owned()],
+                pulled: Some(pull).zip(outcome).into_iter().collect(),
+                is_emulated,
+                ..Facts::default()
+            })
+            .assert(expected);
         }
     }
 }

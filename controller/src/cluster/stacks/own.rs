@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::cluster::addons::{self, Inputs, calico};
 use crate::cluster::context::Context;
-use crate::cluster::{image_choice, image_names, manifests, pod_network};
+use crate::cluster::{image_choice, image_names, image_pulls, manifests, pod_network};
 use crate::config::Provider;
 use crate::reconcile::{Describe, Failure};
 
@@ -54,6 +54,9 @@ pub async fn wanted(cx: &Context) -> Result<Own, Failure> {
     }
     for mut addon in addons {
         let stack = addon.stack;
+        if let Ok(Some(objects)) = &mut addon.objects {
+            image_pulls::keep_running(objects, &chosen.held);
+        }
         match &mut addon.objects {
             Ok(Some(objects)) if stack == addons::CALICO => {
                 calico::keep_running_pods(&cx.client, objects)
