@@ -1,4 +1,4 @@
-//! Listening, limits and HTTP, shared by the join API and the metrics port; and the HTTP client for servers outside of the cluster.
+//! Listening, limits and HTTP, shared by the join API, the metrics port and the relay of upgrades; and the HTTP client for servers outside of the cluster.
 
 mod client;
 #[cfg(test)]
@@ -11,10 +11,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt;
-use http_body_util::Full;
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -45,7 +43,7 @@ pub async fn handshake(stream: TcpStream, tls: ServerConfig) -> Result<TlsStream
 }
 
 /// Answers one request, then closes the connection.
-pub async fn answer_once<Answer: Future<Output = Response<Full<Bytes>>>>(
+pub async fn answer_once<B: Body<Error: Into<BoxError>> + 'static, Answer: Future<Output = Response<B>>>(
     stream: TlsStream<TcpStream>,
     answer: impl Fn(Request<Incoming>) -> Answer,
 ) -> Result<(), BoxError> {

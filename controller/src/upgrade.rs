@@ -12,11 +12,13 @@ mod authority;
 pub mod download;
 mod examine;
 pub(crate) mod expected;
+pub(crate) mod fetch;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod guard;
 pub(crate) mod plan;
 mod record;
+pub(crate) mod relay;
 pub mod signal;
 mod signature;
 

@@ -20,6 +20,7 @@ use worker::host::files::FileError;
 use worker::host::progress;
 
 use super::signature::Keys;
+pub(super) use http::Route;
 use http::Transfer;
 
 /// Time without progress after which a download fails, and the same for a small file.
@@ -52,6 +53,23 @@ pub enum DownloadError {
 }
 
 type Pieces = Pin<Box<dyn Stream<Item = Result<Bytes, DownloadError>> + Send>>;
+
+pub(super) fn pieces_of(file: File) -> impl Stream<Item = io::Result<Bytes>> {
+    stream::try_unfold(file, |mut file| async move {
+        let mut piece = Vec::with_capacity(PIECE_BYTES);
+        Ok((file.read_buf(&mut piece).await? > 0).then(|| (Bytes::from(piece), file)))
+    })
+}
+
+impl DownloadError {
+    /// True if the file or its signature has not arrived, so that nothing is known against it.
+    pub(super) fn is_unavailable(&self) -> bool {
+        match self {
+            DownloadError::Signature { reason, .. } => reason.starts_with("cannot get"),
+            other => matches!(other, DownloadError::Get { .. }),
+        }
+    }
+}
 
 impl Source {
     pub fn parse(text: &str) -> Result<Source, String> {
@@ -97,7 +115,11 @@ impl Source {
 
     /// Content of a small file.
     pub async fn read(&self, token: Option<&str>) -> Result<Vec<u8>, DownloadError> {
-        let (mut pieces, mut content) = (self.open(token, SMALL_PATIENCE, false).await?.0, Vec::new());
+        self.read_by(&Route::Direct, token).await
+    }
+
+    async fn read_by(&self, route: &Route, token: Option<&str>) -> Result<Vec<u8>, DownloadError> {
+        let (mut pieces, mut content) = (self.open(route, token, SMALL_PATIENCE, false).await?.0, Vec::new());
         while let Some(piece) = pieces.try_next().await? {
             content.extend_from_slice(&piece);
             if content.len() > SMALL_BYTES_MAX {
@@ -131,6 +153,7 @@ impl Source {
     /// The content, and its size if that is known.
     async fn open(
         &self,
+        route: &Route,
         token: Option<&str>,
         patience: Duration,
         is_unchecked: bool,
@@ -142,15 +165,11 @@ impl Source {
                 let failed = move |error: io::Error| own.failed(error.to_string(), true);
                 let file = File::open(path).await.map_err(&failed)?;
                 let size = file.metadata().await.map_err(&failed)?.len();
-                let pieces = stream::try_unfold(file, |mut file| async move {
-                    let mut piece = Vec::with_capacity(PIECE_BYTES);
-                    Ok((file.read_buf(&mut piece).await? > 0).then(|| (Bytes::from(piece), file)))
-                });
-                return Ok((pieces.map_err(failed).boxed(), Some(size)));
+                return Ok((pieces_of(file).map_err(failed).boxed(), Some(size)));
             }
         };
         let failed = move |failure: http::Failure| own.failed(failure.reason, failure.is_final);
-        let mut transfer = Transfer::new(url, token, patience, is_unchecked).map_err(&failed)?;
+        let mut transfer = Transfer::new(url, token, patience, is_unchecked, route).map_err(&failed)?;
         let (Some(first), size) = (transfer.next().await.map_err(&failed)?, transfer.size) else {
             return Ok((stream::empty().boxed(), Some(0)));
         };
@@ -161,8 +180,13 @@ impl Source {
     }
 
     /// Returns the SHA-256 of what was written.
-    async fn copy_to(&self, path: &Path, is_unchecked: bool) -> Result<Vec<u8>, DownloadError> {
-        let (mut pieces, size) = self.open(None, PATIENCE, is_unchecked).await?;
+    async fn copy_to(
+        &self,
+        route: &Route,
+        path: &Path,
+        is_unchecked: bool,
+    ) -> Result<Vec<u8>, DownloadError> {
+        let (mut pieces, size) = self.open(route, None, PATIENCE, is_unchecked).await?;
         let unwritable = |error| FileError::on("write", path)(error);
         let mut file = File::options()
             .write(true)
@@ -210,7 +234,17 @@ pub async fn verified(
     key: &Path,
     to: &Path,
 ) -> Result<(), DownloadError> {
-    let result = copy_and_check(source, sha256, key, to).await;
+    verified_by(&Route::Direct, source, sha256, key, to).await
+}
+
+pub(super) async fn verified_by(
+    route: &Route,
+    source: &Source,
+    sha256: Option<&str>,
+    key: &Path,
+    to: &Path,
+) -> Result<(), DownloadError> {
+    let result = copy_and_check(route, source, sha256, key, to).await;
     if result.is_err() {
         fs::remove_file(to).await.ok();
     }
@@ -218,6 +252,7 @@ pub async fn verified(
 }
 
 async fn copy_and_check(
+    route: &Route,
     source: &Source,
     sha256: Option<&str>,
     key: &Path,
@@ -231,11 +266,15 @@ async fn copy_and_check(
             let keys = Keys::parse(&text).ok_or_else(|| DownloadError::Key(key.to_owned()))?;
             Some((
                 keys,
-                source.with_suffix(".sig").read(None).await.map_err(|error| unsigned(error.to_string()))?,
+                source
+                    .with_suffix(".sig")
+                    .read_by(route, None)
+                    .await
+                    .map_err(|error| unsigned(error.to_string()))?,
             ))
         }
     };
-    let digest = source.copy_to(to, sha256.is_none() && signed.is_none()).await?;
+    let digest = source.copy_to(route, to, sha256.is_none() && signed.is_none()).await?;
     let found = hex::encode(&digest);
     if let Some(expected) = sha256.map(str::trim).filter(|expected| !expected.eq_ignore_ascii_case(&found)) {
         return Err(DownloadError::Checksum {

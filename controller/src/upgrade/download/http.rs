@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 use reqwest::header::{CONTENT_RANGE, ETAG, HeaderValue, LAST_MODIFIED, RANGE, RETRY_AFTER};
 use reqwest::{RequestBuilder, Response, StatusCode, Url, redirect};
+use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, sleep};
 use worker::host::causes::with_causes;
 
@@ -18,10 +19,17 @@ use crate::https;
 
 /// Time without a byte after which an attempt fails.
 const SILENT_MAX: Duration = Duration::from_secs(60);
+const CONNECT_WITHIN: Duration = Duration::from_secs(20);
 /// Attempts at a server that has never answered, whose address is more likely wrong.
 const FIRST_ATTEMPTS: u32 = 3;
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 const REDIRECTS_MAX: usize = 10;
+
+pub enum Route {
+    Direct,
+    /// To a controller, whose certificate one of these CAs has signed.
+    Relay(Vec<CertificateDer<'static>>),
+}
 
 pub struct Failure {
     pub reason: String,
@@ -42,6 +50,7 @@ pub struct Transfer {
     /// Compared only where no checksum follows: the mirrors behind one name may differ in it.
     version: Option<HeaderValue>,
     is_unchecked: bool,
+    is_relayed: bool,
     pub size: Option<u64>,
 }
 
@@ -87,6 +96,7 @@ impl Transfer {
         token: Option<&str>,
         patience: Duration,
         is_unchecked: bool,
+        route: &Route,
     ) -> Result<Transfer, Failure> {
         let is_local = is_unchecked && is_loopback(url);
         let policy = redirect::Policy::custom(move |next| {
@@ -95,8 +105,13 @@ impl Transfer {
                 false => redirect::Policy::limited(REDIRECTS_MAX).redirect(next),
             }
         });
-        let client = https::client(Vec::new(), SILENT_MAX).read_timeout(SILENT_MAX).redirect(policy);
-        let request = if is_local { client.no_proxy() } else { client }.build()?.get(url.clone());
+        let (cas, is_relayed) = match route {
+            Route::Direct => (Vec::new(), false),
+            Route::Relay(cas) => (cas.clone(), true),
+        };
+        let client = https::client(cas, CONNECT_WITHIN).read_timeout(SILENT_MAX).redirect(policy);
+        let request =
+            if is_local || is_relayed { client.no_proxy() } else { client }.build()?.get(url.clone());
         let request = token.into_iter().fold(request, RequestBuilder::bearer_auth);
         Ok(Transfer {
             request,
@@ -107,18 +122,25 @@ impl Transfer {
             has_answered: false,
             version: None,
             is_unchecked,
+            is_relayed,
             size: None,
         })
     }
 
     /// `None` after the last piece.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
-        let (begun, mut retry, mut attempts) = (Instant::now(), RETRY, 0);
+        let (mut begun, mut retry, mut attempts) = (Instant::now(), RETRY, 0);
         loop {
             let failure = match self.attempt().await {
                 Ok(piece) => return Ok(piece),
                 Err(failure) => failure,
             };
+            if self.is_relayed && !failure.pause.is_zero() {
+                // The controller is getting the file, and gives up by itself.
+                sleep(failure.pause).await;
+                begun = Instant::now();
+                continue;
+            }
             attempts += 1;
             let pause = retry.next_pause().max(failure.pause);
             let is_late = pause > self.patience.saturating_sub(begun.elapsed());
@@ -198,10 +220,15 @@ mod tests {
                 .filter(|(sign, ..)| head.contains(sign))
                 .map_or((400, "\r\n"), |(_, status, rest)| (*status, rest))
         });
-        let mut transfer =
-            Transfer::new(&format!("http://{address}").parse().unwrap(), None, Duration::from_secs(60), true)
-                .ok()
-                .unwrap();
+        let mut transfer = Transfer::new(
+            &format!("http://{address}").parse().unwrap(),
+            None,
+            Duration::from_secs(60),
+            true,
+            &Route::Direct,
+        )
+        .ok()
+        .unwrap();
         let mut text = String::new();
         while let Some(piece) = transfer.next().await.map_err(|failure| failure.reason)? {
             text += std::str::from_utf8(&piece).unwrap();
