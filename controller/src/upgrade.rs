@@ -9,6 +9,7 @@
 
 pub mod agent;
 mod authority;
+pub(crate) mod bundles;
 pub mod download;
 mod examine;
 pub(crate) mod expected;
@@ -36,8 +37,10 @@ use worker::status::{Status, client};
 use crate::blocking::blocking;
 pub use crate::signals::RESTART;
 use crate::{backup, release};
+use bundles::Bundle;
 use download::{DownloadError, Source};
 use expected::{Expected, Older};
+use fetch::Fetcher;
 pub use record::{Record, State};
 
 /// Time in which a new release must become healthy, unless the user gives another.
@@ -138,7 +141,7 @@ impl Upgrade {
         wanted: &Wanted,
     ) -> Result<Upgrade, UpgradeError> {
         Upgrade::prepare_with(
-            paths,
+            &Fetcher::direct(paths),
             installed,
             wanted,
             Older::by_version(wanted.version.as_deref().unwrap_or_default()),
@@ -147,11 +150,12 @@ impl Upgrade {
     }
 
     pub(crate) async fn prepare_with(
-        paths: &Paths,
+        fetcher: &Fetcher<'_>,
         installed: Installed,
         wanted: &Wanted,
         older: Older,
     ) -> Result<Upgrade, UpgradeError> {
+        let paths = fetcher.paths;
         let lock = lock(&installed, paths)?;
         if Record::read(paths)?.is_some_and(|record| record.state == State::Trial) {
             return Err(UpgradeError::Refused(
@@ -161,7 +165,7 @@ impl Upgrade {
         }
         let mut upgrade = Upgrade { paths: paths.clone(), installed, version: String::new(), _lock: lock };
         let (file, old) = (upgrade.installed.downloaded(), &upgrade.installed.0);
-        download::verified(&wanted.source, wanted.sha256.as_deref(), &paths.release_key(), &file).await?;
+        fetcher.get(&wanted.source, wanted.sha256.as_deref(), &file).await?;
         let mode = fs::metadata(old).map_err(FileError::on("read", old))?.permissions();
         fs::set_permissions(&file, mode).map_err(FileError::on("write", &file))?;
         let releases = wanted
@@ -174,6 +178,15 @@ impl Upgrade {
         upgrade.version =
             examined.map_err(|reason| UpgradeError::Refused(format!("{} {reason}", wanted.source)))?;
         Ok(upgrade)
+    }
+
+    /// The images that come with the new file from `source`, if this node needs them.
+    pub(crate) async fn images(
+        &self,
+        fetcher: &Fetcher<'_>,
+        source: &Source,
+    ) -> Result<Option<Bundle>, UpgradeError> {
+        Bundle::of_release(fetcher, source, &self.installed.downloaded()).await
     }
 
     /// Saves the cluster as it is before the new release has touched it. `configuration` is the running controller's.
@@ -245,12 +258,13 @@ pub fn roll_back(paths: &Paths, installed: &Installed) -> Result<(), UpgradeErro
         }
         rename(&previous, &installed.0)?;
     }
-    let undone = record.map(|record| Record {
-        state: State::RolledBack,
-        reason: record::BY_HAND.to_owned(),
-        ..record
-    });
-    Ok(undone.map_or(Ok(()), |record| record.write(paths))?)
+    Ok(record.map_or(Ok(()), |record| note_rollback(paths, record, record::BY_HAND.to_owned()))?)
+}
+
+fn note_rollback(paths: &Paths, record: Record, reason: String) -> Result<(), FileError> {
+    let withdrawn = release::Release::parse(&record.to).filter(|_| record.to != record.from);
+    Record { state: State::RolledBack, reason, ..record }.write(paths)?;
+    bundles::remove_of(paths, |release| Some(release) == withdrawn)
 }
 
 /// `None` if no k0s answers.

@@ -108,7 +108,7 @@ impl Upgrade {
         };
         let older = if self.allow_downgrade { Older::Allowed } else { Older::Refused };
         let upgrade = upgrade::Upgrade::prepare_with(
-            paths,
+            &upgrade::fetch::Fetcher::direct(paths),
             installed.clone(),
             &Wanted { source, sha256, version: None },
             older,

@@ -10,12 +10,13 @@ use std::time::Duration;
 use kube::Client;
 use tokio::time::sleep;
 use worker::host::causes::with_causes;
-use worker::host::files::{self, Access};
 use worker::host::paths::Paths;
 use worker::role::{self, profile};
 
-use super::download::{self, Source};
-use super::expected::{self, Older};
+use super::bundles::Bundle;
+use super::download::Source;
+use super::expected::Older;
+use super::fetch::{Fetcher, Planned};
 use super::signal::{File, Phase, Role, Signal};
 use super::{Record, State, Upgrade, Wanted, authority, guard, illness, plan};
 use crate::reconcile::{
@@ -273,7 +274,7 @@ impl Agent {
                 self.prepare(signal, file).await.map(|()| Some(Phase::Cordoning))
             }
             (Some(Phase::Downloading), None, Some(file)) => {
-                self.get_images(file).await.map(|()| Some(Phase::Completed))
+                self.get_images(signal, file).await.map(|()| Some(Phase::Completed))
             }
             (Some(Phase::ApplyingUpdate), Some(file), _) => self.apply(signal, file).await,
             _ => Ok(None),
@@ -309,14 +310,16 @@ impl Agent {
             .ok_or_else(|| failed("this k0s has read standard input, so it cannot restart"))?;
         self.wait_until_healthy().await?;
         tracing::info!("getting {} for the Plan {}", file.version, signal.plan_id);
-        let upgrade = Upgrade::prepare_with(
-            &self.paths,
-            installed,
-            &Agent::wanted(file, &self.paths)?,
-            Older::by_version(&file.version),
-        )
-        .await
-        .map_err(|error| {
+        let (fetcher, wanted) = (self.fetcher(signal).await, Agent::wanted(file, &self.paths)?);
+        let prepare = async {
+            let upgrade =
+                Upgrade::prepare_with(&fetcher, installed, &wanted, Older::by_version(&file.version)).await?;
+            if let Some(bundle) = upgrade.images(&fetcher, &wanted.source).await? {
+                bundle.install().await?;
+            }
+            Ok(upgrade)
+        };
+        let upgrade = prepare.await.map_err(|error| {
             let is_download = matches!(error, super::UpgradeError::Download(_));
             (if is_download { Phase::FailedDownload } else { Phase::Failed }, with_causes(&error))
         })?;
@@ -345,23 +348,15 @@ impl Agent {
         Ok(Some(Phase::Restart))
     }
 
-    /// Puts a bundle where the worker imports it.
-    async fn get_images(&self, file: &File) -> Result<(), (Phase, String)> {
-        let Wanted { source, sha256, .. } = Agent::wanted(file, &self.paths)?;
-        let shown = source.to_string();
-        let name = shown.rsplit('/').next().unwrap_or_default().trim_start_matches('.');
-        let bundle = self.paths.images_dir().join(if name.is_empty() { "images.tar" } else { name });
-        let partial = self.paths.images_dir().join("download.partial");
-        let get = async {
-            files::ensure_directory(&self.paths.images_dir(), Access::new(0o755))?;
-            download::verified(&source, sha256.as_deref(), &self.paths.release_key(), &partial).await?;
-            if let Err(reason) = expected::bundle(&source, &partial, &file.version, &self.paths).await {
-                super::remove(&partial)?;
-                return Err(super::UpgradeError::Refused(reason));
-            }
-            Ok(super::rename(&partial, &bundle)?)
-        };
-        get.await.map_err(|error: super::UpgradeError| (Phase::FailedDownload, with_causes(&error)))
+    async fn get_images(&self, signal: &Signal, file: &File) -> Result<(), (Phase, String)> {
+        let wanted = Agent::wanted(file, &self.paths)?;
+        let get = async { Bundle::get(&self.fetcher(signal).await, &wanted).await?.install().await };
+        get.await.map_err(|error| (Phase::FailedDownload, with_causes(&error)))
+    }
+
+    async fn fetcher<'a>(&'a self, signal: &'a Signal) -> Fetcher<'a> {
+        let planned = |client| Planned { client, attempt: &signal.attempt, role: self.role };
+        Fetcher { paths: &self.paths, planned: (self.connect)().await.map(planned) }
     }
 }
 

@@ -12,6 +12,9 @@ use super::download::Source;
 use crate::blocking::blocking;
 use crate::release::{self, Release};
 
+/// The kind in the name of a release's system images.
+pub(super) const BUNDLE: &str = "k0s-airgap-bundle";
+
 /// Permission to install an older release than the running one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Older {
@@ -64,7 +67,7 @@ pub fn named_release(source: &Source, kind: &str, paths: &Paths) -> Option<Strin
     release_in(&source.to_string(), kind).filter(|_| paths.release_key().exists())
 }
 
-fn release_in(location: &str, kind: &str) -> Option<String> {
+pub(super) fn release_in(location: &str, kind: &str) -> Option<String> {
     let name = percent_encoding::percent_decode_str(location.rsplit('/').next()?).decode_utf8().ok()?;
     let (release, _) = name.strip_prefix(kind)?.strip_prefix('-')?.rsplit_once('-')?;
     (release.contains("+k0s.") && Release::parse(release).is_some()).then(|| release.to_owned())
@@ -79,7 +82,7 @@ pub async fn bundle(source: &Source, file: &Path, version: &str, paths: &Paths) 
     let counts = paths.release_key().exists()
         && version.contains("+k0s.")
         && names.iter().any(|name| name.contains("/kube-proxy:"));
-    match named_release(source, "k0s-airgap-bundle", paths)
+    match named_release(source, BUNDLE, paths)
         .into_iter()
         .chain(counts.then(|| format!("v{}", version.trim_start_matches('v'))))
         .find(|release| !names.iter().any(|name| is_proxy_of(name, release)))

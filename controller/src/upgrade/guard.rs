@@ -113,7 +113,7 @@ pub async fn run(paths: &Paths) -> io::Result<()> {
         );
         // First, because it makes room.
         remove(&own.on_trial()).map_err(io::Error::other)?;
-        if let Err(error) = (Record { state: State::RolledBack, reason, ..record }).write(paths) {
+        if let Err(error) = super::note_rollback(paths, record, reason) {
             tracing::error!("{}", with_causes(&error));
         }
         // Signals were taken from their usual handling, and the new release has unpacked its programs.

@@ -25,7 +25,7 @@ use crate::resources::plan::{
 };
 use crate::resources::update_config::{Periodic, Spec, UpdateConfig};
 use crate::upgrade::download::Source;
-use crate::upgrade::plan::{NAME, TIMEOUT};
+use crate::upgrade::plan::{IGNORE, KEEP, NAME, TIMEOUT};
 use crate::upgrade::signal;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
@@ -143,6 +143,8 @@ impl Channels {
         );
         if let Some(last) = last {
             plan.metadata = last.metadata;
+            // They were meant for that release.
+            plan.annotations_mut().retain(|name, _| name != IGNORE && name != KEEP);
         }
         plan.annotations_mut().extend(config.timeout.clone().map(|timeout| (TIMEOUT.to_owned(), timeout)));
         tracing::info!("{source} offers {}: making a Plan for it", index.version);
@@ -306,17 +308,8 @@ fn may_replace(last: &Plan, version: &str) -> bool {
         && !last.spec.commands.iter().any(has_it)
 }
 
-/// The commands of `planSpec` with the files of the release. Without any, all machines are upgraded.
+/// The commands of `planSpec` with the files of the release. Without any, all machines get its images and its k0s.
 fn commands(mut commands: Vec<Command>, index: &Index, source: &Source) -> Vec<Command> {
-    if commands.is_empty() {
-        let all = Some(Machines {
-            discovery: Discovery { selector: Some(Selector::default()), r#static: None },
-            limits: None,
-        });
-        let update =
-            K0sUpdate { targets: Roles { controllers: all.clone(), workers: all }, ..K0sUpdate::default() };
-        commands.push(Command { k0supdate: Some(update), airgapupdate: None });
-    }
     let offer = |url: &str, sha256: &str| -> (String, Platforms) {
         let download = |file: &BTreeMap<String, String>| {
             let download = Download {
@@ -337,6 +330,20 @@ fn commands(mut commands: Vec<Command>, index: &Index, source: &Source) -> Vec<C
         };
         (index.version.clone(), platforms)
     };
+    if commands.is_empty() {
+        let all = Some(Machines {
+            discovery: Discovery { selector: Some(Selector::default()), r#static: None },
+            limits: None,
+        });
+        let (programs, bundles) = (offer("k0s", "").1, offer("airgapBundle", "").1);
+        let has_images =
+            !bundles.is_empty() && programs.keys().all(|platform| bundles.contains_key(platform));
+        let airgapupdate =
+            has_images.then(|| plan::AirgapUpdate { workers: all.clone(), ..Default::default() });
+        let update =
+            K0sUpdate { targets: Roles { controllers: all.clone(), workers: all }, ..K0sUpdate::default() };
+        commands.push(Command { k0supdate: Some(update), airgapupdate });
+    }
     for command in &mut commands {
         if let Some(update) = &mut command.k0supdate {
             (update.version, update.platforms) = offer("k0s", "k0sSha256");
