@@ -17,6 +17,7 @@ mod outcome;
 mod pods;
 mod state;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join3};
@@ -27,8 +28,8 @@ use worker::role::readiness::diagnosis::{condition, text};
 
 use self::api::Api;
 use self::objects::Objects;
-pub use self::outcome::Summary;
-use self::outcome::{Fault, Outcomes, Probe};
+pub use self::outcome::{Failed, Probe, Summary};
+use self::outcome::{Fault, Outcomes};
 use crate::config::ClusterConfig;
 
 /// Ends of the stages, in percent of the time limit.
@@ -47,6 +48,8 @@ pub struct Options {
     /// Empty for all.
     pub nodes: Vec<String>,
     pub limit: Duration,
+    /// The check does not wait for other failures to pass.
+    pub counts: Arc<dyn Fn(&Failed) -> bool + Send + Sync>,
 }
 
 struct Check<'a> {

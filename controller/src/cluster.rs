@@ -30,6 +30,7 @@ mod leases;
 mod manifests;
 mod members;
 mod metrics_service;
+mod node_checks;
 mod node_names;
 mod node_roles;
 mod nodes;

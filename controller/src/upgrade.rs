@@ -9,6 +9,8 @@
 
 pub mod agent;
 mod authority;
+pub(crate) mod baseline;
+pub(crate) mod before;
 pub(crate) mod bundles;
 pub mod download;
 mod examine;
@@ -17,11 +19,15 @@ pub(crate) mod fetch;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod guard;
+pub(crate) mod node_check;
 pub(crate) mod plan;
+pub(crate) mod probes;
 mod record;
 pub(crate) mod relay;
+pub(crate) mod rollout;
 pub mod signal;
 mod signature;
+pub(crate) mod trial;
 
 use std::fs::{self, File};
 use std::io;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use worker::role::readiness::diagnosis::Reason;
 
 use crate::reconcile::Memory;
@@ -12,7 +12,7 @@ use crate::reconcile::Memory;
 const SUBJECTS_SHOWN: usize = 4;
 
 /// In the order of the output.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Probe {
     Status,
@@ -33,6 +33,7 @@ pub enum Probe {
     Certificates,
     Disk,
     /// The check itself. It appears only if something has kept it from its work.
+    #[serde(other)]
     Check,
 }
 
@@ -59,6 +60,65 @@ struct Outcome {
     fault: Fault,
     /// A machine, a pair of them, or an address; empty for the cluster.
     subject: String,
+    #[serde(skip)]
+    part: String,
+}
+
+/// A probe that has failed. Machines of different releases exchange it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failed {
+    pub probe: Probe,
+    pub subject: String,
+    /// Tells apart the faults of one subject: a workload, or the subject of a machine's problem.
+    pub part: String,
+    pub cause: String,
+}
+
+impl Failed {
+    pub fn of_cluster(probe: Probe, cause: impl Into<String>) -> Failed {
+        Failed { probe, subject: String::new(), part: String::new(), cause: cause.into() }
+    }
+
+    pub fn concerns(&self, machine: &str) -> bool {
+        self.subject.split(" to ").any(|named| named == machine)
+    }
+}
+
+impl fmt::Display for Failed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let place = if self.subject.is_empty() { String::new() } else { format!(" for {}", self.subject) };
+        write!(
+            f,
+            "the probe {} fails{place}: {}",
+            serde_json::json!(self.probe),
+            self.cause.replace(char::is_control, " ")
+        )
+    }
+}
+
+fn failures(outcomes: &[Outcome]) -> Vec<Failed> {
+    let failed = |Outcome { probe, fault, subject, part, .. }: &Outcome| Failed {
+        probe: *probe,
+        subject: subject.clone(),
+        part: part.clone(),
+        cause: fault.cause.clone(),
+    };
+    outcomes.iter().filter(|outcome| outcome.result == Verdict::Failed).map(failed).collect()
+}
+
+impl Summary {
+    pub fn failures(&self) -> Vec<Failed> {
+        failures(&self.probes)
+    }
+
+    /// The machines that have not reported their state: they are off, or of an earlier release.
+    pub fn silent(&self) -> Vec<String> {
+        let silent = self
+            .probes
+            .iter()
+            .filter(|found| (found.probe, found.result) == (Probe::Status, Verdict::Skipped));
+        silent.map(|found| found.subject.clone()).collect()
+    }
 }
 
 #[derive(Default)]
@@ -119,20 +179,30 @@ impl Outcomes {
     }
 
     fn push(&self, probe: Probe, subject: &str, result: Verdict, fault: Fault) {
-        self.0.get().push(Outcome { probe, result, fault, subject: subject.to_owned() });
+        self.0.get().push(Outcome { probe, result, fault, subject: subject.to_owned(), part: String::new() });
+    }
+
+    pub fn fail_part(&self, probe: Probe, subject: &str, part: String, fault: Fault) {
+        self.0.get().push(Outcome {
+            probe,
+            result: Verdict::Failed,
+            fault,
+            subject: subject.to_owned(),
+            part,
+        });
     }
 
     pub fn append(&self, more: Outcomes) {
         self.0.get().append(&mut more.0.get());
     }
 
-    pub fn have_passed(&self) -> bool {
-        self.0.get().iter().all(|outcome| outcome.result != Verdict::Failed)
+    pub fn failures(&self) -> Vec<Failed> {
+        failures(&self.0.get())
     }
 
     /// A probe has passed for a subject only if all its parts have.
     pub fn summary(self, took: Duration) -> Summary {
-        let passed = self.have_passed();
+        let passed = self.failures().is_empty();
         let mut probes = std::mem::take(&mut *self.0.get());
         let faulty: Vec<_> = probes
             .iter()
@@ -197,7 +267,7 @@ mod tests {
         ["a", "b", "c"].iter().for_each(|node| outcomes.add(Probe::Dns, node, Ok(())));
         outcomes.skip_rest(&[Probe::Dns, Probe::Metrics], "off");
         outcomes.warn(Probe::Disk, "a", Fault::new("low", ""));
-        assert!(outcomes.have_passed());
+        assert!(outcomes.failures().is_empty());
         outcomes.add(Probe::Dns, "b", Err(Fault::new("silent\x1b", "mend it")));
         let summary = outcomes.summary(Duration::ZERO);
         assert!(!summary.passed);

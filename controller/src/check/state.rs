@@ -23,7 +23,8 @@ use crate::virtual_address;
 impl Check<'_> {
     pub(super) async fn await_state(&self, controllers: &[Controller], servers: &[Server]) {
         let (mut last, end) = (self.state(controllers, servers).await, self.by(STATE_BY - 1));
-        while self.outcomes.have_passed() && !last.have_passed() && Instant::now() < end {
+        let has_failed = |outcomes: &Outcomes| outcomes.failures().iter().any(&*self.options.counts);
+        while !has_failed(&self.outcomes) && has_failed(&last) && Instant::now() < end {
             let next = async {
                 sleep(4 * AGAIN_AFTER).await;
                 self.state(controllers, servers).await
@@ -138,8 +139,9 @@ impl Check<'_> {
                 diagnosis::is_unready(&pod).then(|| Fault::from(diagnosis::reason_of_pod(&pod, None)));
             match (pod["spec"]["nodeName"].as_str(), fault) {
                 (None, Some(fault)) => found.warn(Probe::SystemPods, "", fault),
-                (Some(node), fault) if self.covers(node) => {
-                    found.add(Probe::SystemPods, node, fault.map_or(Ok(()), Err))
+                (Some(node), None) if self.covers(node) => found.add(Probe::SystemPods, node, Ok(())),
+                (Some(node), Some(fault)) if self.covers(node) => {
+                    found.fail_part(Probe::SystemPods, node, workload(&pod), fault)
                 }
                 _ => {}
             }
@@ -178,6 +180,13 @@ impl Check<'_> {
         }
         Ok(())
     }
+}
+
+/// A name that a pod's replacements share.
+fn workload(pod: &Value) -> String {
+    let owner = pod["metadata"]["ownerReferences"][0]["name"].as_str().unwrap_or(name(pod));
+    let edition = format!("-{}", text(&pod["metadata"]["labels"]["pod-template-hash"]));
+    owner.strip_suffix(&edition).unwrap_or(owner).to_owned()
 }
 
 /// Needs no API server.
@@ -229,7 +238,7 @@ fn of_machine(machine: &str, report: Option<Report>, found: &Outcomes) {
         if severity == Severity::Warning {
             found.warn(probe, machine, fault)
         } else {
-            found.add(probe, machine, Err(fault))
+            found.fail_part(probe, machine, subject, fault)
         }
     }
 }

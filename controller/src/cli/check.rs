@@ -58,6 +58,7 @@ impl Check {
             paths: located.paths,
             nodes: self.node,
             limit,
+            counts: std::sync::Arc::new(|_| true),
         };
         let summary = super::runtime()?.block_on(async {
             let (mut signals, _bar) = (Signals::listen()?, progress::waiting("checking the cluster"));

@@ -19,6 +19,7 @@ use crate::config::{ClusterConfig, Provider};
 use crate::monitoring::Activity;
 use crate::reconcile::Watches;
 use crate::resources::{Kind, Object};
+use crate::upgrade::probes::Prober;
 
 pub const SYSTEM: &str = "kube-system";
 
@@ -60,6 +61,10 @@ impl Controller {
     pub fn own_stacks(&self) -> Vec<&'static str> {
         let calico = (self.own.spec.network.provider == Provider::Calico).then_some(addons::CALICO);
         addons::STACKS.into_iter().chain(calico).collect()
+    }
+
+    pub fn prober(&self) -> Prober {
+        Prober { paths: self.settings.paths.clone(), config: Arc::clone(&self.own) }
     }
 
     pub fn machine(&self) -> Machine {

@@ -57,6 +57,11 @@ fn table(cx: &Context) -> Vec<Runner> {
             move |cx, watches| worker_config::WorkerConfig::new(cx, watches, minor),
             true,
         );
+        holder.add(
+            "node-checks",
+            node_checks::NodeChecks::new,
+            minor == crate::release::Kubernetes::default().minor,
+        );
         runners.push(holder);
     }
     if let Some(scheduled) = settings.backup.clone() {

@@ -109,10 +109,11 @@ impl Part for WorkerConfig {
 
     fn decide(facts: Facts, decision: &mut Decision<Vec<Manifest>>) {
         let mut objects = objects(&facts.config, &facts.api_servers, facts.has_konnectivity, facts.minor);
-        for data in
-            objects.iter_mut().filter_map(|object| object.get_mut("data")).filter(|_| facts.accepts_upgrades)
-        {
-            data["acceptsUpgrades"] = "true".into();
+        for data in objects.iter_mut().filter_map(|object| object.get_mut("data")) {
+            data[crate::upgrade::node_check::OFFERED] = "true".into();
+            if facts.accepts_upgrades {
+                data["acceptsUpgrades"] = "true".into();
+            }
         }
         objects.extend(super::registries::rights(&format!("system:nodes:registries-1.{}", facts.minor)));
         let manifests = Content::built_in(&lease(facts.minor), objects).manifests;

@@ -44,6 +44,8 @@ use crate::skew::Evidence;
 use crate::systemd::feed_watchdog;
 use crate::upgrade::Record;
 use crate::upgrade::agent::Agent;
+use crate::upgrade::probes::Prober;
+use crate::upgrade::trial::{self, Judge};
 use crate::virtual_address::VirtualAddresses;
 use crate::{api_client, backup, cluster, join};
 
@@ -222,6 +224,9 @@ impl Node {
         }
 
         let config = Arc::new(options.config.clone());
+        let prober = Prober { paths: options.paths.clone(), config: Arc::clone(&config) };
+        let judge = Judge::Controller(prober, settings.runs_pods.then(|| settings.node_name.clone()));
+        self.tasks.spawn("trial", trial::follow(options.paths.clone(), judge));
         if !settings.disables("autopilot") {
             let configuration = backup::configuration(&config, &options.host, &options.paths.data_dir);
             let own = Agent::of_controller(

@@ -25,6 +25,7 @@ use crate::signals::Signals;
 use crate::systemd::feed_watchdog;
 use crate::upgrade::agent::Agent;
 use crate::upgrade::guard;
+use crate::upgrade::trial::{self, Judge};
 
 #[derive(Debug)]
 pub struct Options {
@@ -91,6 +92,7 @@ impl Serves for Alone<'_> {
             next: Vec::new(),
         };
         tasks.spawn("announcement", announcement.run(components));
+        tasks.spawn("trial", trial::follow(options.role.paths.clone(), Judge::of_worker(&options.role)));
         let agent = Agent::of_node(&options.role);
         tasks.spawn("upgrade agent", async { match agent.run().await {} });
         let ready = async || {

@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube::Client;
-use tokio::time::sleep;
 use worker::host::causes::with_causes;
 use worker::host::paths::Paths;
 use worker::role::{self, profile};
 
+use super::before::Before;
 use super::bundles::Bundle;
 use super::download::Source;
 use super::expected::Older;
 use super::fetch::{Fetcher, Planned};
 use super::signal::{File, Phase, Role, Signal};
-use super::{Record, State, Upgrade, Wanted, authority, guard, illness, plan};
+use super::{Record, State, Upgrade, Wanted, authority, guard, plan};
 use crate::reconcile::{
     Cache, Connect, Decision, Describe, Driver, Failure, Memory, Part, Subject, Watches, named,
 };
@@ -26,8 +26,6 @@ use crate::release::Release;
 
 const SUBJECT: &str = "upgrade of this machine";
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Time for a machine to be healthy before its upgrade. The trial of another release could not be judged otherwise.
-const HEALTHY_BEFORE_WITHIN: Duration = Duration::from_secs(120);
 
 pub struct Agent {
     role: Role,
@@ -308,7 +306,6 @@ impl Agent {
         }
         let installed = guard::announced(&self.paths)
             .ok_or_else(|| failed("this k0s has read standard input, so it cannot restart"))?;
-        self.wait_until_healthy().await?;
         tracing::info!("getting {} for the Plan {}", file.version, signal.plan_id);
         let (fetcher, wanted) = (self.fetcher(signal).await, Agent::wanted(file, &self.paths)?);
         let prepare = async {
@@ -327,20 +324,13 @@ impl Agent {
         Ok(())
     }
 
-    async fn wait_until_healthy(&self) -> Result<(), (Phase, String)> {
-        let begun = tokio::time::Instant::now();
-        while let Some(reason) = super::status(&self.paths).await.as_ref().and_then(illness) {
-            if begun.elapsed() > HEALTHY_BEFORE_WITHIN {
-                return Err(failed(format!("it is not healthy before the upgrade: {reason}")));
-            }
-            sleep(LOOK_EVERY).await;
-        }
-        Ok(())
-    }
-
     async fn apply(&self, signal: &Signal, file: &File) -> Outcome {
         self.prepare(signal, file).await?;
         let (id, upgrade) = self.prepared.get().take().expect("it was just prepared");
+        Before::observe(&self.paths)
+            .await
+            .write(&self.paths, &id)
+            .map_err(|error| failed(with_causes(&error)))?;
         if let Some(configuration) = self.configuration.clone() {
             upgrade.take_backup(configuration).await.map_err(|error| failed(with_causes(&error)))?;
         }

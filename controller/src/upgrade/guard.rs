@@ -23,7 +23,8 @@ use worker::host::logs;
 use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
-use super::{Installed, Record, State, illness, record, remove};
+use super::before::Before;
+use super::{Installed, Record, State, record, remove};
 use crate::datastore::level::LEVEL;
 pub use crate::datastore::level::datastore_level;
 use crate::signals::{Request, Signals};
@@ -45,6 +46,11 @@ const STOP_WITHIN: Duration = Duration::from_secs(40);
 /// The file that the service manager runs.
 pub fn installed() -> io::Result<Installed> {
     env::var_os(INSTALLED_AS).map_or_else(installed_file, |file| Ok(file.into())).map(Installed)
+}
+
+/// True if this process is the child of an earlier release.
+pub(super) fn is_guarded() -> bool {
+    env::var_os(INSTALLED_AS).is_some()
 }
 
 /// Lets `k0s upgrade` find this process's file, and reports an upgrade that was rolled back. The caller has locked the directories.
@@ -83,7 +89,7 @@ pub fn announced(paths: &Paths) -> Option<Installed> {
 /// Replaces this process, which has stopped everything, by a new start of the installed file. Returns only if that fails.
 pub fn start_again(installed: &Installed) -> io::Error {
     logs::flush();
-    if env::var_os(INSTALLED_AS).is_some() {
+    if is_guarded() {
         std::process::exit(RESTART_STATUS);
     }
     in_place_of_this(&installed.0).env_remove(LAUNCHED_FROM).env_remove(logs::REPEATS_START).exec()
@@ -91,7 +97,7 @@ pub fn start_again(installed: &Installed) -> io::Error {
 
 /// Runs the trial that is due, if there is one. Returns when this process is to run the node itself.
 pub async fn run(paths: &Paths) -> io::Result<()> {
-    if env::var_os(INSTALLED_AS).is_some() {
+    if is_guarded() {
         return Ok(());
     }
     let (Ok(Some(mut record)), Ok(own)) = (Record::read(paths), installed()) else { return Ok(()) };
@@ -143,7 +149,7 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut Record) -> St
     }
     let (pid, mut has_answered) = (guard.pid, false);
     let verdict = tokio::select! {
-        verdict = watch_health(paths, Duration::from_secs(record.seconds), &mut has_answered) => verdict,
+        verdict = watch_health(paths, record, &mut has_answered) => verdict,
         status = guard.wait() => {
             // `k0s stop` signals the child itself.
             let was_asked = has_answered && (status.success() || status.code() == Some(RESTART_STATUS));
@@ -175,14 +181,15 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut Record) -> St
     end_like(guard.wait().await, own)
 }
 
-async fn watch_health(paths: &Paths, within: Duration, has_answered: &mut bool) -> Result<(), String> {
-    let started = Instant::now();
+async fn watch_health(paths: &Paths, record: &Record, has_answered: &mut bool) -> Result<(), String> {
+    let (started, within, before) =
+        (Instant::now(), Duration::from_secs(record.seconds), Before::read(paths, &record.id));
     let mut healthy_since = None;
     loop {
         sleep(LOOK_EVERY).await;
         let status = super::status(paths).await;
         *has_answered |= status.is_some();
-        match status.as_ref().map_or(Some("it does not answer".to_owned()), illness) {
+        match status.map_or(Some("it does not answer".to_owned()), |status| before.illness(status)) {
             None if healthy_since.get_or_insert_with(Instant::now).elapsed() >= HEALTHY_FOR => return Ok(()),
             None => {}
             Some(reason) if started.elapsed() >= within => {

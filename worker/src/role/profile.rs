@@ -144,7 +144,8 @@ struct Cached {
 }
 
 impl Source {
-    pub(super) fn name(&self) -> String {
+    #[doc(hidden)]
+    pub fn name(&self) -> String {
         format!("worker-config-{}-{}", self.profile, self.release)
     }
 

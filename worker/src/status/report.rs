@@ -11,6 +11,8 @@ use crate::supervise::{ComponentStatus, State};
 pub const ANNOTATION: &str = "k0s.k0sproject.io/status";
 /// Has the links through which the pods of `k0s check` run the node's own k0s: `program`, and for a dynamic one `loader` and `libraries`.
 pub const LINKS: &str = "/run/k0s-check";
+/// Subject of the problem that lasts until a new release has passed its check.
+pub const TRIAL: &str = "trial";
 /// Beginnings of subjects.
 pub const OF_DISKS: [&str; 2] = ["disk", "resources"];
 pub const OF_CERTIFICATES: [&str; 3] = ["CA", "certificates", "kubelet's certificates"];
@@ -52,7 +54,7 @@ impl Report {
     pub fn of(mut problems: Vec<Problem>) -> Report {
         let subjects = || OF_MACHINE.iter().chain(&OF_DISKS).chain(&OF_CERTIFICATES);
         problems.retain(|problem| {
-            problem.severity.prevents_readiness()
+            problem.severity.prevents_readiness() && problem.subject != TRIAL
                 || subjects().any(|start| problem.subject.starts_with(start))
         });
         problems.truncate(PROBLEMS_MAX);

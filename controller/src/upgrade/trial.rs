@@ -1,0 +1,136 @@
+//! The new release's side of a trial: it is not ready until `k0s check` shows nothing that has worked before.
+//!
+//! The old release decides, in `guard`, and release 100 does that by readiness alone.
+
+use std::future::pending;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
+use tokio::time::{Instant, sleep};
+use worker::host::paths::Paths;
+use worker::role::{self, profile};
+use worker::status::problems::{self, Reporter, Severity};
+use worker::status::report::TRIAL;
+
+use super::baseline;
+use super::before::Before;
+use super::node_check::{OFFERED, Request};
+use super::probes::{AddOns, Prober, Scope};
+use super::rollout::{Rollout, SYSTEM};
+use super::{Record, State};
+use crate::check::{Failed, Probe};
+use crate::reconcile::Failure;
+
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// The check waits for pulls of the add-ons' images during this part of the trial's time.
+const PULLS_PART: u32 = 3;
+
+pub enum Judge {
+    /// With its node, if it runs pods.
+    Controller(Prober, Option<String>),
+    Worker {
+        node: String,
+        profile: String,
+    },
+}
+
+/// Keeps a machine on trial from being ready, from this call on. The future never completes.
+pub fn follow(paths: Paths, judge: Judge) -> impl Future<Output = ()> {
+    let trial = Record::read(&paths)
+        .ok()
+        .flatten()
+        .filter(|record| record.state == State::Trial && super::guard::is_guarded());
+    let problem = Reporter::new(TRIAL);
+    if trial.is_some() {
+        wait(&problem);
+    }
+    async move {
+        if let Some(record) = trial {
+            tokio::select! {
+                () = Box::pin(judge.run(&paths, &record, &problem)) => {}
+                () = async { while Record::is_on_trial(&paths) { sleep(LOOK_EVERY).await } } => {}
+            }
+        }
+        drop(problem);
+        pending().await
+    }
+}
+
+fn wait(problem: &Reporter) {
+    problem.report(Severity::Waiting, "the new release has not passed `k0s check` yet", "");
+}
+
+impl Judge {
+    pub fn of_worker(options: &role::Options) -> Judge {
+        let source = profile::Source {
+            profile: options.profile.clone(),
+            release: options.release.clone(),
+            paths: options.paths.clone(),
+        };
+        Judge::Worker { node: options.kubelet.node_name(), profile: source.name() }
+    }
+
+    /// A controller is checked again when the add-ons change.
+    async fn run(&self, paths: &Paths, record: &Record, problem: &Reporter) {
+        let (before, begun) = (Before::read(paths, &record.id), Instant::now());
+        let mut request =
+            Request { upgrade: record.id.clone(), baseline: before.baseline.clone(), ..Request::default() };
+        let mut passed_with = None;
+        loop {
+            sleep(LOOK_EVERY).await;
+            if problems::current().iter().any(|problem| problem.subject != TRIAL && before.is_new(problem)) {
+                continue;
+            }
+            let (add_ons, is_pulling) = self.add_ons().await;
+            let awaits_pulls =
+                is_pulling && begun.elapsed() < Duration::from_secs(record.seconds) / PULLS_PART;
+            if passed_with.take_if(|passed| *passed != add_ons || awaits_pulls).is_some() {
+                wait(problem);
+            }
+            if passed_with.is_some() || awaits_pulls {
+                continue;
+            }
+            let failed = self.check(paths, &request).await.unwrap_or_else(|failure| {
+                let failed = Failed::of_cluster(Probe::Write, failure.to_string());
+                Vec::from_iter(baseline::counts(before.baseline.as_ref(), &failed).then_some(failed))
+            });
+            problem.show(Severity::NotReady, failed.first().map(ToString::to_string), "");
+            (passed_with, request.is_repeated) = (failed.is_empty().then_some(add_ons), !failed.is_empty());
+        }
+    }
+
+    async fn add_ons(&self) -> (Option<AddOns>, bool) {
+        match self {
+            Judge::Controller(prober, _) => (prober.add_ons().await.ok(), prober.is_pulling().await),
+            Judge::Worker { .. } => (None, false),
+        }
+    }
+
+    async fn check(&self, paths: &Paths, request: &Request) -> Result<Vec<Failed>, Failure> {
+        match self {
+            Judge::Controller(prober, node) => {
+                let of_plan = Rollout::read(&prober.client()?).await?.baseline_of(&request.upgrade);
+                let baseline = request.baseline.as_ref().or(of_plan.as_ref());
+                Ok(prober.judge(&Scope::Controller(node.clone()), baseline, request.limit()).await)
+            }
+            Judge::Worker { node, profile } => {
+                let client = role::api_client::of_file(&paths.kubelet_kubeconfig_in_use())
+                    .await
+                    .map_err(|error| error.to_string())?;
+                let profile = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM).get(profile).await?;
+                if !profile.data.is_some_and(|data| data.contains_key(OFFERED)) {
+                    tracing::warn!(
+                        "the controllers are of a release that cannot check this node: only its status counts"
+                    );
+                    return Ok(Vec::new());
+                }
+                Ok(request
+                    .clone()
+                    .ask(&client, node)
+                    .await?
+                    .ok_or("no controller has checked this node".to_owned())?)
+            }
+        }
+    }
+}
