@@ -41,6 +41,7 @@ mod pod_network;
 mod ranges;
 mod recorded_release;
 mod registries;
+mod releases;
 mod rotation;
 mod settings;
 mod stacks;
@@ -139,6 +140,7 @@ pub(crate) fn with_setup(
         own: config,
         desired: publisher,
         refusal: watch::Sender::default(),
+        fleet: watch::Sender::default(),
     });
     let handle = Handle { credentials, desired, refusal: controller.refusal.clone(), stop: Some(stop) };
     let task = async move {

@@ -16,6 +16,7 @@ pub mod download;
 mod examine;
 pub(crate) mod expected;
 pub(crate) mod fetch;
+pub(crate) mod fleet;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod guard;
@@ -27,7 +28,9 @@ pub(crate) mod relay;
 pub(crate) mod rollout;
 pub mod signal;
 mod signature;
+pub(crate) mod standing;
 pub(crate) mod trial;
+pub(crate) mod way_back;
 
 use std::fs::{self, File};
 use std::io;
@@ -47,6 +50,7 @@ use bundles::Bundle;
 use download::{DownloadError, Source};
 use expected::{Expected, Older};
 use fetch::Fetcher;
+pub(crate) use record::BY_HAND;
 pub use record::{Record, State};
 
 /// Time in which a new release must become healthy, unless the user gives another.
@@ -252,6 +256,10 @@ fn lock(installed: &Installed, paths: &Paths) -> Result<File, UpgradeError> {
 
 /// Ends a trial, or else puts the previous file back. A running k0s must be restarted afterwards.
 pub fn roll_back(paths: &Paths, installed: &Installed) -> Result<(), UpgradeError> {
+    roll_back_because(paths, installed, record::BY_HAND.to_owned())
+}
+
+fn roll_back_because(paths: &Paths, installed: &Installed, reason: String) -> Result<(), UpgradeError> {
     let _lock = lock(installed, paths)?;
     let record = Record::read(paths)?;
     if let Some(Record { state: State::RolledBack, from, to, .. }) = &record {
@@ -264,7 +272,7 @@ pub fn roll_back(paths: &Paths, installed: &Installed) -> Result<(), UpgradeErro
         }
         rename(&previous, &installed.0)?;
     }
-    Ok(record.map_or(Ok(()), |record| note_rollback(paths, record, record::BY_HAND.to_owned()))?)
+    Ok(record.map_or(Ok(()), |record| note_rollback(paths, record, reason))?)
 }
 
 fn note_rollback(paths: &Paths, record: Record, reason: String) -> Result<(), FileError> {

@@ -24,13 +24,13 @@ use worker::role::controller_health::Pace;
 pub use self::channel::Channels;
 use self::next::{Change, Facts, Id, Machine, Record, Step};
 use super::context::Context;
-use super::control_node;
 use crate::api_client;
 use crate::config::join_host_port;
 use crate::datastore::condition::laggards;
 use crate::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, api, named};
 use crate::resources::control_node::ControlNode;
 use crate::resources::plan as resource;
+use crate::upgrade::fleet;
 use crate::upgrade::plan::{self, ATTEMPT, NAME, Plan};
 use crate::upgrade::signal::{self, OPEN, Role, Signal};
 
@@ -173,7 +173,7 @@ impl Pilot {
     ) -> kube::Result<()> {
         let (client, (role, name)) = (&self.cx.client, id);
         let node = match role {
-            Role::Controller => control_node::node_of(&self.control_nodes.get(name).await?.metadata),
+            Role::Controller => fleet::node_of(&self.control_nodes.get(name).await?.metadata),
             Role::Worker => Some(name.clone()),
         };
         let is_open = match change {

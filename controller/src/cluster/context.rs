@@ -17,8 +17,9 @@ use super::leases::{self, Machine};
 use super::settings::{Settings, Setup};
 use crate::config::{ClusterConfig, Provider};
 use crate::monitoring::Activity;
-use crate::reconcile::Watches;
+use crate::reconcile::{Failure, Watches};
 use crate::resources::{Kind, Object};
+use crate::upgrade::fleet::Fleet;
 use crate::upgrade::probes::Prober;
 
 pub const SYSTEM: &str = "kube-system";
@@ -33,6 +34,8 @@ pub struct Controller {
     pub desired: watch::Sender<Desired>,
     /// Why a component did not start with the desired configuration, until that is reported.
     pub refusal: watch::Sender<Option<String>>,
+    /// `None` until `releases` has read it.
+    pub fleet: watch::Sender<Option<Fleet>>,
 }
 
 /// Of the parts under one lease. It is made anew whenever this controller gets that lease, since another one may have acted meanwhile.
@@ -61,6 +64,10 @@ impl Controller {
     pub fn own_stacks(&self) -> Vec<&'static str> {
         let calico = (self.own.spec.network.provider == Provider::Calico).then_some(addons::CALICO);
         addons::STACKS.into_iter().chain(calico).collect()
+    }
+
+    pub fn fleet(&self) -> Result<Fleet, Failure> {
+        self.fleet.borrow().clone().ok_or(Failure::Unknown)
     }
 
     pub fn prober(&self) -> Prober {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use kube::api::ObjectMeta;
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
@@ -11,9 +10,8 @@ use super::leases::NODE;
 use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
 use crate::release;
 use crate::resources::control_node::{ControlNode, Status};
+use crate::upgrade::fleet::{MODE, WITH_PODS};
 
-const MODE: &str = "k0sproject.io/autopilot.mode";
-const WITH_PODS: &str = "controller+worker";
 const LABEL_BYTES_MAX: usize = 63;
 
 pub struct OwnControlNode {
@@ -26,13 +24,6 @@ pub struct Facts {
     wanted: ControlNode,
     found: Option<ControlNode>,
     has_written: bool,
-}
-
-/// Name of the Node of a controller that runs pods.
-pub fn node_of(controller: &ObjectMeta) -> Option<String> {
-    let annotations = controller.annotations.as_ref()?;
-    annotations.get(MODE).filter(|mode| *mode == WITH_PODS)?;
-    annotations.get(NODE).or(controller.name.as_ref()).cloned()
 }
 
 fn subject() -> Subject {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
 use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 use time::OffsetDateTime;
@@ -10,7 +11,7 @@ use worker::host::paths::Paths;
 use worker::status::report::all_problems;
 use worker::supervise::{ComponentStatus, State, StatusBoard};
 
-use crate::reconcile::Driver;
+use crate::reconcile::{Driver, Memory};
 use crate::virtual_address::Holders;
 use crate::{backup, release};
 
@@ -20,6 +21,8 @@ pub struct Activity {
     pub driver: Driver,
     pub backup: backup::condition::Monitor,
     pub(crate) holders: Holders,
+    /// The machines with another release than they should have: the name, and both releases.
+    pub(crate) other_releases: Arc<Memory<Vec<[String; 3]>>>,
     /// Of the control plane.
     pub(crate) components: Option<StatusBoard>,
 }
@@ -59,6 +62,14 @@ pub fn metrics(
     let held = gauge("k0s_virtual_address_info", "The holder of a virtual address.", &["address", "holder"])?;
     for (address, holder) in activity.holders.current() {
         held.with_label_values(&[address, holder]).set(1.0);
+    }
+    let differs = gauge(
+        "k0s_machine_release_differs",
+        "A machine that runs another release than the newest controller.",
+        &["machine", "release", "expected"],
+    )?;
+    for labels in activity.other_releases.get().iter() {
+        differs.with_label_values(labels).set(1.0);
     }
     if let Some(backup) = activity.backup.current() {
         let reach = activity.backup.reach();

@@ -18,6 +18,7 @@ use super::download::Source;
 use super::expected::Older;
 use super::fetch::{Fetcher, Planned};
 use super::signal::{File, Phase, Role, Signal};
+use super::standing::{self, Teller};
 use super::{Record, State, Upgrade, Wanted, authority, guard, plan};
 use crate::reconcile::{
     Cache, Connect, Decision, Describe, Driver, Failure, Memory, Part, Subject, Watches, named,
@@ -220,6 +221,13 @@ impl Agent {
     }
 
     pub(crate) async fn run_on(self, driver: Driver) -> Infallible {
+        let machine = standing::Machine {
+            role: self.role,
+            name: self.name.clone(),
+            paths: self.paths.clone(),
+            connect: Arc::clone(&self.connect),
+        };
+        let takes_k0s = self.takes_k0s;
         let new = |watches: &mut Watches| {
             let (role, connect) = (self.role, Arc::clone(&self.connect));
             let signal = watches.reconnecting(
@@ -230,7 +238,10 @@ impl Agent {
             );
             Follower { agent: self, signal }
         };
-        driver.run("upgrade", new).await
+        tokio::select! {
+            never = driver.run("upgrade", new) => never,
+            never = driver.run("own-release", |watches| Teller::new(machine, watches)), if takes_k0s => never,
+        }
     }
 
     async fn client(&self) -> Result<Client, Failure> {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use kube::Client;
 use kube::api::{ListParams, ObjectMeta};
 
-use crate::cluster::control_node;
 use crate::reconcile::api;
 use crate::resources::plan::{Discovery, Machines, Progress, State, Target, TargetState, Targets};
+use crate::upgrade::fleet;
 use crate::upgrade::plan::Command;
 use crate::upgrade::signal::Role;
 
@@ -80,7 +80,7 @@ async fn find_both(client: &Client, command: &Command) -> kube::Result<(Found, F
     let mut controllers = find(client, Role::Controller, &discovery(&command.targets.controllers)).await?;
     for controller in list(client, Role::Controller, ListParams::default()).await? {
         let is_among_workers =
-            control_node::node_of(&controller).is_some_and(|node| workers.remove(&node).is_some());
+            fleet::node_of(&controller).is_some_and(|node| workers.remove(&node).is_some());
         if is_among_workers && of_workers.r#static.is_some() {
             controllers.extend([entry(&controller)]);
         }
