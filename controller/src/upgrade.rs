@@ -22,6 +22,7 @@ pub mod fuzzing;
 pub mod guard;
 pub(crate) mod node_check;
 pub(crate) mod plan;
+pub(crate) mod preflight;
 pub(crate) mod probes;
 mod record;
 pub(crate) mod relay;
@@ -249,8 +250,12 @@ fn lock(installed: &Installed, paths: &Paths) -> Result<File, UpgradeError> {
         ));
     }
     let file = File::open(&installed.0).map_err(FileError::on("open", &installed.0))?;
-    file.try_lock()
-        .map_err(|_| UpgradeError::Refused("another upgrade of this machine is in flight".to_owned()))?;
+    file.try_lock().map_err(|_| {
+        UpgradeError::Refused(
+            "another upgrade of this machine is in flight: wait for it, or delete a Plan that is paused"
+                .to_owned(),
+        )
+    })?;
     Ok(file)
 }
 

@@ -1,5 +1,7 @@
 //! `k0s upgrade`.
 
+mod checks;
+
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -11,12 +13,14 @@ use worker::status::Status;
 
 use super::instance::{self, Located};
 use super::{LogFlags, PathFlags};
-use crate::config::{self, GoDuration, HostAddresses};
-use crate::programs::Program;
-use crate::skew::Evidence;
+use crate::config::{GoDuration, HostAddresses};
+use crate::release::Kubernetes;
+use crate::upgrade::bundles::Bundle;
 use crate::upgrade::download::Source;
 use crate::upgrade::expected::Older;
-use crate::upgrade::{self, Installed, Record, State, Wanted, guard};
+use crate::upgrade::fetch::Fetcher;
+use crate::upgrade::preflight::Kind;
+use crate::upgrade::{self, Installed, Record, State, Wanted, guard, way_back};
 use crate::{backup, release};
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -38,14 +42,23 @@ pub struct Upgrade {
     /// Time in which the new k0s must become healthy; otherwise the old one runs again
     #[arg(long, value_name = "DURATION", default_value = "10m")]
     timeout: GoDuration,
-    /// Install the new k0s at once, without a backup and without going back; for a machine that is not healthy
+    /// Install the new k0s at once, without checks of the cluster, a backup or going back
     #[arg(long)]
     no_trial: bool,
     /// Accept a file of an older release
     #[arg(long)]
     allow_downgrade: bool,
+    /// Image bundle of the new release [default: the one beside the new k0s, on a node that has bundles]
+    #[arg(long, value_name = "FILE|URL")]
+    images: Option<String>,
+    /// Check the files, this machine and the cluster, and change nothing
+    #[arg(long, conflicts_with = "no_trial")]
+    dry_run: bool,
+    /// Go on in spite of these findings
+    #[arg(long, value_name = "CHECK,…", value_delimiter = ',')]
+    ignore: Vec<Kind>,
     /// Go back to the k0s from before the last upgrade
-    #[arg(long, conflicts_with_all = ["source", "sha256", "no_trial"])]
+    #[arg(long, conflicts_with_all = ["source", "sha256", "no_trial", "images", "dry_run", "ignore"])]
     rollback: bool,
 }
 
@@ -74,7 +87,9 @@ impl Upgrade {
             match &self.source {
                 Some(source) => self.upgrade(source, &located, installed, running).await,
                 None => {
-                    check_way_back(&located.paths).await?;
+                    if let Some(reason) = way_back::skew(&located.paths).await {
+                        bail!(reason);
+                    }
                     upgrade::roll_back(&located.paths, &installed)?;
                     eprintln!("{} is the k0s from before the last upgrade again", installed.0.display());
                     restart(&located.paths, running).await
@@ -91,43 +106,48 @@ impl Upgrade {
         running: Option<Status>,
     ) -> anyhow::Result<()> {
         let (paths, within) = (&located.paths, super::controller::positive("--timeout", self.timeout)?);
-        if let Some(reason) = running.as_ref().and_then(upgrade::illness).filter(|_| !self.no_trial) {
-            bail!(
-                "this machine is not healthy, so a new release could not be judged: {reason}. Mend that first, or use --no-trial"
-            );
-        }
-        let source = Source::parse(source).map_err(anyhow::Error::msg)?;
-        let sha256 = match (&self.sha256, &source) {
-            (None, Source::Url(_)) => Some(
-                source.published_checksum().await.context("a URL needs a checksum: give it with --sha256")?,
-            ),
-            (None, Source::File(file)) if file.with_added_extension("sha256").exists() => {
-                Some(source.published_checksum().await?)
-            }
-            (given, _) => given.clone(),
-        };
-        let older = if self.allow_downgrade { Older::Allowed } else { Older::Refused };
-        let upgrade = upgrade::Upgrade::prepare_with(
-            &upgrade::fetch::Fetcher::direct(paths),
-            installed.clone(),
-            &Wanted { source, sha256, version: None },
-            older,
-        )
-        .await?;
+        let new =
+            wanted(source, self.sha256.as_ref(), "a URL needs a checksum: give it with --sha256").await?;
+        let (fetcher, older) =
+            (Fetcher::direct(paths), if self.allow_downgrade { Older::Allowed } else { Older::Refused });
+        let upgrade = upgrade::Upgrade::prepare_with(&fetcher, installed.clone(), &new, older).await?;
         let version = upgrade.version.clone();
+        let bundle = match &self.images {
+            Some(source) => {
+                Some(Bundle::get(&fetcher, &wanted(source, None, "--images needs URL.sha256").await?).await?)
+            }
+            None => upgrade.images(&fetcher, &new.source).await?,
+        };
+        let is_checked = running.is_some() && !self.no_trial;
+        let is_controller = running.as_ref().is_some_and(|status| status.role == "controller");
+        let prober = (is_checked && is_controller).then(|| checks::prober(located)).transpose()?;
+        let before =
+            if is_checked { self.check(paths, prober.as_ref(), &version).await? } else { Default::default() };
+        if self.dry_run {
+            let rest = if running.is_some() {
+                ""
+            } else {
+                "; k0s is not running, so its configuration and the cluster were not checked"
+            };
+            eprintln!("this machine can be upgraded to {version}{rest}. Nothing was changed");
+            return Ok(());
+        }
+        if let Some(bundle) = bundle {
+            bundle.install().await?;
+        }
         if self.no_trial || !paths.data_dir.exists() {
             upgrade.install_without_trial()?;
             eprintln!("installed {version} as {}", installed.0.display());
             return restart(paths, running).await;
         }
-        if running.as_ref().is_some_and(|status| status.role == "controller") {
-            let config = located.config(&config::Source::Default)?;
-            match backup::configuration(&config, &HostAddresses::detect()?, &paths.data_dir) {
+        if let Some(prober) = &prober {
+            match backup::configuration(&prober.config, &HostAddresses::detect()?, &paths.data_dir) {
                 Some(configuration) => upgrade.take_backup(configuration).await?,
                 None => tracing::warn!("no backup is taken of an external etcd"),
             }
         }
         let id = format!("command {:016x}", rand::random::<u64>());
+        before.write(paths, &id)?;
         upgrade.begin_trial(&id, within)?;
         let Some(running) = running else {
             eprintln!(
@@ -158,7 +178,16 @@ impl Upgrade {
                     bail!("{version} has failed its trial, and {from} runs again: {reason}");
                 }
                 Record { state: State::Installed, .. } => {
-                    eprintln!("upgraded to {version}; `k0s upgrade --rollback` goes back");
+                    let is_new_minor = Kubernetes::parse(&version)
+                        .is_some_and(|new| new.minor > Kubernetes::default().minor);
+                    if is_new_minor && let Some(prober) = &prober {
+                        prober.await_end_of_emulation(RESTART_WITHIN).await;
+                        eprintln!(
+                            "upgraded to {version}; once all controllers have it, only a restore goes back"
+                        );
+                    } else {
+                        eprintln!("upgraded to {version}; `k0s upgrade --rollback` goes back");
+                    }
                     return Ok(());
                 }
             }
@@ -166,19 +195,17 @@ impl Upgrade {
     }
 }
 
-/// Refuses to put back a file whose Kubernetes would not start on the data of the controller that runs here.
-async fn check_way_back(paths: &Paths) -> anyhow::Result<()> {
-    if paths.bin_dir.is_none()
-        && let Some(Record { from, installed, .. }) = Record::read(paths)?
-        && let Ok(evidence) = Evidence::in_datastore(paths).await
-        && let Some(reason) = evidence.refusal(&Program {
-            file: Installed(installed).previous(),
-            release: release::Kubernetes::parse(&from),
-        })
-    {
-        bail!(reason);
-    }
-    Ok(())
+/// The file with the given checksum, or with the one beside it.
+async fn wanted(source: &str, sha256: Option<&String>, hint: &'static str) -> anyhow::Result<Wanted> {
+    let source = Source::parse(source).map_err(anyhow::Error::msg)?;
+    let sha256 = match (sha256, &source) {
+        (None, Source::Url(_)) => Some(source.published_checksum().await.context(hint)?),
+        (None, Source::File(file)) if file.with_added_extension("sha256").exists() => {
+            Some(source.published_checksum().await?)
+        }
+        (given, _) => given.cloned(),
+    };
+    Ok(Wanted { source, sha256, version: None })
 }
 
 /// Restarts k0s if it runs, and waits until it answers again.

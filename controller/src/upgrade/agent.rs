@@ -17,6 +17,7 @@ use super::bundles::Bundle;
 use super::download::Source;
 use super::expected::Older;
 use super::fetch::{Fetcher, Planned};
+use super::preflight::skew;
 use super::signal::{File, Phase, Role, Signal};
 use super::standing::{self, Teller};
 use super::{Record, State, Upgrade, Wanted, authority, guard, plan};
@@ -338,6 +339,9 @@ impl Agent {
     async fn apply(&self, signal: &Signal, file: &File) -> Outcome {
         self.prepare(signal, file).await?;
         let (id, upgrade) = self.prepared.get().take().expect("it was just prepared");
+        if let Some(client) = (self.connect)().await.filter(|_| self.role == Role::Worker) {
+            skew::of_worker(&client, &upgrade.version).await.map_or(Ok(()), |reason| Err(failed(reason)))?;
+        }
         Before::observe(&self.paths)
             .await
             .write(&self.paths, &id)

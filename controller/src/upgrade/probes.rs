@@ -106,6 +106,8 @@ impl Prober {
         let mut failed =
             judged.unwrap_or_else(|failure| vec![Failed::of_cluster(Probe::Write, failure.to_string())]);
         failed.retain(|failed| baseline::counts(baseline, failed));
+        // The likeliest cause first.
+        failed.sort_by_key(|failed| (!baseline::is_vital(failed), failed.probe != Probe::SystemPods));
         failed
     }
 
@@ -131,7 +133,8 @@ impl Prober {
         {
             return Ok(vec![Failed::of_cluster(Probe::Check, "no node answers any more")]);
         }
-        unfit.retain(|node| !chosen.contains(node));
+        // The check gives a worker any ready node to talk to.
+        unfit.retain(|node| !chosen.contains(node) && !matches!(scope, Scope::Worker(_)));
         let counts = move |failed: &Failed| {
             scope.includes(failed)
                 && !unfit.iter().any(|node| failed.concerns(node))

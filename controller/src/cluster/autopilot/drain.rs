@@ -11,6 +11,7 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 
 use crate::reconcile::api;
+use crate::upgrade::preflight::budgets::{is_evicted, takes_pods};
 
 const CORDONED: &str = "autopilot.k0sproject.io/cordoned";
 /// Nodes among which one is sought that can take the pods.
@@ -45,9 +46,7 @@ pub async fn step(
     let all = Api::<Pod>::all(client.clone()).list_metadata(&on_node).await?;
     let first = first.get_or_insert_with(|| all.iter().filter_map(ResourceExt::uid).collect());
     for pod in all.iter().filter(|pod| pod.uid().is_some_and(|uid| first.contains(&uid))) {
-        let is_bound_here =
-            pod.owner_references().iter().any(|owner| ["DaemonSet", "Node"].contains(&owner.kind.as_str()));
-        if is_bound_here {
+        if !is_evicted(&pod.metadata) {
             continue;
         }
         let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
@@ -65,13 +64,6 @@ pub async fn step(
         }
     }
     Ok(refused.or(stopping))
-}
-
-fn takes_pods(node: &Node) -> bool {
-    let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    taints.into_iter().all(|taint| taint.effect == "PreferNoSchedule")
-        && conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 pub async fn uncordon(client: &Client, name: &str) -> kube::Result<()> {

@@ -1,0 +1,116 @@
+//! The checks of the cluster in `k0s upgrade`.
+
+use std::sync::Arc;
+
+use anyhow::{Context, bail, ensure};
+use k8s_openapi::api::authentication::v1::SelfSubjectReview;
+use kube::api::PostParams;
+use kube::{Api, Client};
+use worker::host::paths::Paths;
+use worker::host::progress;
+use worker::role::api_client;
+
+use super::Upgrade;
+use crate::check::{Failed, Probe};
+use crate::cli::instance::Located;
+use crate::config::Source;
+use crate::reconcile::Failure;
+use crate::release::{self, Kubernetes};
+use crate::upgrade::baseline::Baseline;
+use crate::upgrade::before::Before;
+use crate::upgrade::fleet::Fleet;
+use crate::upgrade::node_check::Request;
+use crate::upgrade::preflight::{self, Finding, skew};
+use crate::upgrade::probes::Prober;
+use crate::upgrade::signal::Role;
+
+pub fn prober(located: &Located) -> anyhow::Result<Prober> {
+    Ok(Prober { paths: located.paths.clone(), config: Arc::new(located.config(&Source::Default)?) })
+}
+
+impl Upgrade {
+    /// Returns the faults that exist already. A worker has no `prober`.
+    pub(super) async fn check(
+        &self,
+        paths: &Paths,
+        prober: Option<&Prober>,
+        version: &str,
+    ) -> anyhow::Result<Before> {
+        let _bar = progress::waiting("checking the cluster");
+        let mut before = Before::observe(paths).await;
+        before.baseline = match prober {
+            Some(prober) => {
+                self.refuse_findings(prober, version).await?;
+                Some(prober.baseline().await)
+            }
+            None => of_worker(paths, version).await?,
+        };
+        for failed in before.baseline.iter().flat_map(|baseline| &baseline.failed) {
+            tracing::warn!("this will not count against the new release: {failed}");
+        }
+        Ok(before)
+    }
+
+    async fn refuse_findings(&self, prober: &Prober, version: &str) -> anyhow::Result<()> {
+        let minor = Kubernetes::parse(version).unwrap_or_default().minor;
+        let findings = match self.findings(prober, minor).await {
+            // The upgrade may be the one that mends the API.
+            Err(_) if minor == Kubernetes::default().minor && !self.dry_run => Vec::new(),
+            findings => findings.context("cannot check the cluster")?,
+        };
+        let mut refusals = String::new();
+        for Finding { refusal, text } in findings {
+            match refusal.map(|kind| kind.word()) {
+                None => tracing::warn!("{text}"),
+                Some(None) => refusals += &format!("\n  {text}"),
+                Some(Some(word)) => refusals += &format!("\n  {text}, or give --ignore={word}"),
+            }
+        }
+        ensure!(
+            refusals.is_empty(),
+            "the cluster is not ready for {version}, and nothing was changed:{refusals}"
+        );
+        Ok(())
+    }
+
+    async fn findings(&self, prober: &Prober, minor: u32) -> Result<Vec<Finding>, Failure> {
+        let mut fleet = Fleet::read(&prober.client()?).await?;
+        let own = fleet
+            .of_role(Role::Controller)
+            .find(|(_, member)| member.address == Some(prober.config.spec.api.address));
+        // Without Autopilot there are no ControlNodes.
+        let own = (Role::Controller, own.map_or("this controller".to_owned(), |(name, _)| name.clone()));
+        fleet.0.entry(own.clone()).or_default().standing.runs = release::K0S.to_owned();
+        // This command drains no node, but the Plan that a dry run prepares does.
+        let drained: Vec<_> = fleet
+            .0
+            .values()
+            .filter(|member| self.dry_run && !member.is_off)
+            .filter_map(|member| member.node.clone())
+            .collect();
+        preflight::of_cluster(prober, &fleet, &[(own, minor)], &drained, &self.ignore).await
+    }
+}
+
+async fn of_worker(paths: &Paths, version: &str) -> anyhow::Result<Option<Baseline>> {
+    let asked = match api_client::of_file(&paths.kubelet_kubeconfig_in_use()).await {
+        Ok(client) => match skew::of_worker(&client, version).await {
+            Some(reason) => bail!(reason),
+            None => ask_controller(&client).await.map_err(|error| error.to_string()),
+        },
+        Err(error) => Err(error.to_string()),
+    };
+    Ok(asked.unwrap_or_else(|cause| {
+        Some(Baseline { failed: vec![Failed::of_cluster(Probe::Write, cause)], ..Baseline::default() })
+    }))
+}
+
+async fn ask_controller(client: &Client) -> kube::Result<Option<Baseline>> {
+    let review =
+        Api::all(client.clone()).create(&PostParams::default(), &SelfSubjectReview::default()).await?;
+    let user = review.status.and_then(|status| status.user_info?.username).unwrap_or_default();
+    let request = Request { baseline: Some(Baseline::default()), ..Request::default() };
+    let mut failed = request.ask(client, user.trim_start_matches("system:node:")).await?;
+    failed.iter_mut().for_each(|failed| failed.retain(|failed| failed.probe != Probe::Check));
+    Ok(failed.map(|failed| Baseline { failed, ..Baseline::default() }))
+}

@@ -1,0 +1,63 @@
+//! The checks of the cluster before the first restart of an upgrade. `examine` has those of one machine.
+
+pub mod budgets;
+mod removed_apis;
+pub mod skew;
+
+use clap::ValueEnum;
+
+use super::fleet::{Fleet, Id};
+use super::probes::Prober;
+use super::signal::Role;
+use crate::reconcile::Failure;
+
+/// The user may have all but `Skew` ignored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Kind {
+    #[value(skip)]
+    Skew,
+    RemovedApis,
+    Budgets,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// `None` for a warning.
+    pub refusal: Option<Kind>,
+    pub text: String,
+}
+
+/// One machine changes to this minor release of Kubernetes.
+pub type Step = (Id, u32);
+
+/// `drained` are the names of nodes.
+pub async fn of_cluster(
+    prober: &Prober,
+    fleet: &Fleet,
+    steps: &[Step],
+    drained: &[String],
+    ignored: &[Kind],
+) -> Result<Vec<Finding>, Failure> {
+    let mut findings =
+        Vec::from_iter(skew::of_steps(fleet, steps).map(|text| Finding { refusal: Some(Kind::Skew), text }));
+    let raises = |(id, minor): &&Step| {
+        id.0 == Role::Controller && fleet.0.get(id).and_then(|member| member.minor()) < Some(*minor)
+    };
+    if let Some(minor) = steps.iter().filter(raises).map(|step| step.1).max() {
+        findings.extend(removed_apis::in_use(prober, minor).await?);
+    }
+    if !drained.is_empty() {
+        findings.extend(budgets::in_the_way(&prober.client()?, drained).await?);
+    }
+    for finding in &mut findings {
+        finding.refusal.take_if(|kind| ignored.contains(kind));
+    }
+    Ok(findings)
+}
+
+impl Kind {
+    /// The word with which the user has it ignored.
+    pub fn word(self) -> Option<String> {
+        Some(self.to_possible_value()?.get_name().to_owned())
+    }
+}
