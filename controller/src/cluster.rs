@@ -22,6 +22,7 @@ mod definitions;
 mod desired;
 mod emulation_end;
 mod endpoints;
+mod events;
 mod helm;
 mod image_choice;
 mod image_names;

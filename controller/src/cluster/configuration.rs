@@ -138,7 +138,8 @@ impl Part for Configuration {
             None => facts.replaced.map_or(Ok(()), |installed| Err(refusal(installed, &facts.provider))),
             Some(Err(problems)) => {
                 decision.step(subject("state"), Step::Settle(ObjectState::Unusable));
-                decision.problem(mistake, format!("it has no effect: {}", event::in_one_line(&problems)));
+                decision
+                    .problem(mistake, format!("it has no effect: {}", super::events::in_one_line(&problems)));
                 Err(problems)
             }
             Some(Ok(loaded)) => {

@@ -26,6 +26,8 @@ fn table(cx: &Context) -> Vec<Runner> {
     each.add("nodes", nodes::Nodes::new, true);
     each.add("control-node", control_node::OwnControlNode::new, runs("autopilot"));
     each.add("releases", releases::Releases::new, runs("autopilot"));
+    each.add("retreat", autopilot::Retreat::new, runs("autopilot"));
+    each.add("relay", autopilot::Relay::new, runs("autopilot"));
     each.add("members", members::EtcdMembers::new, settings.has_peers && settings.members.is_some());
     each.add("release", recorded_release::RecordedRelease::new, cx.setup.kubernetes.is_some());
     each.add("emulation", emulation_end::EmulationEnd::new, cx.setup.emulated.borrow().is_some());

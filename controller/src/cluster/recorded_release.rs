@@ -19,7 +19,8 @@ use crate::config::Datastore;
 use crate::reconcile::leadership::NAMESPACE;
 use crate::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api, named};
 use crate::skew;
-use crate::upgrade::Record;
+use crate::upgrade::rollout::Rollout;
+use crate::upgrade::{Record, State};
 
 const SUBJECT: &str = "release of the cluster";
 /// Annotation of a controller's lease.
@@ -99,9 +100,17 @@ impl Part for RecordedRelease {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
+        let record = Record::read(&self.cx.settings.paths).ok().flatten();
+        // A controller whose upgrade was withdrawn is about to go back.
+        let is_on_trial = match record {
+            Some(Record { state: State::Installed, id, .. }) => {
+                Rollout::read(&self.cx.client).await?.withdraws(&id)
+            }
+            other => other.is_some_and(|record| record.state == State::Trial),
+        };
         Ok(Facts {
             minor: self.minor,
-            is_on_trial: Record::is_on_trial(&self.cx.settings.paths),
+            is_on_trial,
             own_lease: self.cx.own_lease(),
             leases: self.leases.as_ref().map(Cache::read).transpose()?,
         })

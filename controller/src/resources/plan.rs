@@ -162,8 +162,12 @@ pub struct Target {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
     #[default]
-    #[serde(alias = "Schedulable", alias = "")]
+    #[serde(alias = "")]
     SchedulableWait,
+    /// It waits for a controller before it begins.
+    Schedulable,
+    /// The cluster uses an API that the new release removes.
+    Warning,
     Completed,
     IncompleteTargets,
     #[serde(other)]

@@ -22,12 +22,14 @@ use super::signal::{File, Phase, Role, Signal};
 use super::standing::{self, Teller};
 use super::{Record, State, Upgrade, Wanted, authority, guard, plan};
 use crate::reconcile::{
-    Cache, Connect, Decision, Describe, Driver, Failure, Memory, Part, Subject, Watches, named,
+    Cache, Connect, Decision, Describe, Driver, Failure, Memory, Part, Subject, Watches, api, named,
 };
 use crate::release::Release;
 
 const SUBJECT: &str = "upgrade of this machine";
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Attempts at a report while others change the object. After the last, the whole step is repeated.
+const REPORTS_MAX: u32 = 20;
 
 pub struct Agent {
     role: Role,
@@ -252,6 +254,10 @@ impl Agent {
     async fn report(&self, signal: &Signal, outcome: &Outcome) -> Result<(), Failure> {
         let next = match outcome {
             Ok(None) => return Ok(()),
+            Ok(Some(Phase::Cordoning)) => signal.in_phase(
+                Phase::Cordoning,
+                self.prepared.get().as_ref().map_or("", |(_, upgrade)| &upgrade.version),
+            ),
             Ok(Some(phase)) => signal.in_phase(*phase, ""),
             Err((phase, reason)) => {
                 tracing::error!("the Plan {} has failed on this machine: {reason}", signal.plan_id);
@@ -260,11 +266,18 @@ impl Agent {
         };
         // The step may have taken long.
         let objects = self.role.objects(&self.client().await?);
-        let now = objects.get_metadata(&self.name).await?.metadata;
-        if Signal::of(&now).as_ref() == Some(signal) {
-            next.write(&objects, &now, None).await?;
+        let mut attempts = 0;
+        loop {
+            let now = objects.get_metadata(&self.name).await?.metadata;
+            if Signal::of(&now).as_ref() != Some(signal) {
+                return Ok(());
+            }
+            attempts += 1;
+            match next.write(&objects, &now, None).await {
+                Err(error) if api::is_conflict(&error) && attempts < REPORTS_MAX => {}
+                written => return Ok(written?),
+            }
         }
-        Ok(())
     }
 
     async fn obey(&self, signal: &Signal) -> Outcome {

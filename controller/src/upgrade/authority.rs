@@ -1,8 +1,8 @@
 //! Checks a machine's signal against the Plan, which only administrators and the leader may write.
 //!
-//! Invariant: a signal counts only while a running Plan has the same command, and its status says that it is this machine's turn. So a
-//! signal that was made up, changed, copied from another machine or kept from an earlier Plan permits nothing. `agent` calls this before
-//! every step that downloads or executes a file.
+//! Invariant: a signal counts only while a running Plan has the same command, and its status has this machine among those that wait; for the
+//! restart, it must be its turn. So a signal that was made up, changed, copied from another machine or kept from an earlier Plan permits
+//! nothing. `agent` calls this before every step that downloads or executes a file.
 
 use std::time::Duration;
 
@@ -65,8 +65,11 @@ pub(super) fn check(
     let is_set = |annotation: &str| object.annotations().get(annotation) == Some(&plan.attempt);
     let status = object.status.clone().unwrap_or_default();
     let mut targets = status.commands.get(at).into_iter().flat_map(|command| command.targets(role));
-    let is_sent = targets.any(|target| target.name == name && target.state == TargetState::SignalSent);
-    if !is_set(ATTEMPT) || status.state.is_final() || !is_sent {
+    let is_due = targets.find(|target| target.name == name).is_some_and(|target| match target.state {
+        TargetState::SignalPending => signal.phase() != Some(Phase::ApplyingUpdate),
+        state => state == TargetState::SignalSent,
+    });
+    if !is_set(ATTEMPT) || status.state.is_final() || status.failure().is_some() || !is_due {
         return Err(Refusal::NotDue);
     }
     if signal.phase() == Some(Phase::ApplyingUpdate) && is_set(&plan::hold(role, name)) {
@@ -102,7 +105,10 @@ mod tests {
     fn a_signal_counts_only_on_the_machine_whose_turn_it_is() {
         let (object, signal) = running();
         assert_eq!(check(&object, Role::Worker, "due", &signal), Ok(signal.clone()));
-        for name in ["done", "later", "other"] {
+        assert_eq!(check(&object, Role::Worker, "later", &signal), Ok(signal.clone()));
+        let restart = signal.in_phase(Phase::ApplyingUpdate, "");
+        assert_eq!(check(&object, Role::Worker, "later", &restart), Err(Refusal::NotDue));
+        for name in ["done", "other"] {
             assert_eq!(check(&object, Role::Worker, name, &signal), Err(Refusal::NotDue));
         }
         assert_eq!(check(&object, Role::Controller, "due", &signal), Err(Refusal::NotDue));

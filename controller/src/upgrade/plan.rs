@@ -1,10 +1,11 @@
 //! The commands of a Plan in their order, and the rules for its status.
 //!
 //! Pure. Controllers come before workers, and one at a time. After a failure no further machine begins, and the command fails when
-//! those in flight have ended.
+//! those in flight have ended. The failure of a late worker in a reopened Plan concerns no other.
 
 use std::time::Duration;
 
+use clap::ValueEnum;
 use kube::ResourceExt;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -17,6 +18,7 @@ use crate::resources::plan::{
 };
 use crate::upgrade::HEALTHY_WITHIN;
 use crate::upgrade::download::Source;
+use crate::upgrade::preflight::Kind;
 use crate::upgrade::signal::{self, File, Phase, Role, Signal};
 
 /// Plans with other names are ignored.
@@ -25,8 +27,14 @@ pub const NAME: &str = "autopilot";
 pub const TIMEOUT: &str = "autopilot.k0sproject.io/timeout";
 /// Annotation of a Plan. While it is `true`, no further machine begins.
 pub const PAUSED: &str = "autopilot.k0sproject.io/paused";
+/// Annotation of a Plan. If it is `true`, a failure takes no other machine back.
+pub const KEEP: &str = "autopilot.k0sproject.io/keep-upgraded";
+/// Annotation of a Plan with the checks whose findings are only warnings, separated by commas.
+pub const IGNORE: &str = "autopilot.k0sproject.io/ignore";
+/// Annotation of a Plan that was completed, and has run again for late workers. Its value is the attempt.
+pub const REOPENED: &str = "autopilot.k0sproject.io/reopened";
 /// Time for a machine to notice its signal.
-const ANSWER_WITHIN: Duration = Duration::from_secs(300);
+pub const ANSWER_WITHIN: Duration = Duration::from_secs(300);
 /// The machine itself gives up a download that stalls.
 const DOWNLOAD_WITHIN: Duration = Duration::from_secs(6 * 3600);
 /// Time for the backup, and for the stops and starts around a trial.
@@ -34,20 +42,25 @@ const RESTART_WITHIN: Duration = Duration::from_secs(900);
 /// The status has the reasons of this many bytes.
 const DESCRIPTION_BYTES_MAX: usize = 4096;
 
+#[derive(Debug)]
 pub struct Plan {
     pub id: String,
     /// Differs for every change of the specification, and for every new object.
     pub attempt: String,
     pub commands: Vec<Command>,
     pub is_paused: bool,
+    pub keeps: bool,
+    pub is_reopened: bool,
+    ignored: String,
     timeout: Option<String>,
 }
 
+#[derive(Debug)]
 pub struct Command {
     pub is_airgap: bool,
-    version: String,
-    is_forced: bool,
-    platforms: Platforms,
+    pub version: String,
+    pub is_forced: bool,
+    pub platforms: Platforms,
     pub targets: Roles,
 }
 
@@ -119,11 +132,43 @@ impl Plan {
         let attempt = hex::encode(&Sha256::digest(format!("{:?} {}", object.uid(), json!(object.spec)))[..8]);
         Plan {
             id: object.spec.id.clone(),
+            is_reopened: object.annotations().get(REOPENED) == Some(&attempt),
+            keeps: object.annotations().get(KEEP).is_some_and(|value| value == "true"),
+            ignored: object.annotations().get(IGNORE).cloned().unwrap_or_default(),
             attempt,
             commands,
             is_paused: object.annotations().get(PAUSED).is_some_and(|value| value == "true"),
             timeout: object.annotations().get(TIMEOUT).cloned(),
         }
+    }
+
+    /// The object's status, unless it is about an earlier specification.
+    pub fn status_in(&self, object: &resource::Plan) -> Option<Status> {
+        object.status.clone().filter(|status| match object.annotations().get(ATTEMPT) {
+            Some(attempt) => *attempt == self.attempt,
+            // A Plan that upstream k0s has ended stays so.
+            None => status.state.is_final(),
+        })
+    }
+
+    /// The beginning of [`Signal::id`] for all its signals.
+    pub fn upgrade(&self) -> String {
+        format!("plan {} {} ", self.id, self.attempt)
+    }
+
+    pub fn ignored(&self) -> Result<Vec<Kind>, String> {
+        let words = self.ignored.split(',').map(str::trim).filter(|word| !word.is_empty());
+        let kinds: Result<_, _> = words.map(|word| Kind::from_str(word, true)).collect();
+        kinds.map_err(|_| {
+            format!(
+                "the annotation {IGNORE} is {:?}: give removed-apis, budgets, or both with a comma",
+                self.ignored
+            )
+        })
+    }
+
+    pub fn patience(&self) -> Duration {
+        self.timeout().unwrap_or(HEALTHY_WITHIN)
     }
 
     fn timeout(&self) -> Result<Duration, String> {
@@ -138,7 +183,11 @@ impl Plan {
 
     /// The first status. A mistake in any command fails the Plan before it has changed anything.
     pub fn begin(&self) -> Status {
-        let progress = |(id, command): (usize, &Command)| match self.timeout().and_then(|_| command.check()) {
+        let progress = |(id, command): (usize, &Command)| match self
+            .timeout()
+            .and(self.ignored())
+            .and_then(|_| command.check())
+        {
             Ok(()) => Progress { id, ..Progress::default() },
             Err(description) => {
                 Progress { id, state: State::ApplyFailed, description, ..Progress::default() }
@@ -214,7 +263,7 @@ impl Command {
 
 impl State {
     pub fn is_final(self) -> bool {
-        self != State::SchedulableWait
+        !matches!(self, State::SchedulableWait | State::Schedulable)
     }
 }
 
@@ -224,6 +273,33 @@ impl Status {
             self.commands.iter().map(|command| command.state).filter(|state| *state != State::Completed);
         self.state =
             states.clone().find(|state| state.is_final()).or(states.next()).unwrap_or(State::Completed);
+    }
+
+    /// The place of the first command that is not completed.
+    pub fn current(&self) -> Option<usize> {
+        self.commands.iter().position(|command| command.state != State::Completed)
+    }
+
+    /// Says this of the current command, or else of the last one.
+    pub fn describe(&mut self, state: State, description: String) {
+        let at = self.current().unwrap_or(self.commands.len().saturating_sub(1));
+        if let Some(progress) = self.commands.get_mut(at) {
+            (progress.state, progress.description) = (state, description);
+        }
+        self.settle();
+    }
+
+    /// All targets in the order of their turns, each with the place of its command.
+    pub fn targets(&self) -> impl Iterator<Item = (usize, (Role, String), TargetState)> {
+        self.commands.iter().enumerate().flat_map(|(at, progress)| {
+            let of_role = move |role| {
+                progress
+                    .targets(role)
+                    .iter()
+                    .map(move |target| (at, (role, target.name.clone()), target.state))
+            };
+            of_role(Role::Controller).chain(of_role(Role::Worker))
+        })
     }
 
     pub fn failure(&self) -> Option<String> {
@@ -250,6 +326,14 @@ impl Progress {
         if role == Role::Controller { &mut targets.controllers } else { &mut targets.workers }
     }
 
+    pub fn set(&mut self, (role, name): &(Role, String), state: TargetState, now: &str) {
+        for target in
+            self.targets_mut(*role).iter_mut().filter(|target| target.name == *name && target.state != state)
+        {
+            (target.state, target.last_updated_timestamp) = (state, now.to_owned());
+        }
+    }
+
     fn has(&self, state: TargetState) -> bool {
         self.targets(Role::Controller)
             .iter()
@@ -258,7 +342,7 @@ impl Progress {
     }
 
     /// The targets that are in flight or may begin, by their place.
-    pub fn due(&self, concurrent: usize) -> Vec<(Role, usize)> {
+    pub fn due(&self, concurrent: usize, is_reopened: bool) -> Vec<(Role, usize)> {
         let is_open =
             |target: &Target| matches!(target.state, TargetState::SignalPending | TargetState::SignalSent);
         let (role, room) = match self.targets(Role::Controller).iter().any(is_open) {
@@ -274,7 +358,7 @@ impl Progress {
                 .map(move |(n, _)| (role, n))
         };
         let mut due: Vec<_> = places(TargetState::SignalSent).collect();
-        if !self.has(TargetState::SignalApplyFailed) {
+        if is_reopened || !self.has(TargetState::SignalApplyFailed) {
             due.extend(places(TargetState::SignalPending).take(room.saturating_sub(due.len())));
         }
         due
@@ -289,7 +373,7 @@ impl Progress {
     }
 
     /// Derives the state from the targets. `notes` say what those in flight do.
-    pub fn settle(&mut self, notes: &[String]) {
+    pub fn settle(&mut self, notes: &[String], is_reopened: bool) {
         let (has_failed, is_in_flight) =
             (self.has(TargetState::SignalApplyFailed), self.has(TargetState::SignalSent));
         if !has_failed && !self.state.is_final() {
@@ -298,7 +382,7 @@ impl Progress {
         self.description.truncate(self.description.floor_char_boundary(DESCRIPTION_BYTES_MAX));
         self.state = match self.state {
             state if state.is_final() || is_in_flight => state,
-            _ if has_failed => State::ApplyFailed,
+            _ if has_failed && !is_reopened => State::ApplyFailed,
             state if self.has(TargetState::SignalPending) => state,
             _ => State::Completed,
         };
@@ -323,7 +407,7 @@ mod tests {
             }),
             ..Progress::default()
         };
-        progress.settle(&[]);
+        progress.settle(&[], false);
         progress
     }
 
@@ -342,7 +426,7 @@ mod tests {
             (progress(&[Failed, Pending], &[Pending]), vec![], State::ApplyFailed),
             (progress(&[Done], &[Done]), vec![], State::Completed),
         ] {
-            assert_eq!((progress.due(2), progress.state), (due, state), "{progress:?}");
+            assert_eq!((progress.due(2, false), progress.state), (due, state), "{progress:?}");
         }
     }
 

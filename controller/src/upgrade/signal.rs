@@ -92,7 +92,7 @@ pub struct Progress {
     pub status: Phase,
     #[serde(default)]
     pub timestamp: String,
-    /// Not in upstream: the reason of a failure.
+    /// Not in upstream: the reason of a failure, or in `Cordoning` the release of the file.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
