@@ -1,6 +1,7 @@
 //! `k0s upgrade`.
 
 mod checks;
+mod cluster;
 
 use std::time::Duration;
 
@@ -60,6 +61,9 @@ pub struct Upgrade {
     /// Go back to the k0s from before the last upgrade
     #[arg(long, conflicts_with_all = ["source", "sha256", "no_trial", "images", "dry_run", "ignore"])]
     rollback: bool,
+    /// With --rollback, on a controller: take all machines back
+    #[arg(long, requires = "rollback", conflicts_with = "source")]
+    cluster: bool,
 }
 
 impl Upgrade {
@@ -86,6 +90,11 @@ impl Upgrade {
             };
             match &self.source {
                 Some(source) => self.upgrade(source, &located, installed, running).await,
+                None if self.cluster => {
+                    anyhow::ensure!(running.is_some_and(|status| status.role == "controller"), "--cluster needs a controller that runs on this machine");
+                    let within = super::controller::positive("--timeout", self.timeout)?;
+                    cluster::roll_back(&checks::prober(&located)?, &installed, within).await
+                }
                 None => {
                     if let Some(reason) = way_back::skew(&located.paths).await {
                         bail!(reason);
@@ -182,6 +191,12 @@ impl Upgrade {
                         .is_some_and(|new| new.minor > Kubernetes::default().minor);
                     if is_new_minor && let Some(prober) = &prober {
                         prober.await_end_of_emulation(RESTART_WITHIN).await;
+                        let end = Instant::now() + RESTART_WITHIN;
+                        while upgrade::status(paths).await.as_ref().and_then(upgrade::illness).is_some()
+                            && Instant::now() < end
+                        {
+                            sleep(LOOK_EVERY).await;
+                        }
                         eprintln!(
                             "upgraded to {version}; once all controllers have it, only a restore goes back"
                         );

@@ -74,7 +74,9 @@ fn advance(
         return Vec::new();
     };
     let mut holds = Vec::new();
-    if !facts.discovered.is_empty() {
+    if facts.rollout.withdraws(&plan.upgrade()) {
+        status.describe(State::ApplyFailed, facts.rollout.reason.clone());
+    } else if !facts.discovered.is_empty() {
         for (at, discovered) in facts.discovered.clone() {
             targets::enter(discovered, &plan.commands[at], &mut status.commands[at], &facts.now);
         }
