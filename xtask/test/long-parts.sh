@@ -9,6 +9,7 @@
 #   fuzz         every fuzz target with coverage instrumentation, FUZZ_SECONDS each (600)
 #   soak         the soak test on every storage and on three members, SOAK_DURATION each (10m)
 #   upgrade      a group of three under load, from each earlier release to this one, or from the kine in K0S_TEST_OLD_KINE
+#   plan         five machines under load, by Plans from the last release and from the last minor release of Kubernetes
 #   suites       the test suites of etcd and of Kubernetes' storage
 #   scale        a control plane with 500 simulated nodes and 5,000 pods
 #   conformance  Kubernetes' conformance tests
@@ -27,6 +28,7 @@ readonly FUZZ_TARGETS_PER_PART=8
 readonly OF_CLUSTERS='binary_id(controller::e2e)'
 readonly OF_PROGRAMS='test(/^long::(official|first_run)::/)'
 readonly OF_BREAKAGES='test(/^long::breakages::/)'
+readonly OF_PLANS='test(/^long::autopilot::/)'
 mapfile -t fuzz_targets < <(basename -s .rs fuzz/targets/*.rs)
 
 list_parts() {
@@ -34,7 +36,7 @@ list_parts() {
     seq -f fuzz-%g $(((${#fuzz_targets[@]} - 1) / FUZZ_TARGETS_PER_PART + 1))
     printf '%s\n' soak-{sqlite,raft,group,postgres,mysql}
     if [ -n "${K0S_TEST_OLD_KINE:-}" ]; then echo upgrade-given; else printf 'upgrade-%s\n' "${RELEASED[@]}"; fi
-    printf '%s\n' suites scale conformance programs-official
+    printf '%s\n' plan-{released,minor} suites scale conformance programs-official
     basename -s .mod upstream/kubernetes/1.*.mod | sed 's/^/programs-/'
     printf '%s\n' vm-{systemd,openrc,worker,single}
 }
@@ -56,15 +58,23 @@ run_part() {
         full-clusters) full "$OF_CLUSTERS & not test(/^long::/)" ;;
         full-long)
             path=$(release_files)
-            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not $OF_PROGRAMS & not $OF_BREAKAGES"
+            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not $OF_PROGRAMS & not $OF_BREAKAGES & not $OF_PLANS"
             ;;
         full-breakages) full "$OF_BREAKAGES" ;;
         fuzz-*) fuzz/run.sh "${FUZZ_SECONDS:-600}" "${fuzz_targets[@]:(variant - 1) * FUZZ_TARGETS_PER_PART:FUZZ_TARGETS_PER_PART}" ;;
         soak-group) soak --storage raft --members 3 ;;
         soak-*) soak --storage "$variant" ;;
         upgrade-*)
-            path=${K0S_TEST_OLD_KINE:-$(released_kine "$variant")}
+            path=${K0S_TEST_OLD_KINE:-$(released "$variant" kine-rs kine)}
             K0S_TEST_LONG=1 K0S_TEST_OLD_KINE=$path tests 'test(upgrade::a_group_under_load) | test(forwarding::)'
+            ;;
+        plan-released)
+            path=$(released "${RELEASED[0]}" controller k0s)
+            K0S_TEST_OLD_K0S=$path tests "$OF_PLANS & test(the_last_release)"
+            ;;
+        plan-minor)
+            path=$(earlier_minor)
+            K0S_TEST_EARLIER_MINOR=$path tests "$OF_PLANS & test(the_next_minor)"
             ;;
         suites | scale) cargo xtask "$1" ;;
         # The tests mostly wait. Ten at a time take 40 minutes.
@@ -93,18 +103,34 @@ full() {
     K0S_TEST_LONG=1 K0S_TEST_K0S=$CARGO_TARGET_DIR/release/k0s K0S_TEST_KINE=$CARGO_TARGET_DIR/release/kine tests "$1"
 }
 
-# Prints the path of a commit's kine, which is built from git at its first use.
-released_kine() {
+# Prints the path of a program, which is built from git at its first use. Arguments: commit, package, program.
+released() {
     local dir=$K0S_CACHE_DIR/released/$1
-    if [ ! -x "$dir/kine" ]; then
-        rm -rf "$dir"
+    if [ ! -x "$dir/$3" ]; then
+        rm -rf "$dir/source"
         mkdir -p "$dir/source"
         git archive "$1" | tar -x -C "$dir/source"
-        (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --locked --release --package kine-rs --bin kine >&2)
-        mv "$dir/target/release/kine" "$dir/kine"
+        (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --locked --release --package "$2" --bin "$3" >&2)
+        mv "$dir/target/release/$3" "$dir/$3"
         rm -rf "$dir/source" "$dir/target"
     fi
-    echo "$dir/kine"
+    echo "$dir/$3"
+}
+
+# Prints a directory with k0s, its programs and its images for the minor release before the newest.
+earlier_minor() {
+    local dir=$K0S_CACHE_DIR/earlier-minor programs images
+    K0S_KUBERNETES=$(basename -s .mod upstream/kubernetes/1.*.mod | tail -n 1)
+    export K0S_KUBERNETES
+    programs=$(cargo xtask node)
+    images=$(cargo xtask images)
+    xtask/test.sh build >&2
+    rm -rf "$dir"
+    mkdir "$dir"
+    ln -s "$programs"/* "$dir"
+    ln -s "$images" "$dir/k0s-images.tar"
+    cp "$CARGO_TARGET_DIR/testing/k0s" "$dir"
+    echo "$dir"
 }
 
 official_programs() {

@@ -179,6 +179,10 @@ impl Cluster {
         installed
     }
 
+    pub fn use_programs(&mut self, bin_dir: &Path) {
+        self.bin_dir = bin_dir.to_owned();
+    }
+
     pub fn set_variable(&mut self, name: &str, value: &str) {
         self.environment.push((name.to_owned(), value.to_owned()));
     }

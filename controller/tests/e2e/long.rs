@@ -6,6 +6,7 @@ mod bucket;
 mod charts;
 mod first_run;
 mod keepalived;
+mod late_workers;
 mod networks;
 mod official;
 mod ownership;

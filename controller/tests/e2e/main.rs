@@ -28,6 +28,7 @@ mod programs;
 mod reconciled;
 mod refusals;
 mod registries;
+mod releases;
 mod rotation;
 mod scheduled;
 mod service;

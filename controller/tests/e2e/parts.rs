@@ -60,7 +60,9 @@ const OF_PAIRS: [Write; 4] = [
     ("chart cold", "-n kube-system chart NAME", "revision: 1"),
     ("stack cold", "configmap NAME", "stack-checksum"),
 ];
-const ANSWERS: [Write; 7] = [
+const ANSWERS: [Write; 9] = [
+    ("release of this machine", "controlnodes", "k0s.k0sproject.io/release"),
+    ("checks of workers", "node cold", "check-answer"),
     ("certificate request kubelet-serving", "csr kubelet-serving", "type: Approved"),
     ("machine that joins as n1", "csr kube-apiserver-client-kubelet", "type: Approved"),
     ("the ClusterConfig object", "-n kube-system events", "nonsense"),
@@ -106,8 +108,9 @@ const KEPT: [(Write, Option<&str>); 11] = [
     (("definition of UpdateConfig", "crd updateconfigs.autopilot.k0sproject.io", "updateServer"), None),
     (("service k0s-metrics", "-n kube-system endpoints k0s-metrics", "ip: "), Some(r#"{"subsets":null}"#)),
 ];
-/// The first four write no object, and the last only at the start.
-const NOT_REFUSED: [&str; 5] = ["nodes", "own-keys", "inventory", "ranges", "first-configuration"];
+/// The first six write no object, and the last only at the start.
+const NOT_REFUSED: [&str; 7] =
+    ["relay", "releases", "nodes", "own-keys", "inventory", "ranges", "first-configuration"];
 
 #[test]
 fn every_part_shows_a_refused_write_and_repeats_it() {
@@ -161,7 +164,12 @@ fn every_part_shows_a_refused_write_and_repeats_it() {
     );
     kubectl(cluster, "-n kube-system scale deployment coredns --replicas=7");
     an_own_manifest_comes_back(cluster);
-    shown_and_repeated(cluster, &kept);
+    kubectl(
+        cluster,
+        r#"-n kube-system create configmap k0s-upgrade --from-literal=record={"stage":"Running"}"#,
+    );
+    let ended = ("upgrade of the cluster", "-n kube-system configmap k0s-upgrade", "Ended");
+    shown_and_repeated(cluster, &[&kept[..], &[ended]].concat());
     made(cluster, &("", "-n kube-system configmaps", "k0s-kubernetes-"), "");
     assert!(kubectl(cluster, "-n kube-system get deployment coredns -o yaml").contains("replicas: 7"));
 
@@ -210,6 +218,9 @@ fn ask_for_writes(cluster: &Cluster) {
         r#"-n kube-system patch clusterconfig k0s --type=merge -p {"spec":{"network":{"podCIDR":"nonsense"}}}"#,
     );
     kubectl(cluster, "-n kube-system create configmap k0s-images --from-literal=unknown=image");
+    kubectl(cluster, "annotate controlnodes --all k0s.k0sproject.io/release-");
+    kubectl(cluster, "annotate node cold k0s.k0sproject.io/check-request={}");
+    kubectl(cluster, "label node cold k0s.k0sproject.io/check-request=true");
     let signal = json!({"command": {"k0supdate": {}}, "status": {"status": "Restart"}});
     kubectl(cluster, &format!("annotate controlnodes --all k0sproject.io/autopilot-signal-data={signal}"));
 }

@@ -34,6 +34,7 @@ fn probes(cluster: &Cluster) -> Vec<(&'static str, Vec<String>)> {
         "/apis/k0s.k0sproject.io/v1beta1/namespaces/kube-system/clusterconfigs/k0s".to_owned(),
         format!("{CORE}/configmaps/k0s-certificates"),
         format!("{CORE}/configmaps/k0s-images"),
+        format!("{CORE}/configmaps/k0s-upgrade"),
         "/api/v1/namespaces/default/endpoints/kubernetes".to_owned(),
         profile.clone(),
     ];

@@ -1,4 +1,4 @@
-//! One controller replaces its file by `k0s upgrade` and by Plans, and goes back from files that do not work.
+//! Machines replace their files by `k0s upgrade` and by Plans, and go back from files that do not work.
 
 use std::fs;
 use std::io::Write;
@@ -9,20 +9,22 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use testkit::disk;
-use testkit::node::Cluster;
-use testkit::process::Process;
+use testkit::image::{self, Image};
+use testkit::node::{Cluster, host};
+use testkit::process::{Process, run};
 use testkit::programs::k0s;
 use testkit::wait::until;
 
 use crate::charts::apply;
 use crate::refusals::error_of;
+use crate::releases::{self, Site};
 
 pub fn sha256(file: &Path) -> String {
     hex::encode(Sha256::digest(fs::read(file).unwrap()))
 }
 
 /// A file that passes every check before the switch, and then runs this command instead of a node.
-pub fn broken(dir: &Path, name: &str, command: &str) -> PathBuf {
+fn broken(dir: &Path, name: &str, command: &str) -> PathBuf {
     let file = dir.join(name);
     fs::write(
         &file,
@@ -34,14 +36,14 @@ pub fn broken(dir: &Path, name: &str, command: &str) -> PathBuf {
 }
 
 /// This k0s with other bytes.
-pub fn sound(dir: &Path) -> PathBuf {
+fn sound(dir: &Path) -> PathBuf {
     let file = dir.join("sound");
     fs::copy(k0s(), &file).unwrap();
     fs::File::options().append(true).open(&file).unwrap().write_all(b"new").unwrap();
     file
 }
 
-pub fn size(file: &Path) -> u64 {
+fn size(file: &Path) -> u64 {
     fs::metadata(file).unwrap().len()
 }
 
@@ -49,7 +51,7 @@ pub fn platforms(url: &str, sha256: &str) -> Value {
     json!({format!("linux-{}", controller::release::architecture()): {"url": url, "sha256": sha256}})
 }
 
-fn apply_plan(cluster: &Cluster, id: &str, commands: Value) {
+pub fn apply_plan(cluster: &Cluster, id: &str, commands: Value) {
     let spec = json!({"id": id, "timestamp": "now", "commands": commands});
     apply(
         cluster,
@@ -73,11 +75,32 @@ pub fn run_plan(cluster: &Cluster, id: &str, commands: Value) -> Value {
     let earlier = attempt(&read().unwrap_or_default());
     apply_plan(cluster, id, commands);
     let mut last = Value::Null;
-    while last.is_null() || last["state"] == "SchedulableWait" {
+    while last["state"].as_str().is_none_or(|state| state.starts_with("Schedulable")) {
         let has_moved = |plan: &Value| attempt(plan) != earlier && plan["status"] != last;
         last = until("the Plan to make progress", || read().filter(has_moved))["status"].take();
+        eprintln!("{:.0} {id}: {} {}", jiff::Timestamp::now(), last["state"], description(&last));
     }
     last
+}
+
+pub fn description(status: &Value) -> String {
+    status["commands"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|command| command["description"].as_str())
+        .collect()
+}
+
+/// Annotates the Plan, and so the later ones that replace it.
+pub fn annotate(cluster: &Cluster, annotation: &str) {
+    cluster.kubectl(&[
+        "annotate",
+        "--overwrite",
+        "plan",
+        "autopilot",
+        &format!("autopilot.k0sproject.io/{annotation}"),
+    ]);
 }
 
 const SIGNAL: &str = "k0sproject.io/autopilot-signal-data";
@@ -180,6 +203,7 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
     assert!(error_of(upgrade(&cluster, &exits, &["--sha256=00"])).contains("has the SHA-256"));
     assert!(error_of(upgrade(&cluster, &cluster.config(), &[])).contains("does not run on this machine"));
     assert!(error_of(cluster.command(&["upgrade", "--rollback"])).contains("to go back to"));
+    run(&mut upgrade(&cluster, &exits, &["--dry-run"]));
     let all = json!({"controllers": {"discovery": {"selector": {}}}});
     let plan = |file: &Path, sha256: &str| json!({"version": "v1.37.9+k0s.999", "platforms": platforms(&format!("file://{}", file.display()), sha256), "targets": all});
     let (state, reason) = outcome_of(&cluster, "checksum", plan(&exits, &"0".repeat(64)));
@@ -227,4 +251,59 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
     cluster.kubectl(&["get", "configmap", "kept"]);
     cluster.signal("TERM");
     assert!(cluster.wait_until_ended().0.success());
+}
+
+/// An archive that is complete as a tar file, and lacks the layer of its image.
+fn bundle_without_layer() -> Vec<u8> {
+    let Image { manifest, blobs: [configuration, _] } = Image::new("lost");
+    let mut listed = image::descriptor(image::MANIFEST_TYPE, &manifest);
+    listed["annotations"] = json!({"io.containerd.image.name": "k0s.test/torn:1"});
+    let lists = [
+        ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
+        ("index.json", json!({"schemaVersion": 2, "manifests": [listed]})),
+    ];
+    let blobs = [manifest, configuration]
+        .map(|blob| (format!("blobs/{}", image::digest(&blob).replace(':', "/")), blob));
+    image::tar(
+        lists.map(|(name, list)| (name.to_owned(), list.to_string().into_bytes())).into_iter().chain(blobs),
+    )
+}
+
+#[test]
+fn a_new_file_without_pod_network_is_taken_back_on_all_machines() {
+    if !host::is_possible("a_new_file_without_pod_network_is_taken_back_on_all_machines") {
+        return;
+    }
+    let mut site = Site::new(&["controller-1"], |first| {
+        first.arguments.push("--disable-components=metrics-server".to_owned())
+    });
+    site.join("worker-1", |_| {});
+    let [controller, worker] = &site.machines[..] else { panic!() };
+    let (dir, torn) = (controller.dir(), bundle_without_layer());
+    worker.wait_until_ready();
+
+    for (bundle, reason) in
+        [(&torn[..], "lacks some of its content"), (&torn[..torn.len() - 1500], "cut off")]
+    {
+        fs::write(dir.join("torn.tar"), bundle).unwrap();
+        let status = run_plan(controller, reason, json!([releases::images(&dir.join("torn.tar"))]));
+        assert!(
+            description(&status).contains(reason) && !worker.data_dir().join("images/torn.tar").exists(),
+            "{status}"
+        );
+    }
+
+    annotate(controller, "timeout=100s");
+    let bad = releases::bad(&dir.join("bad"), &releases::next(dir), releases::NO_NETWORK);
+    let reason = description(&run_plan(controller, "bad", json!([releases::update(&bad)])));
+    assert!(
+        reason.starts_with("worker-1: went back") && reason.ends_with("all machines have their old release"),
+        "{reason}"
+    );
+    site.ends_on(controller::release::K0S);
+    let events = controller.kubectl(&["get", "events"]);
+    assert!(
+        ["Checked", "Upgraded", "MachineFailed", "GoingBack"].iter().all(|reason| events.contains(reason)),
+        "{events}"
+    );
 }

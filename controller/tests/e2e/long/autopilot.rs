@@ -1,19 +1,27 @@
-//! A Plan upgrades three controllers and two workers while clients write and pods run.
+//! Plans upgrade three controllers and two workers without a registry, while a client writes and a web server answers.
 
 use std::fs;
-use std::path::PathBuf;
+use std::io::Read;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::Duration;
 
+use controller::release::K0S;
 use serde_json::json;
-use testkit::node::network::Network;
+use testkit::dir::Dir;
 use testkit::node::{Cluster, host};
-use testkit::programs::bin_dir;
-use testkit::wait::until;
+use testkit::process::run;
+use testkit::programs::{bin_dir, k0s};
+use testkit::{image, requirement};
 
 use crate::pods::apply;
-use crate::upgrade::{broken, platforms, run_plan, sha256, size, sound};
+use crate::refusals::error_of;
+use crate::releases::{self, NO_API, NO_NETWORK, NO_PODS, Site, images, update, version};
+use crate::upgrade::{annotate, description, run_plan};
 
+const BUNDLE: &str = "k0s-images.tar";
 const APP: &str = "
 apiVersion: apps/v1
 kind: Deployment
@@ -24,8 +32,17 @@ spec:
   template:
     metadata: {labels: {app: app}}
     spec:
-      terminationGracePeriodSeconds: 1
-      containers: [{name: app, image: 'k0s.test/tools:1', command: [sleep, '1000000']}]
+      terminationGracePeriodSeconds: 5
+      containers:
+      - name: app
+        image: k0s.test/tools:1
+        command: [sh, -c, 'echo hello > /index.html; exec httpd -f -p 8080 -h /']
+        readinessProbe: {tcpSocket: {port: 8080}, timeoutSeconds: 10, periodSeconds: 2}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: app}
+spec: {clusterIP: 10.96.0.80, selector: {app: app}, ports: [{port: 8080}]}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -56,81 +73,178 @@ impl Drop for Stop<'_> {
     }
 }
 
-fn start(network: &Network, name: &str, first: Option<&Cluster>) -> (Cluster, PathBuf) {
-    let mut machine = Cluster::on_own_host(name, Some(network));
-    let (installed, role) = (machine.install_copy(), &name[..name.len() - 2]);
-    machine.use_default_storage();
-    match role {
-        "worker" => machine.be_a_worker(),
-        _ => machine.arguments.push("--disable-components=metrics-server".to_owned()),
-    }
-    if let Some(first) = first {
-        fs::copy(first.config(), machine.config()).unwrap();
-        machine.arguments.push(first.k0s(&["token", "create", &format!("--role={role}")]).trim().to_owned());
-    }
-    machine.start();
-    machine.wait_until_up();
-    (machine, installed)
+/// A path that `make test-long PART=plan` provides.
+fn given(variable: &str) -> Option<PathBuf> {
+    let (path, test) = (std::env::var_os(variable), std::thread::current().name()?.to_owned());
+    let is_possible = requirement::is_met(path.is_some(), variable, &test) && host::is_possible(&test);
+    path.filter(|_| is_possible).map(PathBuf::from)
+}
+
+fn site(file: &Path, bundle: &Path, prepare: impl Fn(&mut Cluster)) -> Site {
+    let site =
+        Site::new(&["controller-1", "controller-2", "controller-3", "worker-1", "worker-2"], |machine| {
+            machine.has_konnectivity = true;
+            fs::copy(file, machine.dir().join("k0s")).unwrap();
+            fs::remove_file(machine.data_dir().join("images").join(BUNDLE)).unwrap();
+            symlink(bundle, machine.data_dir().join("images/old.tar")).unwrap();
+            prepare(machine);
+        });
+    apply(&site.machines[0], APP);
+    site.machines[0].kubectl(&["rollout", "status", "deployment/app", "--timeout=240s"]);
+    site.ends_on(&version(file));
+    site
+}
+
+/// Fails if a write or a request to the web server does during `work`.
+fn under_load(site: &Site, work: impl FnOnce()) {
+    let (stop, machines) = (AtomicBool::new(false), &site.machines);
+    // A client that knows all controllers, as the kubelets do.
+    let write = |n: &usize| {
+        let body = json!({"metadata": {"name": format!("write-{n}")}});
+        machines[..3].iter().any(|controller| {
+            let (pki, port) = (controller.data_dir().join("pki"), machines[0].port);
+            let code = controller.host().run(&format!(
+                "cd {}; curl -s -m 10 -o /dev/null -w '%{{http_code}}' --noproxy '*' --cacert ca.crt --cert admin.crt --key admin.key \
+                 --json '{body}' https://localhost:{port}/api/v1/namespaces/default/configmaps || true",
+                pki.display()
+            ));
+            ["201", "409"].contains(&code.as_str())
+        })
+    };
+    let read = |n: &usize| machines[3 + n % 2].host().page("10.96.0.80:8080").is_some();
+    let repeat = |request: &(dyn Fn(&usize) -> bool + Sync)| {
+        let numbers = (0..)
+            .take_while(|_| !stop.load(Ordering::Relaxed))
+            .inspect(|_| std::thread::sleep(Duration::from_millis(500)));
+        Vec::from_iter(
+            numbers.map(|n| (!request(&n)).then(|| format!("{n} at {:.0}", jiff::Timestamp::now()))),
+        )
+    };
+    let [writes, reads] = std::thread::scope(|scope| {
+        let (clients, stop) = ([scope.spawn(|| repeat(&write)), scope.spawn(|| repeat(&read))], Stop(&stop));
+        work();
+        drop(stop);
+        clients.map(|client| client.join().unwrap())
+    });
+    eprintln!("{} writes and {} requests", writes.len(), reads.len());
+    let failed = [&writes, &reads].map(|all| Vec::from_iter(all.iter().flatten()));
+    assert!(failed.iter().all(Vec::is_empty), "writes and requests have failed: {failed:?}");
+    assert_eq!(
+        machines[0].kubectl(&["get", "configmaps", "-o", "name"]).matches("/write-").count(),
+        writes.len()
+    );
+}
+
+/// Our images under the names that release 100 gives its own.
+fn bundle_of_release(old: &Path, file: &Path) {
+    let names = run(Command::new(old).args(["airgap", "list-images"]));
+    let mut archive = tar::Archive::new(fs::File::open(bin_dir().join(BUNDLE)).unwrap());
+    let files = archive.entries().unwrap().flatten().filter(|entry| entry.size() > 0).map(|mut entry| {
+        let (path, mut content) = (entry.path().unwrap().display().to_string(), Vec::new());
+        entry.read_to_end(&mut content).unwrap();
+        for name in names.lines().filter(|_| path == "index.json") {
+            let part = name.rsplit(['/', ':']).nth(1).unwrap();
+            let ours = regex::bytes::Regex::new(&format!("k0s-rs.invalid/{part}:[^\"]*")).unwrap();
+            content = ours.replace_all(&content, name.as_bytes()).into_owned();
+        }
+        (path, content)
+    });
+    fs::write(file, image::tar(files)).unwrap();
+}
+
+fn proxy_image(controller: &Cluster) -> String {
+    controller.kubectl(&[
+        "-n",
+        "kube-system",
+        "get",
+        "daemonset/kube-proxy",
+        "-o",
+        "jsonpath={..containers[0].image}",
+    ])
 }
 
 #[test]
-fn a_plan_upgrades_three_controllers_and_two_workers_without_a_failed_write() {
-    if !host::is_possible("a_plan_upgrades_three_controllers_and_two_workers_without_a_failed_write") {
-        return;
-    }
-    let network = Network::new(0);
-    let mut machines = vec![start(&network, "controller-1", None)];
-    for name in ["controller-2", "controller-3", "worker-1", "worker-2"] {
-        machines.push(start(&network, name, Some(&machines[0].0)));
-    }
-    let first = &machines[0].0;
-    apply(first, APP);
-    first.kubectl(&["rollout", "status", "deployment/app", "--timeout=240s"]);
-    machines.iter().for_each(|(machine, _)| drop(machine.wait_until_ready()));
-    let (exits, sound, images) =
-        (broken(first.dir(), "exits", "exit 1"), sound(first.dir()), bin_dir().join("test-images.tar"));
-    let of = |file: &PathBuf| platforms(&format!("file://{}", file.display()), &sha256(file));
-    let all = json!({"discovery": {"selector": {}}});
-    let cordoned =
-        || first.kubectl(&["get", "nodes", "-o", "name", "--field-selector=spec.unschedulable=true"]);
+fn the_last_release_takes_this_one_and_comes_back_from_bad_ones() {
+    let (Some(old), dir) = (given("K0S_TEST_OLD_K0S"), Dir::new()) else { return };
+    bundle_of_release(&old, &dir.path().join(BUNDLE));
+    let site = site(&old, &dir.path().join(BUNDLE), |_| {});
+    let (first, old_image) = (&site.machines[0], proxy_image(&site.machines[0]));
+    under_load(&site, || {
+        assert_eq!(run_plan(first, "images", json!([images(&bin_dir().join(BUNDLE))]))["state"], "Completed");
+        annotate(first, "timeout=100s");
+        for (id, defect, machine) in [
+            ("api", NO_API, "controller-1"),
+            ("pods", NO_PODS, "worker-1"),
+            ("network", NO_NETWORK, "worker-1"),
+        ] {
+            let status =
+                run_plan(first, id, json!([update(&releases::bad(&dir.path().join(id), &k0s(), defect))]));
+            assert!(description(&status).starts_with(&format!("{machine}: went back")), "{status}");
+            site.ends_on(&version(&old));
+            assert_eq!(proxy_image(first), old_image);
+        }
+        annotate(first, "timeout-");
+        assert_eq!(run_plan(first, "sound", json!([update(&k0s())]))["state"], "Completed");
+        site.ends_on(K0S);
+        assert!(proxy_image(first).starts_with("k0s-rs.invalid/"));
 
-    let update = json!({"version": "v1.37.9+k0s.999", "platforms": of(&exits), "targets": {"workers": all}});
-    let status = run_plan(first, "exits", json!([{"k0supdate": update}]));
-    let states = [0, 1].map(|n| &status["commands"][0]["k0supdate"]["workers"][n]["state"]);
-    assert!(status["state"] == "ApplyFailed" && states == ["SignalApplyFailed", "SignalPending"], "{status}");
-    assert!(first.log().contains("draining the node worker-1") && cordoned().is_empty());
-
-    // A client that knows all controllers, as the kubelets do.
-    let (stop, begun) = (AtomicBool::new(false), Instant::now());
-    let written = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            let names = (0..).map(|n| format!("write-{n}")).take_while(|_| !stop.load(Ordering::Relaxed));
-            let write = |name: &String| {
-                let is_taken = |(controller, _): &(Cluster, PathBuf)| {
-                    let output = controller.try_kubectl(&["create", "configmap", name]);
-                    output.status.success()
-                        || String::from_utf8_lossy(&output.stderr).contains("already exists")
-                };
-                assert!(machines[..3].iter().any(is_taken), "no controller takes {name}");
-                std::thread::sleep(std::time::Duration::from_millis(500));
-            };
-            names.inspect(write).count()
-        });
-        let stop = Stop(&stop);
-        let update = json!({"version": "v1.37.9+k0s.999", "forceupdate": true, "platforms": of(&sound), "targets": {"controllers": all, "workers": all}});
-        let commands =
-            json!([{"airgapupdate": {"platforms": of(&images), "workers": all}}, {"k0supdate": update}]);
-        let status = run_plan(first, "sound", commands);
-        assert_eq!(status["state"], "Completed", "{status}");
-        drop(stop);
-        writer.join().unwrap()
+        first.k0s(&["upgrade", "--rollback", "--cluster"]);
+        site.ends_on(&version(&old));
+        assert_eq!(proxy_image(first), old_image);
     });
-    eprintln!("the Plan took {:.0?}, beside {written} writes", begun.elapsed());
-    assert_eq!(first.kubectl(&["get", "configmaps", "-o", "name"]).matches("/write-").count(), written);
-    assert!(machines.iter().all(|(_, installed)| size(installed) == size(&sound)));
-    assert!(!machines[4].0.data_dir().join("images/test-images.tar").is_symlink());
-    assert_eq!(cordoned(), "");
-    until("the pods to run", || {
-        (first.kubectl_json(&["get", "deployment/app"])["status"]["readyReplicas"] == 2).then_some(())
+}
+
+#[test]
+fn the_next_minor_release_can_be_taken_back_until_all_controllers_have_it() {
+    const REMOVED: &str = "storage.k8s.io/v1beta1";
+    // It has k0s, its programs and its images.
+    let Some(earlier) = given("K0S_TEST_EARLIER_MINOR") else { return };
+    let site = site(&earlier.join("k0s"), &earlier.join(BUNDLE), |machine| {
+        machine.use_programs(&earlier);
+        let config = fs::read_to_string(machine.config()).unwrap();
+        fs::write(
+            machine.config(),
+            config.replace("api: {", &format!("api: {{extraArgs: {{runtime-config: {REMOVED}=true}}, ")),
+        )
+        .unwrap();
+    });
+    let (first, old_image) = (&site.machines[0], proxy_image(&site.machines[0]));
+    let new = releases::with_programs(&first.dir().join("new"), &k0s(), &bin_dir());
+    let upgrade = |machine: &Cluster, flag| machine.command(&["upgrade", new.to_str().unwrap(), flag]);
+    let emulates = |controller: &Cluster| {
+        let server = &controller.kubectl_json(&["version"])["serverVersion"];
+        server["minor"] != server["emulationMinor"]
+    };
+    under_load(&site, || {
+        assert!(error_of(upgrade(&site.machines[3], "--dry-run")).contains("upgrade all controllers first"));
+        let mut workers = update(&new);
+        json_patch::merge(
+            &mut workers["k0supdate"],
+            &json!({"version": "v0.0.0", "forceupdate": true, "targets": {"controllers": null}}),
+        );
+        let status = run_plan(first, "skew", json!([images(&bin_dir().join(BUNDLE)), workers]));
+        assert!(description(&status).contains("upgrade all controllers first"), "{status}");
+
+        run(&mut upgrade(first, "--dry-run"));
+        site.machines[1].kubectl(&["get", "--raw", &format!("/apis/{REMOVED}/volumeattributesclasses")]);
+        assert!(
+            error_of(upgrade(first, "--dry-run"))
+                .contains("removes volumeattributesclasses.storage.k8s.io v1beta1")
+        );
+        assert_eq!(run_plan(first, "removed", json!([update(&new)]))["state"], "Warning");
+
+        run(&mut upgrade(first, "--ignore=removed-apis"));
+        assert!(emulates(first) && proxy_image(first) == old_image);
+        site.machines[1].k0s(&["upgrade", "--rollback", "--cluster"]);
+        site.ends_on(&version(&earlier.join("k0s")));
+
+        annotate(first, "ignore=removed-apis");
+        assert_eq!(run_plan(first, "sound", json!([update(&new)]))["state"], "Completed");
+        assert!(
+            !site.machines[..3].iter().any(emulates)
+                && proxy_image(first).contains(controller::release::KUBERNETES)
+        );
+        site.ends_on(K0S);
+        assert!(error_of(first.command(&["upgrade", "--rollback", "--cluster"])).contains("only a restore"));
     });
 }
