@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Endpoints;
@@ -9,7 +10,7 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 
 use crate::config::{self, join_host_port};
-use crate::reconcile::leadership::NAMESPACE;
+use crate::reconcile::leadership::{NAMESPACE, holder};
 
 /// Selects the lease that each controller has of its own.
 pub const LABELS: &str = "app.kubernetes.io/component=controller,app.kubernetes.io/name=k0s";
@@ -18,6 +19,16 @@ pub const PREFIX: &str = "k0s-ctrl-";
 /// Annotations with the name that the controller's machine has as a node, and with its `spec.api.address`.
 pub const NODE: &str = "k0s.k0sproject.io/node";
 pub const ADDRESS: &str = "k0s.k0sproject.io/address";
+
+/// Leaves room for clocks that differ.
+const UNUSED_AFTER: Duration = Duration::from_secs(300);
+
+/// False if the controller has given it up, or has not renewed it for minutes.
+pub fn is_in_use(lease: &Lease) -> bool {
+    let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
+    holder(lease).is_some()
+        && renewed.is_some_and(|renewed| jiff::Timestamp::now() - UNUSED_AFTER < renewed.0)
+}
 
 /// The remedy for an error of an API server that has asked a kubelet.
 pub fn remedy_for_kubelet(error: &str) -> &'static str {
@@ -43,15 +54,14 @@ pub fn addresses(endpoints: &Endpoints) -> Vec<String> {
     addresses
 }
 
-/// The URLs of this controller's API server and of those whose controllers have not given up their lease.
+/// The URLs of this controller's API server and of those whose controllers use their lease.
 pub async fn urls(client: &Client, own: &config::Api) -> kube::Result<BTreeMap<IpAddr, String>> {
     let leases = Api::<Lease>::namespaced(client.clone(), NAMESPACE)
         .list(&ListParams::default().labels(LABELS))
         .await?;
     let others = leases.into_iter().filter_map(|lease| {
         let address: IpAddr = lease.annotations().get(ADDRESS)?.parse().ok()?;
-        lease.spec?.holder_identity.filter(|holder| !holder.is_empty())?;
-        Some((address, format!("https://{}", join_host_port(address, own.port.get()))))
+        is_in_use(&lease).then(|| (address, format!("https://{}", join_host_port(address, own.port.get()))))
     });
     Ok(others.chain([(own.address, own.local_url())]).collect())
 }

@@ -1,7 +1,8 @@
 //! Records the cluster's minor release of Kubernetes, which `skew` reads at every start.
 //!
 //! Invariant: the record rises only when every controller, running or not, has passed its trial of the new release. Until then each may
-//! start with the old one. Every controller runs this, and notes its own release in its lease.
+//! start with the old one. Every controller runs this, and notes its own release in its lease. One that has left the cluster, and so has
+//! no ControlNode any more, does not count: Cluster API upgrades by replacing the machines.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt;
+use kube::api::DeleteParams;
 use serde_json::json;
 use worker::host::causes::with_causes;
 use worker::host::files::{self, Access};
@@ -18,13 +20,15 @@ use super::leases::{self, NODE};
 use crate::config::Datastore;
 use crate::reconcile::leadership::NAMESPACE;
 use crate::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api, named};
-use crate::skew;
 use crate::upgrade::rollout::Rollout;
+use crate::upgrade::signal::Role;
 use crate::upgrade::{Record, State};
+use crate::{api_servers, skew};
 
 const SUBJECT: &str = "release of the cluster";
 /// Annotation of a controller's lease.
 const MINOR: &str = "k0s.k0sproject.io/kubernetes-minor";
+const OTHERS_CHECKED_EVERY: Duration = Duration::from_secs(15);
 const TRIAL_CHECKED_EVERY: Duration = Duration::from_secs(1);
 
 pub struct RecordedRelease {
@@ -52,6 +56,8 @@ pub struct Facts {
 pub enum Step {
     NoteInLease,
     Record,
+    /// Deletes this lease if its controller has left.
+    Forget(String),
 }
 
 fn record(minor: u32) -> String {
@@ -75,6 +81,19 @@ impl RecordedRelease {
             .has_peers
             .then(|| watches.cache(cx.within(NAMESPACE), all().labels(leases::LABELS), noted));
         RecordedRelease { cx, minor, leases }
+    }
+
+    async fn forget(&self, name: &str) -> kube::Result<()> {
+        let leases = self.cx.within::<Lease>(NAMESPACE);
+        let (Some(lease), Ok(fleet)) = (leases.get_opt(name).await?, self.cx.fleet()) else { return Ok(()) };
+        let address = lease.annotations().get(leases::ADDRESS).and_then(|address| address.parse().ok());
+        if !api_servers::is_in_use(&lease)
+            && !fleet.of_role(Role::Controller).any(|(_, member)| member.address == address)
+        {
+            tracing::info!("deleting the lease {name}, whose controller has left");
+            api::optional(leases.delete(name, &DeleteParams::default()).await)?;
+        }
+        Ok(())
     }
 
     async fn record(&self) -> Result<(), Failure> {
@@ -130,6 +149,8 @@ impl Part for RecordedRelease {
                 return;
             }
             if let Some(lease) = behind(&leases, minor) {
+                decision.step(subject.clone(), Step::Forget(lease.clone()));
+                decision.again_after = Some(OTHERS_CHECKED_EVERY);
                 let remedy = format!(
                     "upgrade it, or, if it is gone for good, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
                 );
@@ -152,6 +173,7 @@ impl Part for RecordedRelease {
                     .map(drop)
                     .describe(&failure)
             }
+            Step::Forget(lease) => self.forget(lease).await.describe(&failure),
             Step::Record => self.record().await.describe(&failure),
         }
     }
@@ -179,7 +201,7 @@ mod tests {
         );
         for (own, minor, is_on_trial, expected) in [
             ("b", 36, false, &["Record"][..]),
-            ("a2", 37, false, &["an earlier release"]),
+            ("a2", 37, false, &["Forget(\"b\")", "an earlier release"]),
             ("b", 37, false, &["NoteInLease"]),
             ("b", 37, true, &[]),
             ("new", 36, false, &[]),
