@@ -1,8 +1,8 @@
 //! The joining controller's side of the join API.
 //!
-//! Invariant: what another attempt can't mend (a token that is refused, another cluster's CA, a wrong clock) ends the join at once, with
-//! the way out. Everything else is tried again for some minutes, as upstream does, because the other controller may be restarting
-//! or another machine may be joining. Writes nothing: `run` hands the result to `pki` and `datastore`.
+//! Invariant: what another attempt can't mend (another cluster's CA, a wrong clock) ends the join at once, with the way out. Everything
+//! else is tried again for some minutes, each request by itself: behind a load balancer, every connection may lead to another controller,
+//! and a token's Secret may still be on its way. Writes nothing: `run` hands the result to `pki` and `datastore`.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use worker::host::http;
-use worker::host::join_token::JoinToken;
+use worker::host::join_token::{JoinToken, KNOWN_WITHIN};
 
 use super::documents::{Authorities, CA_PATH, Files, MEMBERS_PATH, MemberAnswer, MemberRequest};
 use crate::config::{DatastoreKind, join_host_port};
@@ -35,7 +35,7 @@ use crate::pki::certificate::BACKDATED;
 const PORT: u16 = 9443;
 /// For one request, which may wait until the datastore has elected a leader.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// For all attempts together.
+/// For all attempts at one request.
 const JOINED_WITHIN: Duration = Duration::from_secs(5 * 60);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
@@ -113,26 +113,7 @@ pub(super) async fn join_with_files(
     token: &JoinToken,
     newcomer: &Newcomer,
 ) -> Result<(Joined, Files), JoinError> {
-    let api = Api::new(token)?;
-    let deadline = Instant::now() + JOINED_WITHIN;
-    let mut retry = RETRY;
-    let mut logged = String::new();
-    loop {
-        let last = match api.join(newcomer).await {
-            Ok(joined) => return Ok(joined),
-            Err(Failure::Final(error)) => return Err(error),
-            Err(Failure::Passing(reason)) => reason,
-        };
-        let pause = retry.next_pause();
-        if Instant::now() + pause >= deadline {
-            return Err(JoinError::Timeout { last });
-        }
-        if last != logged {
-            tracing::warn!("cannot join yet, trying again: {last}");
-            logged = last;
-        }
-        tokio::time::sleep(pause).await;
-    }
+    Api::new(token)?.join(newcomer).await
 }
 
 /// The join API of one controller.
@@ -159,21 +140,21 @@ impl Api<'_> {
         Ok(Api { token, host, port: uri.port_u16().unwrap_or(PORT), tls })
     }
 
-    async fn join(&self, newcomer: &Newcomer) -> Result<(Joined, Files), Failure> {
-        let mut authorities: Authorities = self.ask(Request::get(CA_PATH), Bytes::new()).await?;
+    async fn join(&self, newcomer: &Newcomer) -> Result<(Joined, Files), JoinError> {
+        let mut authorities: Authorities = self.ask(|| Request::get(CA_PATH), Bytes::new()).await?;
         let files = std::mem::take(&mut authorities.files);
         self.check_clock(authorities.time)?;
         let Newcomer { node, storage, peer_address } = newcomer;
         if authorities.storage != storage.to_string() {
             let there = authorities.storage;
-            return Err(Failure::Final(JoinError::OtherStorage { here: *storage, there }));
+            return Err(JoinError::OtherStorage { here: *storage, there });
         }
         let Some(peer_address) = peer_address else {
             return Ok((Joined { authorities: authorities.into_bundle(None), place: None }, files));
         };
         let request = MemberRequest { node: node.clone(), peer_address: peer_address.clone() };
         let body = serde_json::to_vec(&request).expect("two texts can be written as JSON");
-        let builder = Request::post(MEMBERS_PATH).header(CONTENT_TYPE, "application/json");
+        let builder = || Request::post(MEMBERS_PATH).header(CONTENT_TYPE, "application/json");
         let answer: MemberAnswer = self.ask(builder, body.into()).await?;
         Ok((
             Joined {
@@ -185,17 +166,48 @@ impl Api<'_> {
     }
 
     /// Certificates are valid from a few minutes before they were made, so that clocks may differ by as much.
-    fn check_clock(&self, there: i64) -> Result<(), Failure> {
+    fn check_clock(&self, there: i64) -> Result<(), JoinError> {
         let ahead = OffsetDateTime::now_utc().unix_timestamp() - there;
         if ahead.unsigned_abs() <= BACKDATED.as_secs() {
             return Ok(());
         }
         let direction = if ahead > 0 { "ahead of" } else { "behind" };
         let (server, seconds) = (self.token.server.clone(), ahead.unsigned_abs());
-        Err(Failure::Final(JoinError::Skew { server, seconds, direction }))
+        Err(JoinError::Skew { server, seconds, direction })
     }
 
-    async fn ask<T: DeserializeOwned>(&self, request: Builder, body: Bytes) -> Result<T, Failure> {
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        request: impl Fn() -> Builder,
+        body: Bytes,
+    ) -> Result<T, JoinError> {
+        let (mut deadline, mut retry) = (Instant::now() + JOINED_WITHIN, RETRY);
+        let (mut logged, mut refusal) = (String::new(), None);
+        loop {
+            let last = match self.ask_once(request(), body.clone()).await {
+                Ok(answer) => return Ok(answer),
+                Err(Failure::Final(error @ JoinError::Unauthorised { .. })) => {
+                    if refusal.is_none() {
+                        deadline = Instant::now() + KNOWN_WITHIN;
+                    }
+                    format!("{}, unless it is pre-shared and its Secret is on its way", refusal.insert(error))
+                }
+                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Passing(reason)) => reason,
+            };
+            let pause = retry.next_pause();
+            if Instant::now() + pause >= deadline {
+                return Err(refusal.unwrap_or(JoinError::Timeout { last }));
+            }
+            if last != logged {
+                tracing::warn!("cannot join yet, trying again: {last}");
+                logged = last;
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn ask_once<T: DeserializeOwned>(&self, request: Builder, body: Bytes) -> Result<T, Failure> {
         let server = || self.token.server.clone();
         let answered = tokio::time::timeout(ANSWER_WITHIN, self.exchange(request, body)).await;
         let (status, body) =
@@ -271,7 +283,7 @@ mod tests {
         let (now, far) = (OffsetDateTime::now_utc().unix_timestamp(), BACKDATED.as_secs() as i64 + 60);
         assert!(api.check_clock(now).is_ok());
         for (there, wanted) in [(now - far, "ahead of"), (now + far, "behind")] {
-            let Err(Failure::Final(JoinError::Skew { direction, .. })) = api.check_clock(there) else {
+            let Err(JoinError::Skew { direction, .. }) = api.check_clock(there) else {
                 panic!("the clocks differ by {far} s");
             };
             assert_eq!(direction, wanted);

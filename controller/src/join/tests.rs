@@ -108,6 +108,21 @@ async fn a_join_that_cannot_succeed_ends_with_advice() {
     assert!(matches!(refused(token).await, JoinError::Clock { .. }));
 }
 
+/// The token with a load balancer that loses every second connection.
+async fn beside_a_dead_backend(token: JoinToken) -> JoinToken {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (port, backend) =
+        (listener.local_addr().unwrap().port(), token.server.replace("https://localhost", "127.0.0.1"));
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = tokio::net::TcpStream::connect(&backend).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+            drop(listener.accept().await);
+        }
+    });
+    JoinToken { server: format!("https://localhost:{port}"), ..token }
+}
+
 fn write_expired_certificate(dir: &Path) {
     let spec = LeafSpec {
         subject: Subject { common_name: "k0s-api".to_owned(), organization: None },
@@ -133,7 +148,11 @@ async fn members_with_a_name_or_an_address_that_is_taken_are_refused() {
         let error = join(&token, &newcomer(node, Some(address))).await.unwrap_err().to_string();
         assert!(error.contains("refuses this controller") && error.contains(problem), "{error}");
     }
-    let place = join(&token, &newcomer("b", Some("127.0.0.9"))).await.unwrap().place.unwrap();
+    let place = join(&beside_a_dead_backend(token).await, &newcomer("b", Some("127.0.0.9")))
+        .await
+        .unwrap()
+        .place
+        .unwrap();
     assert_eq!(place.members.len(), 2);
     running.stop().await;
 

@@ -172,7 +172,7 @@ pub fn join(machines: &mut BTreeMap<usize, Cluster>, machine: usize, token: &str
     cluster.start();
 }
 
-/// Each of these starts ends with an error, and none of them founds a cluster.
+/// None of these starts founds a cluster.
 fn wrong_tokens_are_refused(first: &Cluster, joining: &Cluster) {
     let refused = |token: &str| error_of(joining.controller(&[token.trim()]));
     let worker = first.k0s(&["token", "create"]);
@@ -184,8 +184,12 @@ fn wrong_tokens_are_refused(first: &Cluster, joining: &Cluster) {
     let listed = first.k0s(&["token", "list", "--role=controller"]);
     let id = listed.lines().nth(1).unwrap().split_whitespace().next().unwrap();
     first.k0s(&["token", "invalidate", id]);
-    let error = refused(&token);
-    assert!(error.contains("refuses the join token: it has expired, was invalidated"), "{error}");
+    let log = joining.dir().join("refused.log");
+    let waiting = testkit::process::Process::start(&mut joining.controller(&[token.trim()]), &log);
+    let is_refusal =
+        |line: &str| line.contains("trying again") && line.contains("refuses the join token: it has expired");
+    until("the refusal", || fs::read_to_string(&log).ok()?.lines().any(is_refusal).then_some(()));
+    drop(waiting);
     let error = error_of(joining.controller(&[]));
     assert!(error.contains("was prepared to join a cluster"), "{error}");
 }

@@ -20,6 +20,10 @@ use serde::Serialize;
 
 use crate::host::kubeconfig::yaml;
 
+/// Time for which a machine offers a token that the cluster refuses. The Secret of a pre-shared one comes after the API.
+#[doc(hidden)]
+pub const KNOWN_WITHIN: std::time::Duration = std::time::Duration::from_secs(150);
+
 /// A kubeconfig with one CA has about 2 KiB; a user may have put a chain of CAs into it.
 const KUBECONFIG_BYTES_MAX: usize = 256 * 1024;
 

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use kube::Client;
+use tokio::time::Instant;
 
 use super::api_client::Failure;
 use super::bootstrap::{AccessError, ApiAccess, Join};
@@ -12,6 +13,8 @@ use super::controller_ports::ControllerPorts;
 use super::identity::Stale;
 use super::profile::{Profile, ProfileError, Source};
 use super::{Options, WorkerError};
+use crate::host::join_token::KNOWN_WITHIN;
+use crate::status::problems::{Reporter, Severity};
 
 /// Time for the cluster to reject stored credentials. Without an answer the node goes on with them.
 const REJECTED_WITHIN: Duration = Duration::from_secs(5);
@@ -100,7 +103,7 @@ impl Connection {
     /// Gets the worker profile. That proves the token of a worker that joins again, which then gives up its old certificates.
     pub async fn profile(&mut self, source: &Source) -> Result<Profile, WorkerError> {
         let client = self.client().await?;
-        let Some(stale) = self.stale.take() else { return Ok(source.load(&client).await?) };
+        let Some(stale) = self.stale.take() else { return Ok(self.load(source, &client).await?) };
         let profile = match source.load_or(&client, None).await {
             Err(ProfileError::Unauthorized { .. }) => return Err(refusal(&stale).into()),
             loaded => loaded?,
@@ -108,6 +111,26 @@ impl Connection {
         stale.log_new_certificate();
         self.access.forget_certificates(&source.paths)?;
         Ok(profile)
+    }
+
+    /// A new worker waits for the cluster to know its token.
+    async fn load(&self, source: &Source, client: &Client) -> Result<Profile, ProfileError> {
+        let (problem, mut first_refusal) = (Reporter::new("node"), None);
+        loop {
+            match source.load(client).await {
+                Err(error @ ProfileError::Unauthorized { .. })
+                    if !self.access.has_joined()
+                        && first_refusal.get_or_insert_with(Instant::now).elapsed() < KNOWN_WITHIN =>
+                {
+                    problem.report(
+                        Severity::NotReady,
+                        format!("{error}, unless it is pre-shared and its Secret is on its way"),
+                        "",
+                    );
+                }
+                loaded => return loaded,
+            }
+        }
     }
 }
 

@@ -87,7 +87,6 @@ pub struct Image {
 pub enum ProfileError {
     #[error("{name}: key {key} cannot be parsed")]
     Field { name: String, key: &'static str, source: serde_json::Error },
-    /// Not tried again: the credentials do not become valid by waiting.
     #[error(
         "the cluster does not accept this node's credentials: make a new token with `k0s token create --role=worker` on a \
          controller, and start k0s with it"
