@@ -57,6 +57,11 @@ impl Restore {
             PathChoices { bin_dir: self.bin_dir.clone(), ..self.paths.clone().choices() },
             super::is_root(),
         )?;
+        // `k0s reset` removes /etc/k0s, and a fresh machine lacks it.
+        if let Some(directory) = self.config_out.as_deref().and_then(Path::parent) {
+            fs::create_dir_all(directory)
+                .with_context(|| format!("--config-out: cannot create {}", directory.display()))?;
+        }
         let is_file = |source: &&PathBuf| !source.is_dir() && !source.to_string_lossy().contains("://");
         let (restore, archive) = match self.source.as_ref().filter(is_file) {
             Some(file) => (self.of_file(file, &paths)?, file.clone()),
