@@ -20,6 +20,7 @@ mod upstream_etcd;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use kine_rs::backend::{
@@ -355,9 +356,22 @@ fn check_files(external: &ExternalCluster, data_dir: &Path) -> Result<(), Datast
     Ok(())
 }
 
-/// Host name, as upstream's etcd has it.
+/// A process has one member, and the public types on its way cannot gain a field.
+static GIVEN_NAME: OnceLock<String> = OnceLock::new();
+
+/// Cluster API names members after its machines, and finds their EtcdMember objects by that.
+pub(crate) fn take_member_name(etcd: &config::Etcd) {
+    if let Some(name) = etcd.member_name() {
+        GIVEN_NAME.get_or_init(|| name.to_owned());
+    }
+}
+
+/// The name in the configuration or else the host name, as upstream's etcd has it.
 pub fn member_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    GIVEN_NAME
+        .get()
+        .cloned()
+        .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned())
 }
 
 fn log_dir(paths: &Paths) -> PathBuf {

@@ -51,7 +51,7 @@ section! {
     pub struct Etcd: rules {
         /// Address at which other controllers reach this one's datastore. By default the host's first public address.
         peer_address "peerAddress" (zero_is_default): String = "127.0.0.1".to_owned(),
-        /// Only `force-new-cluster`, `heartbeat-interval` and `election-timeout` have an effect, as in etcd.
+        /// Only `name`, `force-new-cluster`, `heartbeat-interval` and `election-timeout` have an effect, as in etcd.
         extra_args "extraArgs": BTreeMap<String, String> = BTreeMap::new(),
         /// No effect.
         raw_args "rawArgs": Vec<String> = Vec::new(),
@@ -323,6 +323,10 @@ impl Etcd {
         is_valid.then(|| [heartbeat, election].map(Duration::from_millis))
     }
 
+    pub(crate) fn member_name(&self) -> Option<&str> {
+        self.extra_args.get("name").map(|name| name.trim()).filter(|name| !name.is_empty())
+    }
+
     /// Returns true if it contains only what `config create` writes: the address is that of the host where it ran.
     fn is_plain(&self) -> bool {
         *self == Self { peer_address: self.peer_address.clone(), ..Self::default() }
@@ -345,7 +349,9 @@ impl Etcd {
                  intervals and at most {ELECTION_MS_MAX}"
             ));
         }
-        let is_known = |name: &str| name == FORCE_NEW_CLUSTER || TIMES.iter().any(|(time, _)| name == *time);
+        let is_known = |name: &str| {
+            ["name", FORCE_NEW_CLUSTER].contains(&name) || TIMES.iter().any(|(time, _)| name == *time)
+        };
         let without_effect = self.extra_args.keys().filter(|name| !is_known(name));
         warn_of_arguments(without_effect, &self.raw_args, at, report);
     }

@@ -160,6 +160,7 @@ impl Node {
                 tracing::warn!("{warning}");
             }
         }
+        datastore::take_member_name(&options.config.spec.storage.etcd);
         let (authorities, place) = authorities(options, Wanted::Place).await?;
         let mut prepared = prepare(options, authorities).await?;
         if is_sole {

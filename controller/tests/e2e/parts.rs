@@ -86,7 +86,7 @@ const KEPT: [(Write, Option<&str>); 11] = [
     ),
     (("ControlNode", "controlnodes", "kubernetes.io/os"), Some(r#"{"metadata":{"labels":null}}"#)),
     (
-        ("EtcdMember", "etcdmembers", "type: Joined"),
+        ("EtcdMember", "etcdmember machine-0", "type: Joined"),
         Some(r#"{"status":{"conditions":null}} --subresource=status"#),
     ),
     (
@@ -124,7 +124,13 @@ fn every_part_shows_a_refused_write_and_repeats_it() {
     cluster.arguments.extend(flags.split(' ').map(str::to_owned));
     let config =
         fs::read_to_string(cluster.config()).unwrap() + "  registries: [{host: registry.example.com}]\n";
-    fs::write(cluster.config(), config.replace("api: {", "api: {externalAddress: 192.0.2.7, ")).unwrap();
+    fs::write(
+        cluster.config(),
+        config
+            .replace("etcd: {", "etcd: {extraArgs: {name: machine-0}, ")
+            .replace("api: {", "api: {externalAddress: 192.0.2.7, "),
+    )
+    .unwrap();
     cluster.start();
     cluster.wait_until_up();
     let (cluster, kept) = (&cluster, KEPT.map(|(write, _)| write));
