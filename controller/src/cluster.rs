@@ -20,6 +20,7 @@ mod control_node;
 mod controllers;
 mod definitions;
 mod desired;
+mod dns_address;
 mod emulation_end;
 mod endpoints;
 mod events;

@@ -33,6 +33,7 @@ pub const STACKS: [&str; 5] = ["coredns", "konnectivity", "kubeproxy", KUBE_ROUT
 pub struct Inputs<'a> {
     pub config: &'a ClusterConfig,
     pub disabled: &'a BTreeSet<Disableable>,
+    pub dns_address: std::net::IpAddr,
     /// Linux nodes in the cluster.
     pub nodes: u32,
     /// Controllers that run, each with a konnectivity server.

@@ -4,6 +4,7 @@
 //! releases run side by side during an upgrade; each release has ConfigMaps of its own, and a lease that decides who writes them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
@@ -50,6 +51,8 @@ pub struct WorkerConfig {
 #[derive(Default)]
 pub struct Facts {
     config: ClusterConfig,
+    /// `None` is that of `serviceCIDR`.
+    dns: Option<IpAddr>,
     minor: u32,
     api_servers: Vec<String>,
     has_konnectivity: bool,
@@ -97,8 +100,10 @@ impl Part for WorkerConfig {
         for of_kind in &self.checksums {
             checksums.extend(of_kind.read()?.into_values());
         }
+        let config = self.cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?;
         Ok(Facts {
-            config: self.cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?,
+            dns: Some(super::dns_address::of(&self.cx, &config).await?),
+            config,
             minor: self.minor,
             api_servers: self.api_servers.get().clone(),
             has_konnectivity: self.cx.settings.has_konnectivity,
@@ -108,7 +113,8 @@ impl Part for WorkerConfig {
     }
 
     fn decide(facts: Facts, decision: &mut Decision<Vec<Manifest>>) {
-        let mut objects = objects(&facts.config, &facts.api_servers, facts.has_konnectivity, facts.minor);
+        let mut objects =
+            objects(&facts.config, facts.dns, &facts.api_servers, facts.has_konnectivity, facts.minor);
         for data in objects.iter_mut().filter_map(|object| object.get_mut("data")) {
             data[crate::upgrade::node_check::OFFERED] = "true".into();
             if facts.accepts_upgrades {
@@ -134,8 +140,14 @@ impl Part for WorkerConfig {
     }
 }
 
-fn objects(config: &ClusterConfig, api_servers: &[String], has_konnectivity: bool, minor: u32) -> Vec<Value> {
-    let profiles = profiles(config);
+fn objects(
+    config: &ClusterConfig,
+    dns: Option<IpAddr>,
+    api_servers: &[String],
+    has_konnectivity: bool,
+    minor: u32,
+) -> Vec<Value> {
+    let profiles = profiles(config, dns);
     let name = |profile: &str| format!("{COMPONENT}-{profile}-1.{minor}");
     let role = format!("system:bootstrappers:{COMPONENT}-1.{minor}");
     let metadata =
@@ -187,10 +199,10 @@ struct Profile {
     pause_image: Value,
 }
 
-fn profiles(config: &ClusterConfig) -> BTreeMap<String, Profile> {
+fn profiles(config: &ClusterConfig, dns: Option<IpAddr>) -> BTreeMap<String, Profile> {
     let images = &config.spec.images;
     let linux = || Profile {
-        kubelet: kubelet_configuration(config),
+        kubelet: kubelet_configuration(config, dns),
         pause_image: json!({"image": images.name(&images.pause), "version": images.pause.version}),
     };
     let mut windows = linux();
@@ -210,11 +222,11 @@ fn profiles(config: &ClusterConfig) -> BTreeMap<String, Profile> {
     profiles
 }
 
-fn kubelet_configuration(config: &ClusterConfig) -> Value {
+fn kubelet_configuration(config: &ClusterConfig, dns: Option<IpAddr>) -> Value {
     let network = &config.spec.network;
     let gates = config.spec.feature_gates.iter().filter(|gate| gate.applies_to("kubelet"));
     let gates: BTreeMap<&str, bool> = gates.map(|gate| (gate.name.as_str(), gate.enabled)).collect();
-    let dns = network.dns_address().expect("the rules refuse a range without this address");
+    let dns = dns.or(network.dns_address()).expect("the rules refuse a range without this address");
     let mut kubelet = json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -307,7 +319,7 @@ mod tests {
             profile("default", json!({"failSwapOn": true, "kubeletCgroups": null})),
             profile("empty", Value::Null),
         ];
-        let objects = objects(&config, &["192.0.2.1:6443".to_owned()], true, 34);
+        let objects = objects(&config, None, &["192.0.2.1:6443".to_owned()], true, 34);
         let names = objects[0]["rules"][0]["resourceNames"].as_array().unwrap();
         assert_eq!((names.len(), objects.len()), (4, 6));
         let big = entry(&objects, "big", "kubeletConfiguration");
@@ -321,7 +333,7 @@ mod tests {
 
     #[test]
     fn entries_have_upstreams_form() {
-        let objects = objects(&ClusterConfig::default(), &["192.0.2.1:6443".to_owned()], true, 34);
+        let objects = objects(&ClusterConfig::default(), None, &["192.0.2.1:6443".to_owned()], true, 34);
         for (key, expected) in [
             ("apiServerAddresses", json!(["192.0.2.1:6443"])),
             ("konnectivity", json!({"enabled": true, "agentPort": 8132})),

@@ -103,7 +103,10 @@ impl Network {
     /// The address of the cluster's DNS: the tenth of the service range, the second of a very small one. The rules refuse a range
     /// without it.
     pub fn dns_address(&self) -> Option<IpAddr> {
-        let cidr = self.service_cidr;
+        Network::dns_address_in(self.service_cidr)
+    }
+
+    pub(crate) fn dns_address_in(cidr: Cidr) -> Option<IpAddr> {
         cidr.nth(if cidr.host_bits() <= 3 { 2 } else { 10 })
     }
 

@@ -150,7 +150,6 @@ fn deployment(inputs: &Inputs<'_>, replicas: u32) -> Value {
 }
 
 fn service(inputs: &Inputs<'_>) -> Value {
-    let address = inputs.config.spec.network.dns_address();
     json!({
         "apiVersion": "v1",
         "kind": "Service",
@@ -166,7 +165,7 @@ fn service(inputs: &Inputs<'_>) -> Value {
         },
         "spec": {
             "selector": {"k8s-app": "kube-dns"},
-            "clusterIP": address.expect("the rules refuse a range without this address").to_string(),
+            "clusterIP": inputs.dns_address.to_string(),
             "ports": [
                 {"name": "dns", "port": 53, "protocol": "UDP"},
                 {"name": "dns-tcp", "port": 53, "protocol": "TCP"},

@@ -21,6 +21,7 @@ fn with_controllers(controllers: u32, config: &str, disabled: &[&str], nodes: u3
     let disabled = disabled.iter().map(|name| name.parse().unwrap()).collect();
     let (has_konnectivity, has_had_several_controllers) = (true, true);
     all(&Inputs {
+        dns_address: config.spec.network.dns_address().unwrap(),
         config: &config,
         disabled: &disabled,
         nodes,
@@ -134,6 +135,7 @@ fn calico_has_upstreams_files_and_works_without_ipv4() {
     (network.provider, network.pod_cidr) = (Provider::Calico, "fd00::/108".parse().unwrap());
     network.calico = Some(config::Calico { mode: config::CalicoMode::Bird, ..Default::default() });
     let addons = all(&Inputs {
+        dns_address: config.spec.network.dns_address().unwrap(),
         config: &config,
         disabled: &BTreeSet::new(),
         nodes: 0,

@@ -33,7 +33,9 @@ pub async fn wanted(cx: &Context) -> Result<Own, Failure> {
     let (desired, chosen) = (cx.desired.borrow().clone(), cx.images.borrow().clone());
     let (mut config, chosen) = desired.of_objects().zip(chosen).ok_or(Failure::Unknown)?;
     image_choice::use_in(&mut config.spec.images, cx.setup.kubernetes.unwrap_or_default(), &chosen.choices);
+    let dns_address = crate::cluster::dns_address::of(cx, &config).await?;
     let mut addons = addons::all(&Inputs {
+        dns_address,
         config: &config,
         disabled: &cx.settings.disabled,
         nodes: chosen.nodes,
