@@ -27,10 +27,12 @@ fn is_path(chart: &str) -> bool {
 
 /// By its name for `NAME/CHART`, and by its host for a URL.
 pub fn of_chart<'a>(chart: &str, repositories: &'a [Repository]) -> Option<&'a Repository> {
-    repositories.iter().find(|repository| match chart.contains("://") {
+    let fitting = repositories.iter().filter(|repository| match chart.contains("://") {
         true => host(&repository.url) == host(chart),
         false => !is_path(chart) && repository.name == host(chart),
-    })
+    });
+    // Harbor and Nexus have repositories of both kinds on one host.
+    fitting.min_by_key(|repository| repository.url.starts_with("oci://") != chart.starts_with("oci://"))
 }
 
 /// That of the object with its Secret, else that of the configuration.
@@ -65,6 +67,7 @@ async fn resolve(
     for (key, value) in secret.data.unwrap_or_default() {
         let text = String::from_utf8_lossy(&value.0).trim_end_matches(['\r', '\n']).to_owned();
         match key.as_str() {
+            _ if text.is_empty() => {}
             "url" => repository.url = text,
             "username" => repository.username = text,
             "password" => repository.password = text.into(),
@@ -87,7 +90,7 @@ pub async fn prepare(
 ) -> Result<(String, Vec<String>), String> {
     let name = chart.spec.chart_name.as_str();
     if is_path(name) {
-        return Ok((name.to_owned(), Vec::new()));
+        return Ok((name.to_owned(), vec!["--dependency-update".to_owned()]));
     }
     let Some(repository) = resolve(client, chart, known, home).await? else {
         return match name.contains("://") {
@@ -122,4 +125,17 @@ pub async fn prepare(
     arguments.extend(files.map(|(flag, file)| format!("--{flag}={file}")));
     arguments.push(format!("--plain-http={}", url.starts_with("http://")));
     Ok((name.to_owned(), arguments))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chart_takes_the_repository_of_its_kind() {
+        let known = ["https://a/charts", "oci://a"]
+            .map(|url| Repository { url: url.to_owned(), ..Repository::default() });
+        assert_eq!(of_chart("oci://a/app", &known).unwrap().url, "oci://a");
+        assert_eq!(of_chart("oci://a/app", &known[..1]).unwrap().url, "https://a/charts");
+    }
 }
