@@ -78,7 +78,9 @@ impl Chart {
         !self.annotations().contains_key(DEPLOYED)
             && !self.status.release_name.is_empty()
             && !self.status.has_error()
-            && self.status.values_hash == self.values_hash()
+            // From 1.35.4 on, upstream hashes the object's name if there is no `releaseName`.
+            && [self.values_hash(), sha256(&(self.release().0 + &self.spec.values))].contains(&self.status.values_hash)
+            && ["", &self.status.release_name].contains(&self.spec.release_name.as_str())
             && (!is_exact || version == self.status.version.trim_start_matches('v'))
     }
 }
@@ -92,7 +94,7 @@ mod tests {
     #[test]
     fn a_release_of_upstream_is_kept_unless_its_chart_has_changed() {
         let is_kept = |version: &str, values: &str, error: &str| {
-            let spec = json!({"releaseName": "a", "version": version, "values": values});
+            let spec = json!({"version": version, "values": values});
             let status = json!({"releaseName": "a", "version": "1.2.3", "valuesHash": sha256("ab: 1"), "error": error});
             serde_json::from_value::<Chart>(json!({"spec": spec, "status": status}))
                 .unwrap()
