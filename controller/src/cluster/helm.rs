@@ -3,10 +3,11 @@
 //! Invariant: a release that was deployed once is uninstalled only after its Chart object was deleted. Every operation can be killed at
 //! any point; the next one repairs what it has left.
 //!
-//! This file decides when a chart is worked on. `declared` makes the objects, `release` has the operations, and `program` runs Helm.
+//! This file decides when a chart is worked on. `declared` makes the objects, `operation` changes a release, and `program` runs Helm.
 
 mod chart;
 mod declared;
+mod operation;
 pub mod passwords;
 mod program;
 mod release;
@@ -24,8 +25,8 @@ use tokio::sync::watch;
 
 pub use self::declared::{ANNOTATION, summary};
 use self::declared::{Declaration, OtherFiles};
+use self::operation::Operation;
 use self::program::Program;
-use self::release::Operation;
 use super::context::Context;
 use super::unconfirmed::Unconfirmed;
 use crate::config::Helm;

@@ -1,181 +1,48 @@
-//! One operation on the release of a Chart object: installation, upgrade or removal, with the result in the object's status.
+//! Helm's commands for one release, and the repair of what an interrupted or failed one has left.
 
+use std::io::Write;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
-use k8s_openapi::jiff::Timestamp;
-use kube::api::ListParams;
-use kube::{Api, Client, ResourceExt};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Api, Client};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::chart::{CREATED, DEPLOYED, FINALIZER};
 use super::program::{COMMAND_WITHIN, Home, Program};
-use super::repository;
-use crate::config::{GoDuration, Repository};
 use crate::reconcile::{Describe, Failure, api};
-use crate::resources::chart::{Chart, Status};
 
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Description of the revision that gives the objects of a failed installation new settings.
+const ADJUSTED: &str = "k0s has prepared another attempt at the installation";
 /// Helm applies its timeout to each of these steps: hooks before, resources, hooks after.
 const TIMED_STEPS: u32 = 3;
 
 /// A line of `helm history`.
 #[derive(Deserialize)]
-struct Revision {
-    revision: u64,
+pub struct Revision {
+    pub revision: u64,
     status: String,
+    #[serde(default)]
+    description: String,
 }
 
-struct Release {
-    home: Home,
-    name: String,
-    namespace: String,
+pub struct Release {
+    pub home: Home,
+    pub name: String,
+    pub namespace: String,
     timeout: Duration,
 }
 
-pub struct Operation {
-    pub chart: Chart,
-    pub repositories: Vec<Repository>,
-    /// See [`Chart::rival`].
-    pub rival: Option<String>,
-}
-
-impl Operation {
-    pub async fn run(&self, client: &Client, program: &Program) -> Result<(), Failure> {
-        let chart = &self.chart;
-        match &self.rival {
-            _ if chart.is_deleted() => remove(self, client, program).await,
-            Some(rival) => Err(Failure::Lasting(format!(
-                "the chart {rival} has this release: remove one of the two, or choose another releaseName"
-            ))),
-            None if chart.is_as_upstream_left_it() => mark(client, chart, &chart.digest()).await,
-            None => deploy(self, client, program).await,
-        }
-    }
-
-    /// Time for two repairs, the change itself, its rollback, and the commands that only read.
-    pub fn within(&self) -> Duration {
-        change_within(timeout(&self.chart).unwrap_or(DEFAULT_TIMEOUT)).saturating_mul(5)
-    }
-}
-
-fn change_within(timeout: Duration) -> Duration {
+pub fn change_within(timeout: Duration) -> Duration {
     timeout.saturating_mul(TIMED_STEPS).saturating_add(COMMAND_WITHIN)
 }
 
-async fn deploy(
-    Operation { chart, repositories, .. }: &Operation,
-    client: &Client,
-    program: &Program,
-) -> Result<(), Failure> {
-    mark(client, chart, "").await?;
-    let (spec, status) = (&chart.spec, &chart.status);
-    for (field, wanted, has) in [
-        ("releaseName", &spec.release_name, &status.release_name),
-        ("namespace", &spec.namespace, &status.namespace),
-    ] {
-        if !wanted.is_empty() && !has.is_empty() && wanted != has {
-            return Err(Failure::Lasting(format!(
-                "{field} is {wanted:?}, but a release cannot move: set it back to {has:?}, or remove the chart first"
-            )));
-        }
-    }
-    let timeout = timeout(chart)?;
-    let mut release = Release::of(program, chart.release(), timeout).await?;
-    let (source, mut flags) = repository::prepare(client, chart, repositories, &mut release.home).await?;
-    let own = chart.own_release();
-    if let Some(earlier) = own.clone().filter(|own| *own != chart.release()) {
-        Release::of(program, earlier, timeout).await?.repair(true).await?;
-    }
-    release.repair(own == Some(chart.release())).await?;
-    if release.history().await?.is_empty() {
-        let created = format!("{}/{}", release.namespace, release.name);
-        patch(client, chart, json!({"annotations": {CREATED: created}})).await?;
-    }
-    let is_forced = spec.force_upgrade == Some(true);
-    // Without a node no pod can become ready, so Helm does not wait for pods.
-    let linux = ListParams::default().labels("kubernetes.io/os!=windows").limit(1);
-    let has_nodes = !Api::<Node>::all(client.clone()).list_metadata(&linux).await?.items.is_empty();
-    flags.extend([
-        format!("--values={}", release.home.write("values.yaml", chart.spec.values.as_bytes())?),
-        format!("--version={}", chart.spec.version),
-        format!("--force-replace={is_forced}"),
-        format!("--wait={}", if has_nodes { "legacy" } else { "hookOnly" }),
-        format!("--wait-for-jobs={has_nodes}"),
-    ]);
-    // Without server-side apply, as Helm 3 has made the releases of upstream k0s. Without values Helm would keep the last ones.
-    flags.extend(
-        ["--install", "--create-namespace", "--server-side=false", "--reset-values"].map(str::to_owned),
-    );
-    tracing::info!("deploying the release {} of the chart {}", release.name, chart.name_any());
-    if let Err(error) = release.change("upgrade", &flags, Some(&source)).await {
-        return Err(Failure::Lasting(
-            match release.roll_back(&release.history().await.unwrap_or_default()).await {
-                Ok(()) => error,
-                Err(second) => format!("{error}; the rollback has failed, too: {second}"),
-            },
-        ));
-    }
-    let status = Status {
-        release_name: release.name.clone(),
-        namespace: release.namespace.clone(),
-        updated: format!("{:.0}", Timestamp::now()),
-        values_hash: chart.values_hash(),
-        error: None,
-        // Helm has the same names for the versions and the revision.
-        ..release.read(&["get", "metadata"]).await?
-    };
-    api::merge_status(&Chart::api(client), &chart.name_any(), json!({"status": status}))
-        .await
-        .describe("cannot update the status")?;
-    tracing::info!("deployed revision {} of the release {}", status.revision, release.name);
-    patch(client, chart, json!({"annotations": {DEPLOYED: chart.digest()}})).await
-}
-
-/// A release that another object names stays for that one.
-async fn remove(
-    Operation { chart, rival, .. }: &Operation,
-    client: &Client,
-    program: &Program,
-) -> Result<(), Failure> {
-    if let Some(own) = chart.own_release().filter(|_| rival.is_none()) {
-        Release::of(program, own, timeout(chart).unwrap_or(DEFAULT_TIMEOUT)).await?.uninstall().await?;
-    }
-    let others: Vec<_> = chart.finalizers().iter().filter(|finalizer| *finalizer != FINALIZER).collect();
-    patch(client, chart, json!({"finalizers": others, "resourceVersion": chart.resource_version()})).await
-}
-
-fn timeout(chart: &Chart) -> Result<Duration, String> {
-    let text = &chart.spec.timeout;
-    if text.is_empty() {
-        return Ok(DEFAULT_TIMEOUT);
-    }
-    let timeout = text.parse::<GoDuration>().ok().and_then(|timeout| timeout.to_std());
-    let timeout = timeout.ok_or_else(|| format!("timeout is {text:?}: give a duration such as 10m"))?;
-    Ok(if timeout.is_zero() { DEFAULT_TIMEOUT } else { timeout })
-}
-
-/// Records what is deployed, and that a deletion of the object must wait for the release's removal.
-async fn mark(client: &Client, chart: &Chart, deployed: &str) -> Result<(), Failure> {
-    let mut metadata = json!({"annotations": {DEPLOYED: deployed}});
-    if !chart.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
-        metadata["finalizers"] = [chart.finalizers(), &[FINALIZER.to_owned()]].concat().into();
-        metadata["resourceVersion"] = chart.resource_version().into();
-    }
-    patch(client, chart, metadata).await
-}
-
-async fn patch(client: &Client, chart: &Chart, metadata: Value) -> Result<(), Failure> {
-    api::merge(&Chart::api(client), &chart.name_any(), json!({"metadata": metadata}))
-        .await
-        .map(drop)
-        .describe("cannot update the object")
-}
-
 impl Release {
-    async fn of(
+    pub async fn of(
         program: &Program,
         (name, namespace): (String, String),
         timeout: Duration,
@@ -183,22 +50,71 @@ impl Release {
         Ok(Release { home: program.home().await?, name, namespace, timeout })
     }
 
-    /// Ends what an interrupted or failed operation has left. An own release that was never deployed is installed anew, so that its hooks run.
-    async fn repair(&self, is_own: bool) -> Result<(), String> {
-        let history = self.history().await?;
-        match history.last().map(|last| last.status.as_str()) {
-            None | Some("deployed" | "uninstalled") => Ok(()),
-            Some(last) if is_own && (last == "uninstalling" || last_good(&history).is_none()) => {
-                self.uninstall().await
-            }
+    /// Ends what an interrupted operation has left of a release that was deployed.
+    pub async fn repair(&self, history: &[Revision]) -> Result<(), String> {
+        match history.last() {
             // An upgrade may follow a failure, and may be the only way to mend its cause.
-            Some("failed") => Ok(()),
-            Some(_) => self.roll_back(&history).await,
+            Some(last) if last.status == "failed" => Ok(()),
+            _ => self.roll_back(history).await,
         }
     }
 
+    /// Lets `helm install --replace` follow an installation that has not succeeded, which then runs its hooks again.
+    ///
+    /// An uninstallation would delete the chart's definitions and volumes, with all that others have put there. An installation adopts
+    /// the objects but removes no field of them, so an upgrade without hooks does that first.
+    pub async fn prepare_replacement(
+        &self,
+        client: &Client,
+        history: &[Revision],
+        flags: &[String],
+        source: &str,
+    ) -> Result<(), Failure> {
+        self.mark_failed(client, history).await?;
+        let release: Value = self.read(&["status"]).await?;
+        let mut hooks = release["hooks"].as_array().into_iter().flatten();
+        let is_before_objects = hooks.any(|hook| {
+            hook["events"].as_array().is_some_and(|events| events.contains(&"pre-install".into()))
+                && ["Running", "Failed"].iter().any(|phase| hook["last_run"]["phase"] == *phase)
+        });
+        if !is_before_objects {
+            let quiet =
+                ["--reset-values", "--no-hooks", "--wait=hookOnly", &format!("--description={ADJUSTED}")]
+                    .map(str::to_owned);
+            // The installation shows what is wrong.
+            self.change("upgrade", &[flags, &quiet].concat(), Some(source)).await.ok();
+            self.mark_failed(client, &self.history().await?).await?;
+        }
+        Ok(())
+    }
+
+    /// Helm has no command for this. It keeps each revision in a Secret, as compressed JSON in base64.
+    async fn mark_failed(&self, client: &Client, history: &[Revision]) -> Result<(), Failure> {
+        let secrets = Api::<Secret>::namespaced(client.clone(), &api::path_segment(&self.namespace));
+        let name = |revision: &Revision| format!("sh.helm.release.v1.{}.v{}", self.name, revision.revision);
+        let failed = |secret: Secret| {
+            let compressed = STANDARD.decode(&secret.data?.get("release")?.0).ok()?;
+            let mut release: Value =
+                serde_json::from_reader(std::io::BufReader::new(GzDecoder::new(&compressed[..]))).ok()?;
+            *release.pointer_mut("/info/status")? = "failed".into();
+            let mut compressed = GzEncoder::new(Vec::new(), flate2::Compression::best());
+            compressed.write_all(release.to_string().as_bytes()).ok()?;
+            Some(STANDARD.encode(compressed.finish().ok()?))
+        };
+        // A superseded one would pass for a revision to roll back to.
+        for revision in history.iter().filter(|revision| revision.status != "failed") {
+            let name = name(revision);
+            let release = failed(secrets.get(&name).await?)
+                .ok_or_else(|| format!("cannot read Helm's Secret {name}"))?;
+            let patch =
+                json!({"metadata": {"labels": {"status": "failed"}}, "stringData": {"release": release}});
+            api::merge(&secrets, &name, patch).await.describe("cannot end the last attempt")?;
+        }
+        Ok(())
+    }
+
     /// Goes back to the last revision that was deployed, unless there is none or it is the newest.
-    async fn roll_back(&self, history: &[Revision]) -> Result<(), String> {
+    pub async fn roll_back(&self, history: &[Revision]) -> Result<(), String> {
         let is_whole =
             history.last().is_none_or(|last| ["deployed", "uninstalled"].contains(&last.status.as_str()));
         let Some(good) = last_good(history).filter(|_| !is_whole) else { return Ok(()) };
@@ -206,13 +122,18 @@ impl Release {
         self.change("rollback", &["--server-side=false".to_owned()], Some(&good.to_string())).await
     }
 
-    async fn uninstall(&self) -> Result<(), String> {
+    /// The hook of a release that was deployed may protect data, so its failure counts.
+    pub async fn uninstall(&self, was_deployed: bool) -> Result<(), String> {
         tracing::info!("uninstalling the release {}", self.name);
-        self.change("uninstall", &["--ignore-not-found".to_owned()], None).await
+        let flags = ["--ignore-not-found", "--no-hooks"].map(str::to_owned);
+        match self.change("uninstall", &flags[..1], None).await {
+            Err(_) if !was_deployed => self.change("uninstall", &flags, None).await,
+            ended => ended,
+        }
     }
 
     /// Oldest first; empty if the release does not exist.
-    async fn history(&self) -> Result<Vec<Revision>, String> {
+    pub async fn history(&self) -> Result<Vec<Revision>, String> {
         match self.read(&["history"]).await {
             Err(_) if self.is_missing().await => Ok(Vec::new()),
             history => history,
@@ -232,14 +153,14 @@ impl Release {
         listed.is_ok_and(|names| names.trim_ascii().is_empty())
     }
 
-    async fn read<T: DeserializeOwned>(&self, command: &[&str]) -> Result<T, String> {
+    pub async fn read<T: DeserializeOwned>(&self, command: &[&str]) -> Result<T, String> {
         let namespace = format!("--namespace={}", self.namespace);
         let arguments = [command, &["--output=json", &namespace, "--", &self.name]].concat();
         let output = self.home.run(&arguments, COMMAND_WITHIN).await?;
         serde_json::from_slice(&output).map_err(|error| format!("cannot read Helm's output: {error}"))
     }
 
-    async fn change(&self, command: &str, flags: &[String], operand: Option<&str>) -> Result<(), String> {
+    pub async fn change(&self, command: &str, flags: &[String], operand: Option<&str>) -> Result<(), String> {
         let common =
             [format!("--namespace={}", self.namespace), format!("--timeout={}ms", self.timeout.as_millis())];
         let mut arguments = vec![command];
@@ -253,4 +174,11 @@ impl Release {
 fn last_good(history: &[Revision]) -> Option<u64> {
     let last = |status| history.iter().rev().find(|revision| revision.status == status);
     last("deployed").or_else(|| last("superseded")).map(|revision| revision.revision)
+}
+
+/// True if the release exists, and no installation of it has succeeded.
+pub fn is_unfinished(history: &[Revision]) -> bool {
+    history.last().is_some_and(|last| {
+        last.status != "uninstalled" && (last.description == ADJUSTED || last_good(history).is_none())
+    })
 }

@@ -1,0 +1,165 @@
+//! One operation on the release of a Chart object: installation, upgrade or removal, with the result in the object's status.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+use serde_json::{Value, json};
+
+use super::chart::{CREATED, DEPLOYED, FINALIZER};
+use super::program::Program;
+use super::release::{Release, change_within, is_unfinished};
+use super::repository;
+use crate::config::{GoDuration, Repository};
+use crate::reconcile::{Describe, Failure, api};
+use crate::resources::chart::{Chart, Status};
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub struct Operation {
+    pub chart: Chart,
+    pub repositories: Vec<Repository>,
+    /// See [`Chart::rival`].
+    pub rival: Option<String>,
+}
+
+impl Operation {
+    pub async fn run(&self, client: &Client, program: &Program) -> Result<(), Failure> {
+        let chart = &self.chart;
+        match &self.rival {
+            _ if chart.is_deleted() => remove(self, client, program).await,
+            Some(rival) => Err(Failure::Lasting(format!(
+                "the chart {rival} has this release: remove one of the two, or choose another releaseName"
+            ))),
+            None if chart.is_as_upstream_left_it() => mark(client, chart, &chart.digest()).await,
+            None => deploy(self, client, program).await,
+        }
+    }
+
+    /// Time for two repairs, the change itself, its rollback, and the commands that only read.
+    pub fn within(&self) -> Duration {
+        change_within(timeout(&self.chart).unwrap_or(DEFAULT_TIMEOUT)).saturating_mul(5)
+    }
+}
+
+async fn deploy(
+    Operation { chart, repositories, .. }: &Operation,
+    client: &Client,
+    program: &Program,
+) -> Result<(), Failure> {
+    mark(client, chart, "").await?;
+    let (spec, status) = (&chart.spec, &chart.status);
+    for (field, wanted, has) in [
+        ("releaseName", &spec.release_name, &status.release_name),
+        ("namespace", &spec.namespace, &status.namespace),
+    ] {
+        if !wanted.is_empty() && !has.is_empty() && wanted != has {
+            return Err(Failure::Lasting(format!(
+                "{field} is {wanted:?}, but a release cannot move: set it back to {has:?}, or remove the chart first"
+            )));
+        }
+    }
+    let timeout = timeout(chart)?;
+    let mut release = Release::of(program, chart.release(), timeout).await?;
+    let (source, mut flags) = repository::prepare(client, chart, repositories, &mut release.home).await?;
+    if let Some(earlier) = chart.own_release().filter(|own| *own != chart.release()) {
+        let earlier = Release::of(program, earlier, timeout).await?;
+        if is_unfinished(&earlier.history().await?) {
+            earlier.uninstall(false).await?;
+        }
+    }
+    let history = release.history().await?;
+    if history.is_empty() {
+        let created = format!("{}/{}", release.namespace, release.name);
+        patch(client, chart, json!({"annotations": {CREATED: created}})).await?;
+    }
+    let is_forced = spec.force_upgrade == Some(true);
+    // Without a node no pod can become ready, so Helm does not wait for pods.
+    let linux = ListParams::default().labels("kubernetes.io/os!=windows").limit(1);
+    let has_nodes = !Api::<Node>::all(client.clone()).list_metadata(&linux).await?.items.is_empty();
+    flags.extend([
+        format!("--values={}", release.home.write("values.yaml", chart.spec.values.as_bytes())?),
+        format!("--version={}", chart.spec.version),
+        format!("--force-replace={is_forced}"),
+        // As Helm 3 has made the releases of upstream k0s.
+        "--server-side=false".to_owned(),
+    ]);
+    let (command, own_flags) = if is_unfinished(&history) {
+        release.prepare_replacement(client, &history, &flags, &source).await?;
+        ("install", &["--replace"][..])
+    } else {
+        release.repair(&history).await?;
+        // Without values Helm would keep the last ones.
+        ("upgrade", &["--install", "--reset-values"][..])
+    };
+    let waits: &[_] = if has_nodes { &["--wait=legacy", "--wait-for-jobs"] } else { &["--wait=hookOnly"] };
+    flags.extend([own_flags, waits, &["--create-namespace"]].concat().into_iter().map(str::to_owned));
+    tracing::info!("deploying the release {} of the chart {}", release.name, chart.name_any());
+    if let Err(error) = release.change(command, &flags, Some(&source)).await {
+        return Err(Failure::Lasting(
+            match release.roll_back(&release.history().await.unwrap_or_default()).await {
+                Ok(()) => error,
+                Err(second) => format!("{error}; the rollback has failed, too: {second}"),
+            },
+        ));
+    }
+    let status = Status {
+        release_name: release.name.clone(),
+        namespace: release.namespace.clone(),
+        updated: format!("{:.0}", Timestamp::now()),
+        values_hash: chart.values_hash(),
+        error: None,
+        // Helm has the same names for the versions and the revision.
+        ..release.read(&["get", "metadata"]).await?
+    };
+    api::merge_status(&Chart::api(client), &chart.name_any(), json!({"status": status}))
+        .await
+        .describe("cannot update the status")?;
+    tracing::info!("deployed revision {} of the release {}", status.revision, release.name);
+    patch(client, chart, json!({"annotations": {DEPLOYED: chart.digest()}})).await
+}
+
+/// A release that another object names stays for that one.
+async fn remove(
+    Operation { chart, rival, .. }: &Operation,
+    client: &Client,
+    program: &Program,
+) -> Result<(), Failure> {
+    if let Some(own) = chart.own_release().filter(|_| rival.is_none()) {
+        Release::of(program, own, timeout(chart).unwrap_or(DEFAULT_TIMEOUT))
+            .await?
+            .uninstall(!chart.status.release_name.is_empty())
+            .await?;
+    }
+    let others: Vec<_> = chart.finalizers().iter().filter(|finalizer| *finalizer != FINALIZER).collect();
+    patch(client, chart, json!({"finalizers": others, "resourceVersion": chart.resource_version()})).await
+}
+
+fn timeout(chart: &Chart) -> Result<Duration, String> {
+    let text = &chart.spec.timeout;
+    if text.is_empty() {
+        return Ok(DEFAULT_TIMEOUT);
+    }
+    let timeout = text.parse::<GoDuration>().ok().and_then(|timeout| timeout.to_std());
+    let timeout = timeout.ok_or_else(|| format!("timeout is {text:?}: give a duration such as 10m"))?;
+    Ok(if timeout.is_zero() { DEFAULT_TIMEOUT } else { timeout })
+}
+
+/// Records what is deployed, and that a deletion of the object must wait for the release's removal.
+async fn mark(client: &Client, chart: &Chart, deployed: &str) -> Result<(), Failure> {
+    let mut metadata = json!({"annotations": {DEPLOYED: deployed}});
+    if !chart.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
+        metadata["finalizers"] = [chart.finalizers(), &[FINALIZER.to_owned()]].concat().into();
+        metadata["resourceVersion"] = chart.resource_version().into();
+    }
+    patch(client, chart, metadata).await
+}
+
+async fn patch(client: &Client, chart: &Chart, metadata: Value) -> Result<(), Failure> {
+    api::merge(&Chart::api(client), &chart.name_any(), json!({"metadata": metadata}))
+        .await
+        .map(drop)
+        .describe("cannot update the object")
+}
