@@ -189,7 +189,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Verbatim<T> {
 mod tests {
     use super::*;
 
-    /// Definitions are never updated, so a new field would be dropped in every existing cluster.
+    /// Only the definition of Chart gains fields in an existing cluster. A new field of another would be dropped there.
     #[test]
     fn definitions_are_those_of_release_100() {
         let released = include_str!("resources/definitions-100.jsonl").lines();
@@ -201,6 +201,12 @@ mod tests {
             update_config::UpdateConfig::definition(),
         ];
         let released: Vec<Value> = released.map(|line| serde_json::from_str(line).unwrap()).collect();
-        assert_eq!(own.map(|definition| json!(definition.spec))[..], released);
+        let own = own.map(|definition| json!(definition.spec));
+        assert_eq!(own[1..], released[1..]);
+        let changes = json_patch::diff(&released[0], &own[0]);
+        assert!(
+            changes.iter().all(|change| matches!(change, json_patch::PatchOperation::Add(_))),
+            "{changes}"
+        );
     }
 }

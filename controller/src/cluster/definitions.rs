@@ -1,12 +1,14 @@
 //! Creates the definitions of k0s's own resources that other parts ask for, and tells those when they are served.
 //!
-//! They are in no stack, because pruning one would delete the objects. A definition that exists, such as upstream k0s's, stays as it is.
+//! They are in no stack, because pruning one would delete the objects. A definition that exists, such as upstream k0s's, stays as it is,
+//! except that the one of Chart gains the fields that it lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, PartialObjectMeta, PostParams};
 use kube::{Api, ResourceExt};
+use serde_json::{Value, json};
 
 use super::context::Context;
 use crate::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
@@ -37,6 +39,29 @@ impl Definitions {
                 .cache(cx.all::<PartialObjectMeta<CustomResourceDefinition>>(), all(), |_| Some(())),
             cx,
         }
+    }
+
+    async fn extend(&self, wanted: &CustomResourceDefinition) -> kube::Result<()> {
+        let all = self.cx.all::<CustomResourceDefinition>();
+        let existing = all.get(&wanted.name_any()).await?;
+        let (mut versions, own) = (json!(existing.spec.versions), json!(wanted.spec.versions[0]));
+        for version in
+            versions.as_array_mut().into_iter().flatten().filter(|version| version["name"] == own["name"])
+        {
+            add_fields(&mut version["schema"]["openAPIV3Schema"], &own["schema"]["openAPIV3Schema"]);
+        }
+        if versions != json!(existing.spec.versions) {
+            let patch = json!({"metadata": {"resourceVersion": existing.resource_version()}, "spec": {"versions": versions}});
+            api::merge(&all, &wanted.name_any(), patch).await?;
+        }
+        Ok(())
+    }
+}
+
+fn add_fields(schema: &mut Value, wanted: &Value) {
+    let Some(Value::Object(fields)) = schema.get_mut("properties") else { return };
+    for (name, field) in wanted["properties"].as_object().into_iter().flatten() {
+        add_fields(fields.entry(name).or_insert_with(|| field.clone()), field);
     }
 }
 
@@ -73,6 +98,9 @@ impl Part for Definitions {
                 }
             }
             Step::Announce(definition @ CustomResourceDefinition { spec, .. }) => {
+                if spec.names.kind == "Chart" {
+                    self.extend(definition).await.describe("cannot get its new fields")?;
+                }
                 let kind = GroupVersionKind::gvk(&spec.group, &spec.versions[0].name, &spec.names.kind);
                 let objects =
                     Api::<DynamicObject>::all_with(self.cx.client.clone(), &ApiResource::from_gvk(&kind));
@@ -107,5 +135,13 @@ mod tests {
             })
             .assert(expected);
         }
+    }
+
+    #[test]
+    fn a_schema_gains_fields_and_keeps_its_own() {
+        let with = |fields| json!({"properties": {"spec": {"properties": fields}}});
+        let mut schema = with(json!({"a": {"default": 1}, "b": {}}));
+        add_fields(&mut schema, &with(json!({"a": {}, "c": {}})));
+        assert_eq!(schema, with(json!({"a": {"default": 1}, "b": {}, "c": {}})));
     }
 }

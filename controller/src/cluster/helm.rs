@@ -5,6 +5,7 @@
 //!
 //! This file decides when a chart is worked on. `declared` makes the objects, `operation` changes a release, and `program` runs Helm.
 
+mod attempts;
 mod chart;
 mod declared;
 mod operation;
@@ -12,6 +13,8 @@ pub mod passwords;
 mod program;
 mod release;
 mod repository;
+mod values;
+mod workloads;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +25,9 @@ use kube::api::{DeleteParams, ListParams, PartialObjectMeta};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
+use self::attempts::Attempts;
 pub use self::declared::{ANNOTATION, summary};
 use self::declared::{Declaration, OtherFiles};
 use self::operation::Operation;
@@ -31,7 +36,7 @@ use super::context::Context;
 use super::unconfirmed::Unconfirmed;
 use crate::config::Helm;
 use crate::reconcile::{Cache, Decision, Failure, Part, Subject, Watches, all, api, leadership};
-use crate::resources::chart::{Chart, NAMESPACE};
+use crate::resources::chart::{Chart, Condition, NAMESPACE};
 
 const SUBJECT: &str = "Helm charts";
 /// Pauses after failed operations with the same settings.
@@ -45,9 +50,10 @@ pub struct Charts {
     cx: Context,
     objects: Api<Chart>,
     program: Program,
-    /// Versions of the Secrets with logins.
+    /// Versions of the Secrets, which may have logins or values.
     secrets: Cache<String>,
     written: watch::Sender<BTreeMap<String, Declaration>>,
+    attempts: watch::Sender<BTreeMap<String, Attempts>>,
 }
 
 #[derive(Default)]
@@ -58,12 +64,18 @@ pub struct Facts {
     written: BTreeMap<String, Declaration>,
     /// `None` unless there are charts, and each controller has a file of its own.
     others: Option<OtherFiles>,
+    attempts: BTreeMap<String, Attempts>,
+    /// The charts that have failed for so long that no other waits for them.
+    overdue: Vec<String>,
+    now: String,
 }
 
 pub enum Step {
     Declare(Box<Declaration>),
     Delete(String),
     Operate(Box<Operation>),
+    /// Writes the conditions, and an error that shows during the wait, to this version of the object.
+    Tell(Box<Chart>, Vec<Condition>, Option<String>),
 }
 
 impl Charts {
@@ -72,15 +84,16 @@ impl Charts {
         watches.changes(objects.clone(), all());
         watches.value(&cx.desired);
         watches.value(&written);
-        let version = |secret: PartialObjectMeta<Secret>| {
-            secret.resource_version().filter(|_| secret.name_any().starts_with(declared::PREFIX))
-        };
+        let attempts = watch::Sender::default();
+        watches.value(&attempts);
+        let version = |secret: PartialObjectMeta<Secret>| secret.resource_version();
         let secrets = watches.cache(cx.within(NAMESPACE), all().fields("type=Opaque"), version);
         Charts {
             objects,
             program: Program::new(&cx.settings.paths, cx.own.spec.api.address),
             secrets,
             written,
+            attempts,
             cx,
         }
     }
@@ -100,7 +113,8 @@ impl Part for Charts {
         if self.cx.settings.has_dynamic_config && secrets.contains_key(passwords::SECRET) {
             passwords::fill_in(&self.cx, &mut helm).await?;
         }
-        let (objects, settings) = (self.objects.list(&ListParams::default()).await?.items, &self.cx.settings);
+        let (mut objects, settings) =
+            (self.objects.list(&ListParams::default()).await?.items, &self.cx.settings);
         let others = match settings.has_peers && !settings.has_dynamic_config && !objects.is_empty() {
             true => Some(declared::other_files(&self.cx).await?),
             false => None,
@@ -108,10 +122,34 @@ impl Part for Charts {
         if let Some(mark) = Unconfirmed::in_directory(&settings.paths.helm_dir()) {
             mark.confirm(&declared::differences(&helm, &objects))?;
         }
-        Ok(Facts { helm, objects, secrets, written, others })
+        for chart in &mut objects {
+            chart.spec.secrets_digest = values::digest(&self.cx.client, chart).await?;
+        }
+        let editions: Vec<_> =
+            objects.iter().filter(|chart| chart.needs_work()).map(attempts::edition).collect();
+        self.attempts.send_if_modified(|all| {
+            all.extract_if(.., |_, last| !editions.contains(&last.edition)).count() > 0
+        });
+        let attempts = self.attempts.borrow().clone();
+        let overdue = attempts
+            .iter()
+            .filter(|(_, last)| !last.holds_up(Instant::now()))
+            .map(|(name, _)| name.clone())
+            .collect();
+        Ok(Facts {
+            helm,
+            objects,
+            secrets,
+            written,
+            others,
+            attempts,
+            overdue,
+            now: crate::upgrade::signal::now(),
+        })
     }
 
-    fn decide(Facts { helm, objects, secrets, written, others }: Facts, decision: &mut Decision<Step>) {
+    fn decide(facts: Facts, decision: &mut Decision<Step>) {
+        let Facts { helm, objects, secrets, written, others, attempts, overdue, now } = facts;
         decision.again_after = others.is_some().then_some(COMPARE_EVERY);
         let others = others.unwrap_or_default();
         compare(&helm, &others, decision);
@@ -123,29 +161,50 @@ impl Part for Charts {
                 Step::Declare(Box::new(declaration.clone())),
             );
         }
-        let mut due = Vec::new();
+        let mut current = Vec::new();
         for chart in &objects {
             let name = chart.name_any();
             if declared::is_dropped(chart, &helm, &others) {
                 decision.step(Subject::error(SUBJECT).key(&name), Step::Delete(name));
-            } else if chart.needs_work() && !unwritten.iter().any(|declaration| declaration.name == name) {
-                due.push(chart);
+            } else if !unwritten.iter().any(|declaration| declaration.name == name) {
+                current.push(chart);
             }
         }
 
-        due.sort_by_key(|chart| chart.spec.order);
-        let to_deploy = || due.iter().filter(|chart| !chart.is_deleted());
-        let lowest = to_deploy()
-            .map(|chart| chart.spec.order)
-            .chain(unwritten.iter().map(|declaration| declaration.spec.order))
-            .min();
-        let blocker = to_deploy().find(|chart| Some(chart.spec.order) == lowest && chart.status.has_error());
-        let limit = usize::try_from(helm.concurrency_level).unwrap_or(1).clamp(1, OPERATIONS_MAX);
-        for &chart in &due {
-            let name = format!("chart {}", chart.name_any());
+        current.sort_by_key(|chart| chart.spec.order);
+        let to_deploy = current
+            .iter()
+            .filter(|chart| chart.needs_work() && !chart.is_deleted())
+            .map(|chart| (chart.spec.order, chart.name_any()));
+        let to_declare =
+            unwritten.iter().map(|declaration| (declaration.spec.order, declaration.name.clone()));
+        let lowest =
+            to_deploy.chain(to_declare).filter(|(order, name)| *order != 0 && !overdue.contains(name)).min();
+        let slow = attempts.values().filter(|attempts| attempts.is_slow).count();
+        let limit = (usize::try_from(helm.concurrency_level).unwrap_or(1).max(1) + slow).min(OPERATIONS_MAX);
+        for chart in current {
+            let (name, last) = (format!("chart {}", chart.name_any()), attempts.get(&chart.name_any()));
+            let blocker = lowest.as_ref().filter(|(order, _)| {
+                chart.spec.order != 0 && chart.spec.order > *order && !chart.is_deleted()
+            });
+            let wait = blocker.map(|(_, blocker)| format!("waits for {blocker}, which has a lower order"));
+            tell(chart, last, wait.as_deref(), &now, decision);
             // An operation in flight may wait for what new settings mend.
-            let edition = (chart.uid(), chart.metadata.generation);
-            if chart.is_deleted() || Some(chart.spec.order) == lowest {
+            let edition = attempts::edition(chart);
+            if !chart.needs_work() {
+                continue;
+            } else if let Some(((_, blocker), wait)) = blocker.zip(wait) {
+                decision.postpone(Subject::error(&name)).edition(edition);
+                if attempts.get(blocker).is_some_and(|attempts| attempts.last_failure.is_some()) {
+                    decision.problem(Subject::warning(name), wait);
+                    decision.again_after = Some(COMPARE_EVERY);
+                }
+            } else if last.is_some_and(Attempts::is_stalled) {
+                decision.postpone(Subject::error(&name)).edition(edition);
+                let remedy = format!("change it, or give its annotation {} a new value", attempts::RETRY);
+                decision
+                    .problem(Subject::warning(name).remedy(remedy), "has failed too often to be tried again");
+            } else {
                 let operation = Operation {
                     chart: chart.clone(),
                     repositories: helm.repositories.clone(),
@@ -154,14 +213,6 @@ impl Part for Charts {
                 let within = operation.within();
                 let task = decision.step(Subject::error(name), Step::Operate(Box::new(operation)));
                 task.edition(edition).retry(RETRY).within(within).in_flight_max(limit);
-                continue;
-            }
-            decision.postpone(Subject::error(&name)).edition(edition);
-            if let Some(blocker) = blocker {
-                decision.problem(
-                    Subject::warning(name),
-                    format!("waits for {}, which has a lower order", blocker.name_any()),
-                );
             }
         }
     }
@@ -177,7 +228,22 @@ impl Part for Charts {
             Step::Delete(name) => {
                 Ok(api::optional(self.objects.delete(name, &DeleteParams::default()).await).map(drop)?)
             }
-            Step::Operate(operation) => operation.run(&self.cx.client, &self.program).await,
+            Step::Operate(operation) => {
+                let note = |change: &dyn Fn(&mut Attempts)| {
+                    let new = Attempts::new(&operation.chart);
+                    self.attempts
+                        .send_modify(|all| change(all.entry(operation.chart.name_any()).or_insert(new)));
+                };
+                operation.run(&self.cx.client, &self.program, &note).await
+            }
+            Step::Tell(chart, conditions, error) => {
+                let mut patch = json!({"metadata": {"resourceVersion": chart.resource_version()}, "status": {"conditions": conditions}});
+                if let Some(error) = error {
+                    patch["status"]["error"] = error.as_str().into();
+                }
+                Ok(api::optional(api::merge_status(&self.objects, &chart.name_any(), patch).await)
+                    .map(drop)?)
+            }
         }
     }
 
@@ -186,6 +252,30 @@ impl Part for Charts {
         api::merge_status(&self.objects, &operation.chart.name_any(), json!({"status": {"error": failure}}))
             .await
             .map(drop)
+    }
+}
+
+fn tell(
+    chart: &Chart,
+    attempts: Option<&Attempts>,
+    wait: Option<&str>,
+    now: &str,
+    decision: &mut Decision<Step>,
+) {
+    let (subject, conditions) = (
+        Subject::warning(format!("chart {}", chart.name_any())),
+        attempts::conditions(chart, attempts, wait, now),
+    );
+    let obstacle = attempts.and_then(|attempts| attempts.obstacle.as_ref());
+    let fault = obstacle.filter(|obstacle| obstacle.is_fault).map(|obstacle| obstacle.message.clone());
+    if let Some(fault) = &fault {
+        decision.problem(subject.clone(), fault);
+    }
+    // An operation begins with a conditional write.
+    let is_beginning =
+        conditions[0].reason == "Deploying" && !chart.annotations().contains_key(chart::DEPLOYED);
+    if conditions != chart.status.conditions && !chart.is_deleted() && !is_beginning {
+        decision.step(subject, Step::Tell(Box::new(chart.clone()), conditions, fault));
     }
 }
 
@@ -214,6 +304,7 @@ mod tests {
     fn name(step: &Step) -> String {
         match step {
             Step::Declare(declaration) => format!("declare {}", declaration.name),
+            Step::Tell(chart, conditions, _) => format!("{} is {}", chart.name_any(), conditions[0].reason),
             Step::Delete(name) => format!("delete {name}"),
             Step::Operate(operation) => format!("operate {}", operation.chart.name_any()),
         }
@@ -221,17 +312,25 @@ mod tests {
 
     #[test]
     fn a_chart_waits_for_lower_orders_only() {
-        for (order, error, configured, expected) in [
-            (1, "", None, &["operate a"][..]),
-            (1, "broken", None, &["operate a", "chart b: waits for a"]),
-            (2, "broken", None, &["operate a", "operate b"]),
-            (3, "", Some(1), &["declare k0s-addon-chart-c"]),
-            (3, "", Some(2), &["declare k0s-addon-chart-c", "operate b"]),
+        for (order, failures, configured, expected) in [
+            (1, 0, None, &["operate a", "b is Waiting"][..]),
+            (0, 0, None, &["operate a", "operate b"]),
+            (2, 0, None, &["operate a", "operate b"]),
+            (1, 1, None, &["a is Retrying", "operate a", "b is Waiting", "chart b: waits for a"]),
+            (1, 5, None, &["a is Retrying", "operate a", "operate b"]),
+            (1, 10, None, &["a is RetriesExceeded", "operate b", "failed too often"]),
+            (0, 0, Some(1), &["declare k0s-addon-chart-c", "operate a", "b is Waiting"]),
         ] {
-            let mut objects = [("a", order), ("b", 2)]
+            let objects = [("a", order), ("b", 2)]
                 .map(|(name, order)| Chart::new(name, Spec { order, ..Spec::default() }));
-            objects[0].status.error = Some(error.to_owned());
-            let mut facts = Facts { objects: objects.into(), ..Facts::default() };
+            let last_failure = (failures > 0).then(|| "broken".to_owned());
+            let attempts = [(
+                "a".to_owned(),
+                Attempts { last_failure, failed_changes: failures, ..Attempts::new(&objects[0]) },
+            )]
+            .into();
+            let overdue = Vec::from_iter((failures > 1).then(|| "a".to_owned()));
+            let mut facts = Facts { objects: objects.into(), attempts, overdue, ..Facts::default() };
             facts.helm.charts.extend(configured.map(|order| config::Chart {
                 name: "c".to_owned(),
                 order,

@@ -28,6 +28,11 @@ pub struct Spec {
     pub namespace: String,
     pub version: String,
     pub values: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub values_from: Vec<ValuesFrom>,
+    /// Of the values in these Secrets, once they were read.
+    #[serde(skip)]
+    pub secrets_digest: String,
     pub timeout: String,
     pub order: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -77,6 +82,32 @@ pub struct Status {
     pub values_hash: String,
     /// In a patch, `None` removes it.
     pub error: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<Condition>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Condition {
+    pub r#type: String,
+    pub status: String,
+    pub reason: String,
+    pub message: String,
+    pub observed_generation: i64,
+    pub last_transition_time: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ValuesFrom {
+    pub secret_key_ref: SecretKeyRef,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct SecretKeyRef {
+    pub name: String,
+    pub key: String,
 }
 
 impl Status {

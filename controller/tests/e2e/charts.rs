@@ -130,7 +130,8 @@ pub fn deployed(cluster: &Cluster, object: &str, release: &str, text: &str) -> V
         let is_there = text_of(cluster, release) == text;
         let chart = chart(cluster, object);
         let mark = chart["metadata"]["annotations"]["helm.k0sproject.io/deployed"].as_str()?;
-        (is_there && !mark.is_empty()).then_some(chart["status"].clone())
+        (is_there && !mark.is_empty() && chart["status"]["conditions"][0]["status"] == "True")
+            .then_some(chart["status"].clone())
     })
 }
 
@@ -155,6 +156,60 @@ fn a_wrong_object_takes_no_release_with_it(cluster: &Cluster, release: &str) {
     until("an error", || chart(cluster, "a-typo")["status"]["error"].is_string().then_some(()));
     cluster.kubectl(&["-n", "kube-system", "delete", "chart", "a-typo", "--timeout=240s"]);
     assert_ne!(text_of(cluster, release), "");
+}
+
+/// The pod finds no node. The hook counts only for an installation.
+const SLOW: &str = "
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: slow}
+data: {text: {{ .Values.text }} {{ if .Values.pods }}, first: x {{ end }} }
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: installed, annotations: {helm.sh/hook: post-install}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: slow}
+spec:
+  replicas: {{ .Values.pods }}
+  selector: {matchLabels: {a: b}}
+  template: {metadata: {labels: {a: b}}, spec: {containers: [{name: a, image: a}]}}
+";
+
+fn a_first_installation_names_its_pod_and_is_repeated_over_its_objects(cluster: &Cluster) {
+    package(cluster.data_dir(), "slow", "1.0.0", ("templates/all.yaml", SLOW));
+    let metadata = json!({"name": "slow", "namespace": "kube-system"});
+    let spec = json!({"chartName": "./slow", "namespace": "shop", "valuesFrom": [{"secretKeyRef": {"name": "slow"}}]});
+    apply(
+        cluster,
+        &json!({"apiVersion": "helm.k0sproject.io/v1beta1", "kind": "Chart", "metadata": metadata, "spec": spec}),
+    );
+    let wait = |condition| {
+        cluster.kubectl(&["-n", "kube-system", "wait", "chart/slow", condition, "--timeout=240s"])
+    };
+    let set = |values: &str| {
+        apply(
+            cluster,
+            &json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": {"values.yaml": values}}),
+        )
+    };
+    wait("--for=condition=Failed");
+    set("pods: 1");
+    until("the reason of the pod", || {
+        let error = chart(cluster, "slow")["status"]["error"].to_string();
+        (error.contains("Deployment shop/slow") && error.contains("has no node")).then_some(())
+    });
+    let map = || cluster.kubectl_json(&["-n", "shop", "get", "configmap/slow"]);
+    let first = map();
+    set("{pods: 0, text: second}");
+    wait("--for=condition=Ready");
+    assert_eq!(
+        (&map()["metadata"]["uid"], &map()["data"]),
+        (&first["metadata"]["uid"], &json!({"text": "second"}))
+    );
+    cluster.kubectl(&["-n", "shop", "get", "configmap/installed"]);
 }
 
 fn restart(cluster: &mut Cluster) {
@@ -198,6 +253,7 @@ fn charts_are_installed_in_order_upgraded_repaired_and_removed() {
     }
     assert!(!cluster.kubectl(&["get", "charts", "-A", "-o", "yaml"]).contains(PASSWORD));
     apply(&cluster, &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "one"}}));
+    a_first_installation_names_its_pod_and_is_repeated_over_its_objects(&cluster);
 
     let spec = json!({"chartName": format!("oci://{server}/app"), "version": "1.0.0", "releaseName": "own", "namespace": "shop"});
     let metadata = json!({"name": "own", "namespace": "kube-system"});

@@ -50,7 +50,11 @@ impl Chart {
     /// Of all that makes the release what it is.
     pub fn digest(&self) -> String {
         let Spec { chart_name, version, values, release_name, namespace, .. } = &self.spec;
-        sha256(&format!("{:?}", [chart_name, version, values, release_name, namespace]))
+        sha256(&format!(
+            "{:?}{}",
+            [chart_name, version, values, release_name, namespace],
+            self.spec.secrets_digest
+        ))
     }
 
     /// As upstream computes it.

@@ -75,6 +75,8 @@ fn spec(chart: &config::Chart, repository: Option<&Repository>) -> Spec {
         version: chart.version.clone(),
         values: chart.values.clone(),
         timeout: chart.timeout.0.to_string(),
+        values_from: Vec::new(),
+        secrets_digest: String::new(),
         order: chart.order.into(),
         force_upgrade: chart.force_upgrade,
         repository: repository.map(|repository| resource::Repository {
@@ -154,6 +156,8 @@ impl Declaration {
         let mut object = existing.unwrap_or_else(|| Chart::new(&self.name, self.spec.clone()));
         let was_declared = object.annotations_mut().insert(DECLARED.to_owned(), "true".to_owned()).is_some();
         let old = std::mem::replace(&mut object.spec, self.spec.clone());
+        // The file has no such field.
+        object.spec.values_from.clone_from(&old.values_from);
         // Upstream has indented the same values in another way.
         let values = |spec: &Spec| config::document::parse_all(spec.values.as_bytes()).ok();
         if values(&self.spec).is_some_and(|new| Some(new) == values(&old)) {

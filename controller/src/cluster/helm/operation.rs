@@ -1,5 +1,6 @@
 //! One operation on the release of a Chart object: installation, upgrade or removal, with the result in the object's status.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
@@ -8,15 +9,24 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 
+use super::attempts::Attempts;
 use super::chart::{CREATED, DEPLOYED, FINALIZER};
 use super::program::Program;
 use super::release::{Release, change_within, is_unfinished};
-use super::repository;
+use super::{repository, values, workloads};
 use crate::config::{GoDuration, Repository};
 use crate::reconcile::{Describe, Failure, api};
 use crate::resources::chart::{Chart, Status};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Pause between two looks at the workloads for which Helm waits.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// An operation that takes longer mostly waits, and leaves its place to another.
+const SLOW_AFTER: Duration = Duration::from_secs(20);
+
+/// Changes the leader's notes on the chart.
+pub type Note<'a> = &'a (dyn Fn(&dyn Fn(&mut Attempts)) + Sync);
 
 pub struct Operation {
     pub chart: Chart,
@@ -26,7 +36,26 @@ pub struct Operation {
 }
 
 impl Operation {
-    pub async fn run(&self, client: &Client, program: &Program) -> Result<(), Failure> {
+    pub async fn run(&self, client: &Client, program: &Program, note: Note<'_>) -> Result<(), Failure> {
+        note(&|attempts| attempts.is_slow = false);
+        let mut work = pin!(self.work(client, program, note));
+        let outcome = match tokio::time::timeout(SLOW_AFTER, &mut work).await {
+            Ok(outcome) => outcome,
+            Err(_) => {
+                note(&|attempts| attempts.is_slow = true);
+                work.await
+            }
+        };
+        note(&|attempts| {
+            attempts.is_slow = false;
+            if let Err(Failure::Lasting(reason)) = &outcome {
+                attempts.last_failure = Some(reason.clone());
+            }
+        });
+        outcome
+    }
+
+    async fn work(&self, client: &Client, program: &Program, note: Note<'_>) -> Result<(), Failure> {
         let chart = &self.chart;
         match &self.rival {
             _ if chart.is_deleted() => remove(self, client, program).await,
@@ -34,7 +63,7 @@ impl Operation {
                 "the chart {rival} has this release: remove one of the two, or choose another releaseName"
             ))),
             None if chart.is_as_upstream_left_it() => mark(client, chart, &chart.digest()).await,
-            None => deploy(self, client, program).await,
+            None => deploy(self, client, program, note).await,
         }
     }
 
@@ -48,6 +77,7 @@ async fn deploy(
     Operation { chart, repositories, .. }: &Operation,
     client: &Client,
     program: &Program,
+    note: Note<'_>,
 ) -> Result<(), Failure> {
     mark(client, chart, "").await?;
     let (spec, status) = (&chart.spec, &chart.status);
@@ -64,6 +94,7 @@ async fn deploy(
     let timeout = timeout(chart)?;
     let mut release = Release::of(program, chart.release(), timeout).await?;
     let (source, mut flags) = repository::prepare(client, chart, repositories, &mut release.home).await?;
+    flags.extend(values::prepare(client, chart, &mut release.home).await?);
     if let Some(earlier) = chart.own_release().filter(|own| *own != chart.release()) {
         let earlier = Release::of(program, earlier, timeout).await?;
         if is_unfinished(&earlier.history().await?) {
@@ -97,13 +128,31 @@ async fn deploy(
     let waits: &[_] = if has_nodes { &["--wait=legacy", "--wait-for-jobs"] } else { &["--wait=hookOnly"] };
     flags.extend([own_flags, waits, &["--create-namespace"]].concat().into_iter().map(str::to_owned));
     tracing::info!("deploying the release {} of the chart {}", release.name, chart.name_any());
-    if let Err(error) = release.change(command, &flags, Some(&source)).await {
-        return Err(Failure::Lasting(
-            match release.roll_back(&release.history().await.unwrap_or_default()).await {
-                Ok(()) => error,
-                Err(second) => format!("{error}; the rollback has failed, too: {second}"),
-            },
-        ));
+    let mut obstacle = None;
+    let watch = async {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            if let Ok(found) = workloads::obstacle(client, &chart.release()).await {
+                note(&|attempts| attempts.obstacle.clone_from(&found));
+                obstacle = found;
+            }
+        }
+    };
+    let changed = tokio::select! {
+        changed = release.change(command, &flags, Some(&source)) => changed,
+        never = watch => never,
+    };
+    note(&|attempts| attempts.obstacle = None);
+    if let Err(error) = changed {
+        let error = obstacle.map_or(error.clone(), |obstacle| format!("{}; {error}", obstacle.message));
+        let after = release.history().await.unwrap_or_default();
+        if after.last().map(|last| last.revision) > history.last().map(|last| last.revision) {
+            note(&|attempts| attempts.failed_changes += 1);
+        }
+        return Err(Failure::Lasting(match release.roll_back(&after).await {
+            Ok(()) => error,
+            Err(second) => format!("{error}; the rollback has failed, too: {second}"),
+        }));
     }
     let status = Status {
         release_name: release.name.clone(),

@@ -39,7 +39,7 @@ pub struct Home {
     /// Relative paths of charts start here.
     data_dir: PathBuf,
     environment: Vec<(String, String)>,
-    secret: String,
+    secrets: Vec<String>,
 }
 
 impl Program {
@@ -71,7 +71,7 @@ impl Program {
                 .and_then(|()| TempDir::new_in(&homes));
             let directory = directory
                 .map_err(|error| format!("cannot create a directory in {}: {error}", homes.display()))?;
-            Ok(Home { directory, executable, data_dir: paths.data_dir, environment, secret: String::new() })
+            Ok(Home { directory, executable, data_dir: paths.data_dir, environment, secrets: Vec::new() })
         })
         .await
     }
@@ -94,7 +94,7 @@ impl Home {
 
     /// Keeps a password out of errors.
     pub fn hide(&mut self, secret: &str) {
-        secret.clone_into(&mut self.secret);
+        self.secrets.extend((secret.len() >= HIDDEN_BYTES_MIN).then(|| secret.to_owned()));
     }
 
     pub async fn update_repository(&self) -> Result<(), String> {
@@ -129,8 +129,8 @@ impl Home {
         let errors = String::from_utf8_lossy(&output.stderr);
         let error = errors.find("Error: ").map_or(&*errors, |start| &errors[start + "Error: ".len()..]);
         let mut reason = error.lines().chain(causes).map(str::trim).collect::<Vec<_>>().join(" ");
-        if self.secret.len() >= HIDDEN_BYTES_MIN {
-            reason = reason.replace(&self.secret, HIDDEN);
+        for secret in &self.secrets {
+            reason = reason.replace(secret, HIDDEN);
         }
         reason = reason.replace(" (try 'helm repo update')", "");
         reason = reason.split(' ').map(hidden_in).collect::<Vec<_>>().join(" ");
