@@ -167,6 +167,7 @@ fn vxlan_gets_its_settings(cluster: &Cluster) {
         "CALICO_IPV4POOL_CIDR=10.244.0.0/16",
         "CALICO_IPV4POOL_IPIP=Never",
         "CALICO_IPV4POOL_VXLAN=CrossSubnet",
+        "CALICO_IPV6POOL_VXLAN=Never",
         "FELIX_VXLANPORT=4790",
         "FELIX_VXLANVNI=5000",
         "FELIX_VXLANMTU=1300",
@@ -216,7 +217,8 @@ fn the_programs_have_their_rights(cluster: &Cluster) {
 }
 
 fn bird_gets_its_settings_with_dual_stack(cluster: &Cluster) {
-    let calico = json!({"mode": "bird", "ipV6AutodetectionMethod": "kubernetes-internal-ip"});
+    let calico =
+        json!({"mode": "bird", "wireguard": true, "ipV6AutodetectionMethod": "kubernetes-internal-ip"});
     let dual_stack = json!({"enabled": true, "IPv6podCIDR": "fd00::/108", "IPv6serviceCIDR": "fd01::/108"});
     change(cluster, json!({"network": {"provider": "calico", "calico": calico, "dualStack": dual_stack}}));
     let expected = [
@@ -226,6 +228,7 @@ fn bird_gets_its_settings_with_dual_stack(cluster: &Cluster) {
         "CALICO_IPV4POOL_VXLAN=Never",
         "CALICO_IPV6POOL_CIDR=fd00::/108",
         "FELIX_IPV6SUPPORT=true",
+        "FELIX_WIREGUARDENABLEDV6=true",
         "IP=autodetect",
         "IP6=autodetect",
         "IP6_AUTODETECTION_METHOD=kubernetes-internal-ip",

@@ -16,8 +16,16 @@ use crate::reconcile::api;
 
 /// Annotation of a workload, with the digest of our template that its own stands for.
 const STANDS_FOR: &str = "k0s.k0sproject.io/template-digest";
-/// Its text differs in layout, and its settings are in other variables, too.
-const NOT_COMPARED: &str = "CNI_NETWORK_CONFIG";
+/// The first differs in layout, and its settings are in other variables, too. Releases of upstream lack the others.
+const NOT_COMPARED: [&str; 7] = [
+    "CNI_NETWORK_CONFIG",
+    "CALICO_ROUTER_ID",
+    "FELIX_BPFCONNECTTIMELOADBALANCING",
+    "FELIX_BPFHOSTNETWORKEDNATWITHOUTCTLB",
+    "FELIX_DebugSkipCTLBCleanup",
+    "FELIX_VXLANMTUV6",
+    "FELIX_WIREGUARDMTUV6",
+];
 
 /// Gives each workload among `objects` the template that runs, if that has the same settings.
 pub async fn keep_running_pods(client: &Client, objects: &mut [Value]) -> kube::Result<()> {
@@ -38,10 +46,7 @@ fn keep_template(wanted: &mut Value, running: &Value) {
     let digest = hex::encode(Sha256::digest(ours.to_string()));
     let is_equivalent = match running["metadata"]["annotations"][STANDS_FOR].as_str() {
         Some(earlier) => earlier == digest,
-        None => {
-            let theirs = settings(theirs);
-            settings(ours).iter().all(|(name, value)| theirs.get(name) == Some(value))
-        }
+        None => settings(ours) == settings(theirs),
     };
     if is_equivalent {
         wanted["spec"]["template"] = theirs.clone();
@@ -57,7 +62,7 @@ fn settings(template: &Value) -> BTreeMap<(Option<&str>, Option<&str>), &Value> 
         let of = container["name"].as_str();
         settings.extend(["image", "imagePullPolicy"].map(|field| ((of, Some(field)), &container[field])));
         let variables = container["env"].as_array().into_iter().flatten();
-        let compared = variables.filter(|variable| variable["name"] != NOT_COMPARED);
+        let compared = variables.filter(|variable| NOT_COMPARED.iter().all(|name| variable["name"] != *name));
         settings.extend(compared.map(|variable| ((of, variable["name"].as_str()), &variable["value"])));
     }
     settings
@@ -84,7 +89,11 @@ mod tests {
 
     #[test]
     fn a_running_template_stays_until_its_settings_change() {
-        let upstream = workload("a:1", &[("MTU", "1"), ("MINE", "x"), ("MTU", "2"), ("OTHER", "")], "theirs");
+        let upstream = workload(
+            "a:1",
+            &[("MTU", "1"), ("MINE", "x"), ("MTU", "2"), ("CNI_NETWORK_CONFIG", "")],
+            "theirs",
+        );
         let variables = [("MTU", "2"), ("MINE", "x")];
         let taken_over = applied("a:1", &variables, &upstream);
         assert_eq!(taken_over["spec"], upstream["spec"]);
@@ -93,6 +102,7 @@ mod tests {
             ("a:2", &variables[..], &upstream),
             ("a:1", &[("MTU", "1")], &upstream),
             ("a:1", &[("NEW", "1")], &upstream),
+            ("a:1", &variables[..1], &upstream),
             ("a:1", &variables[..1], &taken_over),
             ("a:1", &variables, &Value::Null),
         ] {
