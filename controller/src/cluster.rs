@@ -45,6 +45,7 @@ mod recorded_release;
 mod registries;
 mod releases;
 mod rotation;
+mod schemas;
 mod settings;
 mod stacks;
 mod unconfirmed;

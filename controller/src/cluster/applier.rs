@@ -55,8 +55,8 @@ pub struct Pruned {
     pub version: u64,
 }
 
-/// Calico's definitions are never changed or deleted: existing ones may check fields, and the addresses of all pods are stored under them.
-fn is_only_created(stack: &str, id: &Id) -> bool {
+/// Calico's definitions are never replaced or deleted: existing ones may check fields, and the addresses of all pods are stored under them.
+fn is_only_extended(stack: &str, id: &Id) -> bool {
     stack == CALICO_DEFINITIONS && id.is_definition()
 }
 
@@ -148,8 +148,8 @@ impl Applier {
         // A request that fails may have created the object all the same.
         self.ledger().suspect(&id, stack, &kind.resource);
         let api = self.api(&kind.resource, &id);
-        let written = match is_only_created(stack, &id) {
-            true => write::if_missing(&api, manifest).await?,
+        let written = match is_only_extended(stack, &id) {
+            true => write::definition(&api, manifest).await?,
             false => write::object(&api, manifest).await?,
         };
         self.ledger().record(&id, stack, &kind.resource);
@@ -187,7 +187,7 @@ impl Applier {
     async fn delete(&self, stack: &str, id: &Id, resource: &ApiResource) -> kube::Result<()> {
         let (api, name) = (self.api(resource, id), api::path_segment(&id.name));
         let is_permanent =
-            id.is_namespace() && PERMANENT.contains(&id.name.as_str()) || is_only_created(stack, id);
+            id.is_namespace() && PERMANENT.contains(&id.name.as_str()) || is_only_extended(stack, id);
         let live = api::optional(api.get(&name).await)?.filter(|live| {
             let is_labelled = live.labels().get(STACK).is_some_and(|label| label == stack);
             is_labelled && live.owner_references().is_empty() && !is_permanent

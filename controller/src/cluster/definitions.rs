@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, PartialObjectMeta, PostParams};
 use kube::{Api, ResourceExt};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::context::Context;
 use crate::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
@@ -44,24 +44,10 @@ impl Definitions {
     async fn extend(&self, wanted: &CustomResourceDefinition) -> kube::Result<()> {
         let all = self.cx.all::<CustomResourceDefinition>();
         let existing = all.get(&wanted.name_any()).await?;
-        let (mut versions, own) = (json!(existing.spec.versions), json!(wanted.spec.versions[0]));
-        for version in
-            versions.as_array_mut().into_iter().flatten().filter(|version| version["name"] == own["name"])
-        {
-            add_fields(&mut version["schema"]["openAPIV3Schema"], &own["schema"]["openAPIV3Schema"]);
-        }
-        if versions != json!(existing.spec.versions) {
-            let patch = json!({"metadata": {"resourceVersion": existing.resource_version()}, "spec": {"versions": versions}});
+        if let Some(patch) = super::schemas::update(&json!(existing), &json!(wanted)) {
             api::merge(&all, &wanted.name_any(), patch).await?;
         }
         Ok(())
-    }
-}
-
-fn add_fields(schema: &mut Value, wanted: &Value) {
-    let Some(Value::Object(fields)) = schema.get_mut("properties") else { return };
-    for (name, field) in wanted["properties"].as_object().into_iter().flatten() {
-        add_fields(fields.entry(name).or_insert_with(|| field.clone()), field);
     }
 }
 
@@ -135,13 +121,5 @@ mod tests {
             })
             .assert(expected);
         }
-    }
-
-    #[test]
-    fn a_schema_gains_fields_and_keeps_its_own() {
-        let with = |fields| json!({"properties": {"spec": {"properties": fields}}});
-        let mut schema = with(json!({"a": {"default": 1}, "b": {}}));
-        add_fields(&mut schema, &with(json!({"a": {}, "c": {}})));
-        assert_eq!(schema, with(json!({"a": {"default": 1}, "b": {}, "c": {}})));
     }
 }

@@ -195,6 +195,18 @@ fn vxlan_gets_its_settings(cluster: &Cluster) {
     let block = json!({"apiVersion": "crd.projectcalico.org/v1", "kind": "IPAMBlock", "metadata": {"name": "a"}, "spec": spec});
     fs::write(&file, block.to_string()).unwrap();
     assert_eq!(cluster.kubectl_json(&["create", "-f", file.to_str().unwrap()])["spec"], spec);
+
+    let rule = json!({"action": "Allow", "protocol": "TCP", "destination": {"ports": [80, "8000:9000"]}});
+    for (field, is_accepted) in [("selctor", false), ("selector", true)] {
+        let spec = json!({field: "app == 'a'", "ingress": [rule]});
+        let policy = json!({"apiVersion": block["apiVersion"], "kind": "GlobalNetworkPolicy", "metadata": {"name": "a"}, "spec": spec});
+        fs::write(&file, policy.to_string()).unwrap();
+        assert_eq!(
+            cluster.try_kubectl(&["create", "-f", file.to_str().unwrap()]).status.success(),
+            is_accepted,
+            "{field}"
+        );
+    }
 }
 
 fn the_programs_have_their_rights(cluster: &Cluster) {

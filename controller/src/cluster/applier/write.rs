@@ -68,14 +68,24 @@ fn fits_no_schema(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 500 && status.reason.is_empty())
 }
 
-/// Creates the object, and leaves an existing one as it is.
-pub async fn if_missing(api: &Api<DynamicObject>, manifest: &Manifest) -> Result<Written, String> {
-    let object = serde_json::from_value(manifest.object.clone()).map_err(|error| error.to_string())?;
-    let parameters = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), dry_run: false };
-    match api.create(&parameters, &object).await {
-        Ok(_) => Ok(Written::Changed),
-        Err(error) if api::is_conflict(&error) => Ok(Written::Unchanged),
-        Err(error) => Err(api::reason(&error)),
+/// Creates a definition, or adds to the schema of one that only k0s has written.
+pub async fn definition(api: &Api<DynamicObject>, manifest: &Manifest) -> Result<Written, String> {
+    let reason = |error| api::reason(&error);
+    let Some(live) = api.get_opt(&api::path_segment(&manifest.name)).await.map_err(reason)? else {
+        let object = serde_json::from_value(manifest.object.clone()).map_err(|error| error.to_string())?;
+        let parameters = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), dry_run: false };
+        return api.create(&parameters, &object).await.map(|_| Written::Changed).map_err(reason);
+    };
+    let mut writers = live
+        .metadata
+        .managed_fields
+        .iter()
+        .flatten()
+        .filter(|entry| json!(entry.fields_v1)["f:spec"].is_object());
+    let is_own = writers.all(|entry| entry.manager.as_deref() == Some(FIELD_MANAGER));
+    match crate::cluster::schemas::update(&json!(live), &manifest.object).filter(|_| is_own) {
+        Some(patch) => merge(api, &manifest.name, patch).await.map(|()| Written::Changed).map_err(reason),
+        None => Ok(Written::Unchanged),
     }
 }
 

@@ -1,4 +1,5 @@
-//! Definitions of Calico's custom resources. They keep every field and check none, so they suit every version of Calico.
+//! Definitions of Calico's custom resources. Those of policies know their fields, because a policy whose selector is misspelled applies
+//! to everything. The others keep every field, so they suit every version of Calico.
 
 use serde_json::{Value, json};
 
@@ -40,7 +41,10 @@ fn definition(kind: &str, scope: &str) -> Value {
         None if singular.ends_with('s') => format!("{singular}es"),
         None => format!("{singular}s"),
     };
-    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let schema = match kind.trim_start_matches("Staged") {
+        "NetworkPolicy" | "GlobalNetworkPolicy" => object(json!({"spec": policy(kind)})),
+        _ => json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}),
+    };
     let mut version =
         json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}});
     if kind == WITH_STATUS {
@@ -57,4 +61,50 @@ fn definition(kind: &str, scope: &str) -> Value {
             "versions": [version],
         },
     })
+}
+
+fn object(properties: Value) -> Value {
+    json!({"type": "object", "properties": properties})
+}
+
+fn list(items: &Value) -> Value {
+    json!({"type": "array", "items": items})
+}
+
+/// The fields of Calico 3.32.
+fn policy(kind: &str) -> Value {
+    let [text, integer, number, switch] =
+        ["string", "integer", "number", "boolean"].map(|kind| json!({"type": kind}));
+    let (texts, number_or_name) = (list(&text), json!({"x-kubernetes-int-or-string": true}));
+    let (ports, icmp) = (list(&number_or_name), object(json!({"type": integer, "code": integer})));
+    let peer = object(json!({
+        "selector": text, "notSelector": text, "namespaceSelector": text,
+        "nets": texts, "notNets": texts, "ports": ports, "notPorts": ports,
+        "serviceAccounts": object(json!({"names": texts, "selector": text})),
+        "services": object(json!({"name": text, "namespace": text})),
+    }));
+    let rules = list(&json!({"type": "object", "required": ["action"], "properties": {
+        "action": {"type": "string", "enum": ["Allow", "Deny", "Log", "Pass"]},
+        "source": peer, "destination": peer,
+        "ipVersion": {"type": "integer", "enum": [4, 6]},
+        "protocol": number_or_name, "notProtocol": number_or_name, "icmp": icmp, "notICMP": icmp,
+        "http": object(json!({"methods": texts, "paths": list(&object(json!({"exact": text, "prefix": text})))})),
+        "metadata": object(json!({"annotations": {"type": "object", "additionalProperties": text}})),
+    }}));
+    let mut fields = json!({
+        "selector": text, "serviceAccountSelector": text, "order": number, "performanceHints": texts,
+        "tier": {"type": "string", "default": "default"},
+        "types": list(&json!({"type": "string", "enum": ["Ingress", "Egress"]})),
+        "ingress": rules, "egress": rules,
+    });
+    if kind.contains("Global") {
+        json_patch::merge(
+            &mut fields,
+            &json!({"namespaceSelector": text, "applyOnForward": switch, "doNotTrack": switch, "preDNAT": switch}),
+        );
+    }
+    if kind.starts_with("Staged") {
+        fields["stagedAction"] = text;
+    }
+    object(fields)
 }

@@ -1,0 +1,64 @@
+//! Brings the definition of a custom resource up to date, without taking away a check or a version that it has. Pure.
+
+use serde_json::{Value, json};
+
+const OPEN: &str = "x-kubernetes-preserve-unknown-fields";
+
+/// The merge patch with which `existing` stores all that `wanted` does, if it needs one.
+pub fn update(existing: &Value, wanted: &Value) -> Option<Value> {
+    let (mut versions, own) = (existing["spec"]["versions"].clone(), &wanted["spec"]["versions"][0]);
+    let version = versions.as_array_mut()?.iter_mut().find(|version| version["name"] == own["name"])?;
+    let (schema, own) = (&mut version["schema"]["openAPIV3Schema"], &own["schema"]["openAPIV3Schema"]);
+    match *schema == json!({"type": "object", OPEN: true}) {
+        true => schema.clone_from(own),
+        false => extend(schema, own),
+    }
+    let metadata = json!({"resourceVersion": existing["metadata"]["resourceVersion"]});
+    (versions != existing["spec"]["versions"])
+        .then(|| json!({"metadata": metadata, "spec": {"versions": versions}}))
+}
+
+fn extend(schema: &mut Value, wanted: &Value) {
+    let takes_all = wanted[OPEN] == true && wanted["properties"].is_null();
+    if let Some(items) = schema.get_mut("items") {
+        extend(items, if takes_all { wanted } else { &wanted["items"] });
+    }
+    let Some(Value::Object(fields)) = schema.get_mut("properties") else { return };
+    for (name, field) in wanted["properties"].as_object().into_iter().flatten() {
+        extend(fields.entry(name).or_insert_with(|| field.clone()), field);
+    }
+    if takes_all {
+        fields
+            .iter_mut()
+            .filter(|(name, _)| *name != "metadata")
+            .for_each(|(_, field)| extend(field, wanted));
+        schema[OPEN] = true.into();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_schema_gains_fields_and_keeps_its_checks() {
+        let definition = |schema: &Value| json!({"spec": {"versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}});
+        let (open, strict) =
+            (json!({"type": "object", OPEN: true}), json!({"properties": {"a": {"maximum": 1}}}));
+        for (existing, wanted, expected) in [
+            (
+                &strict,
+                &json!({"properties": {"a": {}, "b": {}}}),
+                json!({"properties": {"a": {"maximum": 1}, "b": {}}}),
+            ),
+            (&strict, &open, json!({"properties": strict["properties"], OPEN: true})),
+            (&open, &strict, strict.clone()),
+        ] {
+            assert_eq!(
+                update(&definition(existing), &definition(wanted)).unwrap()["spec"],
+                definition(&expected)["spec"]
+            );
+            assert_eq!(update(&definition(&expected), &definition(wanted)), None);
+        }
+    }
+}
