@@ -8,6 +8,7 @@
 
 mod election;
 mod interface;
+mod leftovers;
 mod link;
 pub mod packet;
 mod proxy;
@@ -92,6 +93,7 @@ impl VirtualAddresses {
     ) -> VirtualAddresses {
         let mut started = VirtualAddresses::default();
         let Some(settings) = spec.network.keepalived() else { return started };
+        started.routers.spawn(leftovers::remove_redirects(spec.clone(), paths.clone()));
         let (readiness, is_ready) = watch::channel(false);
         for router in settings.routers() {
             let run = router::run(router, spec.api.address, is_ready.clone(), holders.clone());

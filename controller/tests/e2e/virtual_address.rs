@@ -115,6 +115,12 @@ fn the_address_follows_healthy_controllers_and_members_leave_by_their_objects() 
         (1..CLIENT).map(|machine| (machine, controller(&network, machine, instances(machine)))).collect();
     let up = |machines: &mut Machines, machine| machines.get_mut(&machine).unwrap().wait_until_up();
     machines.get_mut(&1).unwrap().arguments.push("--enable-metrics-scraper".to_owned());
+    let iptables = testkit::programs::upstream("xtables-nft-multi");
+    let of_upstream = format!("PREROUTING -p tcp -d {IPV4} --dport 6443 -j REDIRECT --to-port 6444");
+    network.run(
+        1,
+        &format!("for crash in 1 2; do {} iptables -t nat -A {of_upstream}; done", iptables.display()),
+    );
     start(&mut machines, 1);
     up(&mut machines, 1);
     holder(&network, IPV4, &[]);
