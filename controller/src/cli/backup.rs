@@ -76,7 +76,7 @@ impl Backup {
         let config = located.config(&Source::Default)?;
         let configuration =
             backup::configuration(&config, &HostAddresses::detect()?, &located.paths.data_dir).context(
-                "this command does not support an external etcd cluster: back that up with etcdctl",
+                "command 'k0s backup' does not support external etcd cluster: back that up with etcdctl",
             )?;
         match super::runtime()?.block_on(backup::check_current(&located.paths)) {
             Err(error @ BackupError::NotCurrent(_)) if self.without_quorum => {

@@ -128,7 +128,7 @@ pub fn count(
 /// Gives the lease up, so that the others notice at once that this controller has stopped.
 pub async fn release(client: &Client, identity: &str) {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
-    let patch = json!({"spec": {"holderIdentity": null, "renewTime": null}});
+    let patch = json!({"spec": {"holderIdentity": "", "renewTime": null}});
     if let Err(error) = api::merge(&leases, &lease(identity), patch).await {
         tracing::debug!("cannot release this controller's lease: {error}");
     }

@@ -184,7 +184,7 @@ impl Leadership {
             if spec.holder_identity.as_deref() != Some(&self.identity) {
                 return Ok(());
             }
-            spec.holder_identity = None;
+            spec.holder_identity = Some(String::new());
             self.leases.replace(&self.name, &PostParams::default(), &lease).await.map(drop)
         };
         if let Err(error) = release.await {
