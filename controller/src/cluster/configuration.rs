@@ -146,9 +146,12 @@ impl Part for Configuration {
                 if facts.published.as_ref() != Some(&content) {
                     decision.step(subject("state"), Step::Publish(content.clone(), Box::new(loaded)));
                 }
-                let message = (!left_out.is_empty())
-                    .then(|| format!("{}; all other settings apply", left_out.join("; ")));
-                message.inspect(|message| decision.problem(mistake, message)).map_or(Ok(()), Err)
+                let refusals = (!left_out.is_empty()).then(|| left_out.join("; "));
+                refusals
+                    .inspect(|refusals| {
+                        decision.problem(mistake, format!("{refusals}; all other settings apply"))
+                    })
+                    .map_or(Ok(()), Err)
             }
         };
         if facts.reported.as_ref() != Some(&content) {
