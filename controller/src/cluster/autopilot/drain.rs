@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::reconcile::api;
 use crate::upgrade::preflight::budgets::{is_evicted, takes_pods};
+use crate::upgrade::probes::readiness;
 
 const CORDONED: &str = "autopilot.k0sproject.io/cordoned";
 /// Nodes among which one is sought that can take the pods.
@@ -46,7 +47,10 @@ pub async fn step(
     let all = Api::<Pod>::all(client.clone()).list_metadata(&on_node).await?;
     let first = first.get_or_insert_with(|| all.iter().filter_map(ResourceExt::uid).collect());
     for pod in all.iter().filter(|pod| pod.uid().is_some_and(|uid| first.contains(&uid))) {
-        if !is_evicted(&pod.metadata) {
+        // A node whose runtime is broken stops no pod, and the upgrade may be what mends it.
+        let is_overdue =
+            pod.metadata.deletion_timestamp.as_ref().is_some_and(|due| due.0 < jiff::Timestamp::now());
+        if !is_evicted(&pod.metadata) || is_overdue && readiness(&node) != Some(true) {
             continue;
         }
         let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
