@@ -28,6 +28,7 @@ mod helm;
 mod image_choice;
 mod image_names;
 mod image_pulls;
+mod image_trials;
 mod leases;
 mod manifests;
 mod members;

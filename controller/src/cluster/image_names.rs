@@ -16,9 +16,12 @@ use tokio::time::Instant;
 use super::context::{Context, SYSTEM};
 use super::image_choice::{self, Choices, Chosen, Holdings};
 use super::image_pulls::{self, CANNOT_PULL, PULL_WITHIN, Pull, Pulled};
+use super::image_trials::{Trials, Use};
 use crate::config::Images;
 use crate::reconcile::{Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api, named};
 use crate::release::Kubernetes;
+use crate::upgrade::Record;
+use crate::upgrade::rollout::{Rollout, Stage};
 
 /// Annotation of a Node: the system images that it has, separated by commas, the preferred ones first.
 pub const ANNOTATION: &str = "k0s.k0sproject.io/system-images";
@@ -47,6 +50,7 @@ pub struct ImageNames {
     cx: Context,
     nodes: Cache<Option<Vec<String>>>,
     reports: Memory<Reports>,
+    trials: Memory<Trials>,
     pulled: watch::Sender<Pulled>,
     /// Of the failed pulls that are remembered.
     first_failure: Memory<Option<Instant>>,
@@ -74,6 +78,9 @@ pub struct Facts {
     running: Vec<String>,
     pulled: Pulled,
     is_emulated: bool,
+    /// As [`Trials::failed`].
+    taken_back: BTreeMap<String, String>,
+    has_trials: bool,
 }
 
 #[derive(Debug)]
@@ -91,10 +98,25 @@ impl Facts {
         image_choice::decide(&self.images, self.kubernetes, &self.recorded, &self.nodes, cannot_pull)
     }
 
+    fn choice(&self) -> image_choice::Decision {
+        self.choose(&|image| self.failed_pulls.iter().any(|failed| failed.contains(image)))
+    }
+
     /// Has the nodes pull the images that are due, and returns those that must wait, with the running ones.
     fn hold(&self, choices: &Choices, decision: &mut Decision<Step>) -> BTreeMap<String, String> {
         let mut held = BTreeMap::new();
         for wanted in image_choice::of_release(&self.images, self.kubernetes, choices) {
+            if let Some(last) = self.taken_back.get(&wanted) {
+                let subject = Subject::error(SUBJECT)
+                    .key(&wanted)
+                    .remedy("take the upgrade back, or restart this controller to try again");
+                decision.problem(
+                    subject,
+                    format!("the cluster has gone back to {last}, because the pods of {wanted} kept exiting"),
+                );
+                held.insert(wanted, last.clone());
+                continue;
+            }
             let Some(running) = image_pulls::replaced(&wanted, &self.running) else { continue };
             let pulls = image_pulls::needed(&wanted, &self.nodes, &self.pulled);
             if let Some((node, reason)) =
@@ -150,16 +172,17 @@ impl Part for ImageNames {
             nodes,
             failed_pulls: None,
             runs_pods: cx.settings.runs_pods,
+            ..Facts::default()
         };
         if facts.choose(&|_| false) != facts.choose(&|_| true) {
             facts.failed_pulls = Some(self.failed_pulls().await?);
         }
+        self.follow_trials(&mut facts).await?;
         Ok(facts)
     }
 
     fn decide(facts: Facts, decision: &mut Decision<Step>) {
-        let image_choice::Decision { choices, problem } =
-            facts.choose(&|image| facts.failed_pulls.iter().any(|failed| failed.contains(image)));
+        let image_choice::Decision { choices, problem } = facts.choice();
         if let Some(message) = problem {
             let remedy = format!(
                 "give every node this release of k0s and the same image bundle, or delete nodes that are gone; if all nodes reach \
@@ -170,6 +193,7 @@ impl Part for ImageNames {
         let record = (choices != facts.recorded).then(|| choices.clone());
         let (nodes, is_provisional) =
             (facts.nodes.len() as u32, facts.nodes.is_empty() || facts.awaits_reports);
+        decision.again_after = facts.has_trials.then_some(2 * LOOK_AGAIN_AFTER);
         let held = facts.hold(&choices, decision);
         // This controller's own node comes in a moment, and its pods start sooner without a rollout.
         let publish =
@@ -219,9 +243,26 @@ impl ImageNames {
             nodes: watches.cache(cx.all(), all(), images),
             cx,
             reports: Memory::default(),
+            trials: Memory::default(),
             pulled,
             first_failure: Memory::default(),
         }
+    }
+
+    async fn follow_trials(&self, facts: &mut Facts) -> kube::Result<()> {
+        let wanted = image_choice::of_release(&facts.images, facts.kubernetes, &facts.choice().choices);
+        let due: Vec<_> = wanted
+            .iter()
+            .filter_map(|new| Some((new.clone(), image_pulls::replaced(new, &facts.running)?.clone())))
+            .collect();
+        if !due.is_empty() || self.trials.get().is_watching() {
+            let pods = api::list(&self.cx.within::<Pod>(SYSTEM), ListParams::default(), Use::of).await?;
+            let has_plan = Rollout::read(&self.cx.client).await?.stage == Stage::Running;
+            self.trials.get().follow(due, &pods, has_plan || Record::is_on_trial(&self.cx.settings.paths));
+        }
+        let trials = self.trials.get();
+        (facts.taken_back, facts.has_trials) = (trials.failed.clone(), trials.is_watching());
+        Ok(())
     }
 
     async fn pull(&self, pull: &Pull, policy: &str) -> Result<(), Failure> {

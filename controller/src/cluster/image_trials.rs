@@ -1,0 +1,93 @@
+//! Takes an add-on back to its last image if the next one keeps exiting, and no upgrade is there to notice.
+//!
+//! That is so when a file was replaced by hand, or the last node gets the image long after a Plan. Only the leader's memory has the
+//! verdict, so the next leader tries the image once more.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::json;
+use tokio::time::Instant;
+use worker::role::readiness::diagnosis::{condition, items, text};
+
+/// Time after a change in which a failure is put down to it.
+const WATCHED_FOR: Duration = Duration::from_secs(900);
+const RESTARTS_MAX: u64 = 2;
+
+/// What a system pod shows of its images.
+pub struct Use {
+    images: Vec<String>,
+    is_ready: bool,
+    keeps_exiting: bool,
+}
+
+#[derive(Default)]
+pub struct Trials {
+    /// By the new image: the one that has worked before it, and when that was last seen.
+    open: BTreeMap<String, (String, Instant)>,
+    /// New images, each with the one that runs in its place.
+    pub failed: BTreeMap<String, String>,
+}
+
+impl Use {
+    pub fn of(pod: Pod) -> Use {
+        let pod = json!(pod);
+        let containers = items(&pod["spec"]["initContainers"]).chain(items(&pod["spec"]["containers"]));
+        let mut states =
+            items(&pod["status"]["initContainerStatuses"]).chain(items(&pod["status"]["containerStatuses"]));
+        Use {
+            images: containers.map(|container| text(&container["image"]).to_owned()).collect(),
+            is_ready: condition(&pod, "Ready")["status"] == "True",
+            keeps_exiting: states.any(|state| state["restartCount"].as_u64() > Some(RESTARTS_MAX)),
+        }
+    }
+}
+
+impl Trials {
+    pub fn is_watching(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    /// `due` are the changes that have not happened yet, from the second image to the first. While an upgrade `is_judged`, a failure
+    /// must stay for it to see.
+    pub fn follow(&mut self, due: Vec<(String, String)>, pods: &[Use], is_judged: bool) {
+        let any = |image: &String, is: fn(&Use) -> bool| {
+            pods.iter().any(|pod| pod.images.contains(image) && is(pod))
+        };
+        let due = due
+            .into_iter()
+            .filter(|(new, old)| any(old, |pod| pod.is_ready) && !self.failed.contains_key(new));
+        self.open.extend(due.map(|(new, old)| (new, (old, Instant::now()))));
+        let has_failed =
+            |new: &String| !is_judged && any(new, |pod| pod.keeps_exiting) && !any(new, |pod| pod.is_ready);
+        self.failed
+            .extend(self.open.extract_if(.., |new, _| has_failed(new)).map(|(new, (old, _))| (new, old)));
+        self.open.retain(|_, (_, since)| since.elapsed() < WATCHED_FOR);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_fails_if_it_works_nowhere_and_the_last_one_did() {
+        let pod = |image: &str, is_ready| Use {
+            images: vec![image.to_owned()],
+            is_ready,
+            keeps_exiting: !is_ready,
+        };
+        for (has_worked, works_somewhere, is_judged, failures) in [
+            (true, false, false, 1),
+            (false, false, false, 0),
+            (true, true, false, 0),
+            (true, false, true, 0),
+        ] {
+            let mut trials = Trials::default();
+            trials.follow(vec![("new".to_owned(), "old".to_owned())], &[pod("old", has_worked)], is_judged);
+            trials.follow(Vec::new(), &[pod("new", false), pod("new", works_somewhere)], is_judged);
+            assert_eq!(trials.failed.len(), failures);
+        }
+    }
+}
