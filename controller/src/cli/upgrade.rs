@@ -96,7 +96,7 @@ impl Upgrade {
                     cluster::roll_back(&checks::prober(&located)?, &installed, within).await
                 }
                 None => {
-                    if let Some(reason) = way_back::skew(&located.paths).await {
+                    if let Some(reason) = way_back::refusal(&located.paths, &installed).await {
                         bail!(reason);
                     }
                     upgrade::roll_back(&located.paths, &installed)?;

@@ -33,6 +33,11 @@ pub async fn new_file(file: &Path, expected: &Expected, paths: &Paths) -> Result
     let version = version.map_err(|reason| format!("does not run on this machine: {reason}"))?;
     expected.check(&version, Release::own())?;
     check_room(paths, unpacked_bytes.unwrap_or(0) + SPARE_BYTES)?;
+    configuration(file, paths).await.map(|()| version)
+}
+
+/// Has the file validate the configuration of the controller that runs here.
+pub async fn configuration(file: &Path, paths: &Paths) -> Result<(), String> {
     if let Ok(Instance::Running(running)) = instance::of_running_instance(paths)
         && !running.node_config.is_null()
     {
@@ -47,7 +52,7 @@ pub async fn new_file(file: &Path, expected: &Expected, paths: &Paths) -> Result
         let validated = run(&mut validate, &configured.unwrap_or_default()).await;
         validated.map_err(|reason| format!("refuses this controller's configuration: {reason}"))?;
     }
-    Ok(version)
+    Ok(())
 }
 
 fn check_room(paths: &Paths, needed: u64) -> Result<(), String> {

@@ -9,10 +9,23 @@ use crate::release::Kubernetes;
 use crate::skew::Evidence;
 
 /// The reason why the previous Kubernetes would not start on the data of the controller that runs here.
-pub async fn skew(paths: &Paths) -> Option<String> {
+async fn skew(paths: &Paths) -> Option<String> {
     let Record { from, installed, .. } = Record::read(paths).ok()?.filter(|_| paths.bin_dir.is_none())?;
     let previous = Program { file: Installed(installed).previous(), release: Kubernetes::parse(&from) };
     Evidence::in_datastore(paths).await.ok()?.refusal(&previous)
+}
+
+/// The reason why it would certainly not start. An operator who goes back by hand may accept other risks.
+pub async fn refusal(paths: &Paths, installed: &Installed) -> Option<String> {
+    if let Some(reason) = skew(paths).await {
+        return Some(reason);
+    }
+    let file = Some(installed.previous()).filter(|file| file.is_file() && !Record::is_on_trial(paths))?;
+    let reason = examine::configuration(&file, paths)
+        .await
+        .err()
+        .filter(|reason| reason.starts_with("refuses") && !reason.contains("cannot unpack"))?;
+    Some(format!("{} {reason}; correct that, or go back all the same after `k0s stop`", file.display()))
 }
 
 /// Examines the previous file as a new one is: no trial follows, and nobody may be there.
