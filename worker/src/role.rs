@@ -70,6 +70,8 @@ use network::{Family, MissingFamily};
 use profile::{Profile, ProfileError, Source};
 use readiness::Refresh;
 use runtime::{Runtime, RuntimeError};
+#[doc(hidden)]
+pub use system_images::OWN_RELEASE;
 use trust::Trust;
 
 /// Time in which a healthy node gets ready, also on a slow machine. From then on, waiting is an error.

@@ -28,6 +28,7 @@ pub(super) struct Fitted {
 
 impl Fitted {
     pub async fn new(given: &role::Options) -> Fitted {
+        role::OWN_RELEASE.get_or_init(|| crate::release::NUMBER.parse().expect("it is a number"));
         let (mut options, program, mut link) =
             (given.clone(), Program::ask(&given.paths, KUBELET).await, None);
         if let Some(kubelet @ Program { file, release }) = &program {

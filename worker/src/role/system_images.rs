@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::fs;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
@@ -30,6 +31,9 @@ const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(600);
 /// First pause after a failed report; it grows by a quarter. The system pods of a new cluster wait for the report, and that for the Node.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
+/// The number of the release of k0s. [`Options`] is public, so it cannot gain a field.
+pub static OWN_RELEASE: OnceLock<u32> = OnceLock::new();
+
 /// `None` while containerd does not answer.
 pub(super) async fn stored(options: &Options) -> Option<Vec<String>> {
     let client = Client::new(super::runtime_endpoint(options).trim_start_matches("unix://").as_ref());
@@ -52,7 +56,35 @@ pub(super) fn configured(options: &Options) -> Vec<String> {
 pub(super) fn pause(profile: Option<&Profile>, options: &Options, stored: &[String]) -> String {
     let of_profile = profile.and_then(|profile| profile.pause_image.as_ref());
     let wanted = of_profile.map_or_else(|| options.pause_image.clone(), |image| image.reference());
-    own_build(&wanted, stored).cloned().unwrap_or(wanted)
+    choose(wanted, &options.pause_image, OWN_RELEASE.get().copied().unwrap_or(u32::MAX), stored)
+}
+
+fn choose(wanted: String, default: &str, release: u32, stored: &[String]) -> String {
+    // The bundle of the next release comes before its trial.
+    let mut stored = stored.to_vec();
+    stored.sort_by_key(|name| release_of(name) > Some(release));
+    // A later release of k0s may name a version that no bundle has brought yet.
+    let is_ahead = wanted.starts_with(PUBLISHED)
+        && !stored.contains(&wanted)
+        && version_of(&wanted) >= version_of(default);
+    let any_build = stored
+        .iter()
+        .find(|name| is_ahead && !wanted.contains('@') && name.starts_with(&format!("{OWN}pause:")));
+    own_build(&wanted, &stored).or(any_build).cloned().unwrap_or(wanted)
+}
+
+fn release_of(image: &str) -> Option<u32> {
+    image.strip_prefix(OWN)?.split_once("-k0s.")?.1.split('-').next()?.parse().ok()
+}
+
+fn version_of(image: &str) -> Vec<u32> {
+    image
+        .rsplit(':')
+        .next()
+        .unwrap_or_default()
+        .split(['.', '-'])
+        .map_while(|part| part.parse().ok())
+        .collect()
 }
 
 fn own_build<'a>(wanted: &str, stored: &'a [String]) -> Option<&'a String> {
@@ -99,5 +131,15 @@ mod tests {
         ] {
             assert_eq!(own_build(other, &stored), None);
         }
+    }
+
+    #[test]
+    fn the_pause_image_changes_neither_before_its_release_nor_before_its_bundle() {
+        let (stored, published) = ([8, 7].map(|release| format!("{OWN}pause:3.10-k0s.{release}-a")), |tag| {
+            format!("{PUBLISHED}pause:{tag}")
+        });
+        let chosen = |tag, release| choose(published(tag), &published("3.10-0"), release, &stored);
+        assert_eq!([chosen("3.10-0", 8), chosen("3.10-0", 7)], stored);
+        assert_eq!([chosen("3.11-0", 7), chosen("3.9", 7)], [stored[1].clone(), published("3.9")]);
     }
 }
