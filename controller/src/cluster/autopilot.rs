@@ -21,6 +21,7 @@ mod targets;
 mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use kube::api::{ListParams, ObjectMeta};
@@ -276,7 +277,7 @@ impl Pilot {
                     _ => checks::unhealthy_controller(&self.cx, controllers).await?,
                 };
                 let obstacle = match (unready, node) {
-                    (None, Some(node)) => self.drain(id, &node).await?,
+                    (None, Some(node)) => self.drain(id, &node, new.healthy_within()).await?,
                     (unready, _) => unready,
                 };
                 if let Some(obstacle) = obstacle {
@@ -306,8 +307,16 @@ impl Pilot {
     }
 
     /// Returns what is still to be waited for.
-    async fn drain(&self, id: &Id, node: &str) -> kube::Result<Option<String>> {
+    async fn drain(&self, id: &Id, node: &str, within: Duration) -> kube::Result<Option<String>> {
         let mut pods = self.seen.get().get(id).and_then(|seen| seen.pods.clone());
+        // A node that is off holds up a DaemonSet for good, so this gets only half of the drain's time.
+        let may_wait = self.seen.get().get(id).is_some_and(|seen| seen.since.elapsed() < within / 2);
+        if may_wait
+            && pods.is_none()
+            && let Some(obstacle) = checks::changing_network(&self.cx).await?
+        {
+            return Ok(Some(obstacle));
+        }
         let obstacle = drain::step(&self.cx.client, node, &mut pods).await;
         self.seen.get().entry(id.clone()).and_modify(|seen| seen.pods = pods);
         obstacle

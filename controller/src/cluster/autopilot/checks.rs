@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::apps::v1::DaemonSet;
+use kube::ResourceExt;
+use kube::api::ListParams;
 use tokio::time::{Instant, sleep};
 use worker::role::controller_health::Pace;
 
 use super::events;
 use crate::api_client;
-use crate::cluster::context::Context;
+use crate::cluster::context::{Context, SYSTEM};
 use crate::config::join_host_port;
 use crate::datastore::condition::laggards;
 use crate::reconcile::Failure;
@@ -136,4 +139,22 @@ pub async fn older_server(cx: &Context, worker: &Id, release: &str) -> Result<Op
     let older = servers
         .find(|(_, served)| served.is_none_or(|served| served.behaviour < new.minor.min(served.program)));
     Ok(older.map(|(url, _)| format!("the API server at {url} does not serve 1.{} yet", new.minor)))
+}
+
+/// A network add-on that this upgrade is replacing. A node without its pod would keep sending traffic to evicted ones.
+pub async fn changing_network(cx: &Context) -> kube::Result<Option<String>> {
+    let before = Rollout::read(&cx.client).await?.add_ons;
+    let is_changing = |set: &DaemonSet| {
+        let (status, name) = (set.status.clone().unwrap_or_default(), set.name_any());
+        let is_settled = status.observed_generation == set.metadata.generation
+            && [status.updated_number_scheduled, status.number_available]
+                .iter()
+                .all(|pods| pods.unwrap_or(0) >= status.desired_number_scheduled);
+        baseline::NETWORK.contains(&name.as_str())
+            && before.get(&name) != set.metadata.generation.as_ref()
+            && !is_settled
+    };
+    let changing =
+        cx.within::<DaemonSet>(SYSTEM).list(&ListParams::default()).await?.into_iter().find(is_changing);
+    Ok(changing.map(|set| format!("the pods of {} are being replaced", set.name_any())))
 }
