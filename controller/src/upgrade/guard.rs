@@ -102,7 +102,19 @@ pub async fn run(paths: &Paths) -> io::Result<()> {
     }
     let (Ok(Some(mut record)), Ok(own)) = (Record::read(paths), installed()) else { return Ok(()) };
     // A second k0s on these directories is refused later, and must not touch the trial of the first.
-    if own.0 != record.installed || super::status(paths).await.is_some() {
+    if super::status(paths).await.is_some() {
+        return Ok(());
+    }
+    if own.0 != record.installed {
+        if record.state == State::Trial {
+            // A Plan would otherwise restart k0s without end.
+            let reason = format!(
+                "it was not tried, because k0s runs from {}, not from {}",
+                own.0.display(),
+                record.installed.display()
+            );
+            super::note_rollback(paths, record, reason).map_err(io::Error::other)?;
+        }
         return Ok(());
     }
     if record.state == State::Trial && worker::host::paths::same_file(&own.on_trial(), &own.0) {
