@@ -178,6 +178,12 @@ impl Worker {
         self.has_selinux = is_on;
     }
 
+    /// Keeps the machine from being ready before [`Worker::run`] has begun.
+    #[doc(hidden)]
+    pub fn report_start(&self) {
+        self.readiness.report(Severity::Waiting, "starting", "");
+    }
+
     /// Lets the status have the node's readiness examined.
     pub fn refresh(&self) -> Refresh {
         self.refresh.clone()
@@ -198,7 +204,7 @@ impl Worker {
         options: &Options,
         ready: impl AsyncFnOnce(),
     ) -> Result<Infallible, WorkerError> {
-        self.readiness.report(Severity::Waiting, "starting", "");
+        self.report_start();
         let (paths, name) = (&options.paths, options.kubelet.node_name());
         identity::check_name(&name)?;
         self.runtime = Some(runtime_client(options));

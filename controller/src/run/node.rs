@@ -76,6 +76,7 @@ pub(super) struct Node {
     cluster: Option<cluster::Handle>,
     virtual_addresses: VirtualAddresses,
     stop_within: Duration,
+    starting: Reporter,
 }
 
 impl Node {
@@ -92,6 +93,8 @@ impl Node {
         let group = Group::new(launcher.clone());
         let worker = Worker::new(launcher.clone());
         let mut tasks = Tasks::default();
+        let starting = Reporter::new("controller");
+        starting.report(Severity::Waiting, "starting", "");
         let status = StatusServer::bind(&options.paths.status_socket)?;
         let health = SqlHealth::default();
         let database = datastore::database(&options.datastore, health.clone());
@@ -129,14 +132,13 @@ impl Node {
             cluster,
             virtual_addresses,
             stop_within,
+            starting,
         })
     }
 
     /// Starts everything and keeps it running. When this is dropped, the next start completes what it has left.
     pub(super) async fn run(&mut self, options: &Options, setup: Setup) -> Result<Infallible, RunError> {
         self.worker.set_selinux(setup.has_selinux);
-        let starting = Reporter::new("controller");
-        starting.report(Severity::Waiting, "starting", "");
         let (are_ready, ready) = oneshot::channel();
         self.tasks.spawn("announcement", announcement(options).run(ready));
         let (server, kubelet) = tokio::join!(
@@ -248,7 +250,7 @@ impl Node {
         let (handle, reconciler) = cluster::with_setup(config, settings, setup, self.activity.clone());
         self.tasks.spawn(CLUSTER, reconciler);
 
-        let Node { group, worker, tasks, cluster, activity, .. } = self;
+        let Node { group, worker, tasks, cluster, activity, starting, .. } = self;
         let cluster = cluster.insert(handle);
         let pods = async {
             match &kubelet {

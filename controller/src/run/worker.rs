@@ -62,6 +62,7 @@ pub(crate) async fn with_setup(options: &Options, setup: Setup) -> Result<(), Ru
     let launcher = Launcher::open(LauncherConfig { state_dir, cgroups: CgroupUse::WherePossible })?;
     let mut worker = Worker::new(launcher);
     worker.set_selinux(setup.has_selinux);
+    worker.report_start();
     let mut tasks = Tasks::default();
     let status = StatusServer::bind(&paths.status_socket)?;
     tasks.spawn("status socket", status.run(status_source(options, k0s_vars, &worker)));
