@@ -41,8 +41,14 @@ impl Checkout {
         {
             checkout.write(program, note);
         }
-        checkout.write("../bin/cargo", &format!("{note}[ -z \"$BROKEN\" ]"));
-        for file in ["upstream/kubernetes/1.1.mod", "../released/58b1806/kine", "../released/df62ae4/kine"] {
+        checkout.write("../bin/cargo", &format!("{note}echo \"$HOME/bin\"; [ -z \"$BROKEN\" ]"));
+        for file in [
+            "upstream/kubernetes/1.1.mod",
+            "../released/58b1806/kine",
+            "../released/df62ae4/kine",
+            "../released/58b1806/k0s",
+            "../testing/k0s",
+        ] {
             checkout.write(file, "");
         }
         checkout.run(&format!("mkdir fuzz/targets && touch fuzz/targets/{{a..i}}.rs && {COMMIT}"), 0);
@@ -149,7 +155,7 @@ fn the_groups_cover_every_part_fuzz_target_and_release() {
     assert_eq!(checkout.run("test-long.sh fuzz", 0), ["run.sh 600 a b c d e f g h", "run.sh 600 i"]);
     let upgrades = checkout.run("test-long.sh upgrade", 0);
     assert!(upgrades[0].ends_with("/58b1806/kine") && upgrades[1].ends_with("/df62ae4/kine"), "{upgrades:?}");
-    checkout.run("test-long.sh build full programs soak suites scale conformance vm", 0);
+    checkout.run("test-long.sh build full plan programs soak suites scale conformance vm", 0);
     assert_eq!(checkout.run("test-long.sh", 0), NONE);
 }
 
