@@ -268,16 +268,27 @@ mod tests {
     const BRIEF: Plan =
         Plan { pace: Pace::Closed, warm_up: Duration::ZERO, duration: Duration::from_millis(20) };
 
+    /// On a busy machine, the window may close before the first call that fails.
+    async fn brief(nth: u32) -> Result<Outcome, LoadError> {
+        for _ in 0..1000 {
+            match run(BRIEF, None, vec![Failing { calls: 0, nth }]).await {
+                Err(LoadError::Nothing(_)) | Ok(Outcome { failures: 0, .. }) => {}
+                ended => return ended,
+            }
+        }
+        panic!("no run has seen a failure");
+    }
+
     #[tokio::test]
     async fn failures_are_counted_apart_from_operations() {
-        let outcome = run(BRIEF, None, vec![Failing { calls: 0, nth: 2 }]).await.unwrap();
+        let outcome = brief(2).await.unwrap();
         assert!(outcome.failures.abs_diff(outcome.operations) <= 1, "{outcome:?}");
         assert!(outcome.flawless().unwrap_err().to_string().contains("gone"));
     }
 
     #[tokio::test]
     async fn a_server_that_fails_every_request_ends_the_run() {
-        let failed = run(BRIEF, None, vec![Failing { calls: 0, nth: 1 }]).await.unwrap_err();
+        let failed = brief(1).await.unwrap_err();
         assert!(matches!(failed, LoadError::Request(_)), "{failed}");
     }
 }
