@@ -15,7 +15,7 @@ use worker::role::readiness::diagnosis::{condition, items, text};
 const WATCHED_FOR: Duration = Duration::from_secs(900);
 const RESTARTS_MAX: u64 = 2;
 
-/// What a system pod shows of its images.
+/// A system pod's images, and its health with them.
 pub struct Use {
     images: Vec<String>,
     is_ready: bool,

@@ -20,7 +20,7 @@ pub struct Baseline {
     pub silent: Vec<String>,
 }
 
-/// Where the earlier state is unknown, only what every machine needs counts.
+/// True if this failure counts against the new release. Without a baseline for its machine, only a vital one does.
 pub fn counts(baseline: Option<&Baseline>, now: &Failed) -> bool {
     let Some(baseline) = baseline else { return is_vital(now) };
     let was_unknown =

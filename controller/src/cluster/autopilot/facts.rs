@@ -1,4 +1,4 @@
-//! What the leader knows of a Plan in one round, and the steps that it can take. Plain data.
+//! The facts of one round of a Plan, and the leader's steps. Plain data.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub struct Facts {
     /// Time for which this leader has seen the commands in their states.
     pub waited: Duration,
     pub time: Timestamp,
-    /// The same, as objects have it.
+    /// `time` as text, for the timestamps in objects.
     pub now: String,
 }
 

@@ -35,7 +35,7 @@ pub struct Retreat {
     seen: Memory<Option<(Progress, Instant)>>,
 }
 
-/// Whether the Plan exists, the stage, and the number of returning machines.
+/// The progress of a retreat: whether the Plan exists, the stage, and the number of returning machines.
 type Progress = (bool, Stage, usize);
 
 pub struct Facts {

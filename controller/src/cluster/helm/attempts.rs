@@ -1,4 +1,4 @@
-//! What this leader knows of the attempts at a chart's current settings, and the conditions that follow from it. Pure.
+//! This leader's attempts at a chart's current settings, and the conditions that follow from them. Pure.
 
 use std::time::Duration;
 
