@@ -56,7 +56,8 @@ impl Controller {
         self.settings.identity(self.own.spec.api.address)
     }
 
-    pub fn own_lease(&self) -> String {
+    /// As [`leases::key`] returns it.
+    pub fn key(&self) -> String {
         leases::lease(&self.identity())
     }
 

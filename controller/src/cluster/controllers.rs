@@ -20,7 +20,7 @@ use super::leases::{self, ADDRESS, NODE, ON_TRIAL, SEVERAL};
 use super::{helm, objects};
 use crate::monitoring::Activity;
 use crate::reconcile::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting};
-use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
+use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api};
 use crate::upgrade::Record;
 use crate::virtual_address::SEVERAL_HOLDERS;
 
@@ -35,6 +35,8 @@ pub struct Controllers {
 }
 
 pub struct Facts {
+    /// Of this controller's lease.
+    name: String,
     census: Census,
     published: Option<Census>,
     are_elections_spared: bool,
@@ -45,7 +47,7 @@ pub struct Facts {
 #[derive(Debug)]
 pub enum Step {
     Publish(Census),
-    Renew(Census),
+    Renew(String, Census),
 }
 
 impl Controllers {
@@ -53,7 +55,10 @@ impl Controllers {
         let (leases, elections) = (cx.within::<Lease>(NAMESPACE), cx.settings.elections.clone());
         watches.on(stream::once(async move { elections.resumed().await }));
         // Not its renewals, each of which would cause the next.
-        watches.cache(leases.clone(), named(&cx.own_lease()), |lease| lease.annotations().get(NODE).cloned());
+        let own = cx.key();
+        watches.cache(leases.clone(), all().labels(leases::LABELS), move |lease| {
+            lease.annotations().get(NODE).filter(|_| leases::key(&lease) == own).cloned()
+        });
         Controllers { cx, leases, others: Memory::default(), rivals: Memory::default() }
     }
 
@@ -64,7 +69,7 @@ impl Controllers {
         let (mut earlier, mut found) = (std::mem::take(&mut *rivals), None);
         let runs = |lease: &&Lease| {
             others
-                .get(&lease.name_any())
+                .get(&leases::key(lease))
                 .is_some_and(|seen| seen.is_held() && Instant::now() < seen.expires())
         };
         for lease in all.iter().filter(runs) {
@@ -79,9 +84,10 @@ impl Controllers {
         found
     }
 
-    fn lease(&self, census: Census) -> Value {
+    fn lease(&self, name: &str, census: Census) -> Value {
         let (machine, charts) = (self.cx.machine(), helm::summary(&self.cx.own.spec.extensions.helm));
-        let mut annotations = BTreeMap::from([(NODE, machine.node), (helm::ANNOTATION, charts)]);
+        let mut annotations =
+            BTreeMap::from([(leases::KEY, self.cx.key()), (NODE, machine.node), (helm::ANNOTATION, charts)]);
         annotations.insert(ON_TRIAL, Record::is_on_trial(&self.cx.settings.paths).to_string());
         let Activity { holders, components, .. } = &self.cx.activity;
         let report =
@@ -92,7 +98,7 @@ impl Controllers {
         json!({
             "apiVersion": "coordination.k8s.io/v1",
             "kind": "Lease",
-            "metadata": {"name": self.cx.own_lease(), "labels": objects::common_labels("controller"), "annotations": annotations},
+            "metadata": {"name": name, "labels": objects::common_labels("controller"), "annotations": annotations},
             "spec": {
                 "holderIdentity": self.cx.identity(),
                 "leaseDurationSeconds": LEASE.as_secs(),
@@ -112,14 +118,16 @@ impl Part for Controllers {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let all = leases::list(&self.leases).await.describe("cannot renew it")?;
-        let census = leases::count(
-            &all,
-            &self.cx.own_lease(),
-            &mut self.others.get(),
-            (Timestamp::now(), Instant::now()),
-        );
+        let mut all = leases::list(&self.leases).await.describe("cannot renew it")?;
+        let name = leases::name(&all, &self.cx.key(), &self.cx.settings.host_name);
+        // A lease that this controller is about to take over stands for no other one.
+        for lease in all.iter_mut().filter(|lease| lease.name_any() == name) {
+            lease.annotations_mut().insert(leases::KEY.to_owned(), self.cx.key());
+        }
+        let census =
+            leases::count(&all, &self.cx.key(), &mut self.others.get(), (Timestamp::now(), Instant::now()));
         Ok(Facts {
+            name,
             census,
             rival: self.rival(&all),
             published: self.cx.desired.borrow().census,
@@ -128,7 +136,7 @@ impl Part for Controllers {
     }
 
     fn decide(
-        Facts { census, published, are_elections_spared, rival }: Facts,
+        Facts { name, census, published, are_elections_spared, rival }: Facts,
         decision: &mut Decision<Step>,
     ) {
         if let Some((address, other)) = rival {
@@ -141,7 +149,7 @@ impl Part for Controllers {
         if published != Some(census) {
             decision.step(Subject::warning("number of controllers"), Step::Publish(census));
         }
-        decision.step(Subject::warning(SUBJECT), Step::Renew(census));
+        decision.step(Subject::warning(SUBJECT), Step::Renew(name, census));
         decision.again_after = (!are_elections_spared || census.running > 1).then_some(RENEW_EVERY);
     }
 
@@ -152,9 +160,10 @@ impl Part for Controllers {
                 tracing::info!("{} controllers are running", census.running);
                 Ok(())
             }
-            Step::Renew(census) => {
-                api::apply(&self.leases, &self.lease(census)).await.map(drop).describe("cannot renew it")
-            }
+            Step::Renew(ref name, census) => api::apply(&self.leases, &self.lease(name, census))
+                .await
+                .map(drop)
+                .describe("cannot renew it"),
         }
     }
 }
@@ -172,6 +181,7 @@ mod tests {
             (2, true, &["Publish", "Renew"], true),
         ] {
             let decision = Decision::of::<Controllers>(Facts {
+                name: String::new(),
                 rival: None,
                 census: census(running),
                 published: Some(census(1)),

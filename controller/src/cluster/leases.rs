@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::desired::Census;
 use super::settings::Settings;
+use crate::api_servers::is_in_use;
 pub use crate::api_servers::{ADDRESS, LABELS, NODE, PREFIX};
 use crate::reconcile::leadership::{NAMESPACE, Sighting, WATCH_FOR, holder};
 use crate::reconcile::{Memory, api};
@@ -28,6 +29,9 @@ pub const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
 /// Annotation that says whether the controller is trying an upgrade. Release 100 does not write it.
 pub const ON_TRIAL: &str = "k0s.k0sproject.io/on-trial";
 
+/// Annotation with the result of [`lease`] for the controller that has, or last had, the lease.
+pub const KEY: &str = "k0s.k0sproject.io/controller";
+
 /// The machine of a controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
@@ -36,7 +40,7 @@ pub struct Machine {
     pub address: Option<IpAddr>,
 }
 
-/// Name of a controller's lease. Host names may have characters that the names of objects may not.
+/// A name for a lease. That of a controller's identity is also its key in records. Host names may have characters that the names of objects may not.
 pub fn lease(identity: &str) -> String {
     let name = format!("{PREFIX}{}", identity.trim_end_matches(':').replace(':', "-"));
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
@@ -51,7 +55,26 @@ pub fn lease(identity: &str) -> String {
     format!("{}-{}", name.replace(|c| !is_plain(c), "-"), hex::encode(&Sha256::digest(identity)[..4]))
 }
 
-/// The controllers that run, by the names of their leases.
+/// The key of the lease's controller, which is the lease's name in release 100.
+pub fn key(lease: &Lease) -> String {
+    lease.annotations().get(KEY).cloned().unwrap_or_else(|| lease.name_any())
+}
+
+/// Name of the lease of the controller with the key `own`. A new one is named after the host, as upstream's is, unless another
+/// controller with that host name uses it.
+pub fn name(all: &[Lease], own: &str, host: &str) -> String {
+    let plain = lease(host);
+    let is_taken = |other: &Lease| {
+        other.name_any() == plain && other.annotations().contains_key(KEY) && is_in_use(other)
+    };
+    match all.iter().find(|lease| key(lease) == own) {
+        Some(lease) => lease.name_any(),
+        None if all.iter().any(is_taken) => own.to_owned(),
+        None => plain,
+    }
+}
+
+/// The controllers that run, by their keys.
 pub struct Roster {
     own: String,
     has_peers: bool,
@@ -113,23 +136,29 @@ pub fn count(
     let mut earlier = std::mem::take(others);
     let mut has_had_several = all.iter().any(|lease| lease.annotations().contains_key(SEVERAL));
     let mut running = 1;
-    for lease in all.iter().filter(|lease| lease.name_any() != own) {
-        let sighting = Sighting::of(lease, earlier.remove(&lease.name_any()), clock, now);
+    for lease in all.iter().filter(|lease| key(lease) != own) {
+        let sighting = Sighting::of(lease, earlier.remove(&key(lease)), clock, now);
         if sighting.is_held() && now < sighting.expires() {
             running += 1;
             // A lease that is never renewed may be this controller's under an earlier name.
             has_had_several |= sighting.has_changed();
         }
-        others.insert(lease.name_any(), sighting);
+        others.insert(key(lease), sighting);
     }
     Census { running, has_had_several }
 }
 
 /// Gives the lease up, so that the others notice at once that this controller has stopped.
-pub async fn release(client: &Client, identity: &str) {
+pub async fn release(client: &Client, own: &str) {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
     let patch = json!({"spec": {"holderIdentity": "", "renewTime": null}});
-    if let Err(error) = api::merge(&leases, &lease(identity), patch).await {
+    let release = async {
+        for lease in list(&leases).await?.iter().filter(|lease| key(lease) == own) {
+            api::merge(&leases, &lease.name_any(), patch.clone()).await?;
+        }
+        kube::Result::<()>::Ok(())
+    };
+    if let Err(error) = release.await {
         tracing::debug!("cannot release this controller's lease: {error}");
     }
 }
@@ -201,5 +230,25 @@ mod tests {
     fn machines_of_earlier_releases_are_known() {
         let expected = Machine { node: "c-1".to_owned(), address: "fd00::1".parse().ok() };
         assert_eq!(machine(&held("c-1-fd00::1", 1)), Some(expected));
+    }
+
+    #[test]
+    fn a_new_lease_has_the_address_in_its_name_only_beside_a_namesake() {
+        let (own, plain, now) = ("k0s-ctrl-a-10.0.0.1", "k0s-ctrl-a", Timestamp::now().as_second());
+        let of = |key: &str, renewed| {
+            let mut lease = held("a", renewed);
+            lease.annotations_mut().insert(KEY.to_owned(), key.to_owned());
+            vec![lease]
+        };
+        for (case, all, expected) in [
+            ("first start", vec![], plain),
+            ("restart", of(own, now), plain),
+            ("takeover", vec![held("a", now)], plain),
+            ("new address", of("other", 1), plain),
+            ("namesake", of("other", now), own),
+            ("release 100", vec![held("a-10.0.0.1", 1)], own),
+        ] {
+            assert_eq!(name(&all, own, "a"), expected, "{case}");
+        }
     }
 }

@@ -92,8 +92,7 @@ pub async fn run(cx: Context) -> Infallible {
 pub async fn release_leases(cx: &Context) {
     if cx.settings.has_peers {
         let held: Vec<_> = table(cx).iter().filter_map(|runner| runner.leadership(cx)).collect();
-        join(leases::release(&cx.client, &cx.identity()), join_all(held.iter().map(Leadership::release)))
-            .await;
+        join(leases::release(&cx.client, &cx.key()), join_all(held.iter().map(Leadership::release))).await;
     }
 }
 

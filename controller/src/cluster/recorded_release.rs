@@ -41,6 +41,7 @@ pub struct RecordedRelease {
 /// The annotations of a controller's lease.
 #[derive(Clone, PartialEq)]
 struct Noted {
+    key: String,
     node: Option<String>,
     minor: Option<u32>,
 }
@@ -48,13 +49,13 @@ struct Noted {
 pub struct Facts {
     minor: u32,
     is_on_trial: bool,
-    own_lease: String,
+    own_key: String,
     leases: Option<BTreeMap<String, Noted>>,
 }
 
 #[derive(Debug)]
 pub enum Step {
-    NoteInLease,
+    NoteInLease(String),
     Record,
     /// Deletes this lease if its controller has left.
     Forget(String),
@@ -71,10 +72,11 @@ impl RecordedRelease {
         watches.changes(cx.within::<ConfigMap>(SYSTEM), named(&record(minor)));
         let noted = |lease: Lease| {
             let minor = lease.annotations().get(MINOR).and_then(|minor| minor.parse().ok());
-            lease
-                .name_any()
-                .starts_with(leases::PREFIX)
-                .then(|| Noted { node: lease.annotations().get(NODE).cloned(), minor })
+            lease.name_any().starts_with(leases::PREFIX).then(|| Noted {
+                key: leases::key(&lease),
+                node: lease.annotations().get(NODE).cloned(),
+                minor,
+            })
         };
         let leases = cx
             .settings
@@ -130,12 +132,12 @@ impl Part for RecordedRelease {
         Ok(Facts {
             minor: self.minor,
             is_on_trial,
-            own_lease: self.cx.own_lease(),
+            own_key: self.cx.key(),
             leases: self.leases.as_ref().map(Cache::read).transpose()?,
         })
     }
 
-    fn decide(Facts { minor, is_on_trial, own_lease, leases }: Facts, decision: &mut Decision<Step>) {
+    fn decide(Facts { minor, is_on_trial, own_key, leases }: Facts, decision: &mut Decision<Step>) {
         let subject = Subject::warning(SUBJECT);
         if is_on_trial {
             decision.again_after = Some(TRIAL_CHECKED_EVERY);
@@ -143,9 +145,9 @@ impl Part for RecordedRelease {
         }
         if let Some(leases) = leases {
             // The part `controllers` creates it.
-            let Some(own) = leases.get(&own_lease) else { return };
+            let Some((name, own)) = leases.iter().find(|(_, lease)| lease.key == own_key) else { return };
             if own.minor != Some(minor) {
-                decision.step(subject, Step::NoteInLease);
+                decision.step(subject, Step::NoteInLease(name.clone()));
                 return;
             }
             if let Some(lease) = behind(&leases, minor) {
@@ -166,12 +168,9 @@ impl Part for RecordedRelease {
     async fn act(&self, step: &Step) -> Result<(), Failure> {
         let failure = format!("1.{} is not recorded", self.minor);
         match step {
-            Step::NoteInLease => {
+            Step::NoteInLease(name) => {
                 let note = json!({"metadata": {"annotations": {MINOR: self.minor.to_string()}}});
-                api::merge(&self.cx.within::<Lease>(NAMESPACE), &self.cx.own_lease(), note)
-                    .await
-                    .map(drop)
-                    .describe(&failure)
+                api::merge(&self.cx.within::<Lease>(NAMESPACE), name, note).await.map(drop).describe(&failure)
             }
             Step::Forget(lease) => self.forget(lease).await.describe(&failure),
             Step::Record => self.record().await.describe(&failure),
@@ -196,9 +195,9 @@ mod tests {
     fn the_record_waits_for_the_trial_and_for_every_machine_that_checks_it() {
         let leases =
             [("a1", "a", Some(35)), ("a2", "a", Some(37)), ("b", "b", Some(36)), ("upstream", "c", None)];
-        let leases = BTreeMap::from(
-            leases.map(|(name, node, minor)| (name.to_owned(), Noted { node: Some(node.to_owned()), minor })),
-        );
+        let leases = BTreeMap::from(leases.map(|(name, node, minor)| {
+            (name.to_owned(), Noted { key: name.to_owned(), node: Some(node.to_owned()), minor })
+        }));
         for (own, minor, is_on_trial, expected) in [
             ("b", 36, false, &["Record"][..]),
             ("a2", 37, false, &["Forget(\"b\")", "an earlier release"]),
@@ -209,7 +208,7 @@ mod tests {
             Decision::of::<RecordedRelease>(Facts {
                 minor,
                 is_on_trial,
-                own_lease: own.to_owned(),
+                own_key: own.to_owned(),
                 leases: Some(leases.clone()),
             })
             .assert(expected);

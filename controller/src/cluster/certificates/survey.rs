@@ -59,7 +59,7 @@ pub async fn dependents(client: &Client, record: &Record) -> kube::Result<Depend
         // A machine whose address has changed has several.
         let mut of_machine =
             all.iter().filter(|other| other.annotations().get(NODE) == lease.annotations().get(NODE));
-        if !of_machine.any(|other| record.has_reached(&other.name_any(), Stage::Issue)) {
+        if !of_machine.any(|other| record.has_reached(&leases::key(other), Stage::Issue)) {
             found.controllers.push(lease.name_any());
         }
     }

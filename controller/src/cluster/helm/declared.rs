@@ -192,7 +192,7 @@ pub async fn other_files(cx: &Context) -> kube::Result<OtherFiles> {
         .await?;
     let file = |lease: Lease| {
         let name = Some(lease.name_any())
-            .filter(|name| name.starts_with(leases::PREFIX) && *name != cx.own_lease())?;
+            .filter(|name| name.starts_with(leases::PREFIX) && leases::key(&lease) != cx.key())?;
         let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
         let runs = renewed
             .is_some_and(|at| Timestamp::now().duration_since(at.0).unsigned_abs() < UNKNOWN_FILE_COUNTS_FOR);
