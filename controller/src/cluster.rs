@@ -48,6 +48,7 @@ mod releases;
 mod rotation;
 mod schemas;
 mod settings;
+mod sole_leader;
 mod stacks;
 mod unconfirmed;
 mod worker_config;

@@ -48,16 +48,16 @@ pub struct Facts {
 pub enum Step {
     Publish(Census),
     Renew(String, Census),
+    Announce,
 }
 
 impl Controllers {
     pub fn new(cx: Context, watches: &mut Watches) -> Controllers {
         let (leases, elections) = (cx.within::<Lease>(NAMESPACE), cx.settings.elections.clone());
         watches.on(stream::once(async move { elections.resumed().await }));
-        // Not its renewals, each of which would cause the next.
-        let own = cx.key();
-        watches.cache(leases.clone(), all().labels(leases::LABELS), move |lease| {
-            lease.annotations().get(NODE).filter(|_| leases::key(&lease) == own).cloned()
+        // Not the renewals, each of which would cause the next.
+        watches.cache(leases.clone(), all().labels(leases::LABELS), |lease| {
+            lease.annotations().get(NODE).cloned()
         });
         Controllers { cx, leases, others: Memory::default(), rivals: Memory::default() }
     }
@@ -150,11 +150,15 @@ impl Part for Controllers {
             decision.step(Subject::warning("number of controllers"), Step::Publish(census));
         }
         decision.step(Subject::warning(SUBJECT), Step::Renew(name, census));
+        if are_elections_spared {
+            decision.step(Subject::warning("leases of the components"), Step::Announce);
+        }
         decision.again_after = (!are_elections_spared || census.running > 1).then_some(RENEW_EVERY);
     }
 
     async fn act(&self, step: &Step) -> Result<(), Failure> {
         match *step {
+            Step::Announce => super::sole_leader::announce(&self.cx).await.describe("cannot create them"),
             Step::Publish(census) => {
                 self.cx.desired.send_if_modified(|desired| desired.take(census));
                 tracing::info!("{} controllers are running", census.running);
@@ -176,9 +180,9 @@ mod tests {
     fn only_a_controller_that_is_spared_its_elections_stops_renewing() {
         let census = |running| Census { running, has_had_several: false };
         for (running, are_elections_spared, expected, goes_on) in [
-            (1, true, &["Renew"][..], false),
+            (1, true, &["Renew", "Announce"][..], false),
             (1, false, &["Renew"], true),
-            (2, true, &["Publish", "Renew"], true),
+            (2, true, &["Publish", "Renew", "Announce"], true),
         ] {
             let decision = Decision::of::<Controllers>(Facts {
                 name: String::new(),
