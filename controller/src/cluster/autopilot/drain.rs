@@ -11,7 +11,7 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 
 use crate::reconcile::api;
-use crate::upgrade::preflight::budgets::{is_evicted, takes_pods};
+use crate::upgrade::preflight::budgets::{Place, is_evicted};
 use crate::upgrade::probes::readiness;
 
 const CORDONED: &str = "autopilot.k0sproject.io/cordoned";
@@ -31,7 +31,7 @@ pub async fn step(
     let Some(node) = nodes.get_opt(name).await? else { return Ok(None) };
     if !node.annotations().contains_key(CORDONED) {
         let others = ListParams::default().fields("spec.unschedulable=false").limit(OTHERS_MAX);
-        if !nodes.list(&others).await?.iter().any(|other| other.name_any() != name && takes_pods(other)) {
+        if !nodes.list(&others).await?.iter().any(|other| Place::of(other).takes_pods_of(&Place::of(&node))) {
             return Ok(None);
         }
     }

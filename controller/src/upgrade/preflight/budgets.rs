@@ -12,10 +12,31 @@ use super::{Finding, Kind};
 use crate::reconcile::api;
 use crate::upgrade::probes::readiness;
 
-/// A node is drained only if another one takes pods.
-pub fn takes_pods(node: &Node) -> bool {
-    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    taints.all(|taint| taint.effect == "PreferNoSchedule") && readiness(node) == Some(true)
+/// A node as far as it decides where pods may go.
+pub struct Place {
+    name: String,
+    /// The taints that keep pods away, each beginning with its key.
+    taints: BTreeSet<String>,
+    is_usable: bool,
+}
+
+impl Place {
+    pub fn of(node: &Node) -> Place {
+        let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+        let taints: BTreeSet<_> = taints
+            .filter(|taint| taint.effect != "PreferNoSchedule")
+            .map(|taint| format!("{}={:?}:{}", taint.key, taint.value, taint.effect))
+            .collect();
+        // These stand for a cordon or a shortage.
+        let is_usable =
+            readiness(node) == Some(true) && !taints.iter().any(|key| key.starts_with("node.kubernetes.io/"));
+        Place { name: node.name_any(), taints, is_usable }
+    }
+
+    /// A node is drained only if another one takes its pods. They tolerate the taints of the node that they run on.
+    pub fn takes_pods_of(&self, other: &Place) -> bool {
+        self.is_usable && self.name != other.name && self.taints.is_subset(&other.taints)
+    }
 }
 
 pub fn is_evicted(pod: &ObjectMeta) -> bool {
@@ -24,12 +45,10 @@ pub fn is_evicted(pod: &ObjectMeta) -> bool {
 
 pub async fn in_the_way(client: &Client, nodes: &[String]) -> kube::Result<Vec<Finding>> {
     let all = ListParams::default;
-    let takers = api::list(&Api::<Node>::all(client.clone()), all(), |node| {
-        takes_pods(&node).then(|| node.name_any())
-    })
-    .await?;
-    let drained: BTreeSet<_> =
-        nodes.iter().filter(|node| takers.iter().flatten().any(|other| other != *node)).collect();
+    let places = api::list(&Api::<Node>::all(client.clone()), all(), |node| Place::of(&node)).await?;
+    let is_drained =
+        |place: &&Place| nodes.contains(&place.name) && places.iter().any(|other| other.takes_pods_of(place));
+    let drained: BTreeSet<_> = places.iter().filter(is_drained).map(|place| &place.name).collect();
     let mut namespaces = BTreeMap::<_, Vec<_>>::new();
     for budget in api::list(&Api::<PodDisruptionBudget>::all(client.clone()), all(), |budget| budget).await? {
         namespaces.entry(budget.namespace().unwrap_or_default()).or_default().push(budget);
@@ -116,5 +135,27 @@ mod tests {
             let found = of_pod(&pod, &Vec::from_iter(budgets.iter().map(budget)));
             assert_eq!(found.map(|found| found.refusal.is_some()), expected, "{budgets:?}");
         }
+    }
+
+    #[test]
+    fn pods_move_between_nodes_with_the_same_taints() {
+        let place = |name: &str, key: Option<&str>| {
+            let taints = Vec::from_iter(key.map(|key| json!({"key": key, "effect": "NoSchedule"})));
+            let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+            Place::of(
+                &from_value(
+                    json!({"metadata": {"name": name}, "spec": {"taints": taints}, "status": status}),
+                )
+                .unwrap(),
+            )
+        };
+        let (role, cordon) =
+            (Some("node-role.kubernetes.io/control-plane"), Some("node.kubernetes.io/unschedulable"));
+        for (from, to, expected) in
+            [(role, role, true), (role, None, true), (None, role, false), (cordon, cordon, false)]
+        {
+            assert_eq!(place("a", to).takes_pods_of(&place("b", from)), expected, "{from:?} {to:?}");
+        }
+        assert!(!place("a", None).takes_pods_of(&place("a", None)));
     }
 }
