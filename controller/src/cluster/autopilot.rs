@@ -12,6 +12,7 @@ mod drain;
 mod events;
 mod facts;
 mod late;
+mod lease;
 mod next;
 mod relay;
 mod retreat;
@@ -236,6 +237,7 @@ impl Pilot {
             self.annotate(ATTEMPT, Some(&plan.attempt)).await?;
         }
         events::tell(&self.cx, object, events::between(&plan, plan.status_in(object).as_ref(), status)).await;
+        lease::sign(&self.cx).await;
         Ok(())
     }
 
