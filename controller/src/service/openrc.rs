@@ -9,6 +9,8 @@ use worker::host::files::FileError;
 
 use super::{Definition, OOM_SCORE_ADJUST, ServiceError, output, run};
 
+/// Upstream's name of the logs, which log shippers and logrotate know.
+const UPSTREAM_LOG: &str = "k0s";
 const RUNLEVEL: &str = "default";
 /// Has a directory for each runlevel, with links to its services.
 const RUNLEVELS: &str = "/etc/runlevels";
@@ -56,6 +58,9 @@ pub fn script(definition: &Definition) -> String {
          \t\t\treturn 1\n\
          \t\tfi\n\
          \tdone\n\
+         \t# The logs have two names. A file of an earlier installation stays where it is.\n\
+         \t[ -e {log} ] || ln -sf {UPSTREAM_LOG}.log {log}\n\
+         \t[ -e {errors} ] || ln -sf {UPSTREAM_LOG}.err {errors}\n\
          \t# k0s inherits it. A container may forbid it.\n\
          \techo {OOM_SCORE_ADJUST} 2>/dev/null >/proc/self/oom_score_adj || true\n\
          }}\n",
@@ -114,7 +119,11 @@ pub fn call(name: &str, action: &str) -> Result<(), ServiceError> {
 }
 
 pub fn remove_logs(name: &str) -> Result<(), ServiceError> {
-    for file in logs(name) {
+    let is_own =
+        |(link, file): &(PathBuf, PathBuf)| fs::read_link(link).is_ok_and(|target| file.ends_with(target));
+    let linked: Vec<_> =
+        logs(name).into_iter().zip(logs(UPSTREAM_LOG)).filter(is_own).map(|(_, file)| file).collect();
+    for file in linked.into_iter().chain(logs(name)) {
         match fs::remove_file(&file) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(FileError::on("remove", &file)(error).into());
@@ -162,7 +171,7 @@ mod tests {
         });
         let starts = |mounted: &str| {
             let helpers = format!(
-                r#"fstabinfo() {{ [ "$2" = "/big disk" ]; }}; mountinfo() {{ {mounted}; }}; eerror() {{ :; }}"#
+                r#"fstabinfo() {{ [ "$2" = "/big disk" ]; }}; mountinfo() {{ {mounted}; }}; eerror() {{ :; }}; ln() {{ :; }}"#
             );
             Command::new("sh")
                 .args(["-c", &format!("{script}\n{helpers}; start_pre")])
@@ -171,5 +180,20 @@ mod tests {
                 .success()
         };
         assert!(starts("true") && !starts("false"));
+    }
+
+    #[test]
+    fn logs_have_upstreams_names_unless_they_exist() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = script(&Definition { role: Role::Worker, ..super::super::tests::definition() })
+            .replace("/var/log/", "");
+        let shell = format!(
+            "{script}\nfstabinfo() {{ false; }}; start_pre; echo new | tee -a $output_log >>$error_log"
+        );
+        fs::write(dir.path().join("k0sworker.err"), "old\n").unwrap();
+        assert!(Command::new("sh").args(["-c", &shell]).current_dir(&dir).status().unwrap().success());
+        let texts = ["k0s.log", "k0sworker.log", "k0sworker.err"]
+            .map(|name| fs::read_to_string(dir.path().join(name)).unwrap());
+        assert_eq!(texts, ["new\n", "new\n", "old\nnew\n"]);
     }
 }
