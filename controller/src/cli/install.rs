@@ -7,6 +7,7 @@
 use std::any::TypeId;
 use std::env::VarError;
 use std::ffi::OsString;
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -149,8 +150,13 @@ fn check_start(
     let ignore = service::value(&definition.arguments, "ignore-pre-flight-checks")
         .is_some_and(|value| usage::parse_bool(&value) == Ok(true));
     let roles = Roles { controller: controller.is_some(), worker: node.is_some() };
-    problems
-        .extend(preflight::before_start(roles, &paths.data_dir, ignore).err().map(|error| error.to_string()));
+    // Scripts take any output for a failure, and the service logs these warnings at its start.
+    let examined = preflight::examine(roles, &paths.data_dir, preflight::Scope::Start);
+    if std::io::stderr().is_terminal() || examined.iter().any(preflight::Finding::is_failure) {
+        problems.extend(
+            preflight::before_start(roles, &paths.data_dir, ignore).err().map(|error| error.to_string()),
+        );
+    }
     refuse(&problems).context("the service could not start, so it was not installed")
 }
 
