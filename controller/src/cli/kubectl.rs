@@ -33,7 +33,19 @@ pub fn own_arguments(arguments: &[OsString]) -> Option<&[OsString]> {
 
 pub fn run(arguments: &[OsString]) -> anyhow::Result<()> {
     let (choices, arguments) = split(arguments)?;
+    if plugin_lacks_kubectl(&arguments, &std::env::var_os("PATH").unwrap_or_default()) {
+        eprintln!(
+            "warning: plugins may call kubectl, which is not in PATH. You can use k0s as a drop-in replacement: link it as /usr/local/bin/kubectl"
+        );
+    }
     become_kubectl(choices, &arguments)
+}
+
+fn plugin_lacks_kubectl(arguments: &[OsString], path: &OsStr) -> bool {
+    let has = |program: &str| std::env::split_paths(path).any(|dir| dir.join(program).is_file());
+    let is_plugin =
+        |command: &OsString| has(&format!("kubectl-{}", command.to_string_lossy().replace('-', "_")));
+    arguments.first().is_some_and(is_plugin) && !has("kubectl")
 }
 
 /// Runs kubectl for another command of k0s.
@@ -176,5 +188,15 @@ mod tests {
         assert_eq!(rest, words("exec p -it -- ls --data-dir x --help"));
         assert!(split(&words("get ns --data-dir")).is_err());
         assert_eq!(split(&words("--data-directory x")).unwrap().1, words("--data-directory x"));
+    }
+
+    #[test]
+    fn only_a_plugin_misses_kubectl() {
+        let dir = tempfile::tempdir().unwrap();
+        let lacks = |command: &str| plugin_lacks_kubectl(&[command.into()], dir.path().as_os_str());
+        File::create(dir.path().join("kubectl-node_shell")).unwrap();
+        assert!(lacks("node-shell") && !lacks("get"));
+        File::create(dir.path().join("kubectl")).unwrap();
+        assert!(!lacks("node-shell"));
     }
 }
