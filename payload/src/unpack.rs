@@ -137,8 +137,7 @@ impl Payload {
             for link in &file.links {
                 self.check_name(link)?;
                 let link = parent.join(link);
-                let target = file.name.file_name().map_or(file.name.as_path(), Path::new);
-                replace_link(target, &link).map_err(|error| write(&link, error))?;
+                add_name(&path, &link).map_err(|error| write(&link, error))?;
             }
         }
         lock.sync_all()
@@ -216,6 +215,12 @@ fn executable_memory(name: &str) -> io::Result<File> {
     Ok(memory?.into())
 }
 
+/// A hard link gives a process its own path in `/proc`, where `pidof` looks. Some file systems have only symbolic ones.
+fn add_name(file: &Path, name: &Path) -> io::Result<()> {
+    atomic_file::replace_hard_link(file, name)
+        .or_else(|_| replace_link(file.file_name().map_or(file, Path::new), name))
+}
+
 /// Makes a symbolic link in one step, also in place of another file.
 pub fn replace_link(target: &Path, link: &Path) -> io::Result<()> {
     atomic_file::replace_link(target, link)
@@ -266,6 +271,7 @@ mod tests {
         };
         assert_eq!(unpack(b"one"), b"one");
         assert_eq!(fs::metadata(bin.join("kubectl")).unwrap().permissions().mode() & 0o777, 0o755);
+        assert!(!bin.join("kubectl").is_symlink());
 
         fs::write(bin.join("kubernetes"), "own").unwrap();
         assert_eq!(unpack(b"one"), b"own", "unpacked twice");

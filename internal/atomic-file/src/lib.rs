@@ -92,12 +92,21 @@ pub fn replace(target: &Path, content: &[u8], temporary: &Path) -> io::Result<()
 
 /// Makes `link` a symbolic link to `original`, also in place of another file. Does not sync.
 pub fn replace_link(original: &Path, link: &Path) -> io::Result<()> {
+    replace_name(link, |temporary| symlink(original, temporary))
+}
+
+/// As [`replace_link`], with a hard link.
+pub fn replace_hard_link(original: &Path, link: &Path) -> io::Result<()> {
+    replace_name(link, |temporary| fs::hard_link(original, temporary))
+}
+
+fn replace_name(link: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     let temporary = partial(link);
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    symlink(original, &temporary)?;
+    create(&temporary)?;
     fs::rename(&temporary, link)
 }
 
