@@ -57,6 +57,7 @@ pub struct Facts {
     api_servers: Vec<String>,
     has_konnectivity: bool,
     accepts_upgrades: bool,
+    has_cloud_provider: bool,
     checksums: BTreeSet<String>,
 }
 
@@ -107,6 +108,7 @@ impl Part for WorkerConfig {
             minor: self.minor,
             api_servers: self.api_servers.get().clone(),
             has_konnectivity: self.cx.settings.has_konnectivity,
+            has_cloud_provider: self.cx.settings.cloud_provider_period.is_some(),
             accepts_upgrades: !self.cx.settings.disables("autopilot"),
             checksums,
         })
@@ -117,6 +119,9 @@ impl Part for WorkerConfig {
             objects(&facts.config, facts.dns, &facts.api_servers, facts.has_konnectivity, facts.minor);
         for data in objects.iter_mut().filter_map(|object| object.get_mut("data")) {
             data[crate::upgrade::node_check::OFFERED] = "true".into();
+            if facts.has_cloud_provider {
+                data["k0sCloudProvider"] = "true".into();
+            }
             if facts.accepts_upgrades {
                 data["acceptsUpgrades"] = "true".into();
             }

@@ -85,7 +85,12 @@ impl<'a> Machine<'a> {
 
     fn wanted_addresses(&self) -> Result<Vec<IpAddr>, MissingFamily> {
         let kubelet = &self.options.kubelet;
-        match kubelet.names_addresses() || kubelet.has_cloud_provider && !self.profile.dual_stack_enabled {
+        match kubelet.has_cloud_provider && !self.profile.dual_stack_enabled {
+            _ if kubelet.names_addresses() => Ok(Vec::new()),
+            // Other cloud providers find a node's address by themselves.
+            true if super::profile::has_own_cloud_provider(&self.options.paths) => {
+                Ok(Vec::from_iter(network::own_address(network::families(self.profile)[0], self.profile)))
+            }
             true => Ok(Vec::new()),
             false => network::node_addresses(self.profile),
         }

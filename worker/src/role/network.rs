@@ -58,7 +58,7 @@ pub(super) fn families(profile: &Profile) -> Vec<Family> {
 
 /// The addresses that the kubelet must be given. Empty if it is to choose one by itself, or if there is none yet.
 pub(super) fn node_addresses(profile: &Profile) -> Result<Vec<IpAddr>, MissingFamily> {
-    let address = |family: Family| family.default_source().or_else(|| without_default_route(family, profile));
+    let address = |family: Family| own_address(family, profile);
     let required = |family| {
         address(family).ok_or(MissingFamily { family: if family == Family::Ipv6 { "IPv6" } else { "IPv4" } })
     };
@@ -70,6 +70,10 @@ pub(super) fn node_addresses(profile: &Profile) -> Result<Vec<IpAddr>, MissingFa
         [Family::Ipv4] => Ok(Vec::from_iter(address(Family::Ipv4))),
         families => families.iter().copied().map(required).collect(),
     }
+}
+
+pub(super) fn own_address(family: Family, profile: &Profile) -> Option<IpAddr> {
+    family.default_source().or_else(|| without_default_route(family, profile))
 }
 
 fn has_several_ipv4_addresses() -> bool {

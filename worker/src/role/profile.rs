@@ -140,6 +140,20 @@ pub struct Source {
 struct Cached {
     name: String,
     profile: Profile,
+    /// [`Profile`] is public, so it cannot gain this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_own_cloud_provider: bool,
+}
+
+impl Cached {
+    fn read(paths: &Paths) -> Option<Cached> {
+        serde_saphyr::from_str(&fs::read_to_string(paths.profile_cache()).ok()?).ok()
+    }
+}
+
+/// True if the last profile came from a controller that runs k0s's cloud provider.
+pub(super) fn has_own_cloud_provider(paths: &Paths) -> bool {
+    Cached::read(paths).is_some_and(|cached| cached.has_own_cloud_provider)
 }
 
 impl Source {
@@ -150,8 +164,7 @@ impl Source {
 
     /// The profile that this node used last, if it was of this name.
     pub fn cached(&self) -> Option<Profile> {
-        let text = fs::read_to_string(self.paths.profile_cache()).ok()?;
-        let cached: Cached = serde_saphyr::from_str(&text).ok()?;
+        let cached = Cached::read(&self.paths)?;
         (cached.name == self.name()).then_some(cached.profile)
     }
 
@@ -215,8 +228,12 @@ impl Source {
 
     fn remember(&self, map: ConfigMap) -> Result<Profile, ProfileError> {
         let name = self.name();
-        let profile = parse(&name, &map.data.unwrap_or_default())?;
-        let cached = Cached { name, profile };
+        let data = map.data.unwrap_or_default();
+        let cached = Cached {
+            profile: parse(&name, &data)?,
+            has_own_cloud_provider: field(&name, &data, "k0sCloudProvider")?,
+            name,
+        };
         let text = serde_saphyr::to_string(&cached).expect("a profile has string keys and plain values only");
         if let Err(error) =
             files::ensure(&self.paths.profile_cache(), text.as_bytes(), Access::new(CACHE_MODE))
