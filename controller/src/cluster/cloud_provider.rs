@@ -1,5 +1,6 @@
 //! k0s's cloud provider: gives nodes the external addresses that their annotation names, and admits nodes that wait for a cloud provider.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -107,7 +108,7 @@ fn current_addresses(node: &Node) -> &[NodeAddress] {
     node.status.as_ref().and_then(|status| status.addresses.as_deref()).unwrap_or_default()
 }
 
-/// The addresses that `node` shall have, and the problems of its annotations. A wrong annotation changes no address.
+/// The addresses that `node` shall have, and the problems of its annotations. A wrong annotation changes no internal address.
 fn addresses(node: &Node) -> (Vec<NodeAddress>, Vec<String>) {
     let current = current_addresses(node);
     let has_provider_id = |id: &String| id.starts_with(NAME);
@@ -124,22 +125,16 @@ fn addresses(node: &Node) -> (Vec<NodeAddress>, Vec<String>) {
         let text = node.annotations().get(annotation).map_or("", String::as_str);
         let named = text.split(',').map(str::trim).filter(|address| !address.is_empty());
         let kept = current.iter().filter(|address| address.type_ == kind).cloned();
-        match named.map(str::parse).collect::<Result<Vec<IpAddr>, _>>() {
-            Ok(named) if named.is_empty() && kind == "InternalIP" => wanted.extend(kept),
-            Ok(named) => {
-                for address in named {
-                    let address = NodeAddress { type_: kind.to_owned(), address: address.to_string() };
-                    if !wanted.contains(&address) {
-                        wanted.push(address);
-                    }
-                }
-            }
-            Err(_) => {
-                problems.push(format!(
-                    "annotation {annotation} is {text:?}: give IP addresses, separated by commas"
-                ));
-                wanted.extend(kept);
-            }
+        let is_valid = named.clone().all(|text| text.parse::<IpAddr>().is_ok());
+        if !is_valid {
+            problems
+                .push(format!("annotation {annotation} is {text:?}: give IP addresses, separated by commas"));
+        }
+        if kind == "InternalIP" && (!is_valid || named.clone().next().is_none()) {
+            wanted.extend(kept);
+        } else {
+            // Upstream passes any external address on as it is written.
+            wanted.extend(named.map(|text| NodeAddress { type_: kind.to_owned(), address: text.to_owned() }));
         }
     }
     if !wanted.iter().any(|address| address.type_ == "InternalIP") {
@@ -149,6 +144,8 @@ fn addresses(node: &Node) -> (Vec<NodeAddress>, Vec<String>) {
     }
     let is_other = |address: &&NodeAddress| !["InternalIP", "ExternalIP"].contains(&address.type_.as_str());
     wanted.extend(current.iter().filter(is_other).cloned());
+    let mut seen = BTreeSet::new();
+    wanted.retain(|address| seen.insert((address.type_.clone(), address.address.clone())));
     (wanted, problems)
 }
 
@@ -178,9 +175,9 @@ mod tests {
         assert_eq!(ours(json!({})), ("10.0.0.1 one".to_owned(), String::new()));
         let both =
             json!({INTERNAL_ADDRESSES: "10.0.0.2", EXTERNAL_ADDRESSES: "192.0.2.1, 2001:DB8::1,192.0.2.1,"});
-        assert_eq!(ours(both).0, "10.0.0.2 192.0.2.1 2001:db8::1 one");
+        assert_eq!(ours(both).0, "10.0.0.2 192.0.2.1 2001:DB8::1 one");
         let (addresses, problem) = ours(json!({EXTERNAL_ADDRESSES: "example.com"}));
-        assert_eq!(addresses, "10.0.0.1 192.0.2.9 one");
+        assert_eq!(addresses, "10.0.0.1 example.com one");
         assert!(problem.contains(EXTERNAL_ADDRESSES) && problem.contains("example.com"), "{problem}");
     }
 
@@ -209,7 +206,7 @@ mod tests {
         for (external, expected) in [
             ("192.0.2.1", &["SetAddresses"][..]),
             ("192.0.2.9", &["Admit"]),
-            ("typo", &["Admit", "node one: annotation"]),
+            ("typo", &["SetAddresses", "node one: annotation"]),
         ] {
             let nodes = vec![node(
                 json!({EXTERNAL_ADDRESSES: external}),
