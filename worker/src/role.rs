@@ -23,6 +23,8 @@ mod kernel;
 pub mod kubelet;
 pub mod labels;
 pub mod load_balancer;
+#[doc(hidden)]
+pub mod local_mark;
 mod machine;
 mod name_claim;
 pub mod network;

@@ -17,6 +17,7 @@ use kube::ResourceExt;
 use kube::api::PostParams;
 use serde_json::json;
 use tokio::time::Instant;
+use worker::role::local_mark::LocalMark;
 
 use self::claim::{Claim, Holder, MACHINE, NODE_LEASE, Refusal, Silence};
 use super::approvals::{self, is_decided};
@@ -58,6 +59,8 @@ struct Pending {
     claim: Claim,
     holder: Holder,
     is_holder_silent: bool,
+    /// It comes from this machine, whose controller runs no pods.
+    is_local: bool,
     waited: Duration,
 }
 
@@ -91,6 +94,7 @@ impl NodeNames {
         let (since, last) = seen.entry(request.uid()).or_insert((now, None));
         let silence = Silence::of(&holder, last.take(), Timestamp::now(), now);
         Ok(Pending {
+            is_local: !self.cx.settings.runs_pods && LocalMark::exists(&claim.machine),
             request,
             claim,
             holder,
@@ -158,11 +162,14 @@ impl Part for NodeNames {
 
     fn decide(facts: Facts, decision: &mut Decision<(Answer, CertificateSigningRequest)>) {
         let mut waiting = 0;
-        for Pending { request, claim, holder, is_holder_silent, waited } in facts.pending {
+        for Pending { request, claim, holder, is_holder_silent, is_local, waited } in facts.pending {
             decision.again_after = Some(RETRY_EVERY);
             let name = claim.name.clone();
             let subject = Subject::warning(format!("machine that joins as {name}")).key(request.name_any());
             let verdict = match leases::of_node(&facts.controllers, &name) {
+                _ if name == facts.own && is_local => {
+                    claim.decide(&holder, is_holder_silent, facts.is_strict)
+                }
                 _ if name == facts.own => Err(Refusal::Controller(name)),
                 Some(lease) => Err(Refusal::OtherController { name, lease }),
                 None => claim.decide(&holder, is_holder_silent, facts.is_strict),
@@ -219,8 +226,14 @@ mod tests {
         ] {
             let claim = Claim { name: name.to_owned(), machine: String::new() };
             let holder = Holder { node: is_taken.then(Default::default), lease: None };
-            let pending =
-                vec![Pending { request: Default::default(), claim, holder, is_holder_silent: false, waited }];
+            let pending = vec![Pending {
+                request: Default::default(),
+                claim,
+                holder,
+                is_holder_silent: false,
+                is_local: name == "other",
+                waited,
+            }];
             let controllers = vec![serde_json::from_value(other.clone()).unwrap()];
             Decision::of::<NodeNames>(Facts {
                 own: "own".to_owned(),

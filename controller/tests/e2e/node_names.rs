@@ -71,4 +71,22 @@ fn a_second_machine_gets_the_name_of_a_node_only_when_that_is_free() {
     first.start();
     shows(&first, "another machine runs as the node board");
     assert_eq!(first.component("kubelet"), None);
+    drop((first, second));
+    a_worker_beside_the_controller_waits_for_its_token_and_gets_the_name(&controller);
+}
+
+fn a_worker_beside_the_controller_waits_for_its_token_and_gets_the_name(controller: &Cluster) {
+    let mut worker = Cluster::through(&Vec::from_iter(controller.host().prefix().iter().map(String::as_str)));
+    let (k0s, data, out) =
+        (testkit::programs::k0s(), controller.data_dir().display(), worker.dir().display().to_string());
+    let url = format!("https://{}:{}", controller.host().address, controller.port);
+    controller.host().run(&format!("cd {out} && {} token pre-shared --role worker --cert {data}/pki/ca.crt --url {url} --out . && mv token_* token", k0s.display()));
+    worker.be_a_worker();
+    worker.arguments.push(format!("--token-file={out}/token"));
+    worker.start();
+    shows(&worker, "its Secret is on its way");
+    controller
+        .host()
+        .run(&format!("mkdir {data}/manifests/token && cp {out}/bootstrap-token-* {data}/manifests/token"));
+    until("the worker to join", || worker.log().contains("has joined").then_some(()));
 }

@@ -27,6 +27,7 @@ use super::WorkerError;
 use super::api_client::Failure;
 use super::bootstrap::{AccessError, certificate_dir, store_first_certificate};
 use super::connection::Connection;
+use super::local_mark::LocalMark;
 use crate::host::files::{self, Access, FileError};
 use crate::status::problems::{Reporter, Severity};
 
@@ -73,7 +74,7 @@ impl<'a> NameClaim<'a> {
     /// Waits until the cluster has issued a certificate for the name, and stores it for the kubelet.
     pub async fn get_certificate(&self, problem: &Reporter) -> Result<(), WorkerError> {
         let requests = Api::all(self.connection.client().await?);
-        let mut rejections = 0;
+        let (mut rejections, _mark) = (0, LocalMark::set(&self.fingerprint()));
         let certificate = loop {
             let outcome =
                 self.request(&requests, &self.key, problem).await.map_err(|error| Failure::of(&error));
