@@ -36,6 +36,7 @@ mod registries;
 mod resolv_conf;
 mod runtime;
 mod selinux;
+mod server_name;
 mod shutdown;
 mod system_images;
 mod trust;
@@ -73,7 +74,7 @@ use profile::{Profile, ProfileError, Source};
 use readiness::Refresh;
 use runtime::{Runtime, RuntimeError};
 #[doc(hidden)]
-pub use system_images::OWN_RELEASE;
+pub use system_images::{OWN_RELEASE, release_of};
 use trust::Trust;
 
 /// Time in which a healthy node gets ready, also on a slow machine. From then on, waiting is an error.

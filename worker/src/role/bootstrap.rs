@@ -11,7 +11,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use base64::Engine;
@@ -73,6 +73,8 @@ pub enum Join {
 pub struct ApiAccess {
     /// URL that the node was given.
     server: String,
+    /// The name that TLS asks for, where a proxy in front of the API chooses by it.
+    server_name: Arc<OnceLock<String>>,
     /// Base64 of the PEM text, as kubeconfigs have it.
     ca: Arc<Mutex<String>>,
     /// May request a certificate. `None` once the node has joined.
@@ -167,6 +169,7 @@ impl ApiAccess {
         };
         Ok(ApiAccess {
             server: cluster.server.ok_or_else(incomplete)?,
+            server_name: Arc::new(cluster.tls_server_name.map(OnceLock::from).unwrap_or_default()),
             ca: Arc::new(ca.into()),
             bootstrap: Some(kubeconfig),
             bootstrap_file: None,
@@ -222,6 +225,21 @@ impl ApiAccess {
         if has_port { authority.to_owned() } else { format!("{authority}:443") }
     }
 
+    /// The same access, with the server's DNS name in TLS. `None` if it has a name already, or the server is given by its address.
+    pub(super) fn with_server_name(&self) -> Option<ApiAccess> {
+        let host = self.server_address().rsplit_once(':')?.0.to_owned();
+        let is_name = !host.starts_with('[') && host.parse::<std::net::IpAddr>().is_err();
+        (is_name && self.server_name.get().is_none() && self.bootstrap_file.is_none())
+            .then(|| ApiAccess { server_name: Arc::new(host.into()), ..self.clone() })
+    }
+
+    /// Makes this access and all its clones ask for the name that `other` asks for.
+    pub(super) fn take_server_name(&self, other: &ApiAccess) {
+        if let Some(name) = other.server_name.get() {
+            self.server_name.get_or_init(|| name.clone());
+        }
+    }
+
     /// False for a node that needs a token or a controller's credentials to request its certificate.
     pub fn has_joined(&self) -> bool {
         self.bootstrap.is_none()
@@ -250,7 +268,7 @@ impl ApiAccess {
             remove(&bootstrap)?;
             return Ok(KubeletFiles { kubeconfig, bootstrap: self.bootstrap_file.clone() });
         };
-        set_server(&mut credentials, server);
+        self.set_server(&mut credentials, server);
         write(&bootstrap, &credentials)?;
         Ok(KubeletFiles { kubeconfig, bootstrap: Some(bootstrap) })
     }
@@ -280,7 +298,7 @@ impl ApiAccess {
     /// Client of the controller at `host:port`. It expects the name in the certificate that the kubelet expects through loopback.
     pub(super) async fn direct_client(&self, address: &str) -> Result<kube::Client, AccessError> {
         let mut config = self.config(&format!("https://{address}")).await?;
-        config.tls_server_name = Some("127.0.0.1".to_owned());
+        config.tls_server_name.get_or_insert_with(|| "127.0.0.1".to_owned());
         client(config)
     }
 
@@ -290,14 +308,22 @@ impl ApiAccess {
             (None, Some(token)) if !self.has_certificate() => token.clone(),
             _ => self.with_certificate(server),
         };
-        set_server(&mut kubeconfig, server);
+        self.set_server(&mut kubeconfig, server);
         api_client::config(kubeconfig).await.map_err(|error| unusable(&self.certificate(), error))
+    }
+
+    fn set_server(&self, kubeconfig: &mut Kubeconfig, server: &str) {
+        for cluster in kubeconfig.clusters.iter_mut().filter_map(|named| named.cluster.as_mut()) {
+            cluster.server = Some(server.to_owned());
+            cluster.tls_server_name = self.server_name.get().cloned();
+        }
     }
 
     fn with_certificate(&self, server: &str) -> Kubeconfig {
         let certificate = Some(self.certificate().display().to_string());
         let cluster = Cluster {
             server: Some(server.to_owned()),
+            tls_server_name: self.server_name.get().cloned(),
             certificate_authority_data: Some(self.encoded_ca().clone()),
             ..Cluster::default()
         };
@@ -347,12 +373,6 @@ fn client(config: kube::Config) -> Result<kube::Client, AccessError> {
 
 fn bootstrap_copy(paths: &Paths) -> PathBuf {
     paths.kubelet_run_dir().join("bootstrap.conf")
-}
-
-fn set_server(kubeconfig: &mut Kubeconfig, server: &str) {
-    for cluster in kubeconfig.clusters.iter_mut().filter_map(|named| named.cluster.as_mut()) {
-        cluster.server = Some(server.to_owned());
-    }
 }
 
 fn read(path: &Path) -> Result<Kubeconfig, AccessError> {
@@ -423,6 +443,7 @@ mod tests {
     #[test]
     fn port_of_a_server_without_one_is_that_of_https() {
         let access = |server: &str| ApiAccess {
+            server_name: Arc::default(),
             server: server.to_owned(),
             ca: Arc::new(String::new().into()),
             bootstrap: None,

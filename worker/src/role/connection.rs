@@ -12,7 +12,7 @@ use super::bootstrap::{AccessError, ApiAccess, Join};
 use super::controller_ports::ControllerPorts;
 use super::identity::Stale;
 use super::profile::{Profile, ProfileError, Source};
-use super::{Options, WorkerError};
+use super::{Options, WorkerError, server_name};
 use crate::host::join_token::KNOWN_WITHIN;
 use crate::status::problems::{Reporter, Severity};
 
@@ -94,6 +94,7 @@ impl Connection {
         let Ok(client) = self.client().await else { return false };
         let answer = tokio::time::timeout(REJECTED_WITHIN, client.list_core_api_versions()).await;
         matches!(answer, Ok(Err(error)) if matches!(Failure::of(&error), Failure::Unauthorized | Failure::OtherCa))
+            && server_name::needed(&self.access).await.is_none()
     }
 
     pub async fn client(&self) -> Result<Client, AccessError> {
@@ -102,10 +103,19 @@ impl Connection {
 
     /// Gets the worker profile. That proves the token of a worker that joins again, which then gives up its old certificates.
     pub async fn profile(&mut self, source: &Source) -> Result<Profile, WorkerError> {
+        loop {
+            tokio::select! {
+                named = server_name::until_needed(&self.access) => self.access.take_server_name(&named),
+                profile = self.prove(source) => return profile.inspect(|_| self.stale = None),
+            }
+        }
+    }
+
+    async fn prove(&self, source: &Source) -> Result<Profile, WorkerError> {
         let client = self.client().await?;
-        let Some(stale) = self.stale.take() else { return Ok(self.load(source, &client).await?) };
+        let Some(stale) = &self.stale else { return Ok(self.load(source, &client).await?) };
         let profile = match source.load_or(&client, None).await {
-            Err(ProfileError::Unauthorized { .. }) => return Err(refusal(&stale).into()),
+            Err(ProfileError::Unauthorized { .. }) => return Err(refusal(stale).into()),
             loaded => loaded?,
         };
         stale.log_new_certificate();
