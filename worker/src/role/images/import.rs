@@ -2,7 +2,7 @@
 //!
 //! Invariant: an image gets its labels only when it is complete, so the next attempt repeats an interrupted import.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -15,7 +15,7 @@ use super::archive::{Contents, Format};
 use super::reference::Reference;
 use super::{Bundles, IMPORTING, ImportError, pinned};
 use crate::host::progress::{self, ProgressBar};
-use crate::role::containerd::client::{Client, NAMESPACE, Target};
+use crate::role::containerd::client::{Client, Image, NAMESPACE, Target};
 
 /// Time for one call of `ctr`, and one more second for each [`BYTES_PER_SECOND_MIN`] of the file.
 const CTR_WITHIN: Duration = Duration::from_secs(5 * 60);
@@ -52,7 +52,9 @@ impl Import<'_> {
                 .is_some_and(|image| image.sources.get(&source).is_some_and(|m| m == self.modified))
         };
         let is_new = names.is_empty() || !names.iter().all(is_imported);
+        let mut earlier = BTreeMap::new();
         if is_new {
+            earlier = hold_earlier(&client, &names).await?;
             self.store(format).await?;
         }
         let mut unusable =
@@ -65,7 +67,13 @@ impl Import<'_> {
             };
             if is_new {
                 if !self.unpack(name, &target).await {
-                    self.ctr(["images", "rm", "--", name], Stdio::null()).await?;
+                    match earlier.remove(name).filter(|(earlier, _)| earlier.digest != target.digest) {
+                        Some((target, image)) => {
+                            client.name_image(name, &target).await?;
+                            client.set_labels(image).await?;
+                        }
+                        None => self.ctr(["images", "rm", "--", name], Stdio::null()).await?,
+                    }
                     unusable.push(format!("{name} {NOT_WHOLE}"));
                     continue;
                 }
@@ -163,6 +171,23 @@ impl Import<'_> {
         let source = if is_cut { io::Error::other(CUT_OFF) } else { source };
         ImportError::Read { path: self.path.to_owned(), source }
     }
+}
+
+/// The images that have these names now. Each gets the name with its digest, so that containerd keeps it if its successor is broken.
+async fn hold_earlier(
+    client: &Client,
+    names: &BTreeSet<String>,
+) -> Result<BTreeMap<String, (Target, Image)>, ImportError> {
+    let mut earlier = BTreeMap::new();
+    for name in names {
+        if let Some(image) = client.image(name).await?
+            && let Some(target) = image.target.clone()
+        {
+            client.name_image(&Reference::parse(name).with_digest(&target.digest), &target).await?;
+            earlier.insert(name.clone(), (target, image));
+        }
+    }
+    Ok(earlier)
 }
 
 /// Gives an image the names that the runtime looks for, and returns those that the bundle spells in another way. The names that the
