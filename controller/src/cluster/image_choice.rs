@@ -90,8 +90,7 @@ pub fn of_release(images: &Images, kubernetes: Kubernetes, choices: &Choices) ->
 }
 
 fn is_of_later_release(name: &str) -> bool {
-    let number = || name.strip_prefix(OWN)?.split_once("-k0s.")?.1.split('-').next()?.parse::<u32>().ok();
-    number() > release::NUMBER.parse().ok()
+    worker::role::release_of(name) > release::NUMBER.parse().ok()
 }
 
 pub fn decide(

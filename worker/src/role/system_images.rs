@@ -73,7 +73,8 @@ fn choose(wanted: String, default: &str, release: u32, stored: &[String]) -> Str
     own_build(&wanted, &stored).or(any_build).cloned().unwrap_or(wanted)
 }
 
-fn release_of(image: &str) -> Option<u32> {
+/// The number of the release of k0s that has built this image.
+pub fn release_of(image: &str) -> Option<u32> {
     image.strip_prefix(OWN)?.split_once("-k0s.")?.1.split('-').next()?.parse().ok()
 }
 
