@@ -72,7 +72,6 @@ fn pods_services_and_dns_work_across_two_nodes_with_ipv6_alone() {
     let token = two.dir().join("token");
     fs::write(&token, one.k0s(&["token", "create", "--role=worker"])).unwrap();
     two.arguments = vec![format!("--token-file={}", token.display()), "--enable-cloud-provider".to_owned()];
-    two.arguments.push("--kubelet-extra-args=--node-ip=fd00:199::2".to_owned());
     two.start();
     two.wait_until_up();
     apply(&one, OBJECTS);
