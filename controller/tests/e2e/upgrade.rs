@@ -257,7 +257,7 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
 fn bundle_without_layer() -> Vec<u8> {
     let Image { manifest, blobs: [configuration, _] } = Image::new("lost");
     let mut listed = image::descriptor(image::MANIFEST_TYPE, &manifest);
-    listed["annotations"] = json!({"io.containerd.image.name": "k0s.test/torn:1"});
+    listed["annotations"] = json!({"io.containerd.image.name": "k0s.test/tools:1"});
     let lists = [
         ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
         ("index.json", json!({"schemaVersion": 2, "manifests": [listed]})),
@@ -281,6 +281,8 @@ fn a_new_file_without_pod_network_is_taken_back_on_all_machines() {
     let [controller, worker] = &site.machines[..] else { panic!() };
     let (dir, torn) = (controller.dir(), bundle_without_layer());
     worker.wait_until_ready();
+    let listed = || worker.k0s(&["ctr", "images", "ls", "name==k0s.test/tools:1"]);
+    let whole = listed();
 
     for (bundle, reason) in
         [(&torn[..], "lacks some of its content"), (&torn[..torn.len() - 1500], "cut off")]
@@ -292,6 +294,8 @@ fn a_new_file_without_pod_network_is_taken_back_on_all_machines() {
             "{status}"
         );
     }
+    assert!(whole.contains("pinned"), "{whole}");
+    until("the whole image to have its name", || (listed() == whole).then_some(()));
 
     annotate(controller, "timeout=100s");
     let bad = releases::bad(&dir.join("bad"), &releases::next(dir), releases::NO_NETWORK);
