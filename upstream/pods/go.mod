@@ -5,6 +5,7 @@ go 1.26.4
 tool (
 	github.com/cloudnativelabs/kube-router/v2/cmd/kube-router
 	github.com/coredns/coredns
+	github.com/osrg/gobgp/v4/cmd/gobgp
 	sigs.k8s.io/apiserver-network-proxy/cmd/agent
 	sigs.k8s.io/apiserver-network-proxy/cmd/server
 	sigs.k8s.io/metrics-server/cmd/metrics-server
