@@ -43,6 +43,8 @@ enum Bundle {
     Tests,
     /// Images for the pods of Kubernetes' conformance tests.
     Conformance,
+    /// Add-ons that the manual recommends.
+    Addons,
     /// The image of k0s itself.
     K0s,
 }
@@ -128,6 +130,10 @@ pub fn for_conformance(cache: &Cache, versions: &Versions, upstream: &Path) -> R
     Ok(Bundle::Conformance.in_directory(&pack(cache, versions, upstream, &[Bundle::Conformance])?))
 }
 
+pub fn of_addons(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<PathBuf> {
+    Ok(Bundle::Addons.in_directory(&pack(cache, versions, upstream, &[Bundle::Addons])?))
+}
+
 /// Writes the image of k0s to `path`: its layers, then the one file. The release is its tag.
 pub fn of_k0s(cache: &Cache, versions: &Versions, upstream: &Path, bundle: &Path, path: &Path) -> Result<()> {
     let mut definitions = Definitions::read(upstream)?.only(&[Bundle::K0s]);
@@ -187,6 +193,7 @@ impl Bundle {
             Self::System => "k0s-images",
             Self::Tests => "test-images",
             Self::Conformance => "conformance-images",
+            Self::Addons => "addon-images",
             Self::K0s => "k0s-image",
         };
         dir.join(format!("{name}-{}.tar", Arch::target().name()))

@@ -81,6 +81,8 @@ enum Task {
     Programs { dir: PathBuf },
     /// Build the programs that tests and benchmarks compare ours with (etcd, etcdctl, etcdutl, Go kine) and print the directory
     Peers,
+    /// Build the add-ons that the manual recommends, and print the directory with their charts and images
+    Addons,
     /// Build groups of upstream/versions.toml, and print the directory with their programs
     Groups {
         #[arg(required = true)]
@@ -153,6 +155,7 @@ fn main() -> Result<()> {
         Task::Release(options) => print_path(release::write(&root, &cache, &versions, &options)?),
         Task::Programs { dir } => bundle::copy_programs(&root, &cache, &versions, &dir),
         Task::Peers => print_path(upstream::build(&cache, &versions, &["etcd", "kine"])?),
+        Task::Addons => print_path(upstream::addons(&cache, &versions, &sources)?),
         Task::Groups { names } => {
             print_path(upstream::build(&cache, &versions, &Vec::from_iter(names.iter().map(String::as_str)))?)
         }

@@ -60,6 +60,20 @@ pub fn for_tests(cache: &Cache, versions: &Versions, root: &Path) -> Result<Path
     collect(cache, "tests", &files)
 }
 
+/// A directory with the charts of the add-ons that the manual recommends, and `images.tar`.
+pub fn addons(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<PathBuf> {
+    let mut files = vec![("images.tar".to_owned(), images::of_addons(cache, versions, upstream)?)];
+    for (name, chart) in [
+        ("cert-manager", "deploy/charts/cert-manager"),
+        ("local-path", "deploy/chart/local-path-provisioner"),
+        ("metallb", "charts/metallb"),
+    ] {
+        let group = versions.group(name)?;
+        files.push((name.to_owned(), crate::patched::module_dir(group, &group.module)?.join(chart)));
+    }
+    collect(cache, "addons", &files)
+}
+
 fn of_node(go: &Go, cache: &Cache, versions: &Versions) -> Result<Vec<Link>> {
     let mut programs = links(go, cache, versions, NODE)?;
     let iptables = xtables::build(cache)?;
