@@ -10,6 +10,7 @@
 #   soak         the soak test on every storage and on three members, SOAK_DURATION each (10m)
 #   upgrade      a group of three under load, from each earlier release to this one, or from the kine in K0S_TEST_OLD_KINE
 #   plan         five machines under load, by Plans from the last release and from the last minor release of Kubernetes
+#   addons       MetalLB, cert-manager and a storage class; with K0S_TEST_PULLS=1 also Calico, whose images this machine must pull
 #   suites       the test suites of etcd and of Kubernetes' storage
 #   scale        a control plane with 500 simulated nodes and 5,000 pods
 #   conformance  Kubernetes' conformance tests
@@ -29,6 +30,7 @@ readonly OF_CLUSTERS='binary_id(controller::e2e)'
 readonly OF_PROGRAMS='test(/^long::(official|first_run)::/)'
 readonly OF_BREAKAGES='test(/^long::breakages::/)'
 readonly OF_PLANS='test(/^long::autopilot::/)'
+readonly OF_ADDONS='test(/^long::addons::/)'
 mapfile -t fuzz_targets < <(basename -s .rs fuzz/targets/*.rs)
 
 list_parts() {
@@ -36,7 +38,7 @@ list_parts() {
     seq -f fuzz-%g $(((${#fuzz_targets[@]} - 1) / FUZZ_TARGETS_PER_PART + 1))
     printf '%s\n' soak-{sqlite,raft,group,postgres,mysql}
     if [ -n "${K0S_TEST_OLD_KINE:-}" ]; then echo upgrade-given; else printf 'upgrade-%s\n' "${RELEASED[@]}"; fi
-    printf '%s\n' plan-{released,minor} suites scale conformance programs-official
+    printf '%s\n' plan-{released,minor} addons-charts ${K0S_TEST_PULLS:+addons-calico} suites scale conformance programs-official
     basename -s .mod upstream/kubernetes/1.*.mod | sed 's/^/programs-/'
     printf '%s\n' vm-{systemd,openrc,worker,single}
 }
@@ -58,7 +60,7 @@ run_part() {
         full-clusters) full "$OF_CLUSTERS & not test(/^long::/)" ;;
         full-long)
             path=$(release_files)
-            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not $OF_PROGRAMS & not $OF_BREAKAGES & not $OF_PLANS"
+            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not ($OF_PROGRAMS | $OF_BREAKAGES | $OF_PLANS | $OF_ADDONS)"
             ;;
         full-breakages) full "$OF_BREAKAGES" ;;
         fuzz-*) fuzz/run.sh "${FUZZ_SECONDS:-600}" "${fuzz_targets[@]:(variant - 1) * FUZZ_TARGETS_PER_PART:FUZZ_TARGETS_PER_PART}" ;;
@@ -75,6 +77,14 @@ run_part() {
         plan-minor)
             path=$(earlier_minor)
             K0S_TEST_EARLIER_MINOR=$path tests "$OF_PLANS & test(the_next_minor)"
+            ;;
+        addons-charts)
+            path=$(cargo xtask addons)
+            K0S_TEST_ADDONS=$path tests "$OF_ADDONS & not test(calico)"
+            ;;
+        addons-calico)
+            path=$(calico_images)
+            K0S_TEST_CALICO_IMAGES=$path tests "$OF_ADDONS & test(calico)"
             ;;
         suites | scale) cargo xtask "$1" ;;
         # The tests mostly wait. Ten at a time take 40 minutes.
@@ -131,6 +141,14 @@ earlier_minor() {
     ln -s "$images" "$dir/k0s-images.tar"
     cp "$CARGO_TARGET_DIR/testing/k0s" "$dir"
     echo "$dir"
+}
+
+calico_images() {
+    local k0s=$CARGO_TARGET_DIR/testing/k0s bundle=$K0S_CACHE_DIR/calico-images.tar
+    xtask/test.sh build >&2
+    echo 'spec: {network: {provider: calico}}' | "$k0s" airgap list-images --config - | grep calico |
+        "$k0s" airgap bundle-artifacts --output "$bundle" >&2
+    echo "$bundle"
 }
 
 official_programs() {

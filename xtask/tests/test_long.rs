@@ -155,7 +155,7 @@ fn the_groups_cover_every_part_fuzz_target_and_release() {
     assert_eq!(checkout.run("test-long.sh fuzz", 0), ["run.sh 600 a b c d e f g h", "run.sh 600 i"]);
     let upgrades = checkout.run("test-long.sh upgrade", 0);
     assert!(upgrades[0].ends_with("/58b1806/kine") && upgrades[1].ends_with("/df62ae4/kine"), "{upgrades:?}");
-    checkout.run("test-long.sh build full plan programs soak suites scale conformance vm", 0);
+    checkout.run("test-long.sh build full plan addons programs soak suites scale conformance vm", 0);
     assert_eq!(checkout.run("test-long.sh", 0), NONE);
 }
 

@@ -1,5 +1,6 @@
 //! Tests that only `make test-long` runs (`.config/nextest.toml`).
 
+mod addons;
 mod autopilot;
 mod breakages;
 mod bucket;
