@@ -6,6 +6,7 @@ mod breakages;
 mod bucket;
 mod charts;
 mod first_run;
+mod hosted;
 mod keepalived;
 mod late_workers;
 mod networks;
