@@ -93,7 +93,7 @@ fn deployment(inputs: &Inputs<'_>, replicas: u32) -> Value {
             "image": images.reference(&images.coredns),
             "imagePullPolicy": images.default_pull_policy.as_str(),
             "args": ["-conf", "/etc/coredns/Corefile"],
-            "resources": {"limits": {"memory": "170Mi"}, "requests": {"cpu": "100m", "memory": "70Mi"}},
+            "resources": {"requests": {"cpu": "100m", "memory": "70Mi"}},
             "volumeMounts": [{"name": "config-volume", "mountPath": "/etc/coredns", "readOnly": true}],
             "ports": [
                 {"name": "dns", "containerPort": 53, "protocol": "UDP"},
