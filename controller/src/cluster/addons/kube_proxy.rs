@@ -142,6 +142,8 @@ fn daemon_set(inputs: &Inputs<'_>, configuration: &Value) -> Value {
                         "image": images.reference(&images.kube_proxy),
                         "imagePullPolicy": images.default_pull_policy.as_str(),
                         "command": command,
+                        // Patches that were written for upstream k0s append to this list.
+                        "args": [],
                         "env": [{"name": "NODE_NAME", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
                         "securityContext": {"privileged": true},
                         "volumeMounts": [

@@ -220,6 +220,7 @@ fn daemon_set(inputs: &Inputs<'_>) -> Value {
                         "env": [
                             {"name": "NODE_NAME", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
                             {"name": "KUBE_ROUTER_CNI_CONF_FILE", "value": CNI_FILE},
+                            {"name": "POD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
                         ],
                         "livenessProbe": {"httpGet": health, "initialDelaySeconds": 300, "periodSeconds": 3},
                         "readinessProbe": {"httpGet": health, "periodSeconds": 3},
