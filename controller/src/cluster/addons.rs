@@ -9,6 +9,7 @@ mod konnectivity_agent;
 mod kube_proxy;
 mod kube_router;
 mod metrics_server;
+pub mod takeover;
 
 use std::collections::BTreeSet;
 
@@ -50,6 +51,8 @@ pub struct Addon {
     pub stack: &'static str,
     /// One for all objects, or one for each.
     pub files: Vec<String>,
+    /// The user's, which `objects` have already.
+    pub patches: Vec<Patch>,
     /// `None`: the stack must not exist.
     pub objects: Result<Option<Vec<Value>>, PatchError>,
 }
@@ -85,7 +88,8 @@ pub fn all(inputs: &Inputs<'_>) -> Vec<Addon> {
         metrics_patches.as_ref().map(|server| server.patches.as_slice()).unwrap_or_default();
     let has_kube_proxy = is_enabled("kube-proxy") && !network.kube_proxy.disabled;
     let has_kube_router = is_enabled("network-provider") && network.provider == Provider::KubeRouter;
-    let addon = |stack, file: &str, is_wanted: bool, objects, patches| Addon {
+    let addon = |stack, file: &str, is_wanted: bool, objects, patches: &[Patch]| Addon {
+        patches: patches.to_vec(),
         stack,
         files: vec![file.to_owned()],
         objects: if is_wanted { patched(objects, patches) } else { Ok(None) },
@@ -129,7 +133,7 @@ pub fn all(inputs: &Inputs<'_>) -> Vec<Addon> {
             true => patches::apply(patches, &mut objects).map(|()| Some(objects)),
             false => Ok(None),
         };
-        all.push(Addon { stack: CALICO, files: calico::files(inputs), objects });
+        all.push(Addon { stack: CALICO, files: calico::files(inputs), patches: patches.to_vec(), objects });
     }
     all
 }

@@ -1,17 +1,15 @@
 //! Calico: a pod network with VXLAN or BGP, and network policies.
 //!
-//! Its workloads are here; `rights` has its roles, `definitions` its custom resources, and `takeover` keeps upstream's pods.
+//! Its workloads are here; `rights` has its roles, and `definitions` its custom resources.
 
 mod definitions;
 mod rights;
-mod takeover;
 
 use serde_json::{Value, json};
 
 use super::Inputs;
 use crate::config::{Calico, CalicoMode, Spec};
 pub use definitions::definitions;
-pub use takeover::keep_running_pods;
 
 /// Name of the DaemonSet.
 pub const NODE: &str = "calico-node";

@@ -9,7 +9,8 @@ fn addons(config: &str, disabled: &[&str], nodes: u32) -> Vec<Addon> {
     with_controllers(3, config, disabled, nodes)
 }
 
-fn with_controllers(controllers: u32, config: &str, disabled: &[&str], nodes: u32) -> Vec<Addon> {
+/// 0 stands for a controller that has always been alone.
+pub fn with_controllers(controllers: u32, config: &str, disabled: &[&str], nodes: u32) -> Vec<Addon> {
     let address = "192.0.2.1".parse().unwrap();
     let host = HostAddresses { address, addresses: vec![address] };
     let overrides = Overrides {
@@ -19,7 +20,7 @@ fn with_controllers(controllers: u32, config: &str, disabled: &[&str], nodes: u3
     };
     let config = config::parse(config.as_bytes(), &overrides, &host).unwrap().config;
     let disabled = disabled.iter().map(|name| name.parse().unwrap()).collect();
-    let (has_konnectivity, has_had_several_controllers) = (true, true);
+    let (has_konnectivity, has_had_several_controllers) = (true, controllers > 0);
     all(&Inputs {
         dns_address: config.spec.network.dns_address().unwrap(),
         config: &config,

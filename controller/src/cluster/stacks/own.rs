@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use crate::cluster::addons::{self, Inputs, calico};
+use crate::cluster::addons::{self, Inputs, calico, takeover};
 use crate::cluster::context::Context;
 use crate::cluster::{image_choice, image_names, image_pulls, manifests, pod_network};
 use crate::config::Provider;
@@ -56,19 +56,20 @@ pub async fn wanted(cx: &Context) -> Result<Own, Failure> {
     }
     for mut addon in addons {
         let stack = addon.stack;
-        if let Ok(Some(objects)) = &mut addon.objects {
-            image_pulls::keep_running(objects, &chosen.held);
-        }
         match &mut addon.objects {
-            Ok(Some(objects)) if stack == addons::CALICO => {
-                calico::keep_running_pods(&cx.client, objects)
+            Ok(Some(objects)) => {
+                image_pulls::keep_running(objects, &chosen.held);
+                own.runs_calico |= stack == addons::CALICO;
+                if chosen.is_provisional && stack != addons::CALICO {
+                    image_names::hold_back(objects);
+                }
+                let running = takeover::last_applied(&cx.client, objects)
                     .await
-                    .describe("cannot read Calico's workloads")?;
-                own.runs_calico = true;
+                    .describe("cannot read the workloads of the add-ons")?;
+                takeover::keep_running_pods(objects, &running, &addon.patches);
             }
-            Ok(Some(objects)) if chosen.is_provisional => image_names::hold_back(objects),
             Ok(None) => own.turned_off.extend([stack]),
-            _ => {}
+            Err(_) => {}
         }
         let directory = cx.settings.paths.manifests_dir().join(stack);
         match addon.into_files() {

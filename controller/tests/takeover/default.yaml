@@ -1,0 +1,3 @@
+spec:
+  api: {address: 192.0.2.1}
+  telemetry: {enabled: false}
