@@ -16,17 +16,26 @@ pub async fn of(cx: &Context, config: &ClusterConfig) -> kube::Result<IpAddr> {
     else {
         return Ok(plain);
     };
-    Ok(
-        match cx
-            .within::<Service>(SYSTEM)
-            .get_opt("kube-dns")
-            .await?
-            .and_then(|service| service.spec?.cluster_ip?.parse::<IpAddr>().ok())
+    let service = cx.within::<Service>(SYSTEM).get_opt("kube-dns").await?;
+    let existing = service.and_then(|service| service.spec?.cluster_ip?.parse().ok());
+    Ok(if has_primary_family(existing, !cx.settings.disables("coredns")) { primary } else { plain })
+}
+
+/// For a cluster with IPv6 first. The user's own DNS may be at the address that the nodes have had so far.
+fn has_primary_family(existing: Option<IpAddr>, has_coredns: bool) -> bool {
+    existing.map_or(has_coredns, |address| address.is_ipv6())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_service_of_ours_chooses_its_family() {
+        for (existing, has_coredns, expected) in
+            [("", true, true), ("", false, false), ("10.96.0.10", true, false), ("fd01::a", false, true)]
         {
-            Some(address) if address.is_ipv6() => primary,
-            // The user's own DNS may be at the address that the nodes have had so far.
-            None if !cx.settings.disables("coredns") => primary,
-            _ => plain,
-        },
-    )
+            assert_eq!(has_primary_family(existing.parse().ok(), has_coredns), expected, "{existing}");
+        }
+    }
 }
