@@ -8,6 +8,7 @@ mod charts;
 mod first_run;
 mod hosted;
 mod keepalived;
+mod killed_upgrades;
 mod late_workers;
 mod networks;
 mod official;
