@@ -47,7 +47,7 @@ impl Backup {
         };
         cluster.run_api_alone_unless_long();
         cluster.use_storage_of_config("etcd");
-        let configuration = cluster.dir().join("restored.yaml");
+        let configuration = cluster.dir().join("absent/restored.yaml");
         let config_out = format!("--config-out={}", configuration.display());
         let restore = |cluster: &Cluster, archive: &PathBuf| {
             cluster.command(&["restore", &config_out, archive.to_str().unwrap()])
