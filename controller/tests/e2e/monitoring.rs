@@ -45,6 +45,13 @@ fn prometheus_scrapes_three_controllers_and_alerts_when_one_is_lost() {
     };
     let elected = ["kube-controller-manager", "kube-scheduler"];
     assert_eq!(elected.map(|component| elects(&machines[&1], component)), [false; 2]);
+    let is_sole = |cluster: &Cluster| {
+        elected.map(|name| {
+            crate::programs::field(cluster, "kube-system", &format!("lease/{name}"), ".spec.holderIdentity")
+                .ends_with("_sole")
+        })
+    };
+    assert_eq!(is_sole(&machines[&1]), [true; 2]);
     (2..=3).for_each(|machine| join(&mut machines, machine, &token));
     until("a member to be added", || machines[&1].log().contains("added a controller").then_some(()));
     assert_eq!(elected.map(|component| elects(&machines[&1], component)), [true; 2]);
@@ -52,6 +59,12 @@ fn prometheus_scrapes_three_controllers_and_alerts_when_one_is_lost() {
     until("the first controller to renew its lease again", || {
         machines[&1].log().contains("3 controllers are running").then_some(())
     });
+    until("the components to take their leases", || (is_sole(&machines[&1]) == [false; 2]).then_some(()));
+    machines[&1].kubectl(&[
+        "-nkube-node-lease",
+        "get",
+        &format!("lease/k0s-ctrl-{}", testkit::node::network::host_name(3)),
+    ]);
     network.enter(1);
 
     let first = &machines[&1];
