@@ -13,6 +13,7 @@ pub mod passwords;
 mod program;
 mod release;
 mod repository;
+mod stored;
 mod values;
 mod workloads;
 

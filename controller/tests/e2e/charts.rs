@@ -168,6 +168,10 @@ data: {text: {{ .Values.text }} {{ if .Values.pods }}, first: x {{ end }} }
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: installed, annotations: {helm.sh/hook: post-install}}
+{{- if .Release.IsInstall }}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: once}}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -202,7 +206,8 @@ fn a_first_installation_names_its_pod_and_is_repeated_over_its_objects(cluster: 
         (error.contains("Deployment shop/slow") && error.contains("has no node")).then_some(())
     });
     let map = || cluster.kubectl_json(&["-n", "shop", "get", "configmap/slow"]);
-    let first = map();
+    let once = || cluster.kubectl(&["-n", "shop", "get", "secret/once", "-ojsonpath={.metadata.uid}"]);
+    let (first, secret) = (map(), once());
     set("{pods: 0, text: second}");
     wait("--for=condition=Ready");
     assert_eq!(
@@ -210,6 +215,7 @@ fn a_first_installation_names_its_pod_and_is_repeated_over_its_objects(cluster: 
         (&first["metadata"]["uid"], &json!({"text": "second"}))
     );
     cluster.kubectl(&["-n", "shop", "get", "configmap/installed"]);
+    assert_eq!(once(), secret);
 }
 
 fn restart(cluster: &mut Cluster) {

@@ -1,20 +1,15 @@
 //! Helm's commands for one release, and the repair of what an interrupted or failed one has left.
 
-use std::io::Write;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
-use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::program::{COMMAND_WITHIN, Home, Program};
-use crate::reconcile::{Describe, Failure, api};
+use super::stored::Stored;
+use crate::reconcile::{Failure, api};
 
 /// Description of the revision that gives the objects of a failed installation new settings.
 const ADJUSTED: &str = "k0s has prepared another attempt at the installation";
@@ -77,38 +72,40 @@ impl Release {
             hook["events"].as_array().is_some_and(|events| events.contains(&"pre-install".into()))
                 && ["Running", "Failed"].iter().any(|phase| hook["last_run"]["phase"] == *phase)
         });
-        if !is_before_objects {
-            let quiet =
-                ["--reset-values", "--no-hooks", "--wait=hookOnly", &format!("--description={ADJUSTED}")]
-                    .map(str::to_owned);
-            // The installation shows what is wrong.
-            self.change("upgrade", &[flags, &quiet].concat(), Some(source)).await.ok();
+        let quiet = ["--reset-values", "--no-hooks", "--wait=hookOnly", &format!("--description={ADJUSTED}")]
+            .map(str::to_owned);
+        let flags = [flags, &quiet].concat();
+        // If the upgrade fails, the installation shows what is wrong.
+        if !is_before_objects
+            && let Some(last) = history.last()
+            && let Some(next) = self.rendered(&flags, source).await
+        {
+            self.stored(client).spare_data(last.revision, &next).await?;
+            self.change("upgrade", &flags, Some(source)).await.ok();
             self.mark_failed(client, &self.history().await?).await?;
         }
         Ok(())
     }
 
-    /// Helm has no command for this. It keeps each revision in a Secret, as compressed JSON in base64.
+    /// The manifest that an upgrade would apply.
+    async fn rendered(&self, flags: &[String], source: &str) -> Option<String> {
+        let flags = [flags, &["--dry-run=server", "--output=json"].map(str::to_owned)].concat();
+        let release: Value =
+            serde_json::from_slice(&self.run("upgrade", &flags, Some(source)).await.ok()?).ok()?;
+        Some(release["manifest"].as_str()?.to_owned())
+    }
+
+    fn stored(&self, client: &Client) -> Stored<'_> {
+        Stored {
+            secrets: Api::namespaced(client.clone(), &api::path_segment(&self.namespace)),
+            release: &self.name,
+        }
+    }
+
     async fn mark_failed(&self, client: &Client, history: &[Revision]) -> Result<(), Failure> {
-        let secrets = Api::<Secret>::namespaced(client.clone(), &api::path_segment(&self.namespace));
-        let name = |revision: &Revision| format!("sh.helm.release.v1.{}.v{}", self.name, revision.revision);
-        let failed = |secret: Secret| {
-            let compressed = STANDARD.decode(&secret.data?.get("release")?.0).ok()?;
-            let mut release: Value =
-                serde_json::from_reader(std::io::BufReader::new(GzDecoder::new(&compressed[..]))).ok()?;
-            *release.pointer_mut("/info/status")? = "failed".into();
-            let mut compressed = GzEncoder::new(Vec::new(), flate2::Compression::best());
-            compressed.write_all(release.to_string().as_bytes()).ok()?;
-            Some(STANDARD.encode(compressed.finish().ok()?))
-        };
         // A superseded one would pass for a revision to roll back to.
         for revision in history.iter().filter(|revision| revision.status != "failed") {
-            let name = name(revision);
-            let release = failed(secrets.get(&name).await?)
-                .ok_or_else(|| format!("cannot read Helm's Secret {name}"))?;
-            let patch =
-                json!({"metadata": {"labels": {"status": "failed"}}, "stringData": {"release": release}});
-            api::merge(&secrets, &name, patch).await.describe("cannot end the last attempt")?;
+            self.stored(client).mark_failed(revision.revision).await?;
         }
         Ok(())
     }
@@ -161,12 +158,16 @@ impl Release {
     }
 
     pub async fn change(&self, command: &str, flags: &[String], operand: Option<&str>) -> Result<(), String> {
+        self.run(command, flags, operand).await.map(drop)
+    }
+
+    async fn run(&self, command: &str, flags: &[String], operand: Option<&str>) -> Result<Vec<u8>, String> {
         let common =
             [format!("--namespace={}", self.namespace), format!("--timeout={}ms", self.timeout.as_millis())];
         let mut arguments = vec![command];
         arguments.extend(flags.iter().chain(&common).map(String::as_str));
         arguments.extend(["--", &self.name].into_iter().chain(operand));
-        self.home.run(&arguments, change_within(self.timeout)).await.map(drop)
+        self.home.run(&arguments, change_within(self.timeout)).await
     }
 }
 
