@@ -218,6 +218,37 @@ fn a_first_installation_names_its_pod_and_is_repeated_over_its_objects(cluster: 
     assert_eq!(once(), secret);
 }
 
+/// Its deadline lets it fail without a node.
+const JOB: &str = "
+apiVersion: batch/v1
+kind: Job
+metadata: {name: migrate}
+spec: {activeDeadlineSeconds: 1, template: {spec: {restartPolicy: Never, containers: [{name: a, image: a}]}}}
+";
+
+fn a_failed_job_is_named_and_runs_again(cluster: &Cluster) {
+    package(cluster.data_dir(), "job", "1.0.0", ("templates/all.yaml", JOB));
+    let (metadata, spec) = (
+        json!({"name": "job", "namespace": "kube-system"}),
+        json!({"chartName": "./job", "namespace": "shop"}),
+    );
+    apply(
+        cluster,
+        &json!({"apiVersion": "helm.k0sproject.io/v1beta1", "kind": "Chart", "metadata": metadata, "spec": spec}),
+    );
+    until("the reason of the Job", || {
+        chart(cluster, "job")["status"]["error"]
+            .as_str()?
+            .contains("Job shop/migrate is not ready: Job was active")
+            .then_some(())
+    });
+    let uid = || crate::programs::field(cluster, "shop", "job/migrate", ".metadata.uid");
+    let first = uid();
+    change(cluster, "job", json!({"values": "text: again"}));
+    until("a new Job", || (uid() != first).then_some(()));
+    cluster.kubectl(&["-n", "kube-system", "delete", "chart/job", "--wait=false"]);
+}
+
 fn restart(cluster: &mut Cluster) {
     cluster.kill();
     cluster.start();
@@ -260,6 +291,7 @@ fn charts_are_installed_in_order_upgraded_repaired_and_removed() {
     assert!(!cluster.kubectl(&["get", "charts", "-A", "-o", "yaml"]).contains(PASSWORD));
     apply(&cluster, &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "one"}}));
     a_first_installation_names_its_pod_and_is_repeated_over_its_objects(&cluster);
+    a_failed_job_is_named_and_runs_again(&cluster);
 
     let spec = json!({"chartName": format!("oci://{server}/app"), "version": "1.0.0", "releaseName": "own", "namespace": "shop"});
     let metadata = json!({"name": "own", "namespace": "kube-system"});

@@ -119,6 +119,7 @@ async fn deploy(
     ]);
     let (command, own_flags) = if is_unfinished(&history) {
         release.prepare_replacement(client, &history, &flags, &source).await?;
+        workloads::delete_failed_jobs(client, &chart.release()).await?;
         ("install", &["--replace"][..])
     } else {
         release.repair(&history).await?;

@@ -2,12 +2,12 @@
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use kube::api::{ApiResource, DynamicObject, ListParams};
+use kube::api::{ApiResource, DeleteParams, DynamicObject, ListParams};
 use kube::core::Selector;
 use kube::{Api, Client, ResourceExt};
-use serde_json::json;
+use serde_json::{Value, json};
 use worker::role::readiness::diagnosis::{self, condition, text};
 
 use crate::reconcile::api;
@@ -24,23 +24,23 @@ pub struct Obstacle {
 /// A fault comes before a workload that merely waits, perhaps for the faulty one.
 pub async fn obstacle(
     client: &Client,
-    (release, namespace): &(String, String),
+    release @ (_, namespace): &(String, String),
 ) -> kube::Result<Option<Obstacle>> {
-    let (jobs, of_helm) =
-        (ApiResource::erase::<Job>(&()), ListParams::default().labels("app.kubernetes.io/managed-by=Helm"));
-    let mut workloads = Vec::new();
+    let (jobs, mut workloads) = (ApiResource::erase::<Job>(&()), Vec::new());
     for kind in [
         ApiResource::erase::<Deployment>(&()),
         ApiResource::erase::<StatefulSet>(&()),
         ApiResource::erase::<DaemonSet>(&()),
         jobs.clone(),
+        ApiResource::erase::<Pod>(&()),
+        ApiResource::erase::<PersistentVolumeClaim>(&()),
     ] {
-        let mut all = api::list(&Api::all_with(client.clone(), &kind), of_helm.clone(), trimmed).await?;
-        let owner = ["meta.helm.sh/release-name", "meta.helm.sh/release-namespace"];
-        all.retain(|workload| {
-            owner.map(|name| workload.annotations().get(name)) == [Some(release), Some(namespace)]
-        });
-        workloads.extend(all.into_iter().map(|workload| (kind.kind.clone(), workload)));
+        workloads.extend(
+            of_release(client, release, &kind)
+                .await?
+                .into_iter()
+                .map(|workload| (kind.kind.clone(), workload)),
+        );
     }
     // Helm does not mark a hook with its release.
     let mut hooks = api::list(
@@ -62,12 +62,41 @@ pub async fn obstacle(
             workload.name_any()
         );
         found.extend(
-            reason(client, &workload)
+            reason(client, &kind, &workload)
                 .await?
                 .map(|(reason, is_fault)| Obstacle { message: format!("{place}: {reason}"), is_fault }),
         );
     }
     Ok(found.into_iter().min_by_key(|obstacle| !obstacle.is_fault))
+}
+
+/// A Job that has failed never runs again, and Helm would adopt it.
+pub async fn delete_failed_jobs(client: &Client, release: &(String, String)) -> kube::Result<()> {
+    for job in of_release(client, release, &ApiResource::erase::<Job>(&())).await? {
+        if condition(&job.data, "Failed")["status"] == "True" {
+            let jobs = Api::<Job>::namespaced(client.clone(), &job.namespace().unwrap_or_default());
+            api::optional(jobs.delete(&job.name_any(), &DeleteParams::background()).await)?;
+        }
+    }
+    Ok(())
+}
+
+async fn of_release(
+    client: &Client,
+    (release, namespace): &(String, String),
+    kind: &ApiResource,
+) -> kube::Result<Vec<DynamicObject>> {
+    // The pods and claims of all namespaces are too many.
+    let objects = match kind.group.is_empty() {
+        true => Api::namespaced_with(client.clone(), &api::path_segment(namespace), kind),
+        false => Api::all_with(client.clone(), kind),
+    };
+    let mut all =
+        api::list(&objects, ListParams::default().labels("app.kubernetes.io/managed-by=Helm"), trimmed)
+            .await?;
+    let owner = ["meta.helm.sh/release-name", "meta.helm.sh/release-namespace"];
+    all.retain(|object| owner.map(|name| object.annotations().get(name)) == [Some(release), Some(namespace)]);
+    Ok(all)
 }
 
 fn trimmed(mut workload: DynamicObject) -> DynamicObject {
@@ -76,10 +105,22 @@ fn trimmed(mut workload: DynamicObject) -> DynamicObject {
     workload
 }
 
-async fn reason(client: &Client, workload: &DynamicObject) -> kube::Result<Option<(String, bool)>> {
-    let refusal = condition(&workload.data, "ReplicaFailure");
-    if refusal["status"] == "True" {
-        return Ok(Some((text(&refusal["message"]).to_owned(), true)));
+async fn reason(
+    client: &Client,
+    kind: &str,
+    workload: &DynamicObject,
+) -> kube::Result<Option<(String, bool)>> {
+    match kind {
+        "Pod" => return Ok(of_pod(json!(workload))),
+        "PersistentVolumeClaim" => {
+            return Ok((workload.data["status"]["phase"] != "Bound")
+                .then(|| ("it has no volume: check its storage class".to_owned(), false)));
+        }
+        _ => {}
+    }
+    let failures = ["ReplicaFailure", "Failed"].map(|name| condition(&workload.data, name));
+    if let Some(failure) = failures.iter().find(|failure| failure["status"] == "True") {
+        return Ok(Some((text(&failure["message"]).to_owned(), true)));
     }
     let selector = serde_json::from_value::<LabelSelector>(workload.data["spec"]["selector"].clone()).ok();
     let Some(selector) = selector.and_then(|selector| Selector::try_from(selector).ok()) else {
@@ -87,7 +128,11 @@ async fn reason(client: &Client, workload: &DynamicObject) -> kube::Result<Optio
     };
     let pods = Api::<Pod>::namespaced(client.clone(), &workload.namespace().unwrap_or_default());
     let pods = pods.list(&ListParams::default().labels_from(&selector).limit(PODS_MAX)).await?;
-    let reasons = pods.iter().map(|pod| json!(pod)).filter(diagnosis::is_unready).map(|pod| {
+    Ok(pods.iter().filter_map(|pod| of_pod(json!(pod))).min_by_key(|(_, is_fault)| !is_fault))
+}
+
+fn of_pod(pod: Value) -> Option<(String, bool)> {
+    diagnosis::is_unready(&pod).then(|| {
         let reason = diagnosis::reason_of_pod(&pod, None);
         let containers = ["initContainerStatuses", "containerStatuses"]
             .into_iter()
@@ -98,6 +143,5 @@ async fn reason(client: &Client, workload: &DynamicObject) -> kube::Result<Optio
             .next();
         let is_fault = !reason.is_usual_at_start || condition(&pod, "PodScheduled")["status"] == "False";
         (reason.message + &state.unwrap_or_default(), is_fault)
-    });
-    Ok(reasons.min_by_key(|(_, is_fault)| !is_fault))
+    })
 }
