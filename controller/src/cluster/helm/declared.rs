@@ -156,6 +156,10 @@ impl Declaration {
         let mut object = existing.unwrap_or_else(|| Chart::new(&self.name, self.spec.clone()));
         let was_declared = object.annotations_mut().insert(DECLARED.to_owned(), "true".to_owned()).is_some();
         let old = std::mem::replace(&mut object.spec, self.spec.clone());
+        if old.chart_name != self.spec.chart_name {
+            // The status that upstream k0s has left does not say which chart is deployed.
+            object.annotations_mut().entry(chart::DEPLOYED.to_owned()).or_default();
+        }
         // The file has no such field.
         object.spec.values_from.clone_from(&old.values_from);
         // Upstream has indented the same values in another way.
