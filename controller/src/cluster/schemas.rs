@@ -2,12 +2,16 @@
 
 use serde_json::{Value, json};
 
+const COLUMNS: &str = "additionalPrinterColumns";
 const OPEN: &str = "x-kubernetes-preserve-unknown-fields";
 
 /// The merge patch with which `existing` stores all that `wanted` does, if it needs one.
 pub fn update(existing: &Value, wanted: &Value) -> Option<Value> {
     let (mut versions, own) = (existing["spec"]["versions"].clone(), &wanted["spec"]["versions"][0]);
     let version = versions.as_array_mut()?.iter_mut().find(|version| version["name"] == own["name"])?;
+    if version[COLUMNS].is_null() && !own[COLUMNS].is_null() {
+        version[COLUMNS] = own[COLUMNS].clone();
+    }
     let (schema, own) = (&mut version["schema"]["openAPIV3Schema"], &own["schema"]["openAPIV3Schema"]);
     match *schema == json!({"type": "object", OPEN: true}) {
         true => schema.clone_from(own),
@@ -60,5 +64,13 @@ mod tests {
             );
             assert_eq!(update(&definition(&expected), &definition(wanted)), None);
         }
+    }
+
+    #[test]
+    fn a_definition_without_columns_gets_ours() {
+        let with = |columns| json!({"spec": {"versions": [{"name": "v1", "schema": {"openAPIV3Schema": {}}, COLUMNS: columns}]}});
+        let ours = with(json!(["ours"]));
+        assert_eq!(update(&with(Value::Null), &ours).unwrap()["spec"], ours["spec"]);
+        assert_eq!(update(&with(json!(["theirs"])), &ours), None);
     }
 }
