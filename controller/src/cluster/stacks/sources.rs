@@ -37,6 +37,8 @@ pub struct Facts {
     declared: BTreeMap<String, Stack>,
     /// False with `--disable-components=applier-manager`.
     applies_files: bool,
+    /// Its stack stays, because the user may have objects in its namespace.
+    has_pushgateway: bool,
 }
 
 /// Origin of a stack's objects.
@@ -101,11 +103,21 @@ impl Part for Sources {
         }
         let (own, found) = (own::wanted(&self.cx).await, self.read().await);
         let declared = self.cx.backlog.stacks.borrow().clone();
-        Ok(Facts { own, found, built_in, declared, applies_files: !settings.disables("applier-manager") })
+        let gateway = settings.paths.manifests_dir().join("metrics/pushgateway.yaml");
+        let mut gateway = found.iter().filter_map(|found| found.get("metrics")?.bytes(&gateway));
+        let has_pushgateway = gateway.any(|text| String::from_utf8_lossy(text).contains("k0s-pushgateway"));
+        Ok(Facts {
+            has_pushgateway,
+            own,
+            found,
+            built_in,
+            declared,
+            applies_files: !settings.disables("applier-manager"),
+        })
     }
 
     fn decide(
-        Facts { own, found, built_in: mut stacks, declared, applies_files }: Facts,
+        Facts { own, found, built_in: mut stacks, declared, applies_files, has_pushgateway }: Facts,
         decision: &mut Decision<Step>,
     ) {
         let is_written = |file: &File| {
@@ -120,6 +132,13 @@ impl Part for Sources {
             }
             Ok(_) | Err(Failure::Unknown) => {}
             Err(failure) => decision.failed(Subject::warning(OWN), failure.clone()),
+        }
+        if has_pushgateway {
+            let remedy = "scrape each controller instead, then delete <data>/manifests/metrics, which deletes the namespace k0s-system";
+            decision.problem(
+                Subject::warning("k0s-pushgateway").remedy(remedy),
+                "is left from upstream k0s, and gets no metrics",
+            );
         }
         match found {
             _ if !applies_files => {}
@@ -267,6 +286,7 @@ mod tests {
                 built_in: Vec::new(),
                 declared,
                 applies_files: true,
+                has_pushgateway: false,
             })
             .check(name, expected);
         }
