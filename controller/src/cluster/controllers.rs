@@ -56,7 +56,9 @@ impl Controllers {
         let (leases, elections) = (cx.within::<Lease>(NAMESPACE), cx.settings.elections.clone());
         watches.on(stream::once(async move { elections.resumed().await }));
         // Not the renewals, each of which would cause the next.
-        watches.cache(leases.clone(), all().labels(leases::LABELS), |lease| leases::machine(&lease));
+        watches.cache(leases.clone(), all().labels(leases::LABELS), |lease| {
+            Some((leases::key(&lease), lease.annotations().get(NODE).cloned(), leases::machine(&lease)))
+        });
         Controllers { cx, leases, others: Memory::default(), rivals: Memory::default() }
     }
 
