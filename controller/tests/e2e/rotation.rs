@@ -121,17 +121,17 @@ fn all_keys_are_replaced_through_a_kill_and_secrets_and_backups_survive() {
         "{listed:?}"
     );
     for revision in [before, saved(&cluster, "after")] {
-        assert!(
-            cluster
-                .k0s(&[
-                    "history",
-                    "show",
-                    "-ndefault",
-                    "--show-secrets",
-                    &format!("--at-revision={revision}")
-                ])
-                .contains(PASSWORD)
-        );
+        let mut show = cluster.command(&[
+            "history",
+            "show",
+            "-ndefault",
+            "--show-secrets",
+            &format!("--at-revision={revision}"),
+        ]);
+        // The archive that follows the new keys can arrive before the changes up to it.
+        let shown =
+            until("the changes to be saved", || show.output().ok().filter(|shown| shown.status.success()));
+        assert!(String::from_utf8_lossy(&shown.stdout).contains(PASSWORD));
     }
 
     let last = keys(&cluster);
