@@ -106,6 +106,12 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
     let unmounted = problems
         .note("mounts", mounts::remove_below(&trees.iter().map(PathBuf::as_path).collect::<Vec<_>>()));
     problems.note("cgroups", cgroups::remove_components(&paths.processes_dir()));
+    // Upstream's reset makes this directory, and scripts write the next configuration there.
+    if let Some(directory) = Path::new(crate::config::DEFAULT_FILE).parent()
+        && paths.data_dir == Path::new(worker::host::paths::DEFAULT_DATA_DIR)
+    {
+        std::fs::create_dir(directory).ok();
+    }
     let problems_before = problems.0.len();
     if ran_pods {
         problems.note("packet filter", firewall::clean(&SearchPath::of(paths), &paths.staged_bin_dir()));

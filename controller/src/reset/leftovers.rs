@@ -55,10 +55,9 @@ const LOOPBACK: &str = "cni-loopback";
 const CONTAINERD_CONFIG: &str = "/etc/k0s/containerd.toml";
 /// First line of a containerd configuration that k0s writes itself.
 const MANAGED_BY_K0S: &str = "# k0s_managed=true";
-/// Directories that go if nothing of the user is in them, inner ones first.
-const IF_EMPTY: [&str; 25] = [
+/// Directories that go if nothing of the user is in them, inner ones first. Not `/etc/k0s`: scripts write the next configuration there.
+const IF_EMPTY: [&str; 24] = [
     "/etc/k0s/containerd.d",
-    "/etc/k0s",
     "/etc/cni/net.d",
     "/etc/cni",
     PLUGIN_DIR,

@@ -201,14 +201,13 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
     cluster.k0s(&["reset"]);
     assert_eq!(host::page(&node_port), None);
     assert_eq!(traces(&cluster), before);
+    cluster.host().run("test -d /etc/k0s");
     assert!(!cluster.data_dir().exists());
 }
 
 fn lost_rules_of_the_packet_filter_come_back(cluster: &Cluster) {
     let nat = |arguments: &str| {
-        cluster
-            .host()
-            .run(&format!("PATH={}/bin:$PATH iptables -w -t nat {arguments}", cluster.data_dir().display()))
+        cluster.host().run(&format!("{}/bin/iptables -w -t nat {arguments}", cluster.data_dir().display()))
     };
     let masquerades = || nat("-S POSTROUTING").contains("kube-router-pod-subnets").then_some(());
     until("the rules of the new kube-router", masquerades);
@@ -646,7 +645,7 @@ fn traces(cluster: &Cluster) -> String {
     }
     // Control planes of other tests, and the containerd that builds images, make these directories on this machine, at any time.
     let of_others = ["/usr/libexec/kubernetes", "/opt/containerd"];
-    files.retain(|file| !of_others.iter().any(|directory| file.starts_with(directory)));
+    files.retain(|file| file != "/etc/k0s" && !of_others.iter().any(|directory| file.starts_with(directory)));
     files.sort();
     format!("{seen}{}", files.join("\n"))
 }
