@@ -58,7 +58,7 @@ impl Mode {
     }
 }
 
-/// Makes the links in `bin_dir`, or removes those of an earlier start if the host's own iptables is used.
+/// Makes the links in `bin_dir`, also to the host's own iptables: scripts call it there.
 ///
 /// # Errors
 /// If a link cannot be written. Without any iptables only a warning is logged, because most pods work without it.
@@ -74,14 +74,17 @@ pub fn provide(choice: ModeChoice, search: &SearchPath, bin_dir: &Path) -> Resul
                 .as_ref()
                 .zip(legacy.as_ref())
                 .and_then(|(nft, legacy)| detect(&rules(nft), &rules(legacy)));
-            let fits = |own: PathBuf| {
-                let own = version(&own);
+            let fits = |own: &Path| {
+                let own = version(own);
                 let is_older = mode_of(&own) == Mode::Nft
                     && nft.as_ref().is_some_and(|nft| release(&own) < release(&version(nft)));
                 !is_older && in_use.is_none_or(|mode| mode == mode_of(&own))
             };
-            if search.find(NAMES[0]).is_ok_and(fits) {
-                return Ok(());
+            if let Some(own) = search.find(NAMES[0]).ok().filter(|own| fits(own)) {
+                // A host may have only some of the names of its program.
+                let multi =
+                    fs::canonicalize(own).ok().filter(|own| own.to_string_lossy().ends_with("-multi"));
+                return link(bin_dir, |name| search.find(name).ok().or(multi.clone()));
             }
             if in_use == Some(Mode::Legacy) { legacy } else { nft.or(legacy) }
         }
@@ -93,9 +96,15 @@ pub fn provide(choice: ModeChoice, search: &SearchPath, bin_dir: &Path) -> Resul
         return Ok(());
     };
     tracing::debug!("network plugins use {}", target.display());
+    link(bin_dir, |_| Some(target.clone()))
+}
+
+fn link(bin_dir: &Path, program: impl Fn(&str) -> Option<PathBuf>) -> Result<(), FileError> {
     for name in NAMES {
         let link = bin_dir.join(name);
-        symlink(&target, &link).map_err(FileError::on("create the link", &link))?;
+        if let Some(target) = program(name).filter(|_| !link.exists()) {
+            symlink(target, &link).map_err(FileError::on("create the link", &link))?;
+        }
     }
     Ok(())
 }
@@ -166,7 +175,7 @@ mod tests {
         }
         executables::tests::executable(&dir.path().join("path/iptables"), 0o755);
         provide(ModeChoice::Auto, &search, &bin_dir).unwrap();
-        assert!(!bin_dir.join("iptables").is_symlink(), "the host has its own");
+        assert_eq!(fs::read_link(bin_dir.join("iptables")).unwrap(), dir.path().join("path/iptables"));
     }
 
     #[test]
@@ -208,8 +217,8 @@ mod tests {
             prints("bins/xtables-nft-multi", nft);
             prints("bins/xtables-legacy-multi", legacy);
             provide(ModeChoice::Auto, &search, &at("bins")).unwrap();
-            let expected = linked.map(|mode| at("bins").join(mode.program()));
-            assert_eq!(fs::read_link(at("bins/iptables")).ok(), expected, "{host}, {nft:?}, {legacy:?}");
+            let expected = linked.map_or(at("path/iptables"), |mode| at("bins").join(mode.program()));
+            assert_eq!(fs::read_link(at("bins/iptables")).unwrap(), expected, "{host}, {nft:?}, {legacy:?}");
         }
     }
 
