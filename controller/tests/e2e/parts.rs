@@ -160,14 +160,6 @@ fn every_part_shows_a_refused_write_and_repeats_it() {
             &format!("delete --wait=false {objects}{}", if objects.contains(' ') { "" } else { " --all" }),
         );
     }
-    let maps = kubectl(cluster, "-n kube-system get configmaps -o name");
-    kubectl(
-        cluster,
-        &format!(
-            "-n kube-system delete {}",
-            maps.lines().find(|name| name.contains("k0s-kubernetes-")).unwrap()
-        ),
-    );
     kubectl(cluster, "-n kube-system scale deployment coredns --replicas=7");
     an_own_manifest_comes_back(cluster);
     kubectl(
@@ -176,8 +168,22 @@ fn every_part_shows_a_refused_write_and_repeats_it() {
     );
     let ended = ("upgrade of the cluster", "-n kube-system configmap k0s-upgrade", "Ended");
     shown_and_repeated(cluster, &[&kept[..], &[ended]].concat());
-    made(cluster, &("", "-n kube-system configmaps", "k0s-kubernetes-"), "");
     assert!(kubectl(cluster, "-n kube-system get deployment coredns -o yaml").contains("replicas: 7"));
+
+    // The record is written only while the controller has its lease.
+    freeze(cluster);
+    let maps = kubectl(cluster, "-n kube-system get configmaps -o name");
+    kubectl(
+        cluster,
+        &format!(
+            "-n kube-system delete {}",
+            maps.lines().find(|name| name.contains("k0s-kubernetes-")).unwrap()
+        ),
+    );
+    shown_and_repeated(
+        cluster,
+        &[("release of the cluster", "-n kube-system configmaps", "k0s-kubernetes-")],
+    );
 
     assert!(!cluster.log().contains("deleted ConfigMap default/free"));
 
