@@ -22,7 +22,7 @@ pub use signals::{Gauges, Signals};
 
 use super::budget::{Budget, UNCOUNTED_BYTES_MAX};
 use super::cache::ValueCache;
-use super::lease::Lessor;
+use super::lease::{CONFIRMED_FOR, Lessor};
 use super::watch::Publisher;
 use crate::apply::{ApplyError, Command, Effects, Machine, Reply};
 use crate::auth::sessions::Sessions;
@@ -254,8 +254,11 @@ impl Driver {
         }
         // Another member can have led between two turns.
         let is_new = term.is_some() && std::mem::replace(&mut self.work.led_in, term) != term;
-        if self.signals.leads.swap(leads, Ordering::Relaxed) != leads || is_new {
-            self.lessor.keep(leads, Instant::now());
+        match (self.signals.leads.swap(leads, Ordering::Relaxed), leads) {
+            _ if is_new => self.lessor.keep(true, Instant::now() + CONFIRMED_FOR),
+            (false, true) => self.lessor.resume(Instant::now()),
+            (true, false) => self.lessor.keep(false, Instant::now()),
+            _ => {}
         }
     }
 

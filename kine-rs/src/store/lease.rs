@@ -6,7 +6,8 @@
 //! last checkpoint, if checkpoints are switched on. No I/O; the clock comes in as an argument.
 //!
 //! No lease expires while renewals can't be answered. A renewal waits until a quorum confirms this leader, so an expiry does, too. After an
-//! outage, in which that took long or the whole process stood still, clients get time to renew.
+//! outage, in which that took long or the whole process stood still, clients get time to renew: once between two renewals. Further outages
+//! add only their own length, so the lease of a dead client ends.
 
 pub use crate::about::TTL_MIN_SECONDS;
 pub use crate::apply::Checkpoint;
@@ -27,6 +28,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(3);
 const OUTAGE: Duration = Duration::from_secs(1);
 /// Time that every lease has left after an outage, or its time to live if that is shorter.
 const GRACE: Duration = Duration::from_secs(30);
+
+/// Time for which a leader renews leases without asking a quorum again. A new leader adds it to every lease.
+pub(super) const CONFIRMED_FOR: Duration = Duration::from_millis(100);
 
 /// etcd's pause between two checkpoints.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -55,8 +59,11 @@ pub struct Confirming<'a> {
 impl Confirming<'_> {
     pub fn confirmed(self, now: Instant) {
         let mut table = self.lessor.lock();
-        if table.unconfirmed_since.take().is_some_and(|since| since + self.lessor.outage() <= now) {
-            table.give_grace(now);
+        if !table.rests
+            && let Some(since) =
+                table.unconfirmed_since.take().filter(|since| *since + self.lessor.outage() <= now)
+        {
+            table.make_up_for(since, now);
         }
     }
 }
@@ -79,6 +86,10 @@ struct Table {
     checkpoints: Option<Checkpoints>,
     /// When the oldest question to the quorum was asked after which none has been answered.
     unconfirmed_since: Option<Instant>,
+    /// End of the last outage. Two threads can notice the same one.
+    made_up_until: Option<Instant>,
+    /// The deadlines that count are in a database, which makes up for outages itself.
+    is_shared: bool,
     closed: bool,
 }
 
@@ -98,6 +109,8 @@ struct Deadline {
     granted: Granted,
     at: Instant,
     expired: bool,
+    /// Since its last renewal.
+    had_grace: bool,
 }
 
 /// A lease whose time is over. The number of its grant tells it from a later lease with the same id.
@@ -182,12 +195,27 @@ impl Lessor {
     /// Decides from now on when leases end, by the time that the store knows of; or leaves that to another process.
     pub fn keep(&self, keeps: bool, now: Instant) {
         let mut table = self.lock();
-        (table.rests, table.unconfirmed_since) = (!keeps, None);
+        (table.rests, table.unconfirmed_since) = (!keeps, (!keeps).then_some(now));
         if keeps {
             let leases = table.leases.iter().map(|(id, deadline)| (*id, deadline.granted)).collect();
             table.replace(leases, now);
         }
         self.changed.notify_one();
+    }
+
+    /// Decides again when leases end, after a time in which no other process has led.
+    pub(super) fn resume(&self, now: Instant) {
+        let mut table = self.lock();
+        table.rests = false;
+        if let Some(since) = table.unconfirmed_since.take() {
+            table.make_up_for(since, now);
+        }
+        self.changed.notify_one();
+    }
+
+    /// Leaves it to a database to make up for outages.
+    pub(super) fn share(&self) {
+        self.lock().is_shared = true;
     }
 
     pub fn revoke(&self, id: i64) {
@@ -199,7 +227,7 @@ impl Lessor {
         let mut table = self.lock();
         let lease = table.leases.get_mut(&id).filter(|lease| !lease.expired)?;
         let (ttl, before) = (lease.granted.ttl, lease.at);
-        lease.at = now + Duration::from_secs(ttl as u64);
+        (lease.at, lease.had_grace) = (now + Duration::from_secs(ttl as u64), false);
         let after = lease.at;
         table.by_deadline.remove(&(before, id));
         table.by_deadline.insert((after, id));
@@ -266,7 +294,7 @@ impl Lessor {
                     let waited = self.changed.wait_timeout(table, at.saturating_duration_since(now));
                     let mut table = waited.expect("no holder of the lease table panics").0;
                     if at.elapsed() >= self.outage() {
-                        table.give_grace(Instant::now());
+                        table.make_up_for(at, Instant::now());
                     }
                     table
                 }
@@ -297,7 +325,7 @@ impl Table {
     fn grant(&mut self, id: i64, granted: Granted, now: Instant) {
         self.remove(id);
         let at = now + Duration::from_secs(granted.left as u64);
-        self.leases.insert(id, Deadline { granted, at, expired: granted.left == 0 });
+        self.leases.insert(id, Deadline { granted, at, expired: granted.left == 0, had_grace: false });
         self.by_deadline.insert((at, id));
     }
 
@@ -314,12 +342,19 @@ impl Table {
         }
     }
 
-    fn give_grace(&mut self, now: Instant) {
+    /// Gives time to the leases that end soon after an outage.
+    fn make_up_for(&mut self, since: Instant, now: Instant) {
+        if self.is_shared {
+            return;
+        }
+        let lost = now.saturating_duration_since(since.max(self.made_up_until.replace(now).unwrap_or(since)));
         let soon = self.by_deadline.range(..(now + GRACE, i64::MIN));
         for (at, id) in soon.copied().collect::<Vec<_>>() {
             let lease = self.leases.get_mut(&id).expect("the order lists what the table holds");
-            if !lease.expired {
-                lease.at = at.max(now + GRACE.min(Duration::from_secs(lease.granted.ttl as u64)));
+            let grace = now + GRACE.min(Duration::from_secs(lease.granted.ttl as u64));
+            if !lease.expired && at < grace {
+                lease.at = if lease.had_grace { grace.min(at + lost) } else { grace };
+                lease.had_grace = true;
                 self.by_deadline.remove(&(at, id));
                 self.by_deadline.insert((lease.at, id));
             }
@@ -454,5 +489,46 @@ mod tests {
         lessor.keep(true, now);
         assert_eq!(lessor.renew(7, now), None);
         assert_eq!(lessor.wait(), Some(Task::Expire(vec![Due { id: 7, grant: 1 }])));
+    }
+
+    /// Random renewals, stalls, failed transfers and new leaders in virtual time, against the earliest and the latest allowed end.
+    #[test]
+    fn a_lease_ends_within_its_bounds_whatever_happens() {
+        for seed in 0..2000 {
+            let mut random = raftstore::sim::random::Random::new(seed);
+            let (lessor, mut now) = (Lessor::default(), Instant::now());
+            let ttl = Duration::from_secs(random.range(2..60));
+            let bounds = |now| (now + ttl, now + ttl + ttl.min(GRACE));
+            lessor.grant(7, granted(ttl.as_secs() as i64), now);
+            let (mut earliest, mut latest) = bounds(now);
+            while lessor.lock().take_due(now).is_empty() {
+                assert!(now < latest, "seed {seed}: the lease outlives its time");
+                let time = Duration::from_millis(random.range(1000..4000));
+                match random.below(40) {
+                    0 => {
+                        lessor.renew(7, now).unwrap();
+                        (earliest, latest) = bounds(now);
+                    }
+                    1 => {
+                        lessor.keep(true, now);
+                        (earliest, latest) = bounds(now);
+                    }
+                    2..10 => {
+                        lessor.confirming(now).confirmed(now + time);
+                        (earliest, latest) =
+                            (earliest.max(now + time + Duration::from_millis(1)), latest + time);
+                    }
+                    10..14 => {
+                        lessor.keep(false, now);
+                        lessor.resume(now + time);
+                        latest += time;
+                    }
+                    _ => {}
+                }
+                now += time;
+            }
+            assert!(now >= earliest, "seed {seed}: the lease has ended early");
+            assert_eq!(lessor.renew(7, now), None);
+        }
     }
 }

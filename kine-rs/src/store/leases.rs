@@ -2,7 +2,9 @@
 
 use super::driver::{AnswerAt, Proposal, QueuedBytes, Signals, Waiting};
 use super::forward::{LeaderAnswer, LeaderRequest, Requester};
-use super::lease::{CHECKPOINTS_TOGETHER_MAX, Checkpoint, Due, Lessor, Remaining, TTL_MIN_SECONDS, Task};
+use super::lease::{
+    CHECKPOINTS_TOGETHER_MAX, CONFIRMED_FOR, Checkpoint, Due, Lessor, Remaining, TTL_MIN_SECONDS, Task,
+};
 use super::{Freshness, Inner, ProposeError, Store, Unavailable};
 use crate::apply::{ApplyError, Command};
 use crate::auth::Caller;
@@ -17,10 +19,6 @@ use proto::etcdserverpb::{
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
-
-/// Time for which a leader renews leases without asking a quorum again. If another member leads by then, a lease can end too early by this
-/// time. etcd's leader doesn't ask at all.
-const CONFIRMED_FOR: Duration = Duration::from_millis(100);
 
 impl Store {
     pub fn lessor(&self) -> &Lessor {

@@ -132,7 +132,9 @@ impl Store {
         if let (Some(group), Some(reads)) = (&group, reads.clone()) {
             lessor.confirm_with(group.election, confirmation(group, reads, signals.clone()));
         }
-        if options.lease_checkpoints && deadlines.is_none() {
+        if deadlines.is_some() {
+            lessor.share();
+        } else if options.lease_checkpoints {
             lessor.make_checkpoints(CHECKPOINT_INTERVAL, now);
         }
         let sessions = Arc::new(Sessions::new(options.session_ttl, state.auth.enabled));
