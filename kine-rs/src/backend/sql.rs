@@ -122,6 +122,8 @@ pub fn open(Options { address, health }: &Options) -> Result<Opened, Failure> {
     shared.disturbances.note();
     handle.spawn(follow::run(address.clone(), shared.clone()));
     handle.spawn(tend::run(address.clone(), shared.clone()));
+    let own = shared.clone();
+    handle.spawn(async move { own.disturbances.follow_pulse().await });
     let reads: Arc<dyn ReadOrder> = shared.clone();
     let metrics = shared.metrics.clone();
     let leases = Leases::start(address.clone(), shared.clone(), &handle);

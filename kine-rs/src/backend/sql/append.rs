@@ -126,9 +126,9 @@ const ROWS_AND_RECORDS: &str = concat!(
      ended AS (DELETE FROM kine_leases AS lease USING won WHERE lease.id = ANY($19)),
      begun AS (
          INSERT INTO kine_leases (id, deadline, is_over)
-         SELECT r.id, ",
+         SELECT r.id, (",
     now!(postgres),
-    " + r.ttl, 0 FROM won, unnest($20, $21) AS r (id, ttl)
+    " + r.ttl) | 1, 0 FROM won, unnest($20, $21) AS r (id, ttl)
          ON CONFLICT (id) DO UPDATE SET deadline = EXCLUDED.deadline, is_over = 0
      )",
     finish!()
@@ -285,14 +285,14 @@ fn texts(connection: &Connection, appending: &Appending<'_>) -> Vec<String> {
         text.push(if is_postgres { "INSERT" } else { "REPLACE" });
         text.push(" INTO kine_leases (id,deadline,is_over) VALUES (");
         text.number(id);
-        text.push(",");
+        text.push(",(");
         text.push(if is_postgres { now!(postgres) } else { now!(mysql) });
         text.push("+");
         text.number(ttl);
         text.push(if is_postgres {
-            ",0) ON CONFLICT (id) DO UPDATE SET deadline=EXCLUDED.deadline,is_over=0;"
+            ")|1,0) ON CONFLICT (id) DO UPDATE SET deadline=EXCLUDED.deadline,is_over=0;"
         } else {
-            ",0);"
+            ")|1,0);"
         });
     }
     if let Some(process) = wakes_as.filter(|_| is_postgres) {

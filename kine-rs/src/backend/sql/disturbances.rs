@@ -17,11 +17,28 @@ struct Observed {
     last: Option<Instant>,
     /// The last reading of the database's clock, in milliseconds, and when it arrived.
     clock: Option<(i64, Instant)>,
+    /// When this process was last seen running.
+    pulse: Option<Instant>,
 }
 
 impl Disturbances {
     pub fn note(&self) {
         self.observed().last = Some(Instant::now());
+    }
+
+    /// Notices that this process has stood still.
+    pub async fn follow_pulse(&self) {
+        loop {
+            self.pulse();
+            tokio::time::sleep(TOLERATED / 2).await;
+        }
+    }
+
+    fn pulse(&self) {
+        let (mut observed, now) = (self.observed(), Instant::now());
+        if observed.pulse.replace(now).is_some_and(|last| now - last > TOLERATED * 3 / 2) {
+            observed.last = Some(now);
+        }
     }
 
     /// Notes so many failures in a row. A single one may be no more than an idle session that the server has ended.
@@ -51,6 +68,7 @@ impl Disturbances {
 
     /// Time for which a lease with this time to live must not end yet.
     pub fn grace(&self, ttl: Duration) -> Duration {
+        self.pulse();
         self.observed().last.map_or(Duration::ZERO, |last| ttl.min(GRACE_MAX).saturating_sub(last.elapsed()))
     }
 

@@ -2,7 +2,9 @@
 //!
 //! Every process knows when a lease was granted, and asks here before it revokes one: the row of `kine_leases` says whether it was
 //! renewed, or granted anew, meanwhile. A row that is marked as over can't be renewed any more, so a renewal that was acknowledged
-//! always counts.
+//! always counts. A row counts only while its lease has a record: a process that is behind can bring back the row of a revoked lease.
+//!
+//! A lease gets one grace between two renewals, whichever process gives it: the deadline of a grace is a whole second, and no other is.
 
 use super::address::Address;
 use super::connection::{Columns, Connection, Idle, quick};
@@ -20,6 +22,22 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Requests that may wait; more wait to be sent.
 const REQUESTS_MAX: usize = 4096;
+
+/// The deadline of a lease that has one already, and is `GIVEN` another. A renewal can have the time to live of an earlier lease with that id.
+const RENEWAL: &str = "GREATEST(kine_leases.deadline, GIVEN) | 1";
+const RESET: &str = "GIVEN";
+const GRACE: &str =
+    "GREATEST(kine_leases.deadline, CASE WHEN kine_leases.deadline % 1000 = 0 THEN 0 ELSE GIVEN END)";
+
+/// Statements that read leases with the number of their records, and that remove those without one. `$name` is the name of the record.
+macro_rules! by_record {
+    ($name:literal) => {
+        [
+            concat!("SELECT id, deadline, is_over, (SELECT COUNT(*) FROM kine_records WHERE bucket = 1 AND name = ", $name, ") FROM kine_leases WHERE id"),
+            concat!("DELETE FROM kine_leases WHERE NOT EXISTS (SELECT 1 FROM kine_records WHERE bucket = 1 AND name = ", $name, ") AND id"),
+        ]
+    };
+}
 
 pub struct Leases {
     requests: mpsc::Sender<Request>,
@@ -124,15 +142,18 @@ async fn ask(
     let (mut renewed, mut ended) = (HashMap::new(), Vec::new());
     for question in questions {
         match *question {
-            Question::Renew { id, ttl_seconds } => drop(renewed.insert(id, now + ttl_seconds * 1000)),
+            Question::Renew { id, ttl_seconds } => drop(renewed.insert(id, (now + ttl_seconds * 1000) | 1)),
             Question::End { id } => ended.push(id),
             Question::Left { .. } => {}
         }
     }
+    let graces = graces(shared, questions, now);
+    // After a step of the clock, a later deadline means nothing.
+    let renewal = if shared.disturbances.grace(Duration::MAX).is_zero() { RENEWAL } else { RESET };
     // A grace is stored, so that no other process ends a lease before the time that this one reports.
-    for (deadlines, only_later) in [(renewed, false), (graces(shared, questions, now), true)] {
+    for (deadlines, rule) in [(renewed, renewal), (graces, GRACE)] {
         if !deadlines.is_empty() {
-            let statement = renewal(connection.is_postgres(), &deadlines, only_later);
+            let statement = store(connection.is_postgres(), &deadlines, rule);
             quick(address, connection.run(statement)).await?;
         }
     }
@@ -140,15 +161,26 @@ async fn ask(
         let rows = ended.iter().map(|id| format!("({id},0,1)"));
         quick(address, connection.run(end(connection.is_postgres(), rows, now))).await?;
     }
-    let mut left = HashMap::new();
+    let (mut left, mut orphans) = (HashMap::new(), Vec::new());
     let take = |row: &dyn Columns| {
-        let millis = u64::try_from(row.number(1)? - now).unwrap_or(0);
-        left.insert(row.number(0)?, Duration::from_millis(millis));
+        let (id, millis) = (row.number(0)?, u64::try_from(row.number(1)? - now).unwrap_or(0));
+        match (row.number(2)?, row.number(3)?) {
+            (_, 0) => orphans.push(id),
+            (0, _) => drop(left.insert(id, Duration::from_millis(millis))),
+            _ => {}
+        }
         Ok(())
     };
     let ids: Vec<i64> = questions.iter().map(|question| question.id()).collect();
-    const LEFT: &str = "SELECT id, deadline FROM kine_leases WHERE is_over = 0 AND id";
-    quick(address, connection.query_among(LEFT, &ids, take)).await?;
+    let [read, remove] = if connection.is_postgres() {
+        by_record!("int8send(kine_leases.id)")
+    } else {
+        by_record!("UNHEX(LPAD(HEX(kine_leases.id), 16, '0'))")
+    };
+    quick(address, connection.query_among(read, &ids, take)).await?;
+    if !orphans.is_empty() {
+        quick(address, connection.query_among(remove, &orphans, |_| Ok(()))).await?;
+    }
     *idle = Some(connection.into());
     Ok(left)
 }
@@ -167,16 +199,16 @@ fn graces(shared: &Shared, questions: &[Question], now: i64) -> HashMap<i64, i64
         .filter(|question| !matches!(question, Question::Renew { .. }))
         .filter_map(|question| grace(question.id()))
         .filter(|(_, grace)| !grace.is_zero())
-        .map(|(id, grace)| (id, now + grace.as_millis() as i64))
+        .map(|(id, grace)| (id, (now + grace.as_millis() as i64 + 999) / 1000 * 1000))
         .collect()
 }
 
-/// Gives leases a new deadline, but not those that are over, and with `only_later` not those that have a later one.
-fn renewal(is_postgres: bool, deadlines: &HashMap<i64, i64>, only_later: bool) -> String {
+/// Gives leases a new deadline by a rule, but not those that are over.
+fn store(is_postgres: bool, deadlines: &HashMap<i64, i64>, rule: &str) -> String {
     let rows: Vec<_> = deadlines.iter().map(|(id, deadline)| format!("({id},{deadline},0)")).collect();
     let insert = format!("INSERT INTO kine_leases (id, deadline, is_over) VALUES {}", rows.join(","));
     let given = if is_postgres { "EXCLUDED.deadline" } else { "VALUES(deadline)" };
-    let new = if only_later { format!("GREATEST(kine_leases.deadline, {given})") } else { given.to_owned() };
+    let new = rule.replace("GIVEN", given);
     if is_postgres {
         format!("{insert} ON CONFLICT (id) DO UPDATE SET deadline = {new} WHERE kine_leases.is_over = 0")
     } else {
