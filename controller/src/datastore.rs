@@ -61,6 +61,9 @@ const FORCED: &str = "forced";
 /// File with the random number that distinguishes a group from others that this machine founds.
 const FOUNDING: &str = "founding";
 
+/// File with the last batch that this controller has seen in a database.
+const LAST_BATCH: &str = "datastore.batch";
+
 /// A datastore that serves.
 pub struct Datastore {
     /// `None`: the datastore is an external etcd.
@@ -184,6 +187,7 @@ impl Datastore {
                 }))
             }
             config::Datastore::Postgres(address) | config::Datastore::Mysql(address) => {
+                address.remember_in(paths.data_dir.join(LAST_BATCH));
                 Endpoint::Sql(SqlOptions { address: address.clone(), health })
             }
             _ => Endpoint::sqlite(file),

@@ -83,3 +83,15 @@ pub fn minor_release(version: &str) -> String {
         _ => version.to_owned(),
     }
 }
+
+/// The type of an alarm that etcd does not have: the store went on after its database had lost commits. It refuses nothing.
+#[doc(hidden)]
+pub const LOST_COMMITS: i32 = 100;
+
+#[doc(hidden)]
+pub fn alarm_name(alarm: i32) -> &'static str {
+    match alarm {
+        LOST_COMMITS => "LOSTCOMMITS",
+        _ => proto::etcdserverpb::AlarmType::try_from(alarm).unwrap_or_default().as_str_name(),
+    }
+}

@@ -345,7 +345,22 @@ impl Store {
         Ok(outcome?)
     }
 
+    /// Fails, with the reason, if a database answers and takes no write.
+    pub(crate) async fn confirm_writes(&self) -> Result<(), String> {
+        match &self.inner.reads {
+            Some(reads) => reads.confirm_writes().await,
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn write_outage(&self) -> Option<String> {
+        self.inner.reads.as_ref()?.outage()
+    }
+
     pub async fn size(&self) -> Result<Size, ProposeError> {
+        if let Some(allocated) = self.inner.reads.as_ref().and_then(|reads| reads.allocated()) {
+            return Ok(Size { allocated, in_use: allocated });
+        }
         self.ask(|reply| Request::Size { reply }).await
     }
 

@@ -67,7 +67,7 @@ impl Condition {
         // It has not started yet.
         let Ok(status) = self.members.status().await else { return };
         found.size_bytes = Some(status.db_size);
-        found.alarms = status.alarms.iter().map(|alarm| alarm.as_str_name().to_owned()).collect();
+        found.alarms = status.alarms.clone();
         let is_raft = self.kind == DatastoreKind::Raft;
         if is_raft {
             let role = if status.leader == status.member_id() { "leader" } else { "follower" };
@@ -90,6 +90,11 @@ impl Condition {
                 Severity::NotReady,
                 "refuses writes because of the alarm NOSPACE: a controller's disk is full, or the data has reached its quota",
                 "free disk space, and writes resume; at the quota, run `k0s etcd compact`, `defrag` and `alarm disarm`",
+            ),
+            Some(alarm) if alarm == "LOSTCOMMITS" => self.own.report(
+                Severity::Error,
+                "went on after its database had lost acknowledged writes",
+                "apply your last changes again, then run `k0s etcd alarm disarm`",
             ),
             Some(alarm) => {
                 let message = format!("refuses writes because of the alarm {alarm}");

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kine_rs::api::details;
+use proto::etcdserverpb as wire;
 use proto::etcdserverpb::cluster_client::ClusterClient;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use proto::etcdserverpb::{self as wire, AlarmType};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -62,7 +62,7 @@ pub struct Status {
     header: Header,
     /// Of all members.
     #[serde(skip)]
-    pub(crate) alarms: Vec<AlarmType>,
+    pub(crate) alarms: Vec<String>,
     pub version: String,
     #[serde(default, deserialize_with = "number")]
     pub db_size: u64,
@@ -110,7 +110,7 @@ pub struct MemberProgress {
 pub struct Alarm {
     #[serde(default, rename = "memberID", deserialize_with = "number")]
     pub member_id: u64,
-    /// `NOSPACE` or `CORRUPT`.
+    /// `NOSPACE`, `CORRUPT`, or `LOSTCOMMITS`, which refuses nothing.
     #[serde(rename = "alarm")]
     pub kind: String,
 }
@@ -198,7 +198,7 @@ impl Members {
         let request = wire::StatusRequest {};
         let reply =
             self.call(|channel| async move { MaintenanceClient::new(channel).status(request).await }).await?;
-        let (alarms, status) = (details::alarms(reply.metadata()), reply.into_inner());
+        let (alarms, status) = (details::alarm_names(reply.metadata()), reply.into_inner());
         Ok(Status {
             header: Header { member_id: status.header.unwrap_or_default().member_id },
             alarms,
@@ -233,7 +233,10 @@ impl Members {
             self.call(|channel| async move { MaintenanceClient::new(channel).alarm(request).await }).await?;
         let raised = reply.get_ref().alarms.iter();
         Ok(raised
-            .map(|one| Alarm { member_id: one.member_id, kind: one.alarm().as_str_name().to_owned() })
+            .map(|one| Alarm {
+                member_id: one.member_id,
+                kind: kine_rs::about::alarm_name(one.alarm).to_owned(),
+            })
             .collect())
     }
 

@@ -30,11 +30,17 @@ pub fn is_refusal(status: &Status) -> bool {
         || status.metadata().contains_key(REFUSED)
 }
 
-pub(super) fn add_alarm(metadata: &mut MetadataMap, alarm: AlarmType) {
-    metadata.append(ALARM, MetadataValue::from_static(alarm.as_str_name()));
+pub(super) fn add_alarm(metadata: &mut MetadataMap, alarm: i32) {
+    metadata.append(ALARM, MetadataValue::from_static(crate::about::alarm_name(alarm)));
 }
 
 /// The alarms of all members, from the reply to `Status`.
 pub fn alarms(metadata: &MetadataMap) -> Vec<AlarmType> {
     metadata.get_all(ALARM).iter().filter_map(|name| AlarmType::from_str_name(name.to_str().ok()?)).collect()
+}
+
+/// The names of all alarms in the reply to `Status`, also of those that etcd does not have.
+#[doc(hidden)]
+pub fn alarm_names(metadata: &MetadataMap) -> Vec<String> {
+    metadata.get_all(ALARM).iter().filter_map(|name| Some(name.to_str().ok()?.to_owned())).collect()
 }

@@ -22,9 +22,9 @@ use bytes::Bytes;
 use proto::etcdserverpb::downgrade_request::DowngradeAction;
 use proto::etcdserverpb::maintenance_server::Maintenance;
 use proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeInfo,
-    DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
-    MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+    AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeInfo, DowngradeRequest,
+    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
+    MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
     alarm_request::AlarmAction,
 };
 use std::pin::Pin;
@@ -113,10 +113,10 @@ impl Maintenance for Api {
         let identity = self.store.identity();
         let (mut raised, mut metadata) = (Vec::new(), MetadataMap::new());
         for (member, alarm) in self.store.alarms(&view) {
-            let alarm = AlarmType::try_from(alarm).unwrap_or(AlarmType::None);
-            raised.push(format!("memberID:{member} alarm:{}", alarm.as_str_name()));
+            raised.push(format!("memberID:{member} alarm:{}", crate::about::alarm_name(alarm)));
             details::add_alarm(&mut metadata, alarm);
         }
+        raised.extend(self.store.write_outage());
         let place = Place::of(&self.store, &view);
         let no_leader = (place.leader == 0).then(|| NO_LEADER_IN_CLUSTER.to_owned());
         let status = StatusResponse {

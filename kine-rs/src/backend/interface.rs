@@ -52,6 +52,24 @@ pub trait ReadOrder: Send + Sync {
     /// Asks for a read. The driver publishes `Event::Readable` with this number, or a higher one, when the published state has
     /// everything that was durable at the time of this call.
     fn ask(&self) -> u64;
+
+    /// Fails if no write could commit now, although reads may work.
+    #[doc(hidden)]
+    fn confirm_writes(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// The reason why writes are known to fail.
+    #[doc(hidden)]
+    fn outage(&self) -> Option<String> {
+        None
+    }
+
+    /// The size of the store, if it is known without the driver, which may be waiting for a database.
+    #[doc(hidden)]
+    fn allocated(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// The database can't be reached.
@@ -91,6 +109,12 @@ pub trait Log: Send {
 
     /// Size of the largest encoded batch that the log takes; `None`: it takes any.
     fn batch_bytes_max(&self) -> Option<usize> {
+        None
+    }
+
+    /// Bytes after which a batch should take no further command.
+    #[doc(hidden)]
+    fn round_bytes_max(&self) -> Option<usize> {
         None
     }
 

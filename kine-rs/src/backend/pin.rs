@@ -91,6 +91,12 @@ impl Pins {
         lowest
     }
 
+    pub(crate) fn end_all(&self) {
+        for used in self.all().drain(..).filter_map(|pin| pin.upgrade()) {
+            used.lock().expect("no holder of a pin's lock panics").last = None;
+        }
+    }
+
     fn ended(&self) {
         if self.0.awaited.load(Ordering::SeqCst)
             && let Some(wake) = self.0.wake.get()

@@ -2,12 +2,12 @@
 //!
 //! The order is the table `kine_batches`: a batch names the one before it, and is stored with its rows by one statement, which
 //! does nothing if another process has appended in the meantime. So this process evaluates commands on the state it knows, and
-//! needs one round trip while no other process writes. A process that was outrun takes in what the others have appended; it holds the lock
-//! on `kine_head` while it evaluates its commands again, so that no process is outrun for ever.
+//! needs one round trip while no other process writes. A process that was outrun takes in what the others have appended; then it gets a
+//! `turn` of at most two seconds. Whatever would take longer is sent before it (`link`) or after it (`tombstones`).
 //!
 //! The driver's thread has a connection of its own (`turns`). Beside it, `follow` watches for batches of other processes and
-//! answers linearizable reads, `leases` keeps deadlines, `tend` does what one of the processes has to do for all, and `reader`
-//! reads rows. Each of their connections is made by `dial`, and handed to sqlx by `relay`.
+//! answers linearizable reads, `leases` keeps deadlines, `tend` does what one of the processes has to do for all, `rivals` and
+//! `waits` look for trouble, and `reader` reads rows. Each of their connections is made by `dial`, and handed to sqlx by `relay`.
 
 mod address;
 mod append;
@@ -18,17 +18,24 @@ mod failure;
 mod fill;
 mod follow;
 mod health;
+mod last_batch;
 mod leases;
+mod link;
 mod load;
+mod loss;
 mod proof;
 mod reader;
 mod relay;
+mod rivals;
 mod schema;
 mod shared;
 mod survey;
 mod takeover;
 mod tend;
+mod tombstones;
+mod turn;
 mod turns;
+mod waits;
 
 pub use address::{Address, AddressError, Tls};
 pub use dial::fuzzing;
@@ -41,6 +48,7 @@ use super::interface::ReadOrder;
 use super::{OpenError, Opened};
 use crate::apply::Identity;
 use connection::Connection;
+use last_batch::LastBatch;
 use leases::Leases;
 use load::Loaded;
 use reader::Reader;
@@ -83,6 +91,10 @@ struct Place {
 impl Place {
     /// The empty batch that every store begins with.
     const FIRST: Place = Place { seq: 0, id: 0, next_location: 1 };
+
+    fn followed_by(self, next_location: i64) -> Place {
+        Place { seq: self.seq + 1, id: rand::random_range(1..i64::MAX), next_location }
+    }
 }
 
 /// Threads for everything but the driver. Dropping it waits for nothing, so it may be dropped anywhere.
@@ -115,20 +127,22 @@ pub fn open(Options { address, health }: &Options) -> Result<Opened, Failure> {
     let background = Arc::new(Background::start());
     let handle = background.handle().clone();
     let address = Arc::new(address.clone());
-    let Started { identity, loaded: Loaded { state, place }, size } =
+    let Started { identity, loaded: Loaded { state, place }, size, last_batch } =
         handle.block_on(start(&address, health))?;
     let shared = Arc::new(Shared::new(place, identity.cluster_id, size, health.clone()));
     // There may have been no process through which leases could be renewed.
     shared.disturbances.note();
     handle.spawn(follow::run(address.clone(), shared.clone()));
     handle.spawn(tend::run(address.clone(), shared.clone()));
+    handle.spawn(rivals::run(address.clone(), shared.clone()));
+    handle.spawn(waits::run(address.clone(), shared.clone()));
     let own = shared.clone();
     handle.spawn(async move { own.disturbances.follow_pulse().await });
     let reads: Arc<dyn ReadOrder> = shared.clone();
     let metrics = shared.metrics.clone();
     let leases = Leases::start(address.clone(), shared.clone(), &handle);
     Ok(Opened {
-        storage: Box::new(Turns::new(address.clone(), shared.clone(), place, identity.term.get())),
+        storage: Box::new(Turns::new(address.clone(), shared.clone(), &state, last_batch, handle)),
         reader: Arc::new(Reader::new(address, background, shared)),
         state,
         identity,
@@ -170,19 +184,26 @@ struct Started {
     identity: Identity,
     loaded: Loaded,
     size: u64,
+    last_batch: LastBatch,
 }
 
 /// Creates the tables if they are missing, and reads everything. Waits for a database that can't be reached yet.
 async fn start(address: &Address, health: &Health) -> Result<Started, Failure> {
     let (started, mut reported) = (Instant::now(), None::<Instant>);
     address.report_unused();
+    let (mut rivals, mut lacks_since) = (rivals::Rivals::default(), None);
     loop {
         let attempt = async {
             let mut connection = first_connection(address).await?;
+            rivals.find(address).await?;
             let identity = schema::prepare(&mut connection, address).await?;
+            let (last_batch, known) = LastBatch::open(address, identity.cluster_id);
+            if let Some(known) = known {
+                loss::check(&mut connection, address, known, &mut lacks_since).await?;
+            }
             let read = async {
                 let loaded = load::load(&mut connection, identity.term.get()).await?;
-                Ok(Started { identity, loaded, size: connection.size().await? })
+                Ok(Started { identity, loaded, size: connection.size().await?, last_batch })
             };
             read.await.map_err(|error| address.failure(error))
         };

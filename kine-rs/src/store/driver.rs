@@ -267,8 +267,10 @@ impl Driver {
         self.work.in_flight.len() < self.storage.in_flight_max()
     }
 
+    /// Drops commands whose client has given up. Another member may have sent its request again, and the reply to that copy may be forgotten.
     fn next_command(&mut self) -> Option<Proposal> {
-        self.work.next.pop_front().or_else(|| self.mailbox.try_recv().ok())
+        std::iter::from_fn(|| self.work.next.pop_front().or_else(|| self.mailbox.try_recv().ok()))
+            .find(|proposal| !proposal.reply.as_ref().is_some_and(oneshot::Sender::is_closed))
     }
 
     /// Blocks until there is a command or a signal, at most `until`.
@@ -324,7 +326,7 @@ impl Driver {
     /// Evaluates `first` and everything that waits behind it, up to the bounds of a batch.
     fn evaluate(&mut self, first: Proposal) -> Round {
         let mut round = Round::default();
-        let mut next = Some(first);
+        let (mut next, bytes_max) = (Some(first), self.storage.round_bytes_max().unwrap_or(usize::MAX));
         while let Some(proposal) = next {
             let written = self.machine.row_bytes();
             let outcome = self.evaluate_one(&proposal, &mut round);
@@ -342,7 +344,10 @@ impl Driver {
                 break;
             }
             BATCH_COMMANDS_MAX.note(round.answers.len());
-            if round.answers.len() >= self.work.commands_max || BATCH_BYTES_MAX.is_reached(round.bytes) {
+            if round.answers.len() >= self.work.commands_max
+                || BATCH_BYTES_MAX.is_reached(round.bytes)
+                || round.bytes >= bytes_max
+            {
                 break;
             }
             next = self.next_command();
@@ -357,10 +362,6 @@ impl Driver {
             && let Some(reply) = self.earlier_reply(forwarded)?
         {
             return Ok(WriteReply { reply, held: None });
-        }
-        // Its sender has given up, or has sent it again, and the reply to that copy may be forgotten by now.
-        if forwarded.is_some() && proposal.reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
-            return Err(ApplyError::Unresolved);
         }
         if let Command::LeaseExpire { id, .. } = command
             && !self.lessor.has_expired(*id)
@@ -505,6 +506,10 @@ impl Driver {
     /// Goes on with the state of another member, which is newer than this one's.
     fn replace(&mut self, state: State) {
         assert!(self.work.in_flight.is_empty(), "the log has reported the outcome of every batch");
+        if state.compact_revision > self.machine.state.revision {
+            // The rows of earlier views are gone, or others have their locations.
+            self.pins.end_all();
+        }
         self.machine = Machine::new(state.clone());
         // A leader of an older release doesn't say which history its store has.
         self.cache.clear();

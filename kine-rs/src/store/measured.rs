@@ -66,6 +66,10 @@ impl Log for MeasuredStorage {
         self.storage.level()
     }
 
+    fn round_bytes_max(&self) -> Option<usize> {
+        self.storage.round_bytes_max()
+    }
+
     fn batch_bytes_max(&self) -> Option<usize> {
         self.storage.batch_bytes_max()
     }

@@ -31,6 +31,7 @@ const OF_DATA_DIR: &[&str] = &[
     "run",
     "upgrade",
     "datastore",
+    "datastore.batch",
     "konnectivity.conf",
     "kubelet-bootstrap.conf",
     "kubelet-config.yaml",

@@ -65,7 +65,7 @@ async fn disarm(socket: &Path) -> anyhow::Result<String> {
     let members = Members::of(socket);
     let raised = members.alarms().await?;
     for Alarm { member_id, kind } in &raised {
-        let alarm = AlarmType::from_str_name(kind).unwrap_or_default().into();
+        let alarm = AlarmType::from_str_name(kind).map_or(kine_rs::about::LOST_COMMITS, i32::from);
         let request = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id: *member_id, alarm };
         let send = |channel| async move { MaintenanceClient::new(channel).alarm(request).await };
         call(socket, ANSWER_WITHIN, send).await.map_err(MembersError::from)?;

@@ -14,11 +14,25 @@ use settings::{Protocol, Settings};
 use sqlx::mysql::MySqlConnectOptions;
 use sqlx::postgres::PgConnectOptions;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 #[derive(Clone)]
-pub struct Address(Arc<Parsed>);
+pub struct Address(Arc<Parsed>, Route);
+
+/// The servers that a connection may lead to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Route {
+    Writable,
+    /// Also one that is read-only.
+    Any,
+    /// This one, whether it is read-only or not.
+    Only(Target),
+}
+
+/// Index of a host, and one of its IP addresses unless it is a Unix socket.
+pub(super) type Target = (usize, Option<SocketAddr>);
 
 struct Parsed {
     settings: Settings,
@@ -42,6 +56,8 @@ pub(super) struct Learned {
     pub has_pooler: bool,
     /// The log says that the server's TLS can't be used.
     pub has_reported_plain: bool,
+    /// The file in which this process notes its last batch.
+    pub memory: Option<PathBuf>,
 }
 
 /// Options with which sqlx makes one connection; see `relay`.
@@ -86,7 +102,21 @@ impl Address {
     fn new(product: &str, settings: Settings, source: (String, Tls)) -> Self {
         let hosts: Vec<String> = settings.hosts.iter().map(ToString::to_string).collect();
         let place = format!("{product} database {} at {}", settings.database, hosts.join(","));
-        Address(Arc::new(Parsed { settings, learned: Mutex::default(), place, source }))
+        Address(Arc::new(Parsed { settings, learned: Mutex::default(), place, source }), Route::Writable)
+    }
+
+    /// Makes a store at this address note its last batch in a file, so that its next start notices a database that went back.
+    #[doc(hidden)]
+    pub fn remember_in(&self, file: PathBuf) {
+        self.learned().memory = Some(file);
+    }
+
+    pub(super) fn by(&self, route: Route) -> Address {
+        Address(self.0.clone(), route)
+    }
+
+    pub(super) fn route(&self) -> Route {
+        self.1
     }
 
     pub(super) fn settings(&self) -> &Settings {

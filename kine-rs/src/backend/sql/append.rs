@@ -5,8 +5,8 @@
 //! can be sent again when its outcome is unknown: it is stored once.
 
 use super::Place;
-use super::connection::{Connection, is_read_only, now, push_bytes};
-use crate::batch::{Batch, Record, StoredRecord};
+use super::connection::{Connection, LOCK, is_read_only, now, push_bytes};
+use crate::batch::{Batch, Record, Row, StoredRecord};
 use crate::threshold::Threshold;
 use bytes::Bytes;
 use sqlx::Error;
@@ -18,20 +18,36 @@ use std::collections::HashMap;
 /// MySQL takes statements of a bounded length (`max_allowed_packet`, at least 16 MiB by default in the releases we support). Text is
 /// sent in pieces, each of which ends with the row that takes it above this size.
 const TEXT_BYTES_MAX: Threshold = Threshold::new(4 << 20, 8 << 10);
-/// Codes for NULL in a column that can't have it.
-const NULL_REFUSED_BY_MYSQL: u16 = 1048;
-const NULL_REFUSED_BY_POSTGRES: &str = "23502";
+/// Codes for NULL in a column that can't have it, and for a key that exists.
+const OUTRUN_IN_MYSQL: [u16; 2] = [1048, 1062];
+const OUTRUN_IN_POSTGRES: [&str; 2] = ["23502", "23505"];
 
 /// A batch, and where it goes.
 pub struct Appending<'a> {
     pub batch: &'a Batch,
+    /// Those of its rows that are stored with it.
+    pub rows: &'a [&'a Row],
+    /// Expressions for the values that are in the database already.
+    pub ahead: &'a HashMap<Bytes, String>,
+    /// A record of this backend's own to store with it.
+    pub record: Option<StoredRecord>,
     pub place: Place,
     /// Id of the batch before it.
     pub after: i64,
-    /// The connection is in a transaction that holds the lock.
-    pub is_locked: bool,
+    pub lock: Lock,
     /// Wakes the other processes, if there are any. They know this one by the number.
     pub wakes_as: Option<i64>,
+}
+
+/// How a batch gets the lock on the order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Lock {
+    /// Its statement waits for it.
+    Awaited,
+    /// This process holds it on another connection.
+    OfTurn,
+    /// The connection is in a transaction that the caller ends.
+    OfCaller,
 }
 
 /// Everything of a batch but its rows, encoded; empty when there is nothing.
@@ -82,14 +98,28 @@ impl Changes {
 /// nothing was stored then.
 pub async fn append(connection: &mut Connection, appending: &Appending<'_>) -> Result<bool, Error> {
     match connection {
-        Connection::Postgres(connection) => to_postgres(connection, appending).await,
-        Connection::Pooled(_) | Connection::Mysql(_) => as_text(connection, appending).await,
+        Connection::Postgres(connection) if appending.ahead.is_empty() && appending.record.is_none() => {
+            to_postgres(connection, appending).await
+        }
+        _ => {
+            let texts = texts(connection, appending);
+            as_text(connection, texts).await
+        }
     }
+}
+
+/// Inserts those of the rows that are missing. Returns false if there is no row in `source`, the end of a selection.
+pub async fn insert_while(connection: &mut Connection, rows: &[Row], source: &str) -> Result<bool, Error> {
+    let is_postgres = connection.is_postgres();
+    let mut text = Text { pieces: vec![String::new()], is_postgres };
+    let end = if is_postgres { " ON CONFLICT DO NOTHING;" } else { " ON DUPLICATE KEY UPDATE sub=sub;" };
+    text.rows(rows.iter(), &HashMap::new(), [&format!("(SELECT 0 {source})+"), end]);
+    as_text(connection, text.pieces).await
 }
 
 macro_rules! with_rows {
     () => {
-        "WITH turn AS MATERIALIZED (SELECT 1 FROM kine_head WHERE id = 1 FOR UPDATE),
+        "WITH turn AS MATERIALIZED (SELECT count(*) FROM (SELECT 1 FROM kine_head WHERE id = 1 AND NOT $14 FOR UPDATE) AS locked),
          newest AS MATERIALIZED (SELECT seq, id FROM kine_batches ORDER BY seq DESC LIMIT 1),
          won AS (
              INSERT INTO kine_batches (seq, id, next_location, effects)
@@ -116,19 +146,19 @@ const ROWS_AND_RECORDS: &str = concat!(
     with_rows!(),
     ", kept AS (
          INSERT INTO kine_records (bucket, name, value)
-         SELECT r.bucket, r.name, r.value FROM won, unnest($14, $15, $16) AS r (bucket, name, value)
+         SELECT r.bucket, r.name, r.value FROM won, unnest($15, $16, $17) AS r (bucket, name, value)
          ON CONFLICT (bucket, name) DO UPDATE SET value = EXCLUDED.value
      ),
      dropped AS (
-         DELETE FROM kine_records AS old USING won, unnest($17, $18) AS r (bucket, name)
+         DELETE FROM kine_records AS old USING won, unnest($18, $19) AS r (bucket, name)
          WHERE old.bucket = r.bucket AND old.name = r.name
      ),
-     ended AS (DELETE FROM kine_leases AS lease USING won WHERE lease.id = ANY($19)),
+     ended AS (DELETE FROM kine_leases AS lease USING won WHERE lease.id = ANY($20)),
      begun AS (
          INSERT INTO kine_leases (id, deadline, is_over)
          SELECT r.id, (",
     now!(postgres),
-    " + r.ttl) | 1, 0 FROM won, unnest($20, $21) AS r (id, ttl)
+    " + r.ttl) | 1, 0 FROM won, unnest($21, $22) AS r (id, ttl)
          ON CONFLICT (id) DO UPDATE SET deadline = EXCLUDED.deadline, is_over = 0
      )",
     finish!()
@@ -137,7 +167,7 @@ const ROWS_AND_RECORDS: &str = concat!(
 async fn to_postgres(connection: &mut sqlx::PgConnection, appending: &Appending<'_>) -> Result<bool, Error> {
     let Appending { batch, place, after, wakes_as, .. } = appending;
     let (effects, changes) = (effects(batch), Changes::of(batch));
-    let numbers = |of: fn(&crate::batch::Row) -> i64| batch.rows.iter().map(of).collect::<Vec<i64>>();
+    let numbers = |of: fn(&Row) -> i64| batch.rows.iter().map(of).collect::<Vec<i64>>();
     let keys: Vec<&[u8]> = batch.rows.iter().map(|row| row.key.as_ref()).collect();
     let values: Vec<&[u8]> = batch.rows.iter().map(|row| row.value.as_ref()).collect();
     let query = sqlx::query(if changes.is_empty() { ROWS } else { ROWS_AND_RECORDS })
@@ -153,7 +183,8 @@ async fn to_postgres(connection: &mut sqlx::PgConnection, appending: &Appending<
         .bind(numbers(|row| row.version.lease))
         .bind(keys)
         .bind(values)
-        .bind(wakes_as.unwrap_or(0));
+        .bind(wakes_as.unwrap_or(0))
+        .bind(appending.lock != Lock::Awaited);
     let query = if changes.is_empty() {
         query
     } else {
@@ -180,8 +211,8 @@ async fn to_postgres(connection: &mut sqlx::PgConnection, appending: &Appending<
 }
 
 /// Sends the statements as text, because MySQL prepares only one at a time, and a pooler none. Values of clients are in hexadecimal.
-async fn as_text(connection: &mut Connection, appending: &Appending<'_>) -> Result<bool, Error> {
-    for text in texts(connection, appending) {
+async fn as_text(connection: &mut Connection, texts: Vec<String>) -> Result<bool, Error> {
+    for text in texts.into_iter().filter(|text| !text.is_empty()) {
         match connection.run(text).await {
             Err(Error::Database(error)) if is_outrun(error.as_ref()) => {
                 connection.unlock("ROLLBACK").await?;
@@ -195,19 +226,22 @@ async fn as_text(connection: &mut Connection, appending: &Appending<'_>) -> Resu
 
 fn is_outrun(error: &dyn DatabaseError) -> bool {
     match error.try_downcast_ref::<MySqlDatabaseError>() {
-        Some(error) => error.number() == NULL_REFUSED_BY_MYSQL,
+        Some(error) => OUTRUN_IN_MYSQL.contains(&error.number()),
         None => error
             .try_downcast_ref::<PgDatabaseError>()
-            .is_some_and(|error| error.code() == NULL_REFUSED_BY_POSTGRES),
+            .is_some_and(|error| OUTRUN_IN_POSTGRES.contains(&error.code())),
     }
 }
 
 fn texts(connection: &Connection, appending: &Appending<'_>) -> Vec<String> {
-    let Appending { batch, place, after, is_locked, wakes_as } = appending;
+    let Appending { batch, rows, ahead, record, place, after, lock, wakes_as } = appending;
     let is_postgres = connection.is_postgres();
     let mut text = Text { pieces: vec![String::new()], is_postgres };
-    if !is_locked {
-        text.push(&connection.begin());
+    if *lock != Lock::OfCaller {
+        text.push(connection.begin());
+    }
+    if *lock == Lock::Awaited {
+        text.push(LOCK);
     }
     // Without a value for `seq` the statement fails, and with it all that follow.
     text.push("INSERT INTO kine_batches (seq,id,next_location,effects) SELECT CASE WHEN id=");
@@ -222,40 +256,9 @@ fn texts(connection: &Connection, appending: &Appending<'_>) -> Vec<String> {
     text.push(",");
     text.bytes(&effects(batch));
     text.push(" FROM kine_batches ORDER BY seq DESC LIMIT 1;");
-    let mut rows = batch.rows.iter().peekable();
-    while rows.peek().is_some() {
-        text.push(
-            "INSERT INTO kine_rows (location,revision,sub,create_revision,version,lease,name,value) VALUES ",
-        );
-        let begun = text.last().len();
-        while let Some(row) = rows.next() {
-            let version = &row.version;
-            text.push("(");
-            for number in [
-                version.location as i64,
-                version.mod_revision,
-                row.sub,
-                version.create_revision,
-                version.version,
-                version.lease,
-            ] {
-                text.number(number);
-                text.push(",");
-            }
-            text.bytes(&row.key);
-            text.push(",");
-            text.bytes(&row.value);
-            let is_full = TEXT_BYTES_MAX.is_exceeded(text.last().len());
-            text.push(if is_full || rows.peek().is_none() { ");" } else { ")," });
-            if is_full {
-                text.split();
-                break;
-            }
-        }
-        debug_assert!(text.last().is_empty() || text.last().len() > begun);
-    }
+    text.rows(rows.iter().copied(), ahead, ["", ";"]);
     let Changes { stored, removed, granted, revoked } = Changes::of(batch);
-    for StoredRecord { bucket, key, value } in stored {
+    for StoredRecord { bucket, key, value } in stored.into_iter().chain(record.clone()) {
         text.push(if is_postgres { "INSERT" } else { "REPLACE" });
         text.push(" INTO kine_records (bucket,name,value) VALUES (");
         text.number(bucket);
@@ -300,10 +303,9 @@ fn texts(connection: &Connection, appending: &Appending<'_>) -> Vec<String> {
         text.number(process);
         text.push("');");
     }
-    if !is_locked {
+    if *lock != Lock::OfCaller {
         text.push(&connection.end("COMMIT"));
     }
-    text.pieces.retain(|text| !text.is_empty());
     text.pieces
 }
 
@@ -332,7 +334,42 @@ impl Text {
         push_bytes(self.last(), bytes, is_postgres);
     }
 
-    fn split(&mut self) {
-        self.pieces.push(String::new());
+    /// Inserts rows. In each statement, `start` precedes the first location, and `end` follows the last row.
+    fn rows<'a>(
+        &mut self,
+        rows: impl Iterator<Item = &'a Row>,
+        ahead: &HashMap<Bytes, String>,
+        [start, end]: [&str; 2],
+    ) {
+        let (mut rows, mut is_first) = (rows.peekable(), true);
+        while let Some(Row { sub, key, version, value }) = rows.next() {
+            if is_first {
+                self.push("INSERT INTO kine_rows (location,revision,sub,create_revision,version,lease,name,value) VALUES (");
+                self.push(start);
+            }
+            for number in [
+                version.location as i64,
+                version.mod_revision,
+                *sub,
+                version.create_revision,
+                version.version,
+                version.lease,
+            ] {
+                self.number(number);
+                self.push(",");
+            }
+            self.bytes(key);
+            self.push(",");
+            match ahead.get(value) {
+                Some(expression) => self.push(expression),
+                None => self.bytes(value),
+            }
+            self.push(")");
+            is_first = TEXT_BYTES_MAX.is_exceeded(self.last().len());
+            self.push(if is_first || rows.peek().is_none() { end } else { ",(" });
+            if is_first {
+                self.pieces.push(String::new());
+            }
+        }
     }
 }

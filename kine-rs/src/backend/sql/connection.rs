@@ -97,12 +97,12 @@ macro_rules! is_read_only {
 }
 pub(super) use is_read_only;
 
-const BEGIN: &str = "START TRANSACTION;";
+const BEGIN: &str = "START TRANSACTION; SET LOCAL idle_in_transaction_session_timeout = '2s';";
 /// Begins a transaction and repeats the session's settings in it: behind a pooler the next one may have another session.
 const POOLED_BEGIN: &str = "START TRANSACTION ISOLATION LEVEL READ COMMITTED;
 SET LOCAL statement_timeout = 0;
 SET LOCAL lock_timeout = '8s';
-SET LOCAL idle_in_transaction_session_timeout = '3s';
+SET LOCAL idle_in_transaction_session_timeout = '2s';
 SET LOCAL row_security = off;
 SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) <> '0';
 SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';";
@@ -110,8 +110,8 @@ SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synch
 const POOLED_OUTPUT: &str =
     "SET LOCAL statement_timeout = 0; SET LOCAL row_security = off; SET LOCAL bytea_output = 'hex';";
 /// Makes MySQL end the connection of a process that is paused in the transaction.
-const MYSQL_BEGIN: &str = "SET SESSION wait_timeout = 3; START TRANSACTION;";
-const LOCK: &str = "SELECT id FROM kine_head WHERE id = 1 FOR UPDATE;";
+const MYSQL_BEGIN: &str = "SET SESSION wait_timeout = 2; START TRANSACTION;";
+pub const LOCK: &str = "SELECT id FROM kine_head WHERE id = 1 FOR UPDATE;";
 
 /// Time limit for a statement that waits for no more than a lock and the disk.
 pub const STATEMENT_MAX: Duration = Duration::from_secs(10);
@@ -299,6 +299,26 @@ impl Connection {
         Ok(found)
     }
 
+    /// The first column of the first row.
+    pub async fn bytes(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<Option<Vec<u8>>, Error> {
+        let mut found = None;
+        let take = |row: &dyn Columns| {
+            found.get_or_insert(row.bytes(0)?.into_owned());
+            Ok(())
+        };
+        self.query(sql, values, take).await?;
+        Ok(found)
+    }
+
+    /// The value of a row of `kine_records`.
+    pub async fn record(&mut self, bucket: i64, name: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        self.bytes(
+            "SELECT value FROM kine_records WHERE bucket = ? AND name = ?",
+            &[Value::Number(bucket), Value::Bytes(name)],
+        )
+        .await
+    }
+
     /// The number that a statement without values returns.
     pub async fn count(&mut self, sql: &str) -> Result<i64, Error> {
         let sql = sqlx::raw_sql(AssertSqlSafe(sql.to_owned()));
@@ -346,7 +366,7 @@ impl Connection {
 
     /// Begins a transaction that holds the lock on the order.
     pub async fn lock(&mut self) -> Result<(), Error> {
-        let begin = self.begin();
+        let begin = format!("{} {LOCK}", self.begin());
         self.run(begin).await
     }
 
@@ -356,14 +376,13 @@ impl Connection {
         self.run(end).await
     }
 
-    /// Statements that begin a transaction with the lock on the order.
-    pub fn begin(&self) -> String {
-        let begin = match self {
+    /// Statements that begin a transaction, which the server ends after two idle seconds.
+    pub fn begin(&self) -> &'static str {
+        match self {
             Connection::Postgres(_) => BEGIN,
             Connection::Pooled(_) => POOLED_BEGIN,
             Connection::Mysql(_) => MYSQL_BEGIN,
-        };
-        format!("{begin} {LOCK} ")
+        }
     }
 
     pub fn end(&self, how: &str) -> String {
@@ -411,7 +430,7 @@ pub fn push_bytes(text: &mut String, bytes: &[u8], is_postgres: bool) {
 }
 
 /// A statement with its values in the text.
-fn with_values(sql: &str, values: &[Value<'_>], is_postgres: bool) -> String {
+pub fn with_values(sql: &str, values: &[Value<'_>], is_postgres: bool) -> String {
     let mut text = String::with_capacity(sql.len() + 16);
     let mut values = values.iter();
     for (at, part) in sql.split('?').enumerate() {

@@ -1,5 +1,6 @@
 //! Making a connection: finds the server that takes writes among the hosts of an address and their IP addresses, encrypts, logs in and
-//! sets up the session. No connection leaves here that goes to a standby, or to a server that would give wrong answers.
+//! sets up the session. No connection leaves here that goes to a server that would give wrong answers, or to a standby unless
+//! its route allows that.
 //!
 //! Passwords and certificates are read from their files each time, so they can be renewed while the process runs.
 
@@ -14,7 +15,7 @@ mod trust;
 pub(super) mod wire;
 
 use super::address::settings::{Host, Mode, Password, Protocol, Settings};
-use super::address::{Address, listed_password};
+use super::address::{Address, Route, listed_password};
 use super::failure::{Cause, Kind};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -58,6 +59,9 @@ pub async fn dial(address: &Address, database: &str, max: Duration) -> Result<St
         learned.last_host + usize::from(learned.is_last_doubted)
     };
     order.rotate_left(first);
+    if let Route::Only((host, _)) = address.route() {
+        order = vec![host];
+    }
     let attempts = order.into_iter().map(|at| (settings.hosts[at].to_string(), dialer.host(at))).collect();
     first_success(attempts, NEXT_HOST_AFTER).await.map_err(|mut cause| {
         for word in &settings.hidden {
@@ -68,6 +72,21 @@ pub async fn dial(address: &Address, database: &str, max: Duration) -> Result<St
         }
         cause
     })
+}
+
+/// The IP addresses of a host; `None` stands for a Unix socket.
+pub async fn resolve(host: &Host, max: Duration) -> Result<Vec<Option<SocketAddr>>, Cause> {
+    let mut targets = match host {
+        Host::Unix { .. } => vec![None],
+        Host::Tcp { address: Some(address), port, .. } => vec![Some(SocketAddr::new(*address, *port))],
+        Host::Tcp { name, port, .. } => {
+            let lookup = timeout(max, tokio::net::lookup_host((name.as_str(), *port))).await;
+            let found = lookup.map_err(|_| Cause::outage("no answer in time from the name server"))?;
+            found?.map(Some).collect()
+        }
+    };
+    targets.dedup();
+    Ok(targets)
 }
 
 /// PostgreSQL has no TLS on its socket.
@@ -90,16 +109,10 @@ impl Dialer<'_> {
         let settings = self.address.settings();
         let host = &settings.hosts[at];
         let (password, note) = password(settings, host)?;
-        let mut targets = match host {
-            Host::Unix { .. } => vec![None],
-            Host::Tcp { address: Some(address), port, .. } => vec![Some(SocketAddr::new(*address, *port))],
-            Host::Tcp { name, port, .. } => {
-                let lookup = timeout(self.max, tokio::net::lookup_host((name.as_str(), *port))).await;
-                let found = lookup.map_err(|_| Cause::outage("no answer in time from the name server"))?;
-                found?.map(Some).collect()
-            }
+        let mut targets = match self.address.route() {
+            Route::Only((_, target)) => vec![target],
+            Route::Writable | Route::Any => resolve(host, self.max).await?,
         };
-        targets.dedup();
         {
             let learned = self.address.learned();
             if let Some(last) = targets.iter().position(|target| *target == learned.last_address) {
@@ -113,7 +126,9 @@ impl Dialer<'_> {
             let stream = logged_in.map_err(|_| Cause::outage("no answer in time"))??;
             let mut learned = self.address.learned();
             learned.slowest_login = learned.slowest_login.max(Some(started.elapsed()));
-            (learned.last_host, learned.last_address, learned.is_last_doubted) = (at, target, false);
+            if self.address.route() == Route::Writable {
+                (learned.last_host, learned.last_address, learned.is_last_doubted) = (at, target, false);
+            }
             Ok(stream)
         };
         let label =
@@ -174,8 +189,12 @@ impl Dialer<'_> {
         match &settings.protocol {
             Protocol::Postgres(options) => {
                 let (mut stream, process) = postgres::log_in(socket, offer, &login, options).await?;
-                let facts =
-                    session::PostgresFacts::ask(&mut stream, self.database == settings.database).await?;
+                let facts = session::PostgresFacts::ask(
+                    &mut stream,
+                    self.database == settings.database,
+                    self.address.route(),
+                )
+                .await?;
                 self.address.learned().has_pooler |= Some(facts.process) != process;
                 if !self.address.is_pooled() {
                     session::set_up_postgres(&mut stream).await?;
@@ -185,7 +204,7 @@ impl Dialer<'_> {
             Protocol::Mysql(options) => {
                 let is_local = matches!(host, Host::Unix { .. });
                 let mut stream = mysql::log_in(socket, offer, &login, options, is_local).await?;
-                session::set_up_mysql(&mut stream, options).await?;
+                session::set_up_mysql(&mut stream, options, self.address.route()).await?;
                 Ok(stream)
             }
         }

@@ -5,7 +5,7 @@
 
 use super::Place;
 use super::address::Address;
-use super::append::{Appending, append};
+use super::append::{Appending, Lock, append};
 use super::connection::{Columns, Connection, quick, steadily};
 use super::failure::Failure;
 use super::load::{self, columns};
@@ -93,10 +93,18 @@ impl<'a> Filler<'a> {
     }
 
     async fn send(&mut self) -> Result<(), Failure> {
-        let id = rand::random_range(1..i64::MAX);
-        let place = Place { seq: self.place.seq + 1, id, next_location: self.next_location() };
+        let place = self.place.followed_by(self.next_location());
         let batch = &std::mem::take(&mut self.unsent);
-        let appending = Appending { batch, place, after: self.place.id, is_locked: true, wakes_as: None };
+        let appending = Appending {
+            batch,
+            place,
+            after: self.place.id,
+            lock: Lock::OfCaller,
+            rows: &Vec::from_iter(&batch.rows),
+            ahead: &Default::default(),
+            record: None,
+            wakes_as: None,
+        };
         if !quick(self.address, append(self.connection, &appending)).await? {
             let reason =
                 "it became read-only, or another program has changed table kine_batches while it was filled";

@@ -71,6 +71,7 @@ async fn newest(
     shared: &Shared,
     connection: &mut Option<Connection>,
 ) -> Result<i64, Failure> {
+    shared.check_rivals(address)?;
     let connection = match connection {
         Some(connection) => connection,
         None => connection.insert(Connection::open(address).await?),

@@ -1,11 +1,17 @@
 //! State of the connection to the database, for the people who operate it.
 //!
-//! `follow` asks the database at least once a second and notes here how that went. An embedding program keeps a clone and can ask for
+//! `follow` notes here whether the database answers, and the driver whether it commits. An embedding program keeps a clone and can ask for
 //! a report at any time, also while the store is still being opened.
 
 use super::failure::Failure;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+/// A write that has waited so long is an outage. Another process's turn is shorter.
+const STALLED_AFTER: Duration = Duration::from_secs(4);
+/// Time for which a commit shows that writes work.
+const PROVEN_FOR: Duration = Duration::from_secs(1);
+const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug, Default)]
 pub struct Health(Arc<Mutex<Observed>>);
@@ -17,11 +23,18 @@ struct Observed {
     /// When the question was sent that the database has not answered yet.
     asked: Option<Instant>,
     outage: Option<Outage>,
+    /// Since when a write is in flight.
+    writing: Option<Instant>,
+    committed: Option<Instant>,
+    /// Only a commit ends it.
+    write_outage: Option<Outage>,
+    /// What the database waits for, by its own account.
+    wait: Option<String>,
     /// When the first batch of another process was seen that is not published here.
     behind_since: Option<Instant>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Outage {
     since: Instant,
     reason: String,
@@ -33,7 +46,7 @@ pub struct HealthReport {
     pub latency: Option<Duration>,
     /// Time for which a change of another process has been missing here.
     pub lag: Duration,
-    /// `None`: the database answers.
+    /// `None`: the database answers and commits.
     pub outage: Option<OutageReport>,
 }
 
@@ -55,13 +68,18 @@ impl Health {
     pub fn report(&self) -> HealthReport {
         let observed = self.observed();
         let waiting = observed.asked.map(|asked| asked.elapsed()).unwrap_or_default();
+        let stalled = observed.writing.filter(|since| since.elapsed() >= STALLED_AFTER);
+        let stalled = stalled.map(|since| Outage { since, reason: "a write does not commit".to_owned() });
+        let wait = observed.wait.as_ref().map(|wait| format!("; {wait}")).unwrap_or_default();
         HealthReport {
             latency: observed.latency.map(|last| last.max(waiting)),
             lag: observed.behind_since.map(|since| since.elapsed()).unwrap_or_default(),
-            outage: observed.outage.as_ref().map(|outage| OutageReport {
-                duration: outage.since.elapsed(),
-                reason: outage.reason.clone(),
-            }),
+            outage: observed.outage.as_ref().or(observed.write_outage.as_ref()).or(stalled.as_ref()).map(
+                |outage| OutageReport {
+                    duration: outage.since.elapsed(),
+                    reason: outage.reason.clone() + &wait,
+                },
+            ),
         }
     }
 
@@ -78,10 +96,47 @@ impl Health {
     pub(super) fn failed(&self, failure: &Failure) {
         let mut observed = self.observed();
         observed.asked = None;
-        let reason = failure.reason.clone();
-        match &mut observed.outage {
-            Some(outage) => outage.reason = reason,
-            None => observed.outage = Some(Outage { since: Instant::now(), reason }),
+        prolong(&mut observed.outage, failure);
+    }
+
+    /// Runs statements that may wait for a lock or a commit.
+    pub(super) async fn writing<T>(&self, statements: impl Future<Output = T>) -> T {
+        self.observed().writing = Some(Instant::now());
+        let outcome = statements.await;
+        self.observed().writing = None;
+        outcome
+    }
+
+    pub(super) fn writing_for(&self) -> Duration {
+        self.observed().writing.map(|since| since.elapsed()).unwrap_or_default()
+    }
+
+    pub(super) fn write_failed(&self, failure: &Failure) {
+        prolong(&mut self.observed().write_outage, failure);
+    }
+
+    pub(super) fn committed(&self) {
+        let mut observed = self.observed();
+        (observed.committed, observed.write_outage, observed.wait) = (Some(Instant::now()), None, None);
+    }
+
+    /// Returns true if this is news.
+    pub(super) fn waits(&self, wait: &str) -> bool {
+        self.observed().wait.replace(wait.to_owned()).as_deref() != Some(wait)
+    }
+
+    /// Waits for a recent commit, which `probe` asks for, or for an outage.
+    pub(super) async fn confirm_writes(&self, probe: impl FnOnce()) -> Result<(), String> {
+        let mut probe = Some(probe);
+        loop {
+            if let Some(outage) = self.report().outage {
+                return Err(outage.reason);
+            }
+            if self.observed().committed.is_some_and(|at| at.elapsed() < PROVEN_FOR) {
+                return Ok(());
+            }
+            probe.take().into_iter().for_each(|probe| probe());
+            tokio::time::sleep(LOOK_EVERY).await;
         }
     }
 
@@ -97,6 +152,11 @@ impl Health {
     fn observed(&self) -> MutexGuard<'_, Observed> {
         self.0.lock().expect("no holder of the observations panics")
     }
+}
+
+fn prolong(outage: &mut Option<Outage>, failure: &Failure) {
+    let since = outage.as_ref().map_or_else(Instant::now, |outage| outage.since);
+    *outage = Some(Outage { since, reason: failure.reason.clone() });
 }
 
 #[cfg(test)]

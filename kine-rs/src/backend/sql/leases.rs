@@ -137,6 +137,7 @@ async fn ask(
     idle: &mut Option<Idle>,
     questions: &[Question],
 ) -> Result<HashMap<i64, Duration>, Failure> {
+    shared.check_rivals(address)?;
     let mut connection = Connection::from_idle(idle.take(), address).await?;
     let now = proof::prove(&mut connection, address, shared).await?.now;
     let (mut renewed, mut ended) = (HashMap::new(), Vec::new());

@@ -1,7 +1,8 @@
 //! The state from a database: its records and all its rows, as they were at one moment.
 
 use super::Place;
-use super::connection::{Columns, Connection};
+use super::connection::{Columns, Connection, Value};
+use super::tombstones::{self, Deferred};
 use crate::backend::gaps::compact_past_gaps;
 use crate::batch::{Record, Row, StoredRecord, Version};
 use crate::mvcc::{Rebuild, State};
@@ -13,8 +14,27 @@ pub struct Loaded {
     pub place: Place,
 }
 
-/// Reads everything. The connection must not be in a transaction.
+/// Reads everything, after it has stored the tombstones that are missing. The connection must not be in a transaction.
 pub async fn load(connection: &mut Connection, term: u64) -> Result<Loaded, Error> {
+    let mut completed = None;
+    loop {
+        let (state, place, deferred) = read(connection).await?;
+        let Some(deferred) = deferred else {
+            let mut state = compact_past_gaps(state);
+            // The newest rows may be compacted, but their locations are taken.
+            state.next_location = place.next_location as u64;
+            (state.index, state.term) = (place.seq as u64, term);
+            return Ok(Loaded { state, place });
+        };
+        if completed.replace(deferred.location) == Some(deferred.location) {
+            return Err(Error::Protocol("rows of a large deletion are missing from kine_rows".to_owned()));
+        }
+        deferred.store(connection, &deferred.rows(&state)?).await?;
+    }
+}
+
+/// The state at the last batch, or before the first one whose tombstones are missing.
+async fn read(connection: &mut Connection) -> Result<(State, Place, Option<Deferred>), Error> {
     let begin = if connection.is_postgres() {
         "START TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"
     } else {
@@ -22,28 +42,32 @@ pub async fn load(connection: &mut Connection, term: u64) -> Result<Loaded, Erro
     };
     connection.run(begin.to_owned()).await?;
     let place = newest(connection).await?;
-    let mut records = Vec::new();
+    let (mut records, mut deferred) = (Vec::new(), Vec::new());
     let record = |row: &dyn Columns| {
+        if row.number(0)? == tombstones::BUCKET {
+            deferred.push(Deferred::from_record(&row.bytes(2)?)?);
+            return Ok(());
+        }
         let (bucket, key, value) = (row.number(0)?, row.bytes(1)?.to_vec(), Some(row.bytes(2)?.to_vec()));
         let record = Record::from_stored(&StoredRecord { bucket, key, value });
         records.extend(record.map_err(|error| Error::Decode(error.into()))?);
         Ok(())
     };
-    connection.query("SELECT bucket, name, value FROM kine_records", &[], record).await?;
+    // A process can die while it tests the free space with bucket -1.
+    connection.query("SELECT bucket, name, value FROM kine_records WHERE bucket <> -1", &[], record).await?;
+    let deferred = deferred.into_iter().min_by_key(|deferred| deferred.location);
     let mut rebuild = Rebuild::new(&records);
     let row = |row: &dyn Columns| {
         rebuild.row(&row.bytes(6)?, version(row, row.number(5)?)?);
         Ok(())
     };
     let rows = "SELECT location, revision, create_revision, version, lease, OCTET_LENGTH(value), name
-                FROM kine_rows ORDER BY location";
-    connection.query(rows, &[], row).await?;
+                FROM kine_rows WHERE location < ? ORDER BY location";
+    let end = deferred.as_ref().map_or(i64::MAX, |deferred| deferred.location);
+    connection.query(rows, &[Value::Number(end)], row).await?;
     connection.run("COMMIT".to_owned()).await?;
-    let mut state = compact_past_gaps(rebuild.finish());
-    // The newest rows may be compacted, but their locations are taken.
-    state.next_location = place.next_location as u64;
-    (state.index, state.term) = (place.seq as u64, term);
-    Ok(Loaded { state, place })
+    let state = tokio::task::spawn_blocking(|| rebuild.finish()).await.map_err(|_| Error::WorkerCrashed)?;
+    Ok((state, place, deferred))
 }
 
 /// The last batch.

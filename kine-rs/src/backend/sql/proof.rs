@@ -5,7 +5,7 @@
 //! proof fails, the caller drops its connection, and so does the driver: only the driver decides that commits are lost (`turns`).
 
 use super::Place;
-use super::address::Address;
+use super::address::{Address, Route};
 use super::connection::{Connection, Value, is_read_only, now, quick};
 use super::failure::{Cause, Failure};
 use super::schema;
@@ -22,7 +22,7 @@ macro_rules! look {
             is_read_only!($database),
             " THEN 1 ELSE 0 END, ",
             now!($database),
-            " FROM kine_batches ORDER BY seq DESC LIMIT 1"
+            ", (SELECT COUNT(*) FROM kine_records WHERE bucket = -2) FROM kine_batches ORDER BY seq DESC LIMIT 1"
         )
     };
 }
@@ -32,6 +32,8 @@ pub struct Sight {
     pub newest: Place,
     /// The database's clock, in milliseconds since 1970.
     pub now: i64,
+    /// See `tombstones`.
+    pub lacks_tombstones: bool,
     known: Known,
 }
 
@@ -78,14 +80,14 @@ pub async fn look(connection: &mut Connection, address: &Address, shared: &Share
     // Before the statement: this process may append meanwhile.
     let (known, sent) = (shared.known(), Instant::now());
     let sql = if connection.is_postgres() { look!(postgres) } else { look!(mysql) };
-    let Some([seq, id, next_location, id_of_known, format, cluster_id, is_read_only, now]) =
+    let Some([seq, id, next_location, id_of_known, format, cluster_id, is_read_only, now, deferred]) =
         quick(address, connection.numbers(sql, &[Value::Number(known.seq)])).await?
     else {
         shared.doubt();
         address.doubt_server();
         return Err(Failure::incomplete(address));
     };
-    if is_read_only != 0 {
+    if is_read_only != 0 && address.route() == Route::Writable {
         shared.doubt();
         return Err(read_only(address));
     }
@@ -99,7 +101,7 @@ pub async fn look(connection: &mut Connection, address: &Address, shared: &Share
         stop_process(&format!("{address}: {}", schema::LOST));
     }
     shared.disturbances.answered(sent, now);
-    if seq > known.seq {
+    if seq > known.seq && is_read_only == 0 {
         shared.saw(seq);
     }
     let known = match id_of_known {
@@ -107,7 +109,7 @@ pub async fn look(connection: &mut Connection, address: &Address, shared: &Share
         -1 if seq > known.seq => Known::Forgotten,
         _ => Known::Lacking,
     };
-    Ok(Sight { newest: Place { seq, id, next_location }, now, known })
+    Ok(Sight { newest: Place { seq, id, next_location }, now, lacks_tombstones: deferred > 0, known })
 }
 
 pub fn read_only(address: &Address) -> Failure {

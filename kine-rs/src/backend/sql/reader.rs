@@ -1,6 +1,6 @@
 //! Reading rows beside the driver, on a few connections that are kept. No result is used without a `proof` of its connection.
 
-use super::address::Address;
+use super::address::{Address, Route};
 use super::connection::{Columns, Connection, Idle, Value, quick};
 use super::failure::Failure;
 use super::load::{self, columns};
@@ -13,8 +13,9 @@ use crate::batch::{Location, Record, Row, RowRef, Version};
 use crate::threshold::Threshold;
 use bytes::Bytes;
 use sqlx::Error;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// Connections for reads. Further threads wait for one.
@@ -22,6 +23,8 @@ const CONNECTIONS_MAX: usize = 4;
 /// Rows and bytes of values that one statement reads.
 const ROWS_MAX: Threshold = Threshold::new(1000, 32);
 const BYTES_MAX: Threshold = Threshold::new(8 << 20, 8 << 10);
+/// Time that a scan waits for the tombstones of a large deletion.
+const TOMBSTONES_WITHIN: Duration = Duration::from_secs(50);
 
 pub struct Reader {
     address: Arc<Address>,
@@ -48,33 +51,56 @@ impl Reader {
         &self,
         mut scan: impl AsyncFnMut(&mut Connection, &Sight) -> Result<T, Error>,
     ) -> Result<T, ReadError> {
-        let Reader { address, shared, .. } = self;
-        self.read(async |connection| {
+        let mut attempt = async |connection: &mut Connection, address: &Address| {
             let begin = if connection.is_postgres() {
                 "START TRANSACTION ISOLATION LEVEL REPEATABLE READ"
             } else {
                 "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; START TRANSACTION"
             };
             quick(address, connection.run(begin.to_owned())).await?;
-            let sight = prove(connection, address, shared).await?;
-            let found = quick(address, scan(connection, &sight)).await?;
+            let sight = prove(connection, address, &self.shared).await?;
+            let found = if sight.lacks_tombstones {
+                None
+            } else {
+                Some(quick(address, scan(connection, &sight)).await?)
+            };
             quick(address, connection.run("COMMIT".to_owned())).await?;
             Ok(found)
-        })
+        };
+        let begun = Instant::now();
+        while begun.elapsed() < TOMBSTONES_WITHIN {
+            match self.read(&mut attempt)? {
+                Some(found) => return Ok(found),
+                None => std::thread::sleep(RETRY_AFTER),
+            }
+        }
+        Err(ReadError::Io(format!("{}: a large deletion is still being stored; try again", self.address)))
     }
 
     /// Reads, and does it again on a new connection while the database is away: once at least, because a connection that was cut
     /// without a word is noticed only by the time limit.
     fn read<T>(
         &self,
-        mut read: impl AsyncFnMut(&mut Connection) -> Result<T, Failure>,
+        mut read: impl AsyncFnMut(&mut Connection, &Address) -> Result<T, Failure>,
     ) -> Result<T, ReadError> {
-        let started = Instant::now();
+        let (started, history) = (Instant::now(), self.shared.history.load(Ordering::Acquire));
         let mut attempt = async || {
             let _permit = self.connections.acquire().await.expect("the semaphore is never closed");
             let idle = self.idle().pop();
-            let mut connection = Connection::from_idle(idle, &self.address).await?;
-            let result = read(&mut connection).await?;
+            // Rows never change, so any server that has the last known batch has the right ones.
+            let address = self.address.by(if self.shared.health.report().outage.is_some() {
+                Route::Any
+            } else {
+                Route::Writable
+            });
+            let mut connection = Connection::from_idle(idle, &address).await?;
+            let result = read(&mut connection, &address).await?;
+            if self.shared.history.load(Ordering::Acquire) != history {
+                return Err(Failure::refused(
+                    &address,
+                    "the revision of this read no longer exists".to_owned(),
+                ));
+            }
             let mut idle = self.idle();
             idle.push(connection.into());
             self.shared.metrics.idle_connections.set(idle.len() as i64);
@@ -162,10 +188,10 @@ impl RowReader for Reader {
     fn visit(&self, versions: &[Version], each: &mut dyn FnMut(usize, &[u8])) -> Result<(), ReadError> {
         for piece in pieces(versions) {
             let versions = &versions[piece.clone()];
-            let found = self.read(async |connection| {
-                let found = quick(&self.address, values(connection, versions)).await?;
+            let found = self.read(async |connection, address| {
+                let found = quick(address, values(connection, versions)).await?;
                 // Another history has other values at the same locations.
-                prove(connection, &self.address, &self.shared).await?;
+                prove(connection, address, &self.shared).await?;
                 Ok(found)
             })?;
             if let Some(location) = missing(versions, &found) {

@@ -1,15 +1,13 @@
 //! The tables: created by the first process that starts, and refused when a newer release has changed them.
 
 use super::address::Address;
-use super::connection::{Columns, Connection, Value, quick};
+use super::connection::{Connection, quick};
 use super::failure::{Failure, Kind};
 use super::takeover::{self, Converted};
 use super::{Place, load};
 use crate::apply::{Identity, Term};
 use crate::backend::files::go_kine::KEPT;
 use crate::backend::new_identity;
-use crate::batch::{Record, StoredRecord};
-use sqlx::Error;
 
 /// Format of the tables that this release reads and writes.
 const FORMAT: i64 = 1;
@@ -119,35 +117,6 @@ pub async fn prepare(connection: &mut Connection, address: &Address) -> Result<I
         )),
         None => Err(Failure::refused(address, "the row of table kine_head is missing".to_owned())),
     }
-}
-
-/// Keeps all processes from using the tables, in which commits are missing. When they go on, the revision is at least this one, and
-/// everything before it is compacted.
-pub async fn halt(connection: &mut Connection, revision: i64) -> Result<(), Error> {
-    connection.lock().await?;
-    let stored = |record: Record| record.to_stored();
-    let floor = stored(Record::RevisionFloor(revision));
-    let mut highest = revision;
-    let take = |row: &dyn Columns| {
-        // Another process knew more.
-        let known = row.bytes(0)?.as_ref().try_into().map_or(0, i64::from_be_bytes);
-        highest = highest.max(known);
-        Ok(())
-    };
-    let name = [Value::Bytes(&floor.key)];
-    connection.query("SELECT value FROM kine_records WHERE bucket = 0 AND name = ?", &name, take).await?;
-    for StoredRecord { bucket, key, value } in
-        [stored(Record::RevisionFloor(highest)), stored(Record::CompactRevision(highest))]
-    {
-        let (bucket, key, value) = (Value::Number(bucket), Value::Bytes(&key), value.unwrap_or_default());
-        connection.execute("DELETE FROM kine_records WHERE bucket = ? AND name = ?", &[bucket, key]).await?;
-        let record = [bucket, key, Value::Bytes(&value)];
-        connection
-            .execute("INSERT INTO kine_records (bucket, name, value) VALUES (?, ?, ?)", &record)
-            .await?;
-    }
-    connection.execute("UPDATE kine_head SET format = ?", &[Value::Number(HALTED)]).await?;
-    connection.unlock("COMMIT").await
 }
 
 /// Creates what is missing, with the data of a Go kine if there is some, under a lock that other processes wait for. A takeover that did

@@ -2,9 +2,12 @@
 
 use super::Place;
 use super::disturbances::Disturbances;
+use super::failure::{Cause, Failure};
 use super::health::Health;
 use crate::backend::interface::{Listener, ReadOrder};
 use crate::metrics::database::Database;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -36,6 +39,12 @@ pub struct Shared {
     pub look: Notify,
     /// The connection for notifications may lead to a server that is no longer the primary.
     pub listen_anew: Notify,
+    /// Grows when the state is replaced by one that has none of its revisions.
+    pub history: AtomicU64,
+    /// Says which two servers take writes.
+    rivals: Mutex<Option<String>>,
+    /// The driver is to find out whether a write commits.
+    pub wants_probe: AtomicBool,
     pub health: Health,
     pub metrics: Arc<Database>,
 }
@@ -57,6 +66,9 @@ impl Shared {
             waiting: Mutex::default(),
             look: Notify::new(),
             listen_anew: Notify::new(),
+            history: AtomicU64::new(0),
+            rivals: Mutex::default(),
+            wants_probe: AtomicBool::new(false),
             health,
             metrics: Arc::default(),
         }
@@ -108,6 +120,35 @@ impl Shared {
         self.wake();
     }
 
+    /// The state is replaced by that of the batch `seq`, which may be an earlier one.
+    pub fn begin_history(&self, seq: i64) {
+        self.history.fetch_add(1, Ordering::AcqRel);
+        self.published.store(-1, Ordering::Release);
+        self.waiting
+            .lock()
+            .expect("no holder of the reads panics")
+            .iter_mut()
+            .for_each(|(_, needed)| *needed = seq);
+        self.unsee(seq);
+    }
+
+    pub fn set_rivals(&self, found: Option<Failure>) {
+        let reason = found.map(|failure| failure.reason);
+        if std::mem::replace(
+            &mut *self.rivals.lock().expect("no holder of the rivals panics"),
+            reason.clone(),
+        ) != reason
+        {
+            self.doubt();
+        }
+    }
+
+    /// Fails while two servers take writes.
+    pub fn check_rivals(&self, address: &impl ToString) -> Result<(), Failure> {
+        let rivals = self.rivals.lock().expect("no holder of the rivals panics");
+        rivals.as_ref().map_or(Ok(()), |reason| Err(Cause::outage(reason).at(address)))
+    }
+
     pub fn take_doubt(&self) -> bool {
         self.is_doubtful.swap(false, Ordering::AcqRel)
     }
@@ -122,7 +163,7 @@ impl Shared {
         last
     }
 
-    fn wake(&self) {
+    pub fn wake(&self) {
         if let Some(listener) = self.listener.get() {
             (listener.wake)();
         }
@@ -151,5 +192,21 @@ impl ReadOrder for Shared {
         let number = self.asked.fetch_add(1, Ordering::AcqRel) + 1;
         self.look.notify_one();
         number
+    }
+
+    fn confirm_writes(&self) -> BoxFuture<'_, Result<(), String>> {
+        let probe = || {
+            self.wants_probe.store(true, Ordering::Release);
+            self.wake();
+        };
+        self.health.confirm_writes(probe).boxed()
+    }
+
+    fn allocated(&self) -> Option<u64> {
+        Some(self.allocated.load(Ordering::Relaxed))
+    }
+
+    fn outage(&self) -> Option<String> {
+        self.health.report().outage.map(|outage| outage.reason)
     }
 }

@@ -11,8 +11,8 @@ pub use defragment::Defragmenter;
 use super::address::Address;
 use super::connection::{Columns, Connection, Value, quick};
 use super::failure::Failure;
-use super::proof;
 use super::shared::Shared;
+use super::{link, load, proof};
 use crate::backend::pin::Pin;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,6 +30,8 @@ const KEPT: Duration = Duration::from_secs(600);
 /// Time for which rows stay after the compaction that made them invisible, so that the other processes can take in what precedes it.
 const KEEPER_WAITS: Duration = Duration::from_secs(10);
 const OTHERS_WAIT: Duration = Duration::from_secs(20);
+/// Rounds after which the tombstones of a large deletion are no longer left to its writer.
+const LACKING_MAX: u32 = 3;
 
 #[derive(Default)]
 struct Tending {
@@ -37,6 +39,10 @@ struct Tending {
     connection: Option<(Connection, Instant)>,
     /// The last batch at earlier moments.
     marks: VecDeque<(Instant, i64)>,
+    /// `Shared::history` of the marks.
+    history: u64,
+    /// Rounds in a row in which tombstones were missing.
+    lacking: u32,
     /// Hold back rows from removal.
     pins: VecDeque<(Instant, Pin)>,
 }
@@ -60,7 +66,12 @@ impl Tending {
             None => (Connection::open_patiently(address).await?, Instant::now()),
         };
         // Without it, the last batches of a database that was restored could be taken for old ones, and removed.
-        let now = proof::prove(&mut connection, address, shared).await?.now;
+        let proof::Sight { now, lacks_tombstones, .. } =
+            proof::prove(&mut connection, address, shared).await?;
+        let history = shared.history.load(Ordering::Acquire);
+        if std::mem::replace(&mut self.history, history) != history {
+            self.marks.clear();
+        }
         let peers = quick(address, greet(&mut connection, shared.process, now)).await?;
         if shared.peers.swap(peers.len(), Ordering::Relaxed) != peers.len() {
             tracing::info!("{address}: {} other processes use it", peers.len());
@@ -72,6 +83,13 @@ impl Tending {
         }
         let size = quick(address, connection.size()).await?;
         shared.allocated.store(size, Ordering::Relaxed);
+        self.lacking = if lacks_tombstones { self.lacking + 1 } else { 0 };
+        if self.lacking >= LACKING_MAX {
+            self.lacking = 0;
+            load::load(&mut connection, 0).await.map_err(|error| address.failure(error))?;
+        }
+        // The driver may have compacted rows that it could not remove yet.
+        shared.wake();
         self.connection = Some((connection, opened));
         Ok(())
     }
@@ -122,8 +140,9 @@ async fn greet(connection: &mut Connection, process: i64, now: i64) -> Result<Ve
     };
     connection.execute(greet, &[Value::Number(now), Value::Number(process)]).await?;
     let lost = now - SILENT_MAX;
-    if known.iter().any(|(_, seen)| *seen < lost) {
-        connection.execute("DELETE FROM kine_peers WHERE seen < ?", &[Value::Number(lost)]).await?;
+    for (gone, _) in known.iter().filter(|(id, seen)| *id != process && *seen < lost) {
+        link::remove_parcels(connection, *gone).await?;
+        connection.execute("DELETE FROM kine_peers WHERE id = ?", &[Value::Number(*gone)]).await?;
     }
     Ok(known.into_iter().filter(|(id, seen)| *id != process && *seen >= lost).map(|(id, _)| id).collect())
 }

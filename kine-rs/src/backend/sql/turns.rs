@@ -4,51 +4,44 @@
 //! After any error the connection is dropped: with it ends the transaction that it may have been in. Only then is the statement
 //! tried again, on a new one. A batch whose outcome is unknown is appended again under its id, which stores it once.
 
+mod intake;
+mod output;
+
 use super::address::Address;
-use super::append::{Appending, append};
-use super::connection::{Columns, Connection, Idle, Value, is_read_only, quick, quick_for, steadily};
+use super::connection::{Connection, Idle, Value, quick};
 use super::failure::{Failure, Kind};
-use super::load::{self, Loaded, columns};
-use super::proof;
+use super::last_batch::LastBatch;
+use super::link::Link;
+use super::loss::Known;
 use super::reader::{missing, pieces, values};
 use super::shared::Shared;
 use super::tend::Defragmenter;
-use super::{Place, REPORT_INTERVAL, RETRY_AFTER, schema};
+use super::turn::Turn;
+use super::{Place, REPORT_INTERVAL, RETRY_AFTER, proof};
 use crate::about::REQUEST_TIMEOUT;
 use crate::backend::interface::{
     Appended, CommitError, Defragmentation, Event, Listener, Log, NotNow, ReadError, Rows, Size, Ticket,
 };
-use crate::batch::{Batch, LEVEL, Location, Row, Version};
+use crate::batch::{Batch, Location, Version};
 use crate::mvcc::image::ImageId;
-use crate::os::fatal::stop_process;
-use crate::threshold::Threshold;
+use crate::mvcc::{ReadView, State};
 use bytes::Bytes;
-use std::cell::Cell;
+use intake::Trouble;
+use output::Outcome;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 
-/// Batches taken in at a time.
-const BATCHES_MAX: Threshold = Threshold::new(64, 4);
 /// Pause between attempts to reach a database that has been away for long. Commands are refused in between.
 const RETRY_RARELY: Duration = Duration::from_secs(1);
-/// Time for which a database may lack the last batch that this process knows. A replica that took over can still be applying what it
-/// has received from the server before it.
-const LACKS_MAX: Duration = Duration::from_secs(30);
-/// Bytes of a row beside its key and value, on average.
-const ROW_OVERHEAD: usize = 100;
-
-/// Batches from a number on, each with whether the server is read-only.
-macro_rules! batches {
-    ($database:ident) => {
-        concat!(
-            "SELECT seq, id, next_location, effects, CASE WHEN ",
-            is_read_only!($database),
-            " THEN 1 ELSE 0 END FROM kine_batches WHERE seq >= ? ORDER BY seq LIMIT ?"
-        )
-    };
-}
+/// Commands that were outrun so often fail, once they have waited for `REQUEST_TIMEOUT`.
+const ATTEMPTS_MAX: u32 = 5;
+/// Time after a batch of another process for which more are expected. `tend` knows of that process by then.
+const CONTENDED_FOR: Duration = Duration::from_secs(30);
+/// Compacted rows that are removed by one statement.
+const REMOVED_TOGETHER_MAX: usize = 1024;
 
 pub struct Turns {
     runtime: Runtime,
@@ -56,8 +49,6 @@ pub struct Turns {
     /// Outcome of the last batch, if it was not stored.
     outcome: Option<Event>,
     last_ticket: u64,
-    /// Compacted rows that are still to be removed.
-    garbage: Vec<i64>,
     defragmenter: Defragmenter,
 }
 
@@ -67,10 +58,21 @@ struct Session {
     connection: Option<Idle>,
     /// The last batch that the driver knows.
     at: Place,
+    revision: i64,
     term: u64,
-    /// Another process was faster: the next turn holds the lock from its beginning.
-    wants_lock: bool,
-    is_locked: bool,
+    last_batch: LastBatch,
+    turn: Turn,
+    link: Link,
+    /// Since when and how often other processes were faster than the commands that wait.
+    outrun: Option<(Instant, u32)>,
+    /// When the last batch of another process was taken in.
+    contended: Option<Instant>,
+    /// Compacted rows that are still to be removed, and the earliest time for that.
+    garbage: VecDeque<i64>,
+    remove_at: Instant,
+    background: Handle,
+    /// Held while tombstones are stored in the background.
+    storing: Arc<tokio::sync::Mutex<()>>,
     outage: Option<Outage>,
     /// Since when the database has answered without having the last batch that is known here.
     lacks_since: Option<Instant>,
@@ -85,39 +87,40 @@ struct Outage {
     reason: String,
 }
 
-/// Reason why a turn can't go on.
-enum Trouble {
-    Failure(Failure),
-    /// Batches or rows that this process has not taken in are gone.
-    TooFarBehind,
-}
-
-impl From<Failure> for Trouble {
-    fn from(failure: Failure) -> Self {
-        Trouble::Failure(failure)
-    }
-}
-
 impl Turns {
-    pub fn new(address: Arc<Address>, shared: Arc<Shared>, at: Place, term: u64) -> Self {
+    pub fn new(
+        address: Arc<Address>,
+        shared: Arc<Shared>,
+        state: &State,
+        last_batch: LastBatch,
+        background: Handle,
+    ) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let session = Session {
+        let mut session = Session {
+            at: shared.known(),
+            link: Link::new(shared.process),
             address,
             shared,
             connection: None,
-            at,
-            term,
-            wants_lock: false,
-            is_locked: false,
+            revision: state.revision,
+            term: state.term,
+            last_batch,
+            turn: Turn::default(),
+            outrun: None,
+            contended: None,
+            garbage: VecDeque::new(),
+            remove_at: Instant::now(),
+            background,
+            storing: Arc::default(),
             outage: None,
             lacks_since: None,
         };
+        session.reach(session.at, None);
         Turns {
             runtime: runtime.expect("a runtime can be built while the process starts"),
             session,
             outcome: None,
             last_ticket: 0,
-            garbage: Vec::new(),
             defragmenter: Defragmenter::default(),
         }
     }
@@ -137,6 +140,10 @@ impl Log for Turns {
         1
     }
 
+    fn round_bytes_max(&self) -> Option<usize> {
+        self.session.is_contended().then(|| self.session.link.round_bytes())
+    }
+
     fn listen(&mut self, listener: Listener) {
         if self.session.shared.listener.set(listener).is_err() {
             unreachable!("there is one driver");
@@ -147,14 +154,16 @@ impl Log for Turns {
         let Self { runtime, session, outcome, .. } = self;
         // The driver has published everything that was reported before.
         session.shared.publish(session.at.seq);
+        session.outrun.take_if(|_| !matches!(outcome, Some(Event::Lost(_))));
         outcome.take().into_iter().for_each(&mut *report);
         if session.shared.take_doubt() {
-            (session.connection, session.is_locked) = (None, false);
+            session.disconnect();
+        }
+        if !session.garbage.is_empty() && session.outrun.is_none() {
+            runtime.block_on(session.remove_garbage());
         }
         let may_append = if session.needs_work() { runtime.block_on(session.begin(report)) } else { Ok(()) };
-        if may_append.is_ok()
-            && let Some(number) = session.shared.readable(session.at.seq)
-        {
+        if let Some(number) = session.shared.readable(session.at.seq) {
             report(Event::Readable(number));
         }
         may_append
@@ -164,7 +173,19 @@ impl Log for Turns {
         let Self { runtime, session, .. } = self;
         match runtime.block_on(session.append(batch)) {
             Ok(Outcome::Stored) => Ok(Appended::Durable),
-            Ok(Outcome::Outrun) => Ok(self.later(Event::Lost)),
+            Ok(Outcome::Outrun) => {
+                session.shared.metrics.outrun.inc();
+                let (since, attempts) = session.outrun.get_or_insert((Instant::now(), 0));
+                *attempts += 1;
+                if *attempts < ATTEMPTS_MAX || since.elapsed() < REQUEST_TIMEOUT {
+                    return Ok(self.later(Event::Lost));
+                }
+                tracing::warn!(
+                    "{}: writes have failed, because other processes were faster {attempts} times; check the link to the database",
+                    session.address
+                );
+                Ok(self.later(Event::Unresolved))
+            }
             Ok(Outcome::Unknown) => Ok(self.later(Event::Unresolved)),
             Err(failure) if failure.kind == Kind::Full => {
                 tracing::error!("{failure}");
@@ -178,27 +199,50 @@ impl Log for Turns {
     }
 }
 
-enum Outcome {
-    Stored,
-    /// Another process has appended first.
-    Outrun,
-    /// The batch may be stored or not: the database did not come back in time, or the batches of that time are forgotten.
-    Unknown,
-}
-
 impl Session {
     fn needs_work(&self) -> bool {
-        self.connection.is_none() || self.is_locked || self.wants_lock || self.shared.seen() > self.at.seq
+        self.connection.is_none()
+            || self.turn.is_held()
+            || self.outrun.is_some()
+            || self.link.has_parcels()
+            || self.needs_probe()
+            || self.shared.seen() > self.at.seq
     }
 
-    fn reach(&mut self, place: Place) {
+    fn needs_probe(&self) -> bool {
+        self.outage.is_some() || self.shared.wants_probe.load(Ordering::Acquire)
+    }
+
+    fn is_contended(&self) -> bool {
+        self.shared.peers.load(Ordering::Relaxed) > 0
+            || self.contended.is_some_and(|at| at.elapsed() < CONTENDED_FOR)
+    }
+
+    fn known(&self) -> Known {
+        Known { place: self.at, revision: self.revision }
+    }
+
+    fn reach(&mut self, place: Place, batch: Option<&Batch>) {
         self.at = place;
+        self.revision =
+            batch.and_then(|batch| batch.rows.last()).map_or(self.revision, |row| row.version.mod_revision);
         self.shared.set_known(place);
+        self.last_batch.note(self.known());
+    }
+
+    fn published(&self) -> ReadView {
+        (self.shared.listener.get().expect("the driver listens before its first turn").pin)().0
+    }
+
+    fn disconnect(&mut self) {
+        self.connection = None;
+        self.turn.disconnect();
     }
 
     /// Waits a moment after a failure. Returns false once the database has been away for too long.
     async fn wait_for_retry(&mut self, failure: &Failure) -> bool {
-        (self.connection, self.is_locked) = (None, false);
+        self.disconnect();
+        self.shared.health.write_failed(failure);
         let now = Instant::now();
         let address = &self.address;
         let outages = &self.shared.metrics.outages;
@@ -214,8 +258,9 @@ impl Session {
         }
         if now - outage.reported >= REPORT_INTERVAL {
             outage.reported = now;
+            let reason = self.shared.health.report().outage.map(|outage| outage.reason).unwrap_or_default();
             tracing::error!(
-                "{failure}; unreachable for {} s, writes are refused",
+                "{address}: {reason}; unusable for {} s, writes are refused",
                 (now - outage.since).as_secs()
             );
         }
@@ -227,8 +272,12 @@ impl Session {
         true
     }
 
-    fn recovered(&mut self) {
+    /// Only a commit ends an outage: a database can answer, and take no write.
+    fn committed(&mut self) {
+        self.shared.wants_probe.store(false, Ordering::Release);
+        self.shared.health.committed();
         if let Some(outage) = self.outage.take() {
+            self.shared.disturbances.waited(outage.since);
             tracing::warn!(
                 "{}: in use again after {:.1} s",
                 self.address,
@@ -245,270 +294,55 @@ impl Session {
             return Err(NotNow::NoLeader);
         }
         loop {
-            match self.try_begin(report).await {
-                Ok(()) => {
-                    self.recovered();
-                    return Ok(());
-                }
-                Err(Trouble::TooFarBehind) => match self.reload().await {
-                    Ok(state) => report(Event::Replaced(Box::new(state))),
-                    Err(failure) if self.wait_for_retry(&failure).await => {}
-                    Err(_) => return Err(NotNow::NoLeader),
-                },
-                Err(Trouble::Failure(failure)) => {
-                    if !self.wait_for_retry(&failure).await {
-                        return Err(NotNow::NoLeader);
-                    }
-                }
+            let attempt = match self.try_begin(report).await {
+                Ok(()) => return Ok(()),
+                Err(Trouble::TooFarBehind) => self.reload(false, report).await,
+                Err(Trouble::Resumed) => self.reload(true, report).await,
+                Err(Trouble::Failure(failure)) => Err(failure),
+            };
+            if let Err(failure) = attempt
+                && !self.wait_for_retry(&failure).await
+            {
+                return Err(NotNow::NoLeader);
             }
         }
     }
 
     async fn try_begin(&mut self, report: &mut dyn FnMut(Event)) -> Result<(), Trouble> {
-        let address = self.address.clone();
-        // An outage in between begins it anew.
-        let lacks_since = self.lacks_since.take();
-        let mut connection = self.take_connection().await?;
+        let (address, shared) = (self.address.clone(), self.shared.clone());
         // The last turn has appended nothing.
-        if std::mem::take(&mut self.is_locked) {
-            quick(&address, connection.unlock("ROLLBACK")).await?;
+        self.turn.end().await;
+        if self.outrun.is_some() {
+            self.turn.prepare(&address).await?;
         }
-        if std::mem::take(&mut self.wants_lock) {
-            let _timer = self.shared.metrics.lock_seconds.start_timer();
-            quick(&address, connection.lock()).await?;
-            self.is_locked = true;
+        if !self.catch_up(report).await? {
+            shared.wake();
+            return Ok(());
         }
-        let seen = self.shared.seen();
-        while self.take_in(&mut connection, lacks_since, report).await? {}
-        if self.at.seq < seen {
-            // Another connection leads to a server that is further.
-            self.shared.unsee(self.at.seq);
-            address.doubt_server();
-            return Err(Failure::incomplete(&address).into());
+        if self.needs_probe() {
+            self.probe(report).await?;
         }
-        self.connection = Some(connection.into());
+        if self.outrun.is_some() {
+            let timer = shared.metrics.lock_seconds.start_timer();
+            shared.health.writing(self.turn.take(&address)).await?;
+            timer.observe_duration();
+            self.catch_up(report).await?;
+            // To end the turn if the clients of the commands have gone.
+            shared.wake();
+        } else if self.link.has_parcels() {
+            let mut connection = self.take_connection().await?;
+            self.link.clear(&mut connection, &address).await?;
+            self.connection = Some(connection.into());
+        }
         Ok(())
     }
 
-    /// Takes in batches of other processes. Returns true if there may be more.
-    async fn take_in(
-        &mut self,
-        connection: &mut Connection,
-        lacks_since: Option<Instant>,
-        report: &mut dyn FnMut(Event),
-    ) -> Result<bool, Trouble> {
-        let address = self.address.clone();
-        const ROWS: &str = concat!(columns!(), "WHERE location >= ? AND location < ? ORDER BY location");
-        let (mut batches, mut is_read_only) = (Vec::new(), false);
-        let take = |row: &dyn Columns| {
-            let place = Place { seq: row.number(0)?, id: row.number(1)?, next_location: row.number(2)? };
-            is_read_only = row.number(4)? != 0;
-            batches.push((place, Bytes::copy_from_slice(&row.bytes(3)?)));
-            Ok(())
-        };
-        let from = [Value::Number(self.at.seq), Value::Number(BATCHES_MAX.get() as i64)];
-        let sql = if connection.is_postgres() { batches!(postgres) } else { batches!(mysql) };
-        quick(&address, connection.query(sql, &from, take)).await?;
-        if is_read_only {
-            return Err(proof::read_only(&address).into());
-        }
-        match batches.first() {
-            Some((first, _)) if *first == self.at => {}
-            Some((first, _)) if first.seq > self.at.seq => return Err(Trouble::TooFarBehind),
-            _ => {
-                // A standby, or the database of another store, says nothing about lost commits.
-                proof::look(connection, &address, &self.shared).await?;
-                let since = *self.lacks_since.insert(lacks_since.unwrap_or_else(Instant::now));
-                // Another batch in its place never goes away.
-                let is_lost = !batches.is_empty() || since.elapsed() >= LACKS_MAX;
-                address.doubt_server();
-                let failure =
-                    if is_lost { self.halt(connection).await } else { Failure::incomplete(&address) };
-                return Err(failure.into());
-            }
-        }
-        let is_full = BATCHES_MAX.is_reached(batches.len());
-        let (first, last) = (self.at.next_location, batches[batches.len() - 1].0);
-        let mut batches = batches.into_iter().skip(1).peekable();
-        let mut rows = Vec::new();
-        // Reports each batch as soon as its rows have arrived, so that every attempt gets further, however slow the connection is.
-        let mut add = |row: Option<Row>| {
-            rows.extend(row);
-            while let Some((place, effects)) =
-                batches.next_if(|(place, _)| place.next_location == self.at.next_location + rows.len() as i64)
-            {
-                let batch = Arc::new(self.batch(&effects, std::mem::take(&mut rows)));
-                self.reach(place);
-                report(Event::Absorb { index: place.seq as u64, batch });
-            }
-        };
-        add(None);
-        if last.next_location > first {
-            let count = Cell::new(0);
-            let take = |row: &dyn Columns| {
-                let row = load::row(row)?;
-                let is_next = row.version.location as i64 == first + count.replace(count.get() + 1) as i64;
-                if is_next {
-                    add(Some(row));
-                }
-                Ok(())
-            };
-            let bounds = [Value::Number(first), Value::Number(last.next_location)];
-            steadily(&count, &address, connection.query(ROWS, &bounds, take)).await?;
-        }
-        if self.at != last {
-            // Compaction was faster.
-            return Err(Trouble::TooFarBehind);
-        }
-        Ok(is_full)
-    }
-
-    fn batch(&self, effects: &Bytes, rows: Vec<Row>) -> Batch {
-        if effects.is_empty() {
-            return Batch { term: self.term, rows, ..Batch::default() };
-        }
-        match Batch::decode(effects.clone(), LEVEL) {
-            Ok(batch) => Batch { rows, ..batch },
-            Err(error) => stop_process(&format!("{}: a batch of another process: {error}", self.address)),
-        }
-    }
-
-    /// The database does not have the last batch that this process knows. No process may go on with it until a person has decided.
-    /// Revisions that clients have seen are not used again then, and all watches begin anew. Returns only when it must be tried again.
-    async fn halt(&self, connection: &mut Connection) -> Failure {
-        match quick(&self.address, schema::halt(connection, self.revision() + 1)).await {
-            Ok(()) => stop_process(&format!("{}: {}", self.address, schema::LOST)),
-            Err(failure) => failure,
-        }
-    }
-
-    /// The newest revision that clients of this process can have seen.
-    fn revision(&self) -> i64 {
-        self.shared.listener.get().map_or(0, |listener| (listener.pin)().0.revision)
-    }
-
-    async fn reload(&mut self) -> Result<crate::mvcc::State, Failure> {
-        tracing::warn!("{}: this process is too far behind and reads all rows again", self.address);
-        let mut connection = Connection::open(&self.address).await?;
-        proof::prove_order(&mut connection, &self.address, &self.shared).await?;
-        let loaded = load::load(&mut connection, self.term).await;
-        let Loaded { state, place } = loaded.map_err(|error| self.address.failure(error))?;
-        if state.revision < self.revision() {
-            return Err(self.halt(&mut connection).await);
-        }
-        self.reach(place);
-        (self.connection, self.is_locked) = (Some(connection.into()), false);
-        Ok(state)
-    }
-
-    async fn append(&mut self, batch: &Batch) -> Result<Outcome, Failure> {
-        let last = batch.rows.last().map(|last| last.version.location as i64 + 1);
-        let place = Place {
-            seq: self.at.seq + 1,
-            id: rand::random_range(1..i64::MAX),
-            next_location: last.unwrap_or(self.at.next_location),
-        };
-        let mut was_sent = false;
-        loop {
-            let is_repeated = was_sent;
-            let attempt = if batch.is_empty() {
-                self.confirm().await
-            } else {
-                self.try_append(batch, place, &mut was_sent).await
-            };
-            match attempt {
-                Ok(Outcome::Stored) => {
-                    self.recovered();
-                    if !batch.is_empty() {
-                        self.reach(place);
-                        let bytes: usize = batch.rows.iter().map(|row| row.key.len() + row.value.len()).sum();
-                        let bytes = bytes + batch.rows.len() * ROW_OVERHEAD;
-                        self.shared.allocated.fetch_add(bytes as u64, Ordering::Relaxed);
-                    }
-                    return Ok(Outcome::Stored);
-                }
-                Ok(outcome) => {
-                    self.shared.metrics.outrun.inc();
-                    self.wants_lock = true;
-                    return Ok(outcome);
-                }
-                Err(failure) if matches!(failure.kind, Kind::Full | Kind::TooLarge) => {
-                    (self.connection, self.is_locked) = (None, false);
-                    if is_repeated {
-                        // This attempt has stored nothing, but an earlier one may have.
-                        tracing::warn!("{failure}");
-                        return Ok(Outcome::Unknown);
-                    }
-                    return Err(failure);
-                }
-                Err(failure) => {
-                    if !self.wait_for_retry(&failure).await {
-                        return Ok(Outcome::Unknown);
-                    }
-                }
-            }
-        }
-    }
-
-    /// A batch without content is stored if no other process has appended since the last batch that is known here.
-    async fn confirm(&mut self) -> Result<Outcome, Failure> {
-        let mut connection = self.take_connection().await?;
-        let newest = proof::look(&mut connection, &self.address, &self.shared).await?.newest;
-        if std::mem::take(&mut self.is_locked) {
-            quick(&self.address, connection.unlock("ROLLBACK")).await?;
-        }
-        self.connection = Some(connection.into());
-        Ok(if newest == self.at { Outcome::Stored } else { Outcome::Outrun })
-    }
-
-    async fn try_append(
-        &mut self,
-        batch: &Batch,
-        place: Place,
-        was_sent: &mut bool,
-    ) -> Result<Outcome, Failure> {
-        let mut connection = self.take_connection().await?;
-        let is_repeated = std::mem::replace(was_sent, true);
-        let is_locked = std::mem::take(&mut self.is_locked);
-        let wakes_as = (self.shared.peers.load(Ordering::Relaxed) > 0).then_some(self.shared.process);
-        let appending = Appending { batch, place, after: self.at.id, is_locked, wakes_as };
-        let timer = self.shared.metrics.append_seconds.start_timer();
-        let is_stored =
-            quick_for(batch.rows.len(), &self.address, append(&mut connection, &appending)).await?;
-        timer.observe_duration();
-        self.shared.metrics.batch_rows.observe(batch.rows.len() as f64);
-        if is_locked {
-            quick(&self.address, connection.unlock("COMMIT")).await?;
-        }
-        let outcome = if is_stored {
-            Outcome::Stored
-        } else if is_repeated {
-            // An earlier attempt may have stored it, although its answer was lost.
-            const ID: &str = "SELECT id FROM kine_batches WHERE seq = ?";
-            let seq = [Value::Number(place.seq)];
-            match quick(&self.address, connection.numbers(ID, &seq)).await? {
-                Some([id]) if id == place.id => Outcome::Stored,
-                Some([_]) => Outcome::Outrun,
-                None => Outcome::Unknown,
-            }
-        } else {
-            Outcome::Outrun
-        };
-        self.connection = Some(connection.into());
-        Ok(outcome)
-    }
-
     async fn take_connection(&mut self) -> Result<Connection, Failure> {
-        if let Some(connection) = self.connection.take().and_then(Idle::wake) {
-            return Ok(connection);
-        }
-        // It was lost with the connection.
-        self.is_locked = false;
-        Connection::open(&self.address).await
+        self.shared.check_rivals(&self.address)?;
+        Connection::from_idle(self.connection.take(), &self.address).await
     }
 
-    /// Reads values in the middle of a turn. If the lock is lost with the connection, `append` finds out whether another process was
-    /// faster.
+    /// Reads values while commands are evaluated.
     async fn load(&mut self, versions: &[Version]) -> Result<Vec<(usize, Bytes)>, Failure> {
         loop {
             let attempt = async {
@@ -518,26 +352,44 @@ impl Session {
                 Ok(found)
             };
             match attempt.await {
-                Ok(found) => {
-                    self.recovered();
-                    return Ok(found);
-                }
+                Ok(found) => return Ok(found),
                 Err(failure) if self.wait_for_retry(&failure).await => {}
                 Err(failure) => return Err(failure),
             }
         }
     }
 
-    async fn remove(&mut self, locations: &[i64]) -> Result<(), Failure> {
+    /// Removes the next piece of the garbage, unless that has just failed.
+    async fn remove_garbage(&mut self) {
+        if self.outage.is_some() || Instant::now() < self.remove_at {
+            return;
+        }
+        self.turn.end().await;
+        let piece: Vec<i64> = self.garbage.iter().copied().take(REMOVED_TOGETHER_MAX).collect();
+        let removed = self.remove(&piece).await;
+        match removed
+            .inspect_err(|failure| tracing::debug!("{failure}; compacted rows will be removed later"))
+        {
+            Ok(true) => drop(self.garbage.drain(..piece.len())),
+            Ok(false) | Err(_) => return self.remove_at = Instant::now() + RETRY_RARELY,
+        }
+        if !self.garbage.is_empty() {
+            self.shared.wake();
+        }
+    }
+
+    /// Returns false if the rows have to stay for now.
+    async fn remove(&mut self, locations: &[i64]) -> Result<bool, Failure> {
         let mut connection = self.take_connection().await?;
         // In a database that was put back to an older state, these rows can be live.
-        proof::prove(&mut connection, &self.address, &self.shared).await?;
-        for piece in locations.chunks(1024) {
-            let remove = connection.query_among("DELETE FROM kine_rows WHERE location", piece, |_| Ok(()));
-            quick(&self.address, remove).await?;
+        let may_remove = !proof::prove(&mut connection, &self.address, &self.shared).await?.lacks_tombstones;
+        if may_remove {
+            let remove =
+                connection.query_among("DELETE FROM kine_rows WHERE location", locations, |_| Ok(()));
+            self.shared.health.writing(quick(&self.address, remove)).await?;
         }
         self.connection = Some(connection.into());
-        Ok(())
+        Ok(may_remove)
     }
 }
 
@@ -557,13 +409,10 @@ impl Rows for Turns {
         Ok(loaded)
     }
 
-    /// Rows that can't be removed now are removed with the next ones, or after the next start.
+    /// Rows that can't be removed now are removed in later turns, or after the next start.
     fn remove(&mut self, locations: &[Location]) -> Result<(), CommitError> {
-        self.garbage.extend(locations.iter().map(|location| *location as i64));
-        match self.runtime.block_on(self.session.remove(&self.garbage)) {
-            Ok(()) => self.garbage.clear(),
-            Err(failure) => tracing::debug!("{failure}; compacted rows will be removed later"),
-        }
+        self.session.garbage.extend(locations.iter().map(|location| *location as i64));
+        self.runtime.block_on(self.session.remove_garbage());
         Ok(())
     }
 
@@ -608,10 +457,12 @@ impl Rows for Turns {
 }
 
 impl Drop for Turns {
-    /// Removes this process from the list of those that use the database.
+    /// Removes this process from the list of those that use the database. If it has left values there, the others remove both.
     fn drop(&mut self) {
         let Self { runtime, session, .. } = self;
-        if let Some(mut connection) = session.connection.take().and_then(Idle::wake) {
+        if let Some(mut connection) =
+            session.connection.take().and_then(Idle::wake).filter(|_| !session.link.has_parcels())
+        {
             let process = [Value::Number(session.shared.process)];
             let leave = connection.execute("DELETE FROM kine_peers WHERE id = ?", &process);
             if let Err(failure) = runtime.block_on(async { quick(&session.address, leave).await }) {

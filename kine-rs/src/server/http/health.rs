@@ -1,7 +1,7 @@
 //! `/health`, `/livez` and `/readyz`: reports whether this member can serve, in etcd's format.
 //!
 //! A linearizable read needs a leader that a majority of the members has confirmed, and a writer that is not stuck. A serializable one
-//! needs only the published state, which is always there. A member of a group is ready only while it takes part in writes.
+//! needs only the published state, which is always there. A process is ready only while its writes commit.
 
 use super::{answer, text};
 use crate::about::REQUEST_TIMEOUT;
@@ -127,21 +127,18 @@ fn raised(api: &Api) -> impl Iterator<Item = AlarmType> {
 }
 
 async fn read_newest(api: &Api) -> Result<(), String> {
+    let text = |error: ProposeError| Status::from(error).message().to_owned();
     let read = async {
         if api.store.group().is_some_and(|group| group.status().is_stalled) {
-            return Ok(false);
+            return Err("this member or its leader makes no progress with writes".to_owned());
         }
-        api.store.read(Freshness::Linearizable).await?;
-        api.store.size().await?;
+        api.store.confirm_writes().await?;
+        api.store.read(Freshness::Linearizable).await.map_err(|error| text(error.into()))?;
+        api.store.size().await.map_err(text)?;
         api.store.disk_answers().await;
-        Ok::<_, ProposeError>(true)
+        Ok(())
     };
-    match tokio::time::timeout(REQUEST_TIMEOUT, read).await {
-        Ok(Ok(true)) => Ok(()),
-        Ok(Ok(false)) => Err("this member or its leader makes no progress with writes".to_owned()),
-        Ok(Err(error)) => Err(Status::from(error).message().to_owned()),
-        Err(_) => Err(TIMEOUT.to_owned()),
-    }
+    tokio::time::timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|_| Err(TIMEOUT.to_owned()))
 }
 
 /// The values of one name in a query.

@@ -2,8 +2,9 @@
 //! does not know is a variable of the session, which the server refuses if it does not know it either.
 
 use super::settings::{
-    AddressError, Check, DATABASE_DEFAULT, Encryption, Host, Identity, MYSQL_SESSION, MYSQL_SESSION_IF_KNOWN,
-    Mode, Mysql, PASSWORD_FILE, Password, Protocol, SET_BY_US, Settings, Tls, invalid,
+    AddressError, Check, DATABASE_DEFAULT, Encryption, FENCED_FAILOVER, Host, Identity, MYSQL_SESSION,
+    MYSQL_SESSION_IF_KNOWN, Mode, Mysql, PASSWORD_FILE, Password, Protocol, SET_BY_US, Settings, Tls,
+    invalid,
 };
 use percent_encoding::percent_decode_str;
 use std::time::Duration;
@@ -47,6 +48,7 @@ pub(super) fn parse(rest: &str, tls: &Tls) -> Result<Settings, AddressError> {
             is_direct: false,
         },
         connect_max: None,
+        has_fenced_failover: false,
         protocol: Protocol::Mysql(Mysql::default()),
         unused: Vec::new(),
         hidden: Vec::new(),
@@ -132,6 +134,7 @@ fn apply(query: &str, settings: &mut Settings) -> Result<Mysql, AddressError> {
             "allowCleartextPasswords" => mysql.allows_cleartext = flag()?,
             "allowNativePasswords" => mysql.refuses_native = !flag()?,
             "single_primary" => mysql.has_single_primary = flag()?,
+            FENCED_FAILOVER => settings.has_fenced_failover = flag()?,
             PASSWORD_FILE => settings.password = Password::File(value.to_string().into()),
             "timeout" => {
                 let max = duration(value).ok_or_else(|| invalid(name, "it must be a time such as 10s"))?;

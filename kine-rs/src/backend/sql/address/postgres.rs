@@ -5,8 +5,8 @@
 
 use super::files;
 use super::settings::{
-    AddressError, ChannelBinding, Check, DATABASE_DEFAULT, Encryption, Host, Identity, Mode, PASSWORD_FILE,
-    POSTGRES_SESSION, Password, Postgres, Protocol, SET_BY_US, Settings, Tls, invalid,
+    AddressError, ChannelBinding, Check, DATABASE_DEFAULT, Encryption, FENCED_FAILOVER, Host, Identity, Mode,
+    PASSWORD_FILE, POSTGRES_SESSION, Password, Postgres, Protocol, SET_BY_US, Settings, Tls, invalid,
 };
 use percent_encoding::percent_decode_str;
 use sqlx::postgres::PgConnectOptions;
@@ -90,6 +90,9 @@ pub(super) fn parse(rest: &str, tls: &Tls, environment: Environment<'_>) -> Resu
         database: parameters.take("dbname").unwrap_or_else(|| DATABASE_DEFAULT.to_owned()),
         encryption: encryption(&mut parameters, skips_check, &home)?,
         connect_max: (seconds > 0).then(|| Duration::from_secs(seconds.into())),
+        has_fenced_failover: parameters
+            .choose(FENCED_FAILOVER, &[("true", true), ("false", false)])?
+            .unwrap_or(false),
         protocol: Protocol::Postgres(protocol(parameters, &mut unused)?),
         unused,
         hidden,

@@ -8,6 +8,7 @@ use std::time::Duration;
 pub(super) const DATABASE_DEFAULT: &str = "kubernetes";
 /// Parameter that kine does not have: the file with the password.
 pub(super) const PASSWORD_FILE: &str = "password_file";
+pub(super) const FENCED_FAILOVER: &str = "fenced_failover";
 pub(super) const SET_BY_US: &str = "the datastore needs a value of its own";
 
 /// Files for TLS towards the database, from kine's flags.
@@ -56,6 +57,8 @@ pub struct Settings {
     pub encryption: Encryption,
     /// Time limit for a login at one IP address.
     pub connect_max: Option<Duration>,
+    /// The operator vouches that a former primary never takes writes again, so commits that are missing are lost for good.
+    pub has_fenced_failover: bool,
     pub protocol: Protocol,
     /// Parameters that change nothing, each with the reason.
     pub unused: Vec<(String, &'static str)>,

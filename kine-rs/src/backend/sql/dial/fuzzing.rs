@@ -22,13 +22,14 @@ pub fn log_in(endpoint: &str, sent: &[u8]) -> bool {
         match &address.settings().protocol {
             Protocol::Postgres(options) => {
                 let (mut stream, _) = postgres::log_in(socket, None, &login, options).await?;
-                session::PostgresFacts::ask(&mut stream, true).await?;
+                session::PostgresFacts::ask(&mut stream, true, address.route()).await?;
                 session::set_up_postgres(&mut stream).await
             }
             Protocol::Mysql(options) => {
                 session::set_up_mysql(
                     &mut mysql::log_in(socket, None, &login, options, false).await?,
                     options,
+                    address.route(),
                 )
                 .await
             }

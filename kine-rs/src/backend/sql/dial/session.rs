@@ -2,6 +2,7 @@
 //! its answers.
 
 use super::wire::{Stream, mysql, postgres, unexpected};
+use crate::backend::sql::address::Route;
 use crate::backend::sql::address::settings::{
     MYSQL_SESSION, MYSQL_SESSION_IF_KNOWN, Mysql, POSTGRES_SESSION,
 };
@@ -33,7 +34,7 @@ pub struct PostgresFacts {
 
 impl PostgresFacts {
     /// Refuses a server that is too old or takes no writes. `needs_schema`: the session is for the datastore's tables.
-    pub async fn ask(stream: &mut Stream, needs_schema: bool) -> Result<Self, Cause> {
+    pub async fn ask(stream: &mut Stream, needs_schema: bool, route: Route) -> Result<Self, Cause> {
         const FACTS: &str = "SET LOCAL statement_timeout = 0;
             SELECT current_setting('server_version_num'), pg_is_in_recovery(), current_setting('transaction_read_only'),
                 current_schema(), current_setting('search_path'), pg_backend_pid()";
@@ -47,10 +48,10 @@ impl PostgresFacts {
                 "the server has version {major}; upgrade it to {POSTGRES_MIN} or later"
             )));
         }
-        if in_recovery == "t" {
+        if route == Route::Writable && in_recovery == "t" {
             return Err(Cause::read_only("the server is a standby"));
         }
-        if read_only == "on" {
+        if route == Route::Writable && read_only == "on" {
             return Err(Cause::read_only("the server is read-only (default_transaction_read_only is on)"));
         }
         if needs_schema && schema.is_empty() {
@@ -74,7 +75,7 @@ pub async fn set_up_postgres(stream: &mut Stream) -> Result<(), Cause> {
     postgres::query(stream, &statements).await.map(drop)
 }
 
-pub async fn set_up_mysql(stream: &mut Stream, options: &Mysql) -> Result<(), Cause> {
+pub async fn set_up_mysql(stream: &mut Stream, options: &Mysql, route: Route) -> Result<(), Cause> {
     set_names(stream, options).await?;
     let given = options.variables.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     // Before the variables are read, because `sql_select_limit` would cut that list too.
@@ -86,7 +87,7 @@ pub async fn set_up_mysql(stream: &mut Stream, options: &Mysql) -> Result<(), Ca
         mysql::query(stream, &format!("SHOW VARIABLES WHERE Variable_name IN ({})", names.join(","))).await?;
     let pairs = rows.into_iter().filter_map(|row| <[String; 2]>::try_from(row).ok());
     let server = Variables(pairs.map(|[name, value]| (name, value)).collect());
-    server.check(options)?;
+    server.check(options, route)?;
     set(stream, MYSQL_SESSION_IF_KNOWN.iter().copied().filter(|(name, _)| server.0.contains_key(*name)))
         .await?;
     if server.value("group_replication_single_primary_mode") == "OFF" && !options.has_single_primary {
@@ -138,7 +139,7 @@ impl Variables {
         !matches!(self.value(name), "" | "OFF" | "0" | "none")
     }
 
-    fn check(&self, options: &Mysql) -> Result<(), Cause> {
+    fn check(&self, options: &Mysql, route: Route) -> Result<(), Cause> {
         let version = self.value("version");
         let [major, minor] = if version.contains("MariaDB") { MARIADB_MIN } else { MYSQL_MIN };
         let numbers: Vec<u32> = version.split('.').take(2).filter_map(|number| number.parse().ok()).collect();
@@ -153,7 +154,7 @@ impl Variables {
                  would be lost. {ONE_NODE}"
             )));
         }
-        match MYSQL_READ_ONLY.iter().find(|name| self.is_on(name)) {
+        match MYSQL_READ_ONLY.iter().find(|name| route == Route::Writable && self.is_on(name)) {
             Some(name) => Err(Cause::read_only(&format!("the server is read-only ({name} is on)"))),
             None => Ok(()),
         }
@@ -184,7 +185,10 @@ mod tests {
             let server = Variables(
                 variables.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect(),
             );
-            server.check(&Mysql { has_single_primary, ..Mysql::default() }).err().map(|cause| cause.kind)
+            server
+                .check(&Mysql { has_single_primary, ..Mysql::default() }, Route::Writable)
+                .err()
+                .map(|cause| cause.kind)
         };
         let galera = [("wsrep_on", "ON"), ("wsrep_provider", "/usr/lib/galera/libgalera_smm.so")];
         assert_eq!((check(&galera, false), check(&galera, true)), (Some(Kind::Refused), None));

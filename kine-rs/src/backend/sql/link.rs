@@ -1,0 +1,111 @@
+//! What this process can send within its turn. Batches are kept below that size, and the values of a larger command are sent ahead: they
+//! wait in `kine_records`, and the batch copies them from there.
+
+use super::address::Address;
+use super::connection::{Connection, Value, quick, quick_for, with_values};
+use super::failure::Failure;
+use crate::batch::Row;
+use bytes::Bytes;
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+/// The part of a turn that is for sending.
+const SENDING: Duration = Duration::from_millis(500);
+/// The upper end fits into one statement as text.
+const CAPACITY: RangeInclusive<usize> = 16 << 10..=1536 << 10;
+/// A shorter value takes no more bytes than a reference to it.
+const VALUE_BYTES_MIN: usize = 128;
+/// Values are sent ahead in parcels of about this size.
+const PARCEL_BYTES: usize = 256 << 10;
+/// Bytes of a parcel that may take as long as one row does: 40 kB a second.
+const BYTES_AS_ROW: usize = 4;
+
+pub struct Link {
+    process: i64,
+    /// Bytes that pass in `SENDING`.
+    capacity: usize,
+    /// The values that were sent ahead, each with the expression that reads it.
+    pub ahead: HashMap<Bytes, String>,
+    has_parcels: bool,
+}
+
+impl Link {
+    pub fn new(process: i64) -> Link {
+        Link { process, capacity: 4 * CAPACITY.start(), ahead: HashMap::new(), has_parcels: false }
+    }
+
+    /// Size after which a batch takes no further command.
+    pub fn round_bytes(&self) -> usize {
+        self.capacity / 2
+    }
+
+    pub fn measured(&mut self, bytes: usize, since: Instant) {
+        let capacity = (bytes as f64 * SENDING.div_duration_f64(since.elapsed())) as usize;
+        // The time of a small statement is that of the distance and the disk.
+        if capacity > self.capacity || bytes >= self.round_bytes() {
+            self.capacity = capacity.clamp(*CAPACITY.start(), *CAPACITY.end());
+        }
+    }
+
+    /// The values to send ahead; none if the rows fit into a turn as they are.
+    pub fn excess(&self, rows: &[&Row]) -> Vec<Bytes> {
+        let unsent = || {
+            rows.iter()
+                .map(|row| &row.value)
+                .filter(|value| value.len() >= VALUE_BYTES_MIN && !self.ahead.contains_key(*value))
+        };
+        if unsent().map(Bytes::len).sum::<usize>() > self.capacity {
+            unsent().cloned().collect()
+        } else {
+            Vec::new()
+        }
+    }
+
+    pub async fn send_ahead(
+        &mut self,
+        connection: &mut Connection,
+        address: &Address,
+        mut values: Vec<Bytes>,
+    ) -> Result<(), Failure> {
+        while !values.is_empty() {
+            let name = format!("parcel/{}/{:x}", self.process, rand::random::<u64>());
+            let (mut parcel, mut references) = (Vec::new(), Vec::new());
+            while let Some(value) = values.pop_if(|_| parcel.len() < PARCEL_BYTES) {
+                const READ: &str =
+                    "(SELECT SUBSTRING(value FROM ? FOR ?) FROM kine_records WHERE bucket = 0 AND name = ?)";
+                let place = [
+                    Value::Number(parcel.len() as i64 + 1),
+                    Value::Number(value.len() as i64),
+                    Value::Bytes(name.as_bytes()),
+                ];
+                parcel.extend_from_slice(&value);
+                references.push((value, with_values(READ, &place, connection.is_postgres())));
+            }
+            self.has_parcels = true;
+            let (row, begun) = ([Value::Bytes(name.as_bytes()), Value::Bytes(&parcel)], Instant::now());
+            let insert = connection.execute("INSERT INTO kine_records VALUES (0, ?, ?)", &row);
+            quick_for(parcel.len() / BYTES_AS_ROW, address, insert).await?;
+            self.measured(parcel.len(), begun);
+            self.ahead.extend(references);
+        }
+        Ok(())
+    }
+
+    pub fn has_parcels(&self) -> bool {
+        self.has_parcels
+    }
+
+    pub async fn clear(&mut self, connection: &mut Connection, address: &Address) -> Result<(), Failure> {
+        self.ahead.clear();
+        quick(address, remove_parcels(connection, self.process)).await?;
+        self.has_parcels = false;
+        Ok(())
+    }
+}
+
+pub async fn remove_parcels(connection: &mut Connection, process: i64) -> Result<(), sqlx::Error> {
+    let bounds = ["/", "0"].map(|end| format!("parcel/{process}{end}"));
+    let bounds = bounds.each_ref().map(|bound| Value::Bytes(bound.as_bytes()));
+    connection.execute("DELETE FROM kine_records WHERE bucket = 0 AND name > ? AND name < ?", &bounds).await
+}

@@ -1,0 +1,147 @@
+//! A database that has lost commits: after a failover to a replica that was behind, or a restore.
+//!
+//! The store goes on only at a revision that no client has seen, with everything before it compacted, so all watches begin anew. A person
+//! decides that, unless the endpoint says that the server with the missing commits never comes back.
+
+use super::address::Address;
+use super::address::settings::Protocol;
+use super::append::{Appending, Lock, append};
+use super::connection::{Connection, Value, quick};
+use super::failure::Failure;
+use super::turn::Turn;
+use super::{Place, load, schema};
+use crate::about::LOST_COMMITS;
+use crate::batch::{Batch, Record, StoredRecord};
+use sqlx::Error;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+/// Time for which a database may lack the last known batch. A replica that took over can still be applying what it has received.
+const LACKS_MAX: Duration = Duration::from_secs(30);
+/// The same where the store goes on by itself. PostgreSQL has applied everything when it takes writes.
+const FENCED_POSTGRES_LACKS_MAX: Duration = Duration::from_secs(5);
+/// More revisions and rows than other processes can have seen beyond those that this one knows.
+const MARGIN: i64 = 1_000_000_000;
+/// Name of the record with the revision at which the store went on after its last loss.
+const RESUMED: &[u8] = b"resumed";
+
+/// The newest that a process has seen of a store.
+#[derive(Clone, Copy)]
+pub struct Known {
+    pub place: Place,
+    pub revision: i64,
+}
+
+pub fn lacks_max(address: &Address) -> Duration {
+    match &address.settings().protocol {
+        Protocol::Postgres(_) if address.settings().has_fenced_failover => FENCED_POSTGRES_LACKS_MAX,
+        _ => LACKS_MAX,
+    }
+}
+
+/// Checks at a start that the database has what this process knew at its end.
+pub async fn check(
+    connection: &mut Connection,
+    address: &Address,
+    known: Known,
+    lacks_since: &mut Option<Instant>,
+) -> Result<(), Failure> {
+    const FROM: &str = "SELECT seq, id FROM kine_batches WHERE seq >= ? ORDER BY seq LIMIT 1";
+    let first = quick(address, connection.numbers(FROM, &[Value::Number(known.place.seq)])).await?;
+    let is_present = first.is_some_and(|[seq, id]| seq > known.place.seq || id == known.place.id);
+    if is_present || quick(address, number(connection, RESUMED)).await? > known.revision {
+        return Ok(());
+    }
+    if first.is_none() && lacks_since.get_or_insert_with(Instant::now).elapsed() < lacks_max(address) {
+        address.doubt_server();
+        return Err(Failure::incomplete(address));
+    }
+    if address.settings().has_fenced_failover {
+        return resume(connection, address, known).await;
+    }
+    quick(address, halt(connection, known.revision + MARGIN)).await?;
+    Err(Failure::refused(address, schema::LOST.to_owned()))
+}
+
+/// Keeps all processes from using the tables. When they go on, the revision is at least this one.
+pub async fn halt(connection: &mut Connection, revision: i64) -> Result<(), Error> {
+    connection.lock().await?;
+    // Another process may have known more.
+    let revision = revision.max(newest_revision(connection).await?);
+    let records = raised(revision).map(|record| record.to_stored());
+    for StoredRecord { bucket, key, value } in records.into_iter().chain([resumed(revision)]) {
+        let (bucket, key, value) = (Value::Number(bucket), Value::Bytes(&key), value.unwrap_or_default());
+        connection.execute("DELETE FROM kine_records WHERE bucket = ? AND name = ?", &[bucket, key]).await?;
+        connection
+            .execute("INSERT INTO kine_records VALUES (?, ?, ?)", &[bucket, key, Value::Bytes(&value)])
+            .await?;
+    }
+    connection.execute("UPDATE kine_head SET format = ?", &[Value::Number(schema::HALTED)]).await?;
+    connection.unlock("COMMIT").await
+}
+
+/// Raises the revision and an alarm, unless another process has. The batch claims rows that it lacks, so every process reads the store anew.
+pub async fn resume(connection: &mut Connection, address: &Address, known: Known) -> Result<(), Failure> {
+    let mut turn = Turn::default();
+    turn.take(address).await?;
+    let resume = async {
+        let last = load::newest(connection).await?;
+        if number(connection, RESUMED).await? > known.revision {
+            return Ok(true);
+        }
+        let head = connection.numbers("SELECT member_id, term FROM kine_head WHERE id = 1", &[]).await?;
+        let [member_id, term] = head.ok_or(Error::RowNotFound)?.map(|number| number as u64);
+        let revision = known.revision.max(newest_revision(connection).await?) + MARGIN;
+        let records = raised(revision)
+            .into_iter()
+            .chain([Record::AlarmRaised { member_id, alarm: LOST_COMMITS }])
+            .collect();
+        let appending = Appending {
+            batch: &Batch { term, records, ..Batch::default() },
+            rows: &[],
+            ahead: &HashMap::new(),
+            record: Some(resumed(revision)),
+            place: last.followed_by(last.next_location.max(known.place.next_location) + MARGIN),
+            after: last.id,
+            lock: Lock::OfTurn,
+            wakes_as: Some(-1),
+        };
+        append(connection, &appending).await
+    };
+    let is_resumed = quick(address, resume).await;
+    turn.end().await;
+    if !is_resumed? {
+        return Err(Failure::incomplete(address));
+    }
+    tracing::error!(
+        "{address}: it has lost commits that were acknowledged, up to revision {}. Going on with the data that it has, because of \
+         fenced_failover=true; clients read everything again, and the alarm LOSTCOMMITS stays until you disarm it",
+        known.revision
+    );
+    Ok(())
+}
+
+fn raised(revision: i64) -> [Record; 2] {
+    [Record::RevisionFloor(revision), Record::CompactRevision(revision)]
+}
+
+fn resumed(revision: i64) -> StoredRecord {
+    StoredRecord { key: RESUMED.to_vec(), ..Record::RevisionFloor(revision).to_stored() }
+}
+
+async fn newest_revision(connection: &mut Connection) -> Result<i64, Error> {
+    let [of_rows] = connection
+        .numbers("SELECT revision FROM kine_rows ORDER BY location DESC LIMIT 1", &[])
+        .await?
+        .unwrap_or([0]);
+    Ok(of_rows.max(number(connection, &Record::RevisionFloor(0).to_stored().key).await?))
+}
+
+/// A single value of the store; 0 if it has none.
+async fn number(connection: &mut Connection, name: &[u8]) -> Result<i64, Error> {
+    Ok(connection
+        .record(0, name)
+        .await?
+        .and_then(|value| value.try_into().ok())
+        .map_or(0, i64::from_be_bytes))
+}

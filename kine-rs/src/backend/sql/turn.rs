@@ -1,0 +1,65 @@
+//! The turn of a process that was outrun: the others wait while it evaluates its commands again.
+//!
+//! A turn is the lock on `kine_head`, held by a connection that does nothing else. So the server ends it after two idle seconds, whatever
+//! becomes of the process, its link and its statements. Only fairness depends on it: a batch that arrives after the turn is stored or outrun
+//! like any other.
+
+use super::address::Address;
+use super::connection::{Connection, Idle, quick};
+use super::failure::Failure;
+use std::time::{Duration, Instant};
+
+/// After a longer turn, the others get as much time before this process has its next.
+const BRIEF: Duration = Duration::from_millis(100);
+/// As in the statements of `Connection::lock`.
+const TURN_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub struct Turn {
+    idle: Option<Idle>,
+    held: Option<(Connection, Instant)>,
+    not_before: Option<Instant>,
+}
+
+impl Turn {
+    pub fn is_held(&self) -> bool {
+        self.held.is_some()
+    }
+
+    /// Waits until this process may have a turn again, and connects for it.
+    pub async fn prepare(&mut self, address: &Address) -> Result<(), Failure> {
+        if let Some(at) = self.not_before.take() {
+            tokio::time::sleep_until(at.into()).await;
+        }
+        self.idle = Some(Connection::from_idle(self.idle.take(), address).await?.into());
+        Ok(())
+    }
+
+    pub async fn take(&mut self, address: &Address) -> Result<(), Failure> {
+        let mut connection = Connection::from_idle(self.idle.take(), address).await?;
+        quick(address, connection.lock()).await?;
+        self.held = Some((connection, Instant::now()));
+        Ok(())
+    }
+
+    pub async fn end(&mut self) {
+        // The server has closed the connection if the turn took too long.
+        if let Some(mut connection) = self.give_up()
+            && let Ok(Ok(())) = tokio::time::timeout(TURN_MAX, connection.unlock("ROLLBACK")).await
+        {
+            self.idle = Some(connection.into());
+        }
+    }
+
+    pub fn disconnect(&mut self) {
+        self.idle = None;
+        self.give_up();
+    }
+
+    fn give_up(&mut self) -> Option<Connection> {
+        let (connection, since) = self.held.take()?;
+        let took = since.elapsed().min(TURN_MAX);
+        self.not_before = (took > BRIEF).then(|| since + 2 * took);
+        Some(connection)
+    }
+}
