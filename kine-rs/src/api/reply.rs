@@ -84,9 +84,17 @@ impl Encoded {
 }
 
 /// gRPC's header of a message: not compressed, its length.
-fn put_header(len: usize, out: &mut BytesMut) {
+pub(super) fn put_header(len: usize, out: &mut BytesMut) {
     out.put_u8(0);
     out.put_u32(u32::try_from(len).expect("the length was checked"));
+}
+
+pub(super) fn check_len(len: usize) -> Result<(), Status> {
+    if len > MESSAGE_BYTES_MAX {
+        let text = format!("grpc: trying to send message larger than max ({len} vs. {MESSAGE_BYTES_MAX})");
+        return Err(Status::resource_exhausted(text));
+    }
+    Ok(())
 }
 
 fn with_header(len: usize) -> BytesMut {
@@ -199,14 +207,7 @@ impl Message {
 
     /// Refuses a message that is too large for gRPC, with gRPC's error.
     pub fn check_len(&self) -> Result<(), Status> {
-        if self.len > MESSAGE_BYTES_MAX {
-            let text = format!(
-                "grpc: trying to send message larger than max ({} vs. {MESSAGE_BYTES_MAX})",
-                self.len
-            );
-            return Err(Status::resource_exhausted(text));
-        }
-        Ok(())
+        check_len(self.len)
     }
 
     /// Largest amount of memory that the message takes while it is written: the connection's buffer with the piece that fills it, the piece

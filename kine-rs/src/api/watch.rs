@@ -2,11 +2,13 @@
 //!
 //! The service is written by hand because responses carry events that are encoded already.
 
+mod body;
+
 use super::Api;
 use super::caller::Credentials;
 use super::error::watch_refusal;
 use crate::auth::{Access, Refusal};
-use crate::store::watch::{Create, Frame, Item, Stream};
+use crate::store::watch::{Create, Frame, Item, Outgoing, Stream};
 use bytes::Bytes;
 use futures::Stream as Responses;
 use prost::Message;
@@ -16,9 +18,9 @@ use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{DecodeBuf, Decoder};
 use tonic::codegen::{BoxFuture, Service, StdError};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 type Frames = Pin<Box<dyn Responses<Item = Result<Frame, Status>> + Send>>;
 
@@ -29,9 +31,24 @@ impl Api {
         credentials: Credentials,
         requests: Streaming<WatchRequest>,
     ) -> Result<Frames, Status> {
-        let stream =
-            self.store.hub().open().await.ok_or_else(|| Status::unavailable(super::error::STOPPED))?;
-        Ok(Box::pin(self.clone().serve(credentials, stream, requests)))
+        let (api, outgoing) =
+            (self.clone(), self.clone().serve(credentials, self.open_watch().await?, requests));
+        Ok(Box::pin(async_stream::try_stream! {
+            for await outgoing in outgoing {
+                for frame in api.frames(outgoing?.whole().await?) {
+                    api.store.metrics().operations.events.inc_by(frame.events.len() as u64);
+                    yield frame;
+                }
+            }
+        }))
+    }
+
+    async fn open_watch(&self) -> Result<Stream, Status> {
+        self.store.hub().open().await.ok_or_else(|| Status::unavailable(super::error::STOPPED))
+    }
+
+    fn frames(&self, item: Item) -> Vec<Frame> {
+        item.into_frames(self.store.identity(), self.limits.message_bytes_max(), watch_refusal)
     }
 
     fn serve(
@@ -39,24 +56,18 @@ impl Api {
         credentials: Credentials,
         stream: Stream,
         mut requests: Streaming<WatchRequest>,
-    ) -> impl Responses<Item = Result<Frame, Status>> + Send {
+    ) -> impl Responses<Item = Result<Outgoing, Status>> + Send {
         async_stream::try_stream! {
             // As etcd: a client that has no more requests still gets its events.
             let mut more_requests = true;
             let failed = |status: &Status| self.store.metrics().grpc.receive_failed("watch", status);
             loop {
                 let next = tokio::select! {
-                    item = stream.queue.pop() => Next::Send(item),
+                    item = stream.queue.next() => Next::Send(item),
                     request = next_request(&stream, &mut requests), if more_requests => Next::Handle(request),
                 };
                 match next {
-                    Next::Send(Some(item)) => {
-                        self.store.metrics().operations.events.inc_by(item.event_count() as u64);
-                        let fragment_bytes = self.limits.message_bytes_max();
-                        for frame in item.into_frames(self.store.identity(), fragment_bytes, watch_refusal) {
-                            yield frame;
-                        }
-                    }
+                    Next::Send(Some(item)) => yield item,
                     Next::Handle(request) => match request.inspect_err(failed)? {
                         Some(request) => self.handle(&credentials, &stream, request).await,
                         None => more_requests = false,
@@ -100,7 +111,7 @@ fn cancel_reason(refusal: Refusal) -> String {
 }
 
 enum Next {
-    Send(Option<Item>),
+    Send(Option<Outgoing>),
     Handle(Result<Option<WatchRequest>, Status>),
 }
 
@@ -162,59 +173,23 @@ where
                     Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http()
                 );
             }
-            let limit = api.limits.message_bytes_max();
-            let mut grpc = tonic::server::Grpc::new(FrameCodec)
-                .apply_max_message_size_config(Some(limit), Some(usize::MAX));
-            Ok(grpc.streaming(WatchMethod { api }, request).await)
+            if let Some(encoding) = request.headers().get("grpc-encoding").filter(|name| *name != "identity")
+            {
+                let text = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
+                return Ok(Status::unimplemented(text).into_http());
+            }
+            let limit = Some(api.limits.message_bytes_max());
+            let request = Request::from_http(
+                request.map(|body| Streaming::new_request(RequestDecoder, body, None, limit)),
+            );
+            Ok(match api.open_watch().await {
+                Ok(stream) => body::response(
+                    api.clone(),
+                    api.serve(Credentials::of(&request), stream, request.into_inner()),
+                ),
+                Err(status) => status.into_http(),
+            })
         })
-    }
-}
-
-struct WatchMethod {
-    api: Api,
-}
-
-impl tonic::server::StreamingService<WatchRequest> for WatchMethod {
-    type Response = Frame;
-    type ResponseStream = Frames;
-    type Future = BoxFuture<Response<Self::ResponseStream>, Status>;
-
-    fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
-        let api = self.api.clone();
-        let credentials = Credentials::of(&request);
-        Box::pin(async move { api.watch(credentials, request.into_inner()).await.map(Response::new) })
-    }
-}
-
-/// Requests as usual, responses from frames.
-#[derive(Clone, Copy, Default)]
-struct FrameCodec;
-
-impl Codec for FrameCodec {
-    type Encode = Frame;
-    type Decode = WatchRequest;
-    type Encoder = FrameEncoder;
-    type Decoder = RequestDecoder;
-
-    fn encoder(&mut self) -> FrameEncoder {
-        FrameEncoder
-    }
-
-    fn decoder(&mut self) -> RequestDecoder {
-        RequestDecoder
-    }
-}
-
-struct FrameEncoder;
-
-impl Encoder for FrameEncoder {
-    type Item = Frame;
-    type Error = Status;
-
-    fn encode(&mut self, frame: Frame, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        out.reserve(frame.encoded_len());
-        frame.encode(out);
-        Ok(())
     }
 }
 

@@ -147,6 +147,7 @@ impl Store {
             options.progress_interval,
             WatchBudget::new(options.watch_bytes),
         );
+        let hub = hub.pinning(pins.clone());
         let (mailbox, commands) = mpsc::channel(PROPOSALS_MAX);
         let (requests, asked) = mpsc::channel(REQUESTS_MAX);
         let waiting = Arc::<Waiting>::default();

@@ -244,3 +244,56 @@ async fn previous_values_are_read_from_disk_when_none_is_in_memory() {
     }
     server.stop();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_of_a_large_deletion_take_a_fraction_of_its_size() {
+    const KEYS: usize = 10_000;
+    const VALUE_BYTES: usize = 10_000;
+    let server = Process::kine(&[]);
+    let mut kv = KvClient::new(connect(&server.url()).await);
+    let pair = |key: usize| (format!("k{key:05}"), vec![key as u8; VALUE_BYTES]);
+    put_all(
+        &mut kv,
+        (0..KEYS).map(pair).map(|(key, value)| PutRequest {
+            key: key.into(),
+            value: value.into(),
+            ..Default::default()
+        }),
+    )
+    .await;
+    let mut watches = Vec::new();
+    for fragment in [false, true, false] {
+        let create = WatchCreateRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            prev_kv: true,
+            fragment,
+            ..Default::default()
+        };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let mut client = WatchClient::new(connect(&server.url()).await).max_decoding_message_size(usize::MAX);
+        let mut responses = client.watch(stream::iter([request])).await.unwrap().into_inner();
+        assert!(responses.message().await.unwrap().unwrap().created);
+        watches.push((fragment, responses));
+    }
+    server.forget_peak();
+    let before = server.rss_bytes();
+    let all =
+        proto::etcdserverpb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    kv.delete_range(all).await.unwrap();
+    kv.put(PutRequest { key: "k".into(), ..Default::default() }).await.unwrap();
+    for (fragment, mut responses) in watches {
+        let mut expected = (0..KEYS).map(pair);
+        while expected.len() > 0 {
+            let response = responses.message().await.unwrap().unwrap();
+            for (event, (key, value)) in response.events.into_iter().zip(&mut expected) {
+                assert!(event.kv.unwrap().key == key && event.prev_kv.unwrap().value == value, "{key}");
+            }
+            assert_eq!(response.fragment, expected.len() > 0);
+            assert!(fragment || !response.fragment);
+        }
+        assert_eq!(responses.message().await.unwrap().unwrap().events.len(), 1);
+    }
+    let grown = server.peak_rss_bytes().saturating_sub(before);
+    assert!(grown < KEYS * VALUE_BYTES / 3, "{grown}");
+}

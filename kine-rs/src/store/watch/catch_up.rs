@@ -5,12 +5,14 @@
 //! all watchers is read again for the rest. Decides nothing about liveness: it reports how far it got, the hub decides.
 
 use super::budget::WatchBudget;
-use super::event::{Events, Item};
-use super::history::{Block, History};
+use super::event::{Events, Item, change};
+use super::history::{Block, Extent, History};
+use super::long::{Long, Source};
 use super::message::{CaughtUp, Create, Outcome};
-use super::queue::Queue;
+use super::queue::{Outgoing, Queue};
 use super::recent::Entry;
-use crate::backend::interface::{Changeset, KeyChange, ReadError, Row, RowReader};
+use crate::backend::interface::{Changeset, KeyChange, ReadError, RowReader};
+use crate::backend::pin::Pins;
 use crate::mvcc::{ReadView, State, Version};
 use crate::store::cache::ValueCache;
 use crate::threshold::Threshold;
@@ -20,8 +22,8 @@ use proto::mvccpb::KeyValue;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// Bytes of values read per step, which is also about what one response has.
-const STEP_BYTES_MAX: Threshold = Threshold::new(512 << 10, 512);
+/// Bytes of events made per step, which is also about what one response has.
+const STEP_BYTES_MAX: Threshold = Threshold::new(512 << 10, 2 << 10);
 
 pub struct Behind {
     pub watcher: usize,
@@ -38,6 +40,7 @@ pub struct Job {
     pub cache: Arc<ValueCache>,
     pub history: Arc<History>,
     pub memory: WatchBudget,
+    pub pins: Pins,
 }
 
 /// Changes of one block of the history that are watched.
@@ -48,6 +51,8 @@ struct Step {
     /// The place in the block of each change in `entry`.
     places: Vec<usize>,
     entry: Entry,
+    /// In place of the changes: a single revision that exceeds a step.
+    large: Option<Extent>,
 }
 
 impl Job {
@@ -89,7 +94,8 @@ impl Job {
     /// Reads one step and queues it for as many watchers as there is room for. Returns those whose next revision was
     /// compacted meanwhile. Blocks.
     fn step(&mut self, from: i64, upto: i64) -> Result<Vec<CaughtUp>, ReadError> {
-        let step = match self.read(from, upto) {
+        let (view, pin) = crate::store::pin(&self.pins, &self.published, None);
+        let step = match self.read(&view, from, upto) {
             // Compaction has passed this step: watchers that need it are cancelled below, the rest continue after it.
             Err(ReadError::Gone(_)) => None,
             read => Some(read?),
@@ -101,10 +107,19 @@ impl Job {
             .partition(|behind| behind.next.max(from) < compact_revision);
         self.watchers = kept;
         if let Some(mut step) = step {
-            let next = step.next;
+            let (next, reader, memory) = (step.next, self.history.reader.clone(), self.memory.clone());
+            let large =
+                step.large.take().map(|extent| Arc::new(Source { extent, view, pin, reader, memory }));
             for behind in self.watchers.iter_mut().filter(|behind| behind.next < next) {
                 let load = |change: &KeyChange| prev_kv(&self.cache, self.history.reader.as_ref(), change);
-                behind.feed(&mut step, upto, &self.queue, &self.memory, load)?;
+                match &large {
+                    Some(source) if source.extent.may_concern(&behind.create.watched) => {
+                        let long = Long::new(source.clone(), behind.create.clone(), behind.watch_id, upto);
+                        self.queue.push_unless(&behind.cancelled, Outgoing::Long(Box::new(long)));
+                    }
+                    Some(_) => {}
+                    None => behind.feed(&mut step, upto, &self.queue, &self.memory, load)?,
+                }
                 behind.next = next;
                 if !self.queue.has_room() {
                     break;
@@ -116,7 +131,7 @@ impl Job {
     }
 
     /// Changes of watched keys from revision `from` on, in whole revisions.
-    fn read(&self, from: i64, upto: i64) -> Result<Step, ReadError> {
+    fn read(&self, view: &ReadView, from: i64, upto: i64) -> Result<Step, ReadError> {
         let block = self.history.block(from, upto)?;
         let mut next = block.next.min(upto + 1);
         let mut is_watched = vec![false; block.rows.len()];
@@ -124,24 +139,31 @@ impl Job {
             block.places(&create.watched, *first..next).for_each(|place| is_watched[place] = true);
         }
         let mut places: Vec<usize> = (0..is_watched.len()).filter(|&place| is_watched[place]).collect();
-        let version = |place: &usize| block.rows[*place].version;
-        let mut bytes = 0;
-        let too_many = |place: &&usize| {
-            bytes += version(place).value_len as usize;
-            STEP_BYTES_MAX.is_exceeded(bytes)
-                && version(place).mod_revision > version(&places[0]).mod_revision
+        let mut changes: Vec<KeyChange> =
+            places.iter().map(|&place| change(view, block.rows[place].clone())).collect();
+        let costliest =
+            self.watchers.iter().max_by_key(|behind| behind.create.prev_kv).expect("a step has watchers");
+        let (mut bytes, mut large) = (0, block.large.clone().filter(|extent| extent.revision <= upto));
+        let too_many = |(at, change): &(usize, &KeyChange)| {
+            bytes += costliest.create.event_bytes(change);
+            STEP_BYTES_MAX.is_exceeded(bytes) && *at > 0
         };
-        if let Some(place) = places.iter().find(too_many) {
-            next = version(place).mod_revision;
-            places.retain(|place| version(place).mod_revision < next);
+        if let Some((_, change)) = changes.iter().enumerate().find(too_many) {
+            next = change.version.mod_revision;
+            changes.retain(|change| change.version.mod_revision < next);
+            places.truncate(changes.len());
+            if changes.is_empty() {
+                large = Some(Extent::of(
+                    &block.rows[block.rows.partition_point(|row| row.version.mod_revision < next)..],
+                ));
+                next += 1;
+            }
         }
-        let versions: Vec<Version> = places.iter().map(version).collect();
+        let versions: Vec<Version> = changes.iter().map(|change| change.version).collect();
         let values = self.cache.look_up(&versions, |missing| self.history.reader.load(missing))?;
-        let view = self.published.load_full();
-        let rows = places.iter().map(|&place| block.rows[place].clone());
-        let changes = rows.zip(values).map(|(row, value)| change(&view, Row { value, ..row })).collect();
+        changes.iter_mut().zip(values).for_each(|(change, value)| change.value = value);
         let entry = Entry::new(Arc::new(Changeset { revision: next, changes }));
-        Ok(Step { block, next, places, entry })
+        Ok(Step { block, next, places, entry, large })
     }
 }
 
@@ -160,11 +182,10 @@ impl Behind {
         load: impl Fn(&KeyChange) -> Result<Option<KeyValue>, ReadError>,
     ) -> Result<(), ReadError> {
         let create = &self.create;
-        let Step { block, next, places, entry } = step;
+        let Step { block, next, places, entry, .. } = step;
         let mut events: Vec<Bytes> = Vec::new();
         for place in block.places(&create.watched, self.next..*next) {
-            let is_deleted = block.rows[place].version.is_tombstone();
-            if !(if is_deleted { create.no_delete } else { create.no_put }) {
+            if create.wants(&block.rows[place].version) {
                 let at = places.binary_search(&place).expect("the step has what its watchers watch");
                 events.push(entry.encoded(at, create.prev_kv, memory, &load)?);
             }
@@ -172,18 +193,13 @@ impl Behind {
         if !events.is_empty() {
             let events = Events::Many(events.into());
             let (watch_id, fragment) = (self.watch_id, create.fragment);
-            queue.push_unless(&self.cancelled, Item::Events { watch_id, revision, fragment, events });
+            queue.push_unless(
+                &self.cancelled,
+                Outgoing::Item(Item::Events { watch_id, revision, fragment, events }),
+            );
         }
         Ok(())
     }
-}
-
-fn change(view: &ReadView, row: Row) -> KeyChange {
-    let created = !row.version.is_tombstone() && row.version.version == 1;
-    // As etcd: the value before the compact revision is not readable, though it may still be stored.
-    let readable = row.version.mod_revision > view.compact_revision;
-    let old = if created || !readable { None } else { view.before(&row.key, row.version.mod_revision) };
-    KeyChange { key: row.key, version: row.version, value: row.value, old }
 }
 
 /// The previous key-value. As in etcd there is none once compaction has dropped its row.

@@ -2,7 +2,8 @@
 
 use super::budget::WatchBudget;
 use crate::apply::Identity;
-use crate::backend::interface::KeyChange;
+use crate::backend::interface::{KeyChange, Row};
+use crate::mvcc::ReadView;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::{Message, length_delimiter_len};
 use proto::etcdserverpb::WatchResponse;
@@ -185,4 +186,13 @@ pub fn encode(change: &KeyChange, prev_kv: Option<KeyValue>, memory: &WatchBudge
     out.push(EVENTS_TAG);
     event.encode_length_delimited(&mut out).expect("the buffer grows");
     memory.counted(out)
+}
+
+/// A stored row as a change.
+pub(super) fn change(view: &ReadView, row: Row) -> KeyChange {
+    let created = !row.version.is_tombstone() && row.version.version == 1;
+    // As etcd: the value before the compact revision is not readable, though it may still be stored.
+    let readable = row.version.mod_revision > view.compact_revision;
+    let old = if created || !readable { None } else { view.before(&row.key, row.version.mod_revision) };
+    KeyChange { key: row.key, version: row.version, value: row.value, old }
 }

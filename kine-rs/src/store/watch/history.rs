@@ -3,13 +3,15 @@
 use super::by_key::ByKey;
 use super::index::Watched;
 use crate::backend::interface::{ReadError, Row, RowReader, ScanFrom};
+use crate::mvcc::Location;
 use crate::threshold::Threshold;
+use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 /// Rows read at once.
-const BLOCK_ROWS: Threshold = Threshold::new(1000, 8);
+pub(super) const BLOCK_ROWS: Threshold = Threshold::new(1000, 8);
 /// Blocks kept for other streams, and the most that the keys of each may have.
 const BLOCKS_MAX: Threshold = Threshold::new(32, 4);
 const BLOCK_KEY_BYTES_MAX: Threshold = Threshold::new(256 << 10, 1 << 10);
@@ -26,6 +28,44 @@ pub(super) struct Block {
     pub next: i64,
     pub rows: Vec<Row>,
     by_key: ByKey<usize>,
+    /// In place of the rows of a single revision that has too many.
+    pub large: Option<Extent>,
+}
+
+/// Where the rows of one revision are.
+#[derive(Clone)]
+pub(super) struct Extent {
+    pub revision: i64,
+    pub location: Location,
+    pub rows: usize,
+    /// The lowest and the highest.
+    keys: [Bytes; 2],
+}
+
+impl Extent {
+    /// Of the first row's revision.
+    pub fn of(rows: &[Row]) -> Extent {
+        let Row { key, version, .. } = &rows[0];
+        let mut extent = Extent {
+            revision: version.mod_revision,
+            location: version.location,
+            rows: 0,
+            keys: [key.clone(), key.clone()],
+        };
+        extent.add(rows);
+        extent
+    }
+
+    fn add(&mut self, rows: &[Row]) {
+        for row in rows.iter().take_while(|row| row.version.mod_revision == self.revision) {
+            self.rows += 1;
+            self.keys = [(&self.keys[0]).min(&row.key).clone(), (&self.keys[1]).max(&row.key).clone()];
+        }
+    }
+
+    pub fn may_concern(&self, watched: &Watched) -> bool {
+        watched.contains(watched.start().clamp(&self.keys[0], &self.keys[1]))
+    }
 }
 
 impl History {
@@ -54,21 +94,29 @@ impl Block {
     fn read(reader: &dyn RowReader, from: i64, upto: i64) -> Result<Block, ReadError> {
         let mut rows = reader.scan_heads(ScanFrom::Revision(from), BLOCK_ROWS.get())?;
         BLOCK_ROWS.note(rows.len());
-        let last = rows.last().map_or(upto, |last| last.version.mod_revision.min(upto));
-        // The last revision is delivered whole. Its end is known once a row of a later revision, or no further row, was read.
-        let mut rows_max = 1;
-        while let Some(row) = rows.last().filter(|row| row.version.mod_revision == last) {
-            let rest = reader.scan_heads(ScanFrom::Location(row.version.location + 1), rows_max)?;
-            if rest.is_empty() {
-                break;
+        let (mut next, mut large) =
+            (rows.last().map_or(upto, |last| last.version.mod_revision.min(upto)) + 1, None);
+        let is_open = |row: &&Row| row.version.mod_revision + 1 == next;
+        let after =
+            |row: &Row, rows_max| reader.scan_heads(ScanFrom::Location(row.version.location + 1), rows_max);
+        // Revisions are delivered whole, and the last one may go on.
+        if let Some(last) = rows.last().filter(is_open)
+            && after(last, 1)?.first().filter(is_open).is_some()
+        {
+            if is_open(&&rows[0]) {
+                let extent = large.insert(Extent::of(&rows));
+                while let Some(last) = rows.last().filter(is_open) {
+                    rows = after(last, BLOCK_ROWS.get())?;
+                    extent.add(&rows);
+                }
+                rows.clear();
+            } else {
+                next -= 1;
             }
-            rows.extend(rest);
-            rows_max = BLOCK_ROWS.get();
         }
-        let next = last + 1;
         rows.retain(|row| row.version.mod_revision < next);
         let by_key = ByKey::new(rows.iter().enumerate().map(|(place, row)| (row.key.clone(), place)));
-        Ok(Block { first: from, next, rows, by_key })
+        Ok(Block { first: from, next, rows, by_key, large })
     }
 
     /// Places of the rows that are watched and have one of the revisions, in their order.
@@ -85,7 +133,7 @@ mod tests {
     use crate::batch::{Batch, Version};
 
     #[test]
-    fn a_block_ends_with_the_revision_that_fills_it() {
+    fn a_block_has_whole_revisions_or_the_extent_of_a_large_one() {
         // No multiple of the block's size falls on the end of a revision.
         let revisions =
             [(2, 1), (3, BLOCK_ROWS.get()), (4, BLOCK_ROWS.get()), (5, 3 * BLOCK_ROWS.get()), (6, 1)];
@@ -101,13 +149,13 @@ mod tests {
         opened.storage.append(&Arc::new(batch)).unwrap();
         let read = |from, upto| {
             let block = Block::read(opened.reader.as_ref(), from, upto).unwrap();
-            (block.next, block.rows.len())
+            (block.next, block.rows.len(), block.large.map(|extent| extent.rows))
         };
-        assert_eq!(read(2, 6), (4, 1 + BLOCK_ROWS.get()));
-        assert_eq!(read(4, 6), (5, BLOCK_ROWS.get()));
-        assert_eq!(read(5, 6), (6, 3 * BLOCK_ROWS.get()));
-        assert_eq!(read(2, 2), (3, 1));
-        assert_eq!(read(6, 8), (7, 1));
-        assert_eq!(read(7, 8), (9, 0));
+        assert_eq!(read(2, 6), (3, 1, None));
+        assert_eq!(read(4, 6), (5, BLOCK_ROWS.get(), None));
+        assert_eq!(read(5, 6), (6, 0, Some(3 * BLOCK_ROWS.get())));
+        assert_eq!(read(2, 2), (3, 1, None));
+        assert_eq!(read(6, 8), (7, 1, None));
+        assert_eq!(read(7, 8), (9, 0, None));
     }
 }

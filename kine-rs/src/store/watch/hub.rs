@@ -19,6 +19,7 @@ use super::queue::Queue;
 use super::recent::{Entry, RecentChanges};
 use crate::apply::Identity;
 use crate::backend::interface::{Changeset, KeyChange, RowReader};
+use crate::backend::pin::Pins;
 use crate::invariant::enforce_in_tests;
 use crate::mvcc::State;
 use crate::store::budget::has_place;
@@ -40,6 +41,10 @@ const MAILBOX_MAX: usize = 4096;
 const WATCHERS_MAX: usize = 1 << 20;
 /// Distinct irregular ranges; one more is refused. The last quarter is for streams with few of them.
 const IRREGULAR_RANGES_MAX: usize = 8 << 10;
+/// The events of one revision may take this fraction (one quarter) of the free memory of watches.
+const REVISION_PART: usize = 4;
+/// Or as many bytes as this.
+const REVISION_BYTES_MIN: usize = 256 << 10;
 
 pub struct Hub {
     mailbox: mpsc::Receiver<HubMessage>,
@@ -68,6 +73,7 @@ struct Core {
     /// Streams that ask for progress, each with the revision that clients could read then.
     asked: VecDeque<(i64, u64)>,
     memory: WatchBudget,
+    pins: Pins,
 }
 
 struct Registered {
@@ -98,7 +104,7 @@ struct Watcher {
     busy: bool,
 }
 
-/// A previous value has to be read from the disk.
+/// A previous value has to be read from the disk, or the events are too large to be made at once.
 struct NotInMemory;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -139,8 +145,15 @@ impl Hub {
             progress_watchers: 0,
             asked: VecDeque::new(),
             memory,
+            pins: Pins::default(),
         };
         (Hub { mailbox, closed, core }, handle)
+    }
+
+    /// Lets watchers hold back the rows of a large revision while they read it.
+    pub(crate) fn pinning(mut self, pins: Pins) -> Hub {
+        self.core.pins = pins;
+        self
     }
 
     /// Runs on the calling thread until stopped.
@@ -271,9 +284,18 @@ impl Core {
     fn deliver(&mut self, entry: &mut Entry) {
         let revision = entry.changeset.revision;
         let changes = entry.changeset.clone();
-        let mut concerned: Vec<(usize, u32)> = Vec::new();
+        let (mut concerned, mut crowded): (Vec<(usize, u32)>, _) = (Vec::new(), BTreeSet::new());
+        let concerned_max = self.revision_bytes_max() / size_of::<(usize, u32)>();
         for (at, change) in changes.changes.iter().enumerate() {
-            self.index.matching(&change.key, |watcher| concerned.push((watcher, at as u32)));
+            self.index.matching(&change.key, |watcher| match at == 0 || concerned.len() < concerned_max {
+                true => concerned.push((watcher, at as u32)),
+                false => drop(crowded.insert(watcher)),
+            });
+        }
+        for key in crowded {
+            if self.watchers[key].standing == Standing::Live && self.watchers[key].next <= revision {
+                self.fall_behind(key, revision);
+            }
         }
         if changes.changes.len() > 1 {
             concerned.sort_unstable();
@@ -292,19 +314,26 @@ impl Core {
         }
     }
 
+    fn revision_bytes_max(&self) -> usize {
+        (self.memory.free() / REVISION_PART).max(REVISION_BYTES_MIN)
+    }
+
     /// The events of `changes` that pass the watcher's filters, encoded; `None` when none do.
     fn encode_for(
         &self,
         watcher: &Watcher,
         entry: &mut Entry,
-        changes: impl Iterator<Item = u32>,
+        changes: impl ExactSizeIterator<Item = u32> + Clone,
     ) -> Result<Option<Events>, NotInMemory> {
+        let bytes = |at| watcher.create.event_bytes(&entry.changeset.changes[at as usize]);
+        if changes.len() > 1 && changes.clone().map(bytes).sum::<usize>() > self.revision_bytes_max() {
+            return Err(NotInMemory);
+        }
         let compact_revision = self.published.load().compact_revision;
         let mut events = Vec::new();
         for at in changes {
             let change = &entry.changeset.changes[at as usize];
-            let deleted = change.version.is_tombstone();
-            if (deleted && watcher.create.no_delete) || (!deleted && watcher.create.no_put) {
+            if !watcher.create.wants(&change.version) {
                 continue;
             }
             // As etcd: the value before the compact revision is not readable, though it may still be stored.

@@ -3,7 +3,8 @@
 use super::event::WatchRefusal;
 use super::index::Watched;
 use super::queue::Queue;
-use crate::backend::interface::Changeset;
+use crate::backend::interface::{Changeset, KeyChange};
+use crate::mvcc::Version;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -37,6 +38,18 @@ impl Create {
             fragment: false,
             progress_notify: false,
         }
+    }
+
+    /// True if a change passes the filters.
+    pub(super) fn wants(&self, version: &Version) -> bool {
+        !(if version.is_tombstone() { self.no_delete } else { self.no_put })
+    }
+
+    /// Memory of the event for a change, about.
+    pub(super) fn event_bytes(&self, change: &KeyChange) -> usize {
+        const OVERHEAD: usize = 200;
+        let versions = [change.version].into_iter().chain(change.old.filter(|_| self.prev_kv));
+        OVERHEAD + versions.map(|version| change.key.len() + version.value_len as usize).sum::<usize>()
     }
 
     /// Range of a create request: an empty key means the first, `\0` as end means "from the key on".

@@ -6,6 +6,8 @@
 
 use super::budget::WatchBudget;
 use super::event::Item;
+use super::long::Long;
+use crate::backend::interface::ReadError;
 use crate::threshold::Threshold;
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -35,8 +37,31 @@ struct QueueState {
     closed: bool,
 }
 
+pub enum Outgoing {
+    Item(Item),
+    Long(Box<Long>),
+}
+
+impl Outgoing {
+    fn item(&self) -> Option<&Item> {
+        if let Outgoing::Item(item) = self { Some(item) } else { None }
+    }
+
+    fn place_bytes(&self) -> usize {
+        self.item().map_or(size_of::<Long>(), Item::place_bytes)
+    }
+
+    /// For a caller inside this process.
+    pub async fn whole(self) -> Result<Item, ReadError> {
+        match self {
+            Outgoing::Item(item) => Ok(item),
+            Outgoing::Long(long) => long.whole().await,
+        }
+    }
+}
+
 struct Waiting {
-    item: Item,
+    item: Outgoing,
     /// With the events that were not in the queue already.
     bytes: usize,
 }
@@ -49,7 +74,7 @@ impl Queue {
     /// Adds an answer, whatever the queue holds.
     pub(super) fn push(&self, item: Item) {
         let mut state = self.lock();
-        self.add(&mut state, item);
+        self.add(&mut state, Outgoing::Item(item));
     }
 
     /// Adds an event unless the queue is full; false: it was not added.
@@ -58,13 +83,13 @@ impl Queue {
         BYTES_MAX.note(state.bytes);
         let fits = state.bytes < self.bytes_max();
         if fits {
-            self.add(&mut state, item);
+            self.add(&mut state, Outgoing::Item(item));
         }
         fits
     }
 
     /// Adds events of a watcher unless it was cancelled meanwhile.
-    pub(super) fn push_unless(&self, cancelled: &AtomicBool, item: Item) {
+    pub(super) fn push_unless(&self, cancelled: &AtomicBool, item: Outgoing) {
         let mut state = self.lock();
         if !cancelled.load(Ordering::Acquire) {
             self.add(&mut state, item);
@@ -76,12 +101,17 @@ impl Queue {
         let mut state = self.lock();
         cancelled.store(true, Ordering::Release);
         if let Some(answer) = answer {
-            self.add(&mut state, answer);
+            self.add(&mut state, Outgoing::Item(answer));
         }
     }
 
     /// The next item; `None` once the queue is closed.
     pub async fn pop(&self) -> Option<Item> {
+        self.next().await?.whole().await.inspect_err(|_| self.close()).ok()
+    }
+
+    /// Like `pop`, and leaves a large revision to the caller.
+    pub(crate) async fn next(&self) -> Option<Outgoing> {
         loop {
             let readable = self.readable.notified();
             {
@@ -127,7 +157,7 @@ impl Queue {
 
     /// Events that wait.
     pub(super) fn event_count(&self) -> usize {
-        self.lock().items.iter().map(|waiting| waiting.item.event_count()).sum()
+        self.lock().items.iter().filter_map(|waiting| waiting.item.item()).map(Item::event_count).sum()
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -145,15 +175,17 @@ impl Queue {
         self.writable.notify_waiters();
     }
 
-    fn add(&self, state: &mut QueueState, item: Item) {
+    fn add(&self, state: &mut QueueState, item: Outgoing) {
         if state.closed {
             return;
         }
         let place = item.place_bytes();
-        let address = item.address();
+        let address = item.item().and_then(Item::address);
         let known = address.is_some() && address == state.last;
         state.last = address;
-        let bytes = if known { place } else { place + item.event_bytes() };
+        // A large revision fills the queue.
+        let bytes =
+            if known { place } else { place + item.item().map_or(BYTES_MAX.get(), Item::event_bytes) };
         state.bytes += bytes;
         self.memory.add(place);
         state.items.push_back(Waiting { item, bytes });

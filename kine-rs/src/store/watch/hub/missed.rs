@@ -146,6 +146,7 @@ impl Core {
             cache: self.cache.clone(),
             history,
             memory: self.memory.clone(),
+            pins: self.pins.clone(),
         };
         let to_hub = self.to_self.clone();
         self.jobs.spawn(async move {
