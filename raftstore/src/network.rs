@@ -114,6 +114,7 @@ pub struct Local {
     pub state_machine: Arc<dyn StateMachine>,
     pub arrivals: mpsc::Sender<Arrival>,
     membership: Mutex<Membership>,
+    members_changed: watch::Sender<()>,
     /// A snapshot that was interrupted. The connection that receives chunks holds the lock.
     partial: tokio::sync::Mutex<Option<transfer::Partial>>,
     /// Changes with each connection that brings a snapshot.
@@ -197,6 +198,7 @@ impl Network {
             state_machine,
             arrivals: sender,
             membership: Mutex::default(),
+            members_changed: watch::Sender::new(()),
             partial: Default::default(),
             snapshot_connected: watch::Sender::new(()),
             snapshot_term: AtomicU64::new(0),
@@ -221,6 +223,7 @@ impl Network {
     /// Takes in the members. Those that were removed are refused from now on.
     pub fn set_members(&mut self, membership: &Membership) {
         self.local.membership.lock().expect("no holder of the membership panics").clone_from(membership);
+        self.local.members_changed.send_replace(());
     }
 
     /// Connects to these members, of which some have new addresses, and forgets all others.
@@ -462,8 +465,13 @@ async fn serve(local: Arc<Local>, greeting: Greeting, connection: Connection) {
         local.state_machine.observe(Measured::Connected { here: local.member, from });
         let _ = local.arrivals.send(Arrival::Connected { from, url: greeting.url }).await;
     }
+    let mut changes = local.members_changed.subscribe();
     let result = match greeting.channel {
-        Channel::Urgent => read(&local, from, connection).await,
+        // A removed member gets no heartbeat, so it sends nothing. This makes it connect again, and the refusal tells it.
+        Channel::Urgent => tokio::select! {
+            read = read(&local, from, connection) => read,
+            _ = changes.wait_for(|()| local.has_removed(from)) => Ok(()),
+        },
         Channel::Entries => read(&local, from, Counted { connection, bytes: &local.entry_bytes }).await,
         Channel::Requests => requests::answer(&local, from, connection).await,
         Channel::Roster => roster::answer(&local, connection).await,
