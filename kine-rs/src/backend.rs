@@ -21,6 +21,8 @@ pub use files::paths::rows_directory;
 pub(crate) use files::paths::{beside, directory_of, sync_directory};
 pub use interface::{ImageStore, Images};
 pub use raft::data_dir::{DataDirError, DataDirState};
+#[doc(hidden)]
+pub use raft::evidence_directory;
 pub use raft::{
     Options as RaftOptions, Removal, Suggestions, found_alone, identity as raft_identity, mark_joining,
     received_bytes as raft_received_bytes,

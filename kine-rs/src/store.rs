@@ -191,6 +191,9 @@ impl Store {
 
     /// A view that is as fresh as asked for.
     pub async fn read(&self, freshness: Freshness) -> Result<ReadView, Unavailable> {
+        if self.group().is_some_and(raftstore::Handle::differs) {
+            return Err(Unavailable);
+        }
         if let Some(reads) = self.inner.reads.as_ref().filter(|_| freshness == Freshness::Linearizable) {
             let readable = self.inner.signals.readable(reads.ask());
             let answered = tokio::time::timeout(REQUEST_TIMEOUT, readable).await;

@@ -448,7 +448,7 @@ fn falsify(rows: &Path, value: &[u8], other: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_data_differs_raises_an_alarm() {
+async fn a_member_whose_data_differs_is_repaired_if_there_is_a_majority() {
     let mut group = Group::start(MEMBERS).await;
     let leader = group.leader().await;
     let follower = (leader + 1) % MEMBERS;
@@ -474,12 +474,41 @@ async fn a_member_whose_data_differs_raises_an_alarm() {
     }
     assert!(group.metric(leader, "etcd_network_peer_round_trip_time_seconds_count") > Some(0.0));
 
-    let id = group.kill(follower).await;
-    falsify(
-        &group.dir().join(format!("m{follower}/member/state.rows")),
-        b"the right value",
-        b"the wrong value",
-    );
+    let falsified = async |group: &mut Group| {
+        let id = group.kill(follower).await;
+        falsify(
+            &group.dir().join(format!("m{follower}/member/state.rows")),
+            b"the right value",
+            b"the wrong value",
+        );
+        id
+    };
+    let evidence = group.dir().join(format!("m{follower}/member/state.rows.differing"));
+    for leads in [false, true] {
+        let target_id = falsified(&mut group).await;
+        // As the leader, it must be found out by the others.
+        let flags: &[&str] = if leads { &["--corrupt-check-time=1h"] } else { &[] };
+        group.members[follower] = group.spawn_with(follower, "existing", flags);
+        group.ready(follower).await;
+        if leads {
+            let mut of_leader = MaintenanceClient::new(group.channel(group.leader().await).await);
+            of_leader.move_leader(proto::etcdserverpb::MoveLeaderRequest { target_id }).await.unwrap();
+        }
+        let mut own = KvClient::new(group.channel(follower).await);
+        testkit::wait::until_async("the repair", async || {
+            kv.put(PutRequest { key: "other".into(), ..Default::default() }).await.unwrap();
+            let read = own.range(RangeRequest { key: "k".into(), ..Default::default() }).await.ok()?;
+            (read.get_ref().kvs[0].value == "the right value").then_some(())
+        })
+        .await;
+        let mut kept =
+            std::fs::read_dir(&evidence).unwrap().map(|file| std::fs::read(file.unwrap().path()).unwrap());
+        assert!(kept.any(|file| file.windows(15).any(|bytes| bytes == b"the wrong value")));
+        std::fs::remove_dir_all(&evidence).unwrap();
+    }
+
+    falsified(&mut group).await;
+    group.kill((follower + 1) % MEMBERS).await;
     group.start_again(follower);
     group.ready(follower).await;
     let mut maintenance = MaintenanceClient::new(group.channel(leader).await);
@@ -491,7 +520,7 @@ async fn a_member_whose_data_differs_raises_an_alarm() {
         }
         assert!(Instant::now() < deadline, "nobody has noticed");
     };
-    assert_eq!((alarms[0].member_id, alarms[0].alarm), (id, AlarmType::Corrupt as i32));
+    assert_eq!((alarms[0].alarm, evidence.exists()), (AlarmType::Corrupt as i32, false));
     let refused = kv.put(PutRequest { key: "k".into(), ..Default::default() }).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: corrupt cluster");
 }

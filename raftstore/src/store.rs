@@ -97,6 +97,8 @@ struct Shared {
     in_flight: AtomicUsize,
     /// True while the log waits for space on the disk.
     is_stalled: AtomicBool,
+    /// True until data that differs from the majority's has been replaced.
+    differs: AtomicBool,
     /// The leader in `view`, for callers that ask with each request.
     leader: AtomicU64,
     /// Ordinary requests and urgent ones.
@@ -118,8 +120,8 @@ struct Inbox {
     installed: bool,
     /// Damage that the state machine has found in its data.
     damage: Option<String>,
-    /// Each with whether it is urgent.
-    questions: Vec<(Question, bool)>,
+    /// Each with whether it is urgent, and its receiver unless that is the leader.
+    questions: Vec<(Question, bool, Option<u64>)>,
     changes: Vec<(Change, oneshot::Sender<Result<(), ProposeChangeError>>)>,
     transfer: Option<u64>,
     /// Callers that wait until another member leads.
@@ -189,6 +191,17 @@ impl Handle {
         self.tell(|inbox| inbox.damage = Some(damage));
     }
 
+    /// Notes whether the state machine's data can be read, and is wrong.
+    #[doc(hidden)]
+    pub fn set_differs(&self, differs: bool) {
+        self.shared.differs.store(differs, Ordering::Release);
+    }
+
+    #[doc(hidden)]
+    pub fn differs(&self) -> bool {
+        self.shared.differs.load(Ordering::Acquire)
+    }
+
     /// Sends a request to the leader's state machine, which is this member's own one if it leads.
     ///
     /// # Errors
@@ -205,9 +218,17 @@ impl Handle {
         self.ask(body, true).await
     }
 
+    /// Like [`Handle::request`], to any member.
+    #[doc(hidden)]
+    pub async fn request_of(&self, member: u64, body: Bytes) -> Result<Bytes, RequestError> {
+        let (answer, answered) = oneshot::channel();
+        self.tell(|inbox| inbox.questions.push((Question { body, answer }, false, Some(member))));
+        answered.await.unwrap_or(Err(RequestError::Unknown))
+    }
+
     async fn ask(&self, body: Bytes, is_urgent: bool) -> Result<Bytes, RequestError> {
         let (answer, answered) = oneshot::channel();
-        self.tell(|inbox| inbox.questions.push((Question { body, answer }, is_urgent)));
+        self.tell(|inbox| inbox.questions.push((Question { body, answer }, is_urgent, None)));
         self.shared.requests[usize::from(is_urgent)]
             .of(async { answered.await.unwrap_or(Err(RequestError::Unknown)) })
             .await
@@ -426,6 +447,7 @@ impl Stopped {
             wake: Notify::new(),
             in_flight: AtomicUsize::new(0),
             is_stalled: AtomicBool::new(false),
+            differs: AtomicBool::new(false),
             leader: AtomicU64::new(machine.status().leader),
             view: Mutex::new(View { status: machine.status(), membership, followers: Vec::new() }),
             requests: Default::default(),

@@ -2,6 +2,7 @@
 //!
 //! Asks nothing that would write to the datastore.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -28,6 +29,9 @@ pub struct Condition {
     has_started: AtomicBool,
     own: Reporter,
     others: Reporter,
+    /// Exists after a repair of this member.
+    evidence: PathBuf,
+    repair: Reporter,
 }
 
 impl Condition {
@@ -38,6 +42,8 @@ impl Condition {
             database,
             has_started: AtomicBool::new(false),
             own: Reporter::new("datastore"),
+            evidence: kine_rs::backend::evidence_directory(&paths.database()),
+            repair: Reporter::new("datastore"),
             others: Reporter::new("other controllers"),
         })
     }
@@ -52,6 +58,13 @@ impl Condition {
 
     pub async fn examine(&self) -> Datastore {
         let mut found = Datastore { kind: self.kind.to_string(), ..Datastore::default() };
+        self.repair.show(
+            Severity::Warning,
+            self.evidence.exists().then(|| {
+                "this controller's data differed from that of the others, and was replaced".to_owned()
+            }),
+            format!("check this machine's memory and disk, then remove {}", self.evidence.display()),
+        );
         if self.kind != DatastoreKind::ExternalEtcd {
             // The fields that were found in time are shown.
             timeout(ANSWERED_WITHIN, self.ask(&mut found)).await.ok();

@@ -11,6 +11,7 @@
 
 pub(super) mod continuation;
 pub(super) mod data_dir;
+mod evidence;
 mod founding;
 mod mailbox;
 mod open;
@@ -22,6 +23,7 @@ mod simulated;
 mod transfer;
 
 pub use data_dir::identity;
+pub use evidence::evidence_directory;
 pub use open::{OpenError, create, mark_joining, open};
 pub use options::{Options, Removal, Suggestions, found_alone};
 pub use transfer::received_bytes;
@@ -102,6 +104,8 @@ struct Replicated {
     is_forced: bool,
     /// It has skipped an entry of another history for that.
     has_skipped: bool,
+    /// The last turn has replaced data that differed from the majority's.
+    is_repaired: bool,
     /// There is no other member.
     is_alone: bool,
     /// Kinds of records that this member knows.
@@ -194,6 +198,11 @@ impl Replicated {
         let incoming = install.snapshot.into_any().downcast::<Incoming>();
         let incoming = incoming.expect("the mailbox has made the sink");
         drop(self.rows.take());
+        if self.group.differs() {
+            evidence::keep(&self.database);
+            self.is_repaired = true;
+            self.mailbox.wake();
+        }
         let open = |lock| rowfiles::open(&self.options, &self.database, self.files.clone(), lock, 0);
         let replaced = incoming.replace().and_then(|()| rowfiles::lock(&self.options.dir));
         let opened = replaced.and_then(open).unwrap_or_else(|error| failed(&error));
@@ -236,6 +245,9 @@ impl Log for Replicated {
         // Now the published state has every batch that was stored.
         let mailbox = self.mailbox.clone();
         mailbox.pulse.turn();
+        if std::mem::take(&mut self.is_repaired) {
+            self.group.set_differs(false);
+        }
         if let Err(error) = self.rows().rotate(|| mailbox.records()) {
             stop_process(&error.to_string());
         }

@@ -268,12 +268,10 @@ impl Task {
         {
             tracing::error!(%damage, "fetching all data again from another member");
         }
-        for (question, is_urgent) in questions {
-            match self.machine.status().leader {
-                leader if leader == self.shared.member => {
-                    self.state_machine.request(question.ask_here(leader))
-                }
-                leader => self.network.request(leader, question, is_urgent),
+        for (question, is_urgent, to) in questions {
+            match to.unwrap_or(self.machine.status().leader) {
+                to if to == self.shared.member => self.state_machine.request(question.ask_here(to)),
+                to => self.network.request(to, question, is_urgent),
             }
         }
         self.changes.extend(changes);

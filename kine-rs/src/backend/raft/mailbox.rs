@@ -50,6 +50,12 @@ impl Mailbox {
         (listener.pin)().0.records()
     }
 
+    pub fn wake(&self) {
+        if let Some(listener) = self.listener.get() {
+            (listener.wake)();
+        }
+    }
+
     pub fn take(&self) -> Vec<Event> {
         std::mem::take(&mut *self.events.lock().expect("no holder of the events panics"))
     }
@@ -69,9 +75,7 @@ impl StateMachine for Mailbox {
             }
         }
         self.events.lock().expect("no holder of the events panics").extend(events);
-        if let Some(listener) = self.listener.get() {
-            (listener.wake)();
-        }
+        self.wake();
     }
 
     fn request(&self, request: Request) {

@@ -145,6 +145,7 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
         synced: 0,
         is_forced: options.force_new_cluster,
         has_skipped: false,
+        is_repaired: false,
         is_alone: false,
         own_level: options.level,
         level: 0,

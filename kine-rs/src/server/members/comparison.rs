@@ -1,45 +1,124 @@
 //! Compares what the members of a raft group have stored: each one that follows hashes its rows now and then, and the leader's hash
-//! of the same revision must be the same. If it isn't, the alarm CORRUPT names the member, and nothing can be changed until an
-//! operator has looked: the two would answer reads differently for ever.
+//! of the same revision must be the same. Every row is read for that, so a comparison also finds rows that can't be read any more.
 //!
-//! Every row is read for that, so a comparison also finds rows that can't be read any more.
+//! If the two differ, both ask all voters. The one that a majority contradicts serves no reads until it has the data of the others. Without a
+//! majority nobody knows who is right: the alarm CORRUPT then refuses changes until an operator has looked.
 
 use super::leader;
 use crate::store::hashed::Hashed;
 use crate::store::{Freshness, Store};
+use bytes::Bytes;
+use futures::future::join_all;
+use prost::Message;
+use raftstore::Handle;
 use std::time::Duration;
+use tokio::time::{sleep, timeout};
 
 /// Bytes that may be read for each interval: a larger store is compared less often, so that this never takes much of a disk.
 const BYTES_PER_INTERVAL: u64 = 64 << 20;
+/// Time for a member to hash so many bytes, and to catch up before.
+const HASHED_WITHIN: Duration = Duration::from_secs(20);
+/// Attempts to find a majority. A member may be starting, or a compaction may come in between.
+const POLLS_MAX: usize = 3;
+const POLL_AGAIN_AFTER: Duration = Duration::from_secs(2);
+
+/// Requests to another member: for its hash of the revision that follows, and to compare itself with the voters. No protobuf message
+/// begins with a zero, so earlier releases leave them unanswered.
+const HASH: &[u8] = b"\0hash";
+const EXAMINE: &[u8] = b"\0examine";
 
 /// Compares this member with the leader until the store ends. `interval` is that of a small store.
-pub async fn run(store: Store, group: raftstore::Handle, interval: Duration) {
+pub async fn run(store: Store, group: Handle, interval: Duration) {
     loop {
-        let pieces = (store.allocated() / BYTES_PER_INTERVAL).max(1);
-        tokio::time::sleep(interval.saturating_mul(u32::try_from(pieces).unwrap_or(u32::MAX))).await;
-        if !store.leads() && differs(&store, &group).await {
+        sleep(scaled(interval, &store)).await;
+        if store.leads() || group.differs() {
+            continue;
+        }
+        let Some(there) = leader::hash_of_leader(&group).await else { continue };
+        let here = own_hash(&store, Some(there.revision)).await;
+        // After a compaction in between, the next comparison will tell.
+        let Some(here) =
+            here.filter(|here| here.compact_revision == there.compact_revision && *here != there)
+        else {
+            continue;
+        };
+        if !examine(&store, &group).await {
+            tracing::error!(
+                revision = there.revision,
+                here = here.hash,
+                leader = there.hash,
+                "the data of this member differs from the leader's, and no majority has either: changes are refused (alarm CORRUPT). \
+                 Start the other members, or remove the damaged one; then clear the alarm"
+            );
             leader::report_corrupt(&group).await;
         }
     }
 }
 
-async fn differs(store: &Store, group: &raftstore::Handle) -> bool {
-    let Some(there) = leader::hash_of_leader(group).await else { return false };
-    // Until this member has what the leader had.
-    if store.read(Freshness::Linearizable).await.is_err() {
-        return false;
+pub fn is_request(body: &[u8]) -> bool {
+    body.starts_with(HASH) || body == EXAMINE
+}
+
+pub async fn serve(store: &Store, body: &[u8]) -> Option<Bytes> {
+    let Some(revision) = body.strip_prefix(HASH) else {
+        return (store.leads() && examine(store, store.group()?).await).then(Bytes::new);
+    };
+    Some(own_hash(store, Some(i64::from_be_bytes(revision.try_into().ok()?))).await?.encode_to_vec().into())
+}
+
+/// Begins the repair of this member or of the leader, if a majority has other data. Returns false if there is no majority.
+async fn examine(store: &Store, group: &Handle) -> bool {
+    for _ in 0..POLLS_MAX {
+        if group.differs() {
+            return true;
+        }
+        let Some((here, right, majority)) = poll(store, group).await else {
+            sleep(POLL_AGAIN_AFTER).await;
+            continue;
+        };
+        let leader = group.status().leader;
+        if leader != group.member_id() && !majority.contains(&leader) {
+            // The leader first, because a repair copies its data.
+            timeout(scaled(HASHED_WITHIN, store), group.request_of(leader, Bytes::from_static(EXAMINE)))
+                .await
+                .ok();
+        } else if here != right {
+            group.set_differs(true);
+            group.damaged(format!(
+                "this member's hash of revision {} is {}, and the majority's {}",
+                here.revision, here.hash, right.hash
+            ));
+        }
+        return true;
     }
-    let Some(here) = Hashed::here(store, Some(there.revision)).await else { return false };
-    // A compaction came in between: the next comparison will tell.
-    if here.compact_revision != there.compact_revision || here == there {
-        return false;
-    }
-    tracing::error!(
-        revision = there.revision,
-        here = here.hash,
-        leader = there.hash,
-        "the data of this member differs from the leader's: changes are refused (alarm CORRUPT). Remove the damaged member, \
-         clear the alarm, and let the member join again with an empty directory"
-    );
-    true
+    false
+}
+
+/// This member's hash, the hash of a majority, and the voters of that majority.
+async fn poll(store: &Store, group: &Handle) -> Option<(Hashed, Hashed, Vec<u64>)> {
+    let (here, members) = (own_hash(store, None).await?, group.membership());
+    let ask = |id| async move {
+        if id == group.member_id() {
+            return Some((id, here));
+        }
+        let request = group.request_of(id, [HASH, &here.revision.to_be_bytes()].concat().into());
+        let there = Hashed::decode(timeout(scaled(HASHED_WITHIN, store), request).await.ok()?.ok()?).ok()?;
+        (there.compact_revision == here.compact_revision).then_some((id, there))
+    };
+    let voters: Vec<u64> = members.voters().map(|voter| voter.id).collect();
+    let hashes: Vec<_> = join_all(voters.into_iter().map(ask)).await.into_iter().flatten().collect();
+    hashes.iter().find_map(|(_, hash)| {
+        let alike: Vec<u64> = hashes.iter().filter(|(_, other)| other == hash).map(|(id, _)| *id).collect();
+        (alike.len() >= members.quorum()).then_some((here, *hash, alike))
+    })
+}
+
+/// Once this member has what the others have.
+async fn own_hash(store: &Store, revision: Option<i64>) -> Option<Hashed> {
+    store.read(Freshness::Linearizable).await.ok()?;
+    Hashed::here(store, revision).await
+}
+
+fn scaled(time: Duration, store: &Store) -> Duration {
+    time.saturating_mul(u32::try_from((store.allocated() / BYTES_PER_INTERVAL).max(1)).unwrap_or(u32::MAX))
 }

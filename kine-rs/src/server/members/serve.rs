@@ -1,6 +1,6 @@
 //! Serves the requests that other members forward to this one: decodes a request, identifies its client, and lets the store execute it.
 
-use super::legacy;
+use super::{comparison, legacy};
 use crate::api::Api;
 use crate::api::reply::HeldReply;
 use crate::apply::{ApplyError, NotNow};
@@ -27,6 +27,9 @@ pub async fn run(api: Api, mut requests: mpsc::Receiver<PeerRequest>) {
         }
         let api = api.clone();
         tasks.spawn(async move {
+            if comparison::is_request(&body) {
+                return Box::pin(comparison::serve(&api.store, &body)).await.map_or((), answer);
+            }
             tokio::select! {
                 biased;
                 served = serve(&api, body) => served.map_or((), answer),

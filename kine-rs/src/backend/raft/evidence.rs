@@ -1,0 +1,34 @@
+//! The rows of a member that differed from the majority's, kept for whoever looks for the cause. Only the last such copy stays.
+
+use crate::backend::{beside, rows_directory};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+pub fn evidence_directory(database: &Path) -> PathBuf {
+    beside(&rows_directory(database), ".differing")
+}
+
+/// Links the files, which are closed and about to be replaced. A failure does not hold up the repair.
+pub fn keep(database: &Path) {
+    let kept = evidence_directory(database);
+    let link = || -> io::Result<()> {
+        if kept.exists() {
+            fs::remove_dir_all(&kept)?;
+        }
+        let rows = rows_directory(database);
+        fs::create_dir(&kept)?;
+        fs::set_permissions(&kept, rows.metadata()?.permissions())?;
+        fs::read_dir(rows)?.try_for_each(|file| {
+            file.and_then(|file| fs::hard_link(file.path(), kept.join(file.file_name())))
+        })
+    };
+    match link() {
+        Ok(()) => tracing::warn!(
+            kept = %kept.display(),
+            "the data of this member differed from the majority's, and is replaced; check this machine's memory and disk"
+        ),
+        Err(error) => {
+            tracing::warn!(dir = %kept.display(), %error, "cannot keep the data that differed from the majority's")
+        }
+    }
+}
