@@ -12,6 +12,7 @@
 
 mod address;
 mod announce;
+mod api_restart;
 mod certificates;
 pub mod check;
 mod components;

@@ -204,6 +204,13 @@ impl Node {
         let (stop, stopped) = oneshot::channel();
         self.stop_datastore = Some(stop);
         self.tasks.spawn(DATASTORE, datastore.run(stopped));
+        let restarts = super::api_restart::follow(
+            options.datastore.clone(),
+            options.paths.clone(),
+            options.config.spec.api.local_url(),
+            self.group.board(),
+        );
+        self.tasks.spawn("monitor of kube-apiserver's datastore", restarts);
         let (ports, ports_in_use) = watch::channel(plan.ports.clone());
         if let Some(port) = options.metrics_port {
             let (board, workers) = (self.group.board(), self.worker.board());

@@ -81,6 +81,13 @@ fn a_cluster_on_a_real_etcd_is_taken_over_once_that_was_stopped_properly() {
     cluster.set_storage(&format!("{{type: etcd, etcd: {{externalCluster: {external}}}}}"));
     cluster.start();
     cluster.wait_until_up();
+    drop(running);
+    // The length of the outage is the subject.
+    std::thread::sleep(std::time::Duration::from_secs(testkit::effort::choose(20, 75)));
+    let (running, back) = (etcd(&cluster), std::time::Instant::now());
+    until("the restart", || cluster.log().contains("the external etcd is back").then_some(()));
+    until("the API", || cluster.try_kubectl(&["get", "--raw=/readyz"]).status.success().then_some(()));
+    eprintln!("the API was ready {:?} after the start of etcd", back.elapsed());
     cluster.kubectl(&["create", "configmap", "before", "--from-literal=a=b"]);
     assert!(!cluster.log().contains("spec.storage.type is etcd"), "{}", cluster.log());
     assert!(
