@@ -22,6 +22,7 @@ use crate::datastore::{self, Standing};
 const LEFT_WITHIN: Duration = Duration::from_secs(5);
 /// Time for the controllers to find each other and elect a leader.
 const RECONNECTED_WITHIN: Duration = Duration::from_secs(60);
+const NO_QUORUM: &str = "no quorum yet";
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 
 /// Shown by `k0s etcd --help`.
@@ -280,18 +281,31 @@ async fn reconnect(members: &Members, addresses: &[String], paths: &Paths) -> an
     members.status().await?;
     let urls: Vec<String> = addresses.iter().map(|address| config::peer_url(address)).collect();
     datastore::reconnect::suggest(paths, &urls)?;
-    let has_quorum = async {
-        while members.list().await.is_err() {
+    let mut obstacle = NO_QUORUM.to_owned();
+    let reconnected = async {
+        while let Some(found) = unreached(members).await {
+            obstacle = found;
             tokio::time::sleep(ASK_AGAIN).await;
         }
     };
-    tokio::time::timeout(RECONNECTED_WITHIN, has_quorum).await.ok().with_context(|| {
-        format!("no quorum yet: check that the other controllers run and can be reached at {}. This one keeps trying", urls.join(", "))
+    tokio::time::timeout(RECONNECTED_WITHIN, reconnected).await.ok().with_context(|| {
+        format!("{obstacle}: check that the other controllers run and can be reached at {}. This one keeps trying", urls.join(", "))
     })?;
-    eprintln!(
-        "the datastore has a quorum; each controller now records its new address (`k0s etcd member-list`)"
-    );
+    eprintln!("the datastore has a quorum, and every member is reached (`k0s etcd member-list`)");
     Ok(())
+}
+
+/// What is missing until every member takes part, and is listed at an address of its own.
+async fn unreached(members: &Members) -> Option<String> {
+    let Ok((group, progress)) = tokio::try_join!(members.list(), members.progress()) else {
+        return Some(NO_QUORUM.to_owned());
+    };
+    let mut missing = described(&group, &progress, &[]);
+    missing.retain(|member| {
+        !member.name.is_empty() && (!member.healthy || member.peer_address.contains(".invalid:"))
+    });
+    let names: Vec<_> = missing.into_iter().map(|member| member.name).collect();
+    (!names.is_empty()).then(|| format!("{} not reached yet", names.join(", ")))
 }
 
 async fn status(members: &Members, output: Document) -> anyhow::Result<()> {

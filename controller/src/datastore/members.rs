@@ -373,10 +373,17 @@ impl Members {
         if taken_since.get_or_insert_with(Instant::now).elapsed() < ADDRESS_FREED_WITHIN {
             return Err(MembersError::Refused(taken));
         }
-        tracing::warn!(
-            "{taken}: start that controller or remove it (`k0s etcd leave --peer-address`), then restart this one"
-        );
+        tracing::warn!("{taken}: start that controller or remove it (`k0s etcd leave --peer-address`)");
         Ok(())
+    }
+
+    /// Returns true if this member is listed at the address. Otherwise it asks for that, if the address is free.
+    pub(super) async fn claim_address(&self, peer_url: &str) -> Result<bool, MembersError> {
+        let id = self.status().await?.member_id();
+        match self.list().await?.at(peer_url) {
+            Some(member) => Ok(member.id == id),
+            None => self.readdress(id, peer_url).await.map(|()| true),
+        }
     }
 
     async fn readdress(&self, id: u64, peer_url: &str) -> Result<(), MembersError> {

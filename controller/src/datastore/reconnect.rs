@@ -1,4 +1,4 @@
-//! New addresses of other controllers, on their way from `k0s etcd reconnect` to a controller that waits for a quorum.
+//! New addresses of other controllers, on their way from `k0s etcd reconnect` to the running controller.
 //!
 //! A controller that has moved tells the others itself. That fails only if none of them is where it was. The addresses pass through a file in the
 //! run directory, which only root can write.
@@ -12,7 +12,10 @@ use kine_rs::backend::Suggestions;
 use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 
-const READ_EVERY: Duration = Duration::from_millis(500);
+use super::members::Members;
+use crate::config::{self, Datastore};
+
+const READ_EVERY: Duration = Duration::from_secs(2);
 
 fn file(paths: &Paths) -> PathBuf {
     paths.run_dir.join("peer-urls")
@@ -34,4 +37,16 @@ pub async fn pass_on(paths: &Paths, suggestions: &Suggestions) -> Infallible {
         }
         tokio::time::sleep(READ_EVERY).await;
     }
+}
+
+/// [`pass_on`] for a whole run. Also records this member's address once the member that had it before has given it up.
+pub(crate) async fn follow(datastore: &Datastore, paths: &Paths, suggestions: &Suggestions) -> Infallible {
+    let Datastore::Raft { peer_address, .. } = datastore else { return std::future::pending().await };
+    let (members, url) = (Members::of(&paths.datastore_socket()), config::peer_url(peer_address));
+    let record = async {
+        while !members.claim_address(&url).await.unwrap_or(false) {
+            tokio::time::sleep(READ_EVERY).await;
+        }
+    };
+    futures::future::join(pass_on(paths, suggestions), record).await.0
 }

@@ -276,10 +276,7 @@ impl Node {
             if let config::Datastore::Raft { peer_address, .. } = &options.datastore {
                 let members = Members::of(&options.paths.datastore_socket());
                 let peer_url = config::peer_url(peer_address);
-                tokio::select! {
-                    () = members.wait_until_voter(&peer_url) => {}
-                    never = datastore::reconnect::pass_on(&options.paths, &suggestions) => match never {},
-                }
+                members.wait_until_voter(&peer_url).await;
                 if members.list().await.is_ok_and(|group| group.members.len() == 1) {
                     elections.spare();
                 }
@@ -325,6 +322,7 @@ impl Node {
         tokio::select! {
             ended = components => ended,
             never = pods => match never {},
+            never = datastore::reconnect::follow(&options.datastore, &options.paths, &suggestions) => match never {},
             new = address::changed(options) => {
                 tracing::warn!("this machine's address has changed to {new}: starting again with it; pods keep running");
                 Err(RunError::AddressChanged)
