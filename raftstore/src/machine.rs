@@ -25,6 +25,7 @@ mod snapshots;
 mod space;
 mod status;
 mod terms;
+mod witness;
 mod writes;
 
 pub use changes::ProposeChangeError;
@@ -169,6 +170,8 @@ pub struct Machine<F: VfsFile> {
     call: Option<u32>,
     /// Ticks for which an election has been due and was put off.
     put_off: u64,
+    /// Tick from which on a witness may try again to hand the leadership over.
+    relieved_not_before: u64,
     /// Term at the start of this member.
     first_term: u64,
     /// Term and index of the last confirmation that was sent since the leader's last heartbeat.
@@ -251,6 +254,7 @@ impl<F: VfsFile> Machine<F> {
             role: Role::NoLeader { term: vote.term },
             call: None,
             put_off: 0,
+            relieved_not_before: 0,
             first_term: vote.term,
             confirmed: None,
             changing: None,
@@ -292,6 +296,7 @@ impl<F: VfsFile> Machine<F> {
         self.mind_probes();
         self.mind_progress();
         self.mind_space();
+        self.relieve_witness();
         self.put_election_off();
         self.node.tick();
         self.ask_for_snapshot();
@@ -371,8 +376,12 @@ impl<F: VfsFile> Machine<F> {
         if matches!(message.msg_type, MessageType::MsgAppend | MessageType::MsgHeartbeat) {
             self.forget_snapshot_request(message.term);
         }
+        let is_needed = self.is_needed_by(&message);
         // Errors are about messages from members that were removed.
         let _ = self.node.step(message);
+        if is_needed && self.may_stand() {
+            self.campaign();
+        }
     }
 
     /// Queues a message of a kind that raft-rs doesn't know.

@@ -29,7 +29,17 @@ pub struct Member {
     pub level: u32,
 }
 
+/// The client URL by which a member announces that it is a witness. Every release stores and passes it on.
+#[doc(hidden)]
+pub const WITNESS_URL: &str = "unix://witness:0";
+
 impl Member {
+    /// True for a voter without clients, which leads only until another member can.
+    #[doc(hidden)]
+    pub fn is_witness(&self) -> bool {
+        self.client_urls.iter().any(|url| url == WITNESS_URL)
+    }
+
     /// True if the member has announced itself to the other members.
     pub fn has_started(&self) -> bool {
         self.level > 0

@@ -226,7 +226,7 @@ struct World<'a> {
 impl<'a> World<'a> {
     fn new(plan: &Plan, new_data: NewData<'a>) -> World<'a> {
         let mut random = Random::new(plan.seed);
-        let members: Vec<Member> = (1..=plan.founders).map(member).collect();
+        let members: Vec<Member> = founders(&plan);
         // The last register has this value at the founding.
         let founding = |id| match plan.trouble.contains(&Trouble::OtherFounder) {
             true if id == 1 && plan.founders > 1 => 8 * (plan.seed % 2),
@@ -344,7 +344,14 @@ impl<'a> World<'a> {
             .map(|run| &run.membership.members);
         self.now > calm_from + 2 * SECOND
             && !waits
+            && !members.is_some_and(|members| self.awaits_relief(members))
             && members.is_some_and(|members| members.iter().all(|one| complete(one.id)))
+    }
+
+    /// True if a witness leads although another voter could.
+    fn awaits_relief(&self, members: &[Member]) -> bool {
+        members.iter().any(|one| one.is_witness() && Some(one.id) == self.leader())
+            && members.iter().any(|one| !one.is_witness() && !one.learner && !self.nodes[&one.id].has_refused)
     }
 
     /// True if a removal that was under way has left too few voters beside a damaged one. Such a cluster has to wait: entries
@@ -707,6 +714,15 @@ impl<'a> World<'a> {
             self.plan_in(delay.as_micros() as u64, Happening::Stand { node, run });
         }
     }
+}
+
+/// With every third seed, the second founder is a witness.
+fn founders(plan: &Plan) -> Vec<Member> {
+    let mut founders: Vec<Member> = (1..=plan.founders).map(member).collect();
+    if let Some(second) = founders.get_mut(1).filter(|_| plan.seed.is_multiple_of(3)) {
+        second.client_urls.push(crate::membership::WITNESS_URL.to_owned());
+    }
+    founders
 }
 
 fn member(id: u64) -> Member {

@@ -83,7 +83,7 @@ async fn transfer_leadership(
     if group.status().leader != group.member_id() {
         return Err(Status::failed_precondition(NOT_LEADER_MEMBER));
     }
-    if !group.membership().voters().any(|member| member.id == target) {
+    if !group.membership().voters().any(|member| member.id == target && !member.is_witness()) {
         return Err(Status::failed_precondition(BAD_LEADER_TRANSFEREE));
     }
     while group.status().leader != target {

@@ -71,7 +71,7 @@ impl<F: VfsFile> Machine<F> {
         if self.node.raft.leader_id != 0 || others_were_first {
             return None;
         }
-        if self.may_stand() {
+        if self.may_stand() && !self.is_witness(self.settings.id) {
             self.campaign();
             self.turn();
         }
@@ -84,7 +84,7 @@ impl<F: VfsFile> Machine<F> {
         (next < CALLS_MAX).then(|| time_of(next) - time_of(call))
     }
 
-    fn may_stand(&self) -> bool {
+    pub(super) fn may_stand(&self) -> bool {
         self.node.raft.promotable() && self.is_complete() && self.answers.is_none() && !self.is_unfit()
     }
 
@@ -110,7 +110,10 @@ impl<F: VfsFile> Machine<F> {
         let due = self.election_timeout() - 2;
         if self.node.raft.state == StateRole::Leader || self.node.raft.election_elapsed < due {
             self.put_off = 0;
-        } else if self.is_unfit() && self.put_off < self.patience() || !self.may_deliver() {
+        } else if self.is_unfit() && self.put_off < self.patience()
+            || self.is_witness(self.settings.id) && self.put_off < self.timeout()
+            || !self.may_deliver()
+        {
             self.put_off += 1;
             self.node.raft.election_elapsed = due;
         }
@@ -146,8 +149,14 @@ impl<F: VfsFile> Machine<F> {
             self.is_active(follower.id) && membership.voters().any(|member| member.id == follower.id)
         };
         let followers = self.followers().into_iter().filter(votes);
-        followers
-            .max_by_key(|follower| (can_relieve(follower), !self.reports_slow(follower.id), follower.matched))
+        followers.max_by_key(|follower| {
+            (
+                can_relieve(follower),
+                !self.reports_slow(follower.id),
+                !self.is_witness(follower.id),
+                follower.matched,
+            )
+        })
     }
 
     /// True if the member may vote. It may not while it fetches entries that it has lost.

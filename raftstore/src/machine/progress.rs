@@ -164,7 +164,9 @@ impl<F: VfsFile> Machine<F> {
         });
         // The log of a member whose state machine hangs still counts for a quorum.
         let is_quorum = able.len() + usize::from(stall == Stall::StateMachine) >= membership.quorum();
-        let successor = able.iter().max_by_key(|follower| (follower.matched, !follower.is_full));
+        let successor = able
+            .iter()
+            .max_by_key(|follower| (follower.matched, !follower.is_full, !self.is_witness(follower.id)));
         let Some(successor) = successor.filter(|_| is_quorum && !broken(Rule::YieldWhenStalled)) else {
             return false;
         };

@@ -209,7 +209,7 @@ impl World<'_> {
             return Ok(());
         }
         if let Change::Add(added) = &change {
-            let founders: Vec<Member> = (1..=self.plan.founders).map(member).collect();
+            let founders: Vec<Member> = super::founders(&self.plan);
             let known = members.into_iter().chain([added.clone()]).collect();
             let start = Start::Join { id: added.id, cluster: cluster_id(&founders), members: known };
             self.nodes.insert(added.id, Node::new(added.id, start, 0, (self.new_data)(0)));
