@@ -134,7 +134,16 @@ impl Datastore {
     /// When this returns, kube-apiserver can connect.
     pub async fn start(
         datastore: &config::Datastore,
+        options: StartOptions<'_>,
+    ) -> Result<Datastore, DatastoreError> {
+        Datastore::start_with(datastore, options, Config::default()).await
+    }
+
+    /// `base` has the settings that do not depend on the storage.
+    pub(crate) async fn start_with(
+        datastore: &config::Datastore,
         StartOptions { paths, accounts, place, health, is_single, serving_nice, timing }: StartOptions<'_>,
+        base: Config,
     ) -> Result<Datastore, DatastoreError> {
         // A controller that joins gets its data from the others.
         if place.is_none() {
@@ -193,8 +202,7 @@ impl Datastore {
             _ => Endpoint::sqlite(file),
         };
         let listen = vec![Listen::Unix(socket.clone())];
-        let config =
-            Config { endpoint, member_name: member_name(), listen, serving_nice, ..Config::default() };
+        let config = Config { endpoint, member_name: member_name(), listen, serving_nice, ..base };
         let running = blocking(|| embed::Datastore::start(config)).await?;
         if let Some(expected) = &expected
             && let Err(error) = expected.confirm(&socket).await

@@ -31,6 +31,8 @@ pub(crate) use raft::{continuation::Past, continuation::continue_from, data_dir:
 /// Types with which an embedding program describes a member.
 pub use raftstore::identity::Identity as RaftIdentity;
 pub use raftstore::membership::Member as RaftMember;
+#[doc(hidden)]
+pub use raftstore::membership::WITNESS_URL;
 pub use raftstore::{Start as RaftStart, TlsFiles};
 pub use sql::{
     Address as SqlAddress, AddressError as SqlAddressError, Contents as SqlContents, Failure as SqlFailure,

@@ -36,6 +36,8 @@ impl Origin {
                 rest.next();
             } else if word != config::HIDDEN
                 && !word.starts_with("-c")
+                // A restored cluster needs a control plane.
+                && !word.starts_with("--witness")
                 && !OF_THE_MACHINE.contains(&word.split('=').next().unwrap_or_default())
             {
                 flags.push(word.clone());

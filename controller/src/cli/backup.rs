@@ -71,7 +71,12 @@ impl Backup {
             directory.display()
         );
         let located = instance::locate(self.paths.choices())?;
-        let role = status::of(&located)?.role;
+        let worker::status::Status { role, datastore, .. } = status::of(&located)?;
+        if datastore.and_then(|datastore| datastore.role).as_deref() == Some("witness") {
+            tracing::warn!(
+                "this is a witness: its backup has all objects and keys, but not the configuration and manifests of the controllers"
+            );
+        }
         ensure!(role == "controller", "backup command must be run on the controller node, have `{role}`");
         let config = located.config(&Source::Default)?;
         let configuration =

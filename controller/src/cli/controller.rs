@@ -68,6 +68,9 @@ pub struct Controller {
     /// On raft: let workers join, but no other controller, and write less to the disk. On SQLite this always holds
     #[arg(long)]
     sole_controller: bool,
+    /// Join only as a voter of the datastore, without a control plane, so that either of two controllers can fail
+    #[arg(long)]
+    witness: bool,
     /// With --enable-worker: let all pods run here, not only those that tolerate control planes
     #[arg(long)]
     no_taints: bool,
@@ -119,6 +122,7 @@ impl Controller {
             has_strict_node_names: self.strict_node_names,
             has_selinux: self.node.selinux,
             is_sole: self.sole_controller,
+            is_witness: self.witness,
             ..Setup::default()
         };
         let options = self.options(started)?;
@@ -127,8 +131,15 @@ impl Controller {
         if !init_only {
             problems.extend(run::check::machine::addresses(&options));
         }
+        if setup.is_witness
+            && options.token.is_none()
+            && crate::datastore::standing(&options.datastore, &options.paths)?
+                == crate::datastore::Standing::New
+        {
+            problems.push("--witness cannot create a cluster: give it a token from `k0s token create --role=controller`".to_owned());
+        }
         refuse(&problems)?;
-        let roles = Roles { controller: true, worker: options.worker.is_some() };
+        let roles = Roles { controller: !setup.is_witness, worker: options.worker.is_some() };
         preflight::before_start(roles, &options.paths.data_dir, ignore_checks)?;
         run::check::surroundings::warnings(&options).iter().for_each(|warning| tracing::warn!("{warning}"));
         super::long_running(async {
@@ -141,7 +152,7 @@ impl Controller {
 
     /// Keeps pods that do not tolerate control planes off this machine.
     fn taint(&self) -> Option<&'static str> {
-        (!self.single && !self.no_taints).then_some(CONTROL_PLANE_TAINT)
+        (!self.single && !self.no_taints && !self.witness).then_some(CONTROL_PLANE_TAINT)
     }
 
     /// Reads the configuration and everything else that a start is decided by, and logs the configuration's warnings.
@@ -170,7 +181,9 @@ impl Controller {
         // One machine needs no replication. A file that chooses a datastore is followed, as upstream does.
         let default_storage = if self.single { StorageType::Kine } else { StorageType::Etcd };
         let overrides = Overrides { storage: self.storage, default_storage, data_dir: &paths.data_dir };
-        let loaded = config::load(&source, &overrides, &host)?;
+        let mut loaded = config::load(&source, &overrides, &host)?;
+        // A witness relays the API on loopback, whose name is in the certificates of the controllers.
+        loaded.config.spec.api.only_bind_to_address &= !self.witness;
         for warning in &loaded.warnings {
             warn(warning);
         }
@@ -194,7 +207,7 @@ impl Controller {
                 let join = Join::Controller { admin_kubeconfig: paths.admin_kubeconfig() };
                 let pause = &loaded.config.spec.images.pause;
                 let mut worker = self.node.options(paths.clone(), join, pause, &log_levels)?;
-                worker.kubelet.labels.push(CONTROL_PLANE_LABEL.to_owned());
+                worker.kubelet.labels.extend((!self.witness).then(|| CONTROL_PLANE_LABEL.to_owned()));
                 worker.kubelet.taints.extend(taint.map(str::parse).transpose()?);
                 Some(worker)
             }
@@ -206,6 +219,14 @@ impl Controller {
             !self.sole_controller || is_local && token.is_none(),
             "--sole-controller needs raft or SQLite, and no join token, because k0s must know that no other controller exists: leave it out"
         );
+        if self.witness {
+            ensure!(
+                matches!(datastore, config::Datastore::Raft { force_new_cluster: false, .. })
+                    && !self.single
+                    && !self.sole_controller,
+                "--witness is a voter among controllers on raft: leave it out with another storage, --single, --sole-controller or force-new-cluster"
+            );
+        }
         Ok(Options {
             single: self.single,
             worker,

@@ -107,6 +107,8 @@ enum Role {
     Follower,
     /// It receives the data and does not vote yet.
     Learner,
+    /// It votes, and runs no Kubernetes.
+    Witness,
 }
 
 #[derive(Serialize)]
@@ -187,7 +189,13 @@ async fn member_list(members: &Members, output: Format) -> anyhow::Result<()> {
             serde_json::to_string(&MemberList { members: members.collect() })?
         ));
     }
-    let described = described(&group, &members.progress().await?, &members.alarms().await?);
+    let mut described = described(&group, &members.progress().await?, &members.alarms().await?);
+    let witnesses = members.witnesses().await?;
+    for (shown, member) in described.iter_mut().zip(&group.members) {
+        if shown.role == Role::Follower && witnesses.contains(&member.id) {
+            shown.role = Role::Witness;
+        }
+    }
     super::print(&match output {
         Format::Yaml => serde_saphyr::to_string(&described)?,
         _ => table(&described),
@@ -238,8 +246,7 @@ async fn leave(members: &Members, address: &str, datastore: &Datastore, paths: &
         let known: Vec<_> = group.members.iter().flat_map(|member| member.peer_urls.clone()).collect();
         bail!("no member has the peer URL {url}; the members are at {}", known.join(", "));
     };
-    let is_last = !member.is_learner && group.members.iter().filter(|member| !member.is_learner).count() == 1;
-    if is_last {
+    if !member.is_learner && members.is_last_controller(&group, member.id).await? {
         bail!("The only active controller cannot leave the etcd cluster");
     }
     let own = members.status().await?.member_id();
@@ -316,6 +323,7 @@ async fn status(members: &Members, output: Document) -> anyhow::Result<()> {
         role: match status.is_learner {
             true => Role::Learner,
             false if status.leader == id => Role::Leader,
+            false if members.witnesses().await?.contains(&id) => Role::Witness,
             false => Role::Follower,
         },
         leader: (status.leader != 0).then(|| format!("{:x}", status.leader)),
@@ -382,7 +390,7 @@ mod tests {
             let request = |action| json!({"action": action, "memberID": id.to_string(), "alarm": kind});
             running.call("maintenance/alarm", request("ACTIVATE")).await;
             let raised = members.status().await.unwrap().alarms;
-            assert_eq!(raised.iter().map(|alarm| alarm.as_str_name()).collect::<Vec<_>>(), [kind]);
+            assert_eq!(raised.iter().map(|alarm| alarm.as_str()).collect::<Vec<_>>(), [kind]);
             let error = health(&members).await.unwrap_err().to_string();
             assert_eq!(error, format!("member {id:x} has raised the alarm {kind}"));
             let (group, progress) = (members.list().await.unwrap(), members.progress().await.unwrap());

@@ -44,7 +44,7 @@ impl Certificates {
     pub fn new(cx: Context, watches: &mut Watches) -> Certificates {
         Certificates {
             store: Store::of(&cx.settings.paths, &cx.own.spec),
-            roster: Roster::new(&cx.settings, cx.own.spec.api.address),
+            roster: Roster::new(&cx.settings, cx.own.spec.api.address).with_witnesses(),
             published: watches.cache(cx.within::<ConfigMap>(SYSTEM), named(OF_NODES), |map| map.data),
             cx,
         }

@@ -10,7 +10,7 @@ use super::leases::NODE;
 use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
 use crate::release;
 use crate::resources::control_node::{ControlNode, Status};
-use crate::upgrade::fleet::{MODE, WITH_PODS};
+use crate::upgrade::fleet::{MODE, WITH_PODS, WITNESS};
 
 const LABEL_BYTES_MAX: usize = 63;
 
@@ -46,6 +46,7 @@ impl OwnControlNode {
         let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
         let mut wanted = ControlNode::new(&name, ());
         wanted.labels_mut().extend(labels.map(owned));
+        wanted.labels_mut().extend(cx.setup.is_witness.then(|| owned((WITNESS, "true"))));
         wanted.annotations_mut().extend(annotations.map(owned));
         wanted.status = Status::new(&name, cx.own.spec.api.address, release::K0S);
         OwnControlNode { objects, wanted, has_written: Memory::default() }

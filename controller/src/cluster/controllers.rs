@@ -98,7 +98,7 @@ impl Controllers {
         json!({
             "apiVersion": "coordination.k8s.io/v1",
             "kind": "Lease",
-            "metadata": {"name": name, "labels": objects::common_labels("controller"), "annotations": annotations},
+            "metadata": {"name": name, "labels": objects::common_labels(if self.cx.setup.is_witness { leases::WITNESS } else { "controller" }), "annotations": annotations},
             "spec": {
                 "holderIdentity": self.cx.identity(),
                 "leaseDurationSeconds": LEASE.as_secs(),
@@ -118,6 +118,17 @@ impl Part for Controllers {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
+        if self.cx.setup.is_witness {
+            // Nothing here depends on the number of controllers.
+            let census = Census { running: 0, has_had_several: false };
+            return Ok(Facts {
+                name: self.cx.key(),
+                census,
+                published: Some(census),
+                are_elections_spared: false,
+                rival: None,
+            });
+        }
         let mut all = leases::list(&self.leases).await.describe("cannot renew it")?;
         let name = leases::name(&all, &self.cx.key(), &self.cx.settings.host_name);
         // A lease that this controller is about to take over stands for no other one.

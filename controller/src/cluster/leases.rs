@@ -1,6 +1,6 @@
 //! The leases of the controllers: their names, and what they say about the controllers that hold them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use k8s_openapi::api::coordination::v1::Lease;
@@ -31,6 +31,10 @@ pub const ON_TRIAL: &str = "k0s.k0sproject.io/on-trial";
 
 /// Annotation with the result of [`lease`] for the controller that has, or last had, the lease.
 pub const KEY: &str = "k0s.k0sproject.io/controller";
+
+/// The component in the labels of a witness's lease, which keeps it from those who look for API servers.
+pub const WITNESS: &str = "witness";
+const WITH_WITNESSES: &str = "app.kubernetes.io/component in (controller,witness),app.kubernetes.io/name=k0s";
 
 /// The machine of a controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +81,7 @@ pub fn name(all: &[Lease], own: &str, host: &str) -> String {
 /// The controllers that run, by their keys.
 pub struct Roster {
     own: String,
+    selector: &'static str,
     has_peers: bool,
     others: Memory<BTreeMap<String, Sighting>>,
     first_look: Memory<Option<Instant>>,
@@ -86,10 +91,15 @@ impl Roster {
     pub fn new(settings: &Settings, address: IpAddr) -> Roster {
         Roster {
             own: lease(&settings.identity(address)),
+            selector: LABELS,
             has_peers: settings.has_peers,
             others: Memory::default(),
             first_look: Memory::default(),
         }
+    }
+
+    pub fn with_witnesses(self) -> Roster {
+        Roster { selector: WITH_WITNESSES, ..self }
     }
 
     pub fn own(&self) -> &str {
@@ -111,7 +121,14 @@ impl Roster {
         if !self.has_peers {
             return Ok(Some(Vec::new()));
         }
-        let (all, now) = (list(&Api::namespaced(client.clone(), NAMESPACE)).await?, Instant::now());
+        let (mut all, now) =
+            (selected(&Api::namespaced(client.clone(), NAMESPACE), self.selector).await?, Instant::now());
+        // A machine that has changed its role has two, of which the later counts.
+        all.sort_by_key(|lease| {
+            std::cmp::Reverse(lease.spec.as_ref().and_then(|spec| Some(spec.renew_time.as_ref()?.0)))
+        });
+        let mut keys = BTreeSet::new();
+        all.retain(|lease| keys.insert(key(lease)));
         let mut others = self.others.get();
         count(&all, &self.own, &mut others, (Timestamp::now(), now));
         let running = others.iter().filter(|(_, sighting)| sighting.is_held() && now < sighting.expires());
@@ -121,7 +138,16 @@ impl Roster {
 }
 
 pub async fn list(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
-    let labelled = leases.list(&ListParams::default().labels(LABELS)).await?;
+    selected(leases, LABELS).await
+}
+
+/// The leases of all machines that have the cluster's keys.
+pub async fn with_witnesses(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
+    selected(leases, WITH_WITNESSES).await
+}
+
+async fn selected(leases: &Api<Lease>, selector: &str) -> kube::Result<Vec<Lease>> {
+    let labelled = leases.list(&ListParams::default().labels(selector)).await?;
     // A node can give its own lease these labels, but not such a name.
     Ok(labelled.into_iter().filter(|lease| lease.name_any().starts_with(PREFIX)).collect())
 }
@@ -153,7 +179,7 @@ pub async fn release(client: &Client, own: &str) {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
     let patch = json!({"spec": {"holderIdentity": "", "renewTime": null}});
     let release = async {
-        for lease in list(&leases).await?.iter().filter(|lease| key(lease) == own) {
+        for lease in with_witnesses(&leases).await?.iter().filter(|lease| key(lease) == own) {
             api::merge(&leases, &lease.name_any(), patch.clone()).await?;
         }
         kube::Result::<()>::Ok(())

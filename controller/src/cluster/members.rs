@@ -143,7 +143,7 @@ impl EtcdMembers {
     async fn remove(&self, object: &EtcdMember, member: &Member) -> Result<(), Failure> {
         let (status, group) =
             tokio::try_join!(self.members.status(), self.members.list()).map_err(failure)?;
-        if group.members.iter().all(|other| other.is_learner || other.id == member.id) {
+        if self.members.is_last_controller(&group, member.id).await.map_err(failure)? {
             return Err(failure(MembersError::Refused("the only controller cannot leave".to_owned())));
         }
         if member.id == status.member_id() {

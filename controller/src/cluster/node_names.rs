@@ -146,8 +146,11 @@ impl Part for NodeNames {
         requests.sort_by_key(|(_, request)| request.creation_timestamp());
         requests.truncate(EXAMINED_MAX);
         self.seen.get().retain(|uid, _| requests.iter().any(|(_, request)| request.metadata.uid == *uid));
-        let controllers =
-            if requests.is_empty() { Vec::new() } else { leases::list(&self.cx.within(NAMESPACE)).await? };
+        let controllers = if requests.is_empty() {
+            Vec::new()
+        } else {
+            leases::with_witnesses(&self.cx.within(NAMESPACE)).await?
+        };
         let mut pending = Vec::new();
         for (claim, request) in requests {
             pending.push(self.examine(claim, request).await?);

@@ -21,10 +21,13 @@ fn table(cx: &Context) -> Vec<Runner> {
 
     each.add("definitions", definitions::Definitions::new, true);
     each.add("controllers", controllers::Controllers::new, settings.has_peers);
+    each.add("control-node", control_node::OwnControlNode::new, runs("autopilot"));
+    if cx.setup.is_witness {
+        return vec![each];
+    }
     each.add("configuration", configuration::Configuration::new, true);
     each.add("ranges", ranges::Ranges::new, true);
     each.add("nodes", nodes::Nodes::new, true);
-    each.add("control-node", control_node::OwnControlNode::new, runs("autopilot"));
     each.add("releases", releases::Releases::new, runs("autopilot"));
     each.add("retreat", autopilot::Retreat::new, runs("autopilot"));
     each.add("relay", autopilot::Relay::new, runs("autopilot"));

@@ -47,6 +47,8 @@ pub(crate) struct Setup {
     pub has_selinux: bool,
     /// No second controller can exist: the datastore is SQLite, or `--sole-controller` is given.
     pub is_sole: bool,
+    /// `--witness`.
+    pub is_witness: bool,
     /// The release that kube-apiserver has named. Without it, k0s assumes the one that it was built for.
     pub kubernetes: Option<Kubernetes>,
     /// The earlier minor release that k0s has the components emulate.

@@ -32,6 +32,7 @@ pub struct Condition {
     /// Exists after a repair of this member.
     evidence: PathBuf,
     repair: Reporter,
+    quorum: Reporter,
 }
 
 impl Condition {
@@ -44,6 +45,7 @@ impl Condition {
             own: Reporter::new("datastore"),
             evidence: kine_rs::backend::evidence_directory(&paths.database()),
             repair: Reporter::new("datastore"),
+            quorum: Reporter::new("datastore"),
             others: Reporter::new("other controllers"),
         })
     }
@@ -63,7 +65,7 @@ impl Condition {
             self.evidence.exists().then(|| {
                 "this controller's data differed from that of the others, and was replaced".to_owned()
             }),
-            format!("check this machine's memory and disk, then remove {}", self.evidence.display()),
+            &format!("check this machine's memory and disk, then remove {}", self.evidence.display()),
         );
         if self.kind != DatastoreKind::ExternalEtcd {
             // The fields that were found in time are shown.
@@ -83,7 +85,13 @@ impl Condition {
         found.alarms = status.alarms.clone();
         let is_raft = self.kind == DatastoreKind::Raft;
         if is_raft {
-            let role = if status.leader == status.member_id() { "leader" } else { "follower" };
+            let role = match status.member_id() {
+                own if own == status.leader => "leader",
+                own if self.members.witnesses().await.is_ok_and(|witnesses| witnesses.contains(&own)) => {
+                    "witness"
+                }
+                _ => "follower",
+            };
             found.role = Some(if status.is_learner { "learner" } else { role }.to_owned());
         }
         if is_raft && status.leader == 0 {
@@ -122,6 +130,12 @@ impl Condition {
             && let (Ok(progress), Ok(group)) = tokio::join!(self.members.progress(), self.members.known())
         {
             found.lag_entries = Some(progress.last.saturating_sub(status.raft_applied_index));
+            let voters = group.members.iter().filter(|member| !member.is_learner).count();
+            self.quorum.show(
+                Severity::Warning,
+                (voters == 2).then(|| "has two voters, so it stops when either fails".to_owned()),
+                "join a third controller, or a small machine with `k0s controller --witness`",
+            );
             match laggards(&progress, &group).as_slice() {
                 [] => self.others.resolve(),
                 laggards => {

@@ -245,11 +245,31 @@ impl Members {
         self.group(wire::MemberListRequest { linearizable: false }).await
     }
 
+    /// The ids of the witnesses that this member knows.
+    pub(crate) async fn witnesses(&self) -> Result<Vec<u64>, MembersError> {
+        let mut members = self.listed(wire::MemberListRequest { linearizable: false }).await?;
+        members.retain(|member| member.client_ur_ls.iter().any(|url| url == kine_rs::backend::WITNESS_URL));
+        Ok(members.iter().map(|member| member.id).collect())
+    }
+
+    /// True if no other voter runs Kubernetes.
+    pub(crate) async fn is_last_controller(&self, group: &Group, id: u64) -> Result<bool, MembersError> {
+        let witnesses = self.witnesses().await?;
+        Ok(group
+            .members
+            .iter()
+            .all(|other| other.is_learner || other.id == id || witnesses.contains(&other.id)))
+    }
+
     async fn group(&self, request: wire::MemberListRequest) -> Result<Group, MembersError> {
+        Ok(Group { members: self.listed(request).await?.into_iter().map(Member::of).collect() })
+    }
+
+    async fn listed(&self, request: wire::MemberListRequest) -> Result<Vec<wire::Member>, MembersError> {
         let request = details::also_for_learner(request);
         let reply =
             self.call(|channel| async move { ClusterClient::new(channel).member_list(request).await }).await;
-        Ok(Group { members: reply?.into_inner().members.into_iter().map(Member::of).collect() })
+        Ok(reply?.into_inner().members)
     }
 
     /// The new member receives the store and does not vote yet.
@@ -300,9 +320,11 @@ impl Members {
         if progress.leader != own {
             return Ok(());
         }
-        let votes = |id: u64| group.member(id).is_some_and(|member| !member.is_learner);
+        let witnesses = self.witnesses().await?;
+        let may_lead =
+            |id: u64| group.member(id).is_some_and(|member| !member.is_learner) && !witnesses.contains(&id);
         let others =
-            progress.members.iter().filter(|other| other.id != own && other.active && votes(other.id));
+            progress.members.iter().filter(|other| other.id != own && other.active && may_lead(other.id));
         let none = "no other controller is healthy, so the cluster would stop: repair one first";
         let successor =
             others.max_by_key(|other| other.matched).ok_or(MembersError::Refused(none.to_owned()))?;

@@ -3,12 +3,14 @@
 //! Owns the datastore, the join API, the reconciler of the cluster, the components and the worker role. `prepare` has the steps before
 //! them, and `components` the control plane's processes.
 
+mod witness;
+
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::OptionFuture;
-use kine_rs::backend::SqlHealth;
+use kine_rs::backend::{Removal, SqlHealth, Suggestions};
 use tokio::sync::{oneshot, watch};
 use worker::host::causes::with_causes;
 use worker::host::instance::{K0sVars, RuntimeConfigSpec, RuntimeLock};
@@ -26,12 +28,12 @@ use super::prepare::{Prepared, authorities, prepare};
 use super::status::{invocation_id, status_source};
 use super::tasks::Tasks;
 use super::{Options, RunError, STOP_WITHIN, address, components, facts, kubelet_certificate, stopped};
-use crate::accounts::Account;
+use crate::accounts::{Account, Accounts};
 use crate::blocking::blocking;
 use crate::cluster::{Roster, Rotation, Setup};
 use crate::config::{self, DatastoreKind};
 use crate::datastore::condition::Condition;
-use crate::datastore::members::Members;
+use crate::datastore::members::{Members, Place};
 use crate::datastore::{self, Datastore, DatastoreError, Standing, StartOptions};
 use crate::election::Elections;
 use crate::join::api::JoinApi;
@@ -141,6 +143,9 @@ impl Node {
         self.worker.set_selinux(setup.has_selinux);
         let (are_ready, ready) = oneshot::channel();
         self.tasks.spawn("announcement", announcement(options).run(ready));
+        if setup.is_witness {
+            return Box::pin(self.run_as_witness(options, setup, are_ready)).await;
+        }
         let (server, kubelet) = tokio::join!(
             Program::ask(&options.paths, plan::KUBE_APISERVER),
             OptionFuture::from(options.worker.as_ref().map(Fitted::new))
@@ -190,20 +195,9 @@ impl Node {
             self.activity.driver.clone(),
             &self.activity.holders,
         );
-        let start_options = StartOptions {
-            paths: &options.paths,
-            accounts: &facts.accounts,
-            place,
-            health: self.health.clone(),
-            is_single: options.single || is_sole,
-            serving_nice: options.datastore_nice,
-            timing: options.config.spec.storage.etcd.timing(),
-        };
-        let datastore = Datastore::start(&options.datastore, start_options).await?;
-        let (removal, suggestions) = (datastore.removal(), datastore.suggestions());
-        let (stop, stopped) = oneshot::channel();
-        self.stop_datastore = Some(stop);
-        self.tasks.spawn(DATASTORE, datastore.run(stopped));
+        let serving = self
+            .start_datastore(options, &facts.accounts, place, options.single || is_sole, Default::default())
+            .await?;
         let restarts = super::api_restart::follow(
             options.datastore.clone(),
             options.paths.clone(),
@@ -212,21 +206,7 @@ impl Node {
         );
         self.tasks.spawn("monitor of kube-apiserver's datastore", restarts);
         let (ports, ports_in_use) = watch::channel(plan.ports.clone());
-        if let Some(port) = options.metrics_port {
-            let (board, workers) = (self.group.board(), self.worker.board());
-            let sources = Sources {
-                paths: options.paths.clone(),
-                api: options.config.spec.api.clone(),
-                ports: ports_in_use,
-                components: Box::new(move || [board.snapshot(), workers.snapshot()].concat()),
-            };
-            self.tasks.spawn(
-                "metrics port",
-                MetricsPort::of(port, Machine::Controller(Box::new(sources), self.activity.clone()))
-                    .await?
-                    .run(),
-            );
-        }
+        self.serve_metrics(options, ports_in_use).await?;
         let settings = facts::of_cluster(options, facts);
         let elections = settings.elections.clone();
         if options.serves_join_api() && !is_sole {
@@ -234,22 +214,12 @@ impl Node {
         }
 
         let config = Arc::new(options.config.clone());
-        let prober = Prober { paths: options.paths.clone(), config: Arc::clone(&config) };
-        let judge = Judge::Controller(prober, settings.runs_pods.then(|| settings.node_name.clone()));
-        self.tasks.spawn("trial", trial::follow(options.paths.clone(), judge));
-        if !settings.disables("autopilot") {
-            let configuration = backup::configuration(&config, &options.host, &options.paths.data_dir);
-            let own = Agent::of_controller(
-                settings.control_node(),
-                &options.paths,
-                &config.spec.api,
-                configuration,
-            );
-            for agent in options.worker.iter().map(Agent::of_node).chain([own]) {
-                let agent = agent.run_on(self.activity.driver.clone());
-                self.tasks.spawn("upgrade agent", async { match agent.await {} });
-            }
-        }
+        self.follow_upgrades(
+            options,
+            &config,
+            &settings,
+            backup::configuration(&config, &options.host, &options.paths.data_dir),
+        );
         let (has_peers, owner) = (facts.has_peers, facts.accounts.owner(Account::KubeApiserver));
         let roster = Roster::new(&settings, config.spec.api.address);
         let (own_keys, orders) = OwnKeys::new(&options.paths, &config.spec, roster.own());
@@ -259,19 +229,6 @@ impl Node {
 
         let Node { group, worker, tasks, cluster, activity, starting, .. } = self;
         let cluster = cluster.insert(handle);
-        let pods = async {
-            match &kubelet {
-                Some(kubelet) => {
-                    futures::future::join(
-                        run_pods(worker, &kubelet.options, options.started),
-                        kubelet.compare_with_server(),
-                    )
-                    .await
-                    .0
-                }
-                None => std::future::pending().await,
-            }
-        };
         let components = async {
             if let config::Datastore::Raft { peer_address, .. } = &options.datastore {
                 let members = Members::of(&options.paths.datastore_socket());
@@ -321,18 +278,79 @@ impl Node {
         };
         tokio::select! {
             ended = components => ended,
-            never = pods => match never {},
-            never = datastore::reconnect::follow(&options.datastore, &options.paths, &suggestions) => match never {},
-            new = address::changed(options) => {
-                tracing::warn!("this machine's address has changed to {new}: starting again with it; pods keep running");
-                Err(RunError::AddressChanged)
-            }
-            name = tasks.next_end() => Err(RunError::TaskEnded(name)),
-            () = removal.happened() => {
-                match datastore::mark_left(&options.paths)? {
-                    Standing::NeverJoined => Err(RunError::NeverJoined),
-                    _ => Err(RunError::Removed(options.paths.data_dir.clone())),
-                }
+            ended = beside(options, worker, kubelet.as_ref(), tasks, serving) => ended,
+        }
+    }
+
+    async fn start_datastore(
+        &mut self,
+        options: &Options,
+        accounts: &Accounts,
+        place: Option<Place>,
+        is_single: bool,
+        base: kine_rs::config::Config,
+    ) -> Result<(Removal, Suggestions), RunError> {
+        let start_options = StartOptions {
+            paths: &options.paths,
+            accounts,
+            place,
+            health: self.health.clone(),
+            is_single,
+            serving_nice: options.datastore_nice,
+            timing: options.config.spec.storage.etcd.timing(),
+        };
+        let datastore = Datastore::start_with(&options.datastore, start_options, base).await?;
+        let (removal, suggestions) = (datastore.removal(), datastore.suggestions());
+        let (stop, stopped) = oneshot::channel();
+        self.stop_datastore = Some(stop);
+        self.tasks.spawn(DATASTORE, datastore.run(stopped));
+        Ok((removal, suggestions))
+    }
+
+    async fn serve_metrics(
+        &mut self,
+        options: &Options,
+        ports: watch::Receiver<Vec<ports::PortClaim>>,
+    ) -> Result<(), RunError> {
+        if let Some(port) = options.metrics_port {
+            let (board, workers) = (self.group.board(), self.worker.board());
+            let sources = Sources {
+                paths: options.paths.clone(),
+                api: options.config.spec.api.clone(),
+                ports,
+                components: Box::new(move || [board.snapshot(), workers.snapshot()].concat()),
+            };
+            self.tasks.spawn(
+                "metrics port",
+                MetricsPort::of(port, Machine::Controller(Box::new(sources), self.activity.clone()))
+                    .await?
+                    .run(),
+            );
+        }
+        Ok(())
+    }
+
+    /// `configuration` is for the backup before an upgrade; `None` takes none.
+    fn follow_upgrades(
+        &mut self,
+        options: &Options,
+        config: &Arc<config::ClusterConfig>,
+        settings: &cluster::Settings,
+        configuration: Option<String>,
+    ) {
+        let prober = Prober { paths: options.paths.clone(), config: Arc::clone(config) };
+        let judge = Judge::Controller(prober, settings.runs_pods.then(|| settings.node_name.clone()));
+        self.tasks.spawn("trial", trial::follow(options.paths.clone(), judge));
+        if !settings.disables("autopilot") {
+            let own = Agent::of_controller(
+                settings.control_node(),
+                &options.paths,
+                &config.spec.api,
+                configuration,
+            );
+            for agent in options.worker.iter().map(Agent::of_node).chain([own]) {
+                let agent = agent.run_on(self.activity.driver.clone());
+                self.tasks.spawn("upgrade agent", async { match agent.await {} });
             }
         }
     }
@@ -354,6 +372,40 @@ impl Node {
         }
         self.tasks.shutdown().await;
         stopped(&errors)
+    }
+}
+
+/// Runs the worker role, and waits for whatever ends the run of a controller or a witness.
+async fn beside(
+    options: &Options,
+    worker: &mut Worker,
+    kubelet: Option<&Fitted>,
+    tasks: &mut Tasks,
+    (removal, suggestions): (Removal, Suggestions),
+) -> Result<Infallible, RunError> {
+    let pods = async {
+        let Some(kubelet) = kubelet else { return std::future::pending().await };
+        futures::future::join(
+            run_pods(worker, &kubelet.options, options.started),
+            kubelet.compare_with_server(),
+        )
+        .await
+        .0
+    };
+    tokio::select! {
+        never = pods => match never {},
+        never = datastore::reconnect::follow(&options.datastore, &options.paths, &suggestions) => match never {},
+        new = address::changed(options) => {
+            tracing::warn!("this machine's address has changed to {new}: starting again with it; pods keep running");
+            Err(RunError::AddressChanged)
+        }
+        name = tasks.next_end() => Err(RunError::TaskEnded(name)),
+        () = removal.happened() => {
+            match datastore::mark_left(&options.paths)? {
+                Standing::NeverJoined => Err(RunError::NeverJoined),
+                _ => Err(RunError::Removed(options.paths.data_dir.clone())),
+            }
+        }
     }
 }
 

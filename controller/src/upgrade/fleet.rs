@@ -21,6 +21,8 @@ use crate::skew;
 /// Annotation of a ControlNode, and its value for a controller that runs pods.
 pub const MODE: &str = "k0sproject.io/autopilot.mode";
 pub const WITH_PODS: &str = "controller+worker";
+/// Label of the ControlNode of a witness.
+pub const WITNESS: &str = "k0s.k0sproject.io/witness";
 const NAMED_MAX: usize = 10;
 
 /// A machine's role and name.
@@ -37,6 +39,8 @@ pub struct Member {
     pub kubelet: Option<Kubernetes>,
     /// A worker whose kubelet is silent.
     pub is_off: bool,
+    /// A controller without an API server.
+    pub is_witness: bool,
     pub has_open_signal: bool,
     /// The attempt of its last signal.
     pub signalled: String,
@@ -93,6 +97,7 @@ impl Member {
         let mut member = Member {
             node: node_of(&object.metadata),
             address: object.status.address(),
+            is_witness: object.labels().contains_key(WITNESS),
             ..Member::of(&object.metadata)
         };
         if member.standing.runs != object.status.k0s_version {

@@ -224,7 +224,7 @@ fn status_and_table_show_the_member(cluster: &Cluster, machine: usize) {
 }
 
 /// The machine whose member leads.
-fn leader(cluster: &Cluster) -> usize {
+pub fn leader(cluster: &Cluster) -> usize {
     let list = cluster.k0s(&["etcd", "member-list", "-o", "yaml"]);
     let list: Value = serde_saphyr::from_str(&list).unwrap();
     let leader = list.as_array().unwrap().iter().find(|member| member["role"] == "leader").unwrap();

@@ -17,3 +17,4 @@ mod point_in_time;
 mod release;
 mod rotation;
 mod undo;
+mod witness;

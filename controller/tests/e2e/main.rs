@@ -38,3 +38,4 @@ mod system_users;
 mod takeover;
 mod upgrade;
 mod virtual_address;
+mod witness;

@@ -115,7 +115,11 @@ pub async fn conclude(cx: &Context, object: &resource::Plan) -> Result<Objection
 pub async fn unhealthy_controller(cx: &Context, names: &[String]) -> Result<Option<String>, Failure> {
     let fleet = cx.fleet()?;
     for name in names {
-        let Some(address) = fleet.0.get(&(Role::Controller, name.clone())).and_then(|member| member.address)
+        let Some(address) = fleet
+            .0
+            .get(&(Role::Controller, name.clone()))
+            .filter(|member| !member.is_witness)
+            .and_then(|member| member.address)
         else {
             continue;
         };

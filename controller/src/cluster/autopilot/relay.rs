@@ -28,7 +28,10 @@ pub struct Relay {
 /// The value of the annotation that tells the machines where to ask.
 pub fn urls(cx: &Context) -> Result<String, Failure> {
     let (fleet, external) = (cx.fleet()?, &cx.own.spec.api.external_address);
-    let hosts = fleet.of_role(Role::Controller).filter_map(|(_, member)| Some(member.address?.to_string()));
+    let hosts = fleet
+        .of_role(Role::Controller)
+        .filter(|(_, member)| !member.is_witness)
+        .filter_map(|(_, member)| Some(member.address?.to_string()));
     let hosts =
         hosts.chain(external.iter().map(|address| address.host().to_owned())).filter(|_| fleet.0.len() > 1);
     Ok(Vec::from_iter(hosts.map(|host| format!("https://{}", join_host_port(host, PORT)))).join(","))

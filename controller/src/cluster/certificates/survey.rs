@@ -40,7 +40,7 @@ pub async fn obstacle(client: &Client) -> kube::Result<Option<String>> {
         let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
         renewed.is_some_and(|renewed| Timestamp::now() < renewed.0 + LEASE)
     };
-    let all = leases::list(&Api::namespaced(client.clone(), NAMESPACE)).await?;
+    let all = leases::with_witnesses(&Api::namespaced(client.clone(), NAMESPACE)).await?;
     // A sole controller does not renew its lease, and the command looks at its own machine.
     Ok(all.iter().filter(runs).filter(|_| all.len() > 1).find_map(|lease| {
         let reason = match lease.annotations().get(ON_TRIAL).map(String::as_str) {
@@ -53,7 +53,7 @@ pub async fn obstacle(client: &Client) -> kube::Result<Option<String>> {
 }
 
 pub async fn dependents(client: &Client, record: &Record) -> kube::Result<Dependents> {
-    let all = leases::list(&Api::namespaced(client.clone(), NAMESPACE)).await?;
+    let all = leases::with_witnesses(&Api::namespaced(client.clone(), NAMESPACE)).await?;
     let mut found = Dependents::default();
     for lease in &all {
         // A machine whose address has changed has several.
