@@ -34,6 +34,7 @@ mod counts;
 mod data;
 mod faults;
 mod leases;
+mod links;
 mod load;
 mod model;
 mod plan;
@@ -183,6 +184,8 @@ impl Soak {
             Step::KillWriting(role) => self.kill_writing(role).await,
             Step::LoseImage => self.lose_image().await,
             Step::Outage => self.outage().await,
+            Step::BadLinks => self.write_over_bad_links().await,
+            Step::Stalls => self.expire_lease_through_stalls().await,
             Step::Restore => self.restore().await,
         }
     }

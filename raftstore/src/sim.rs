@@ -226,7 +226,7 @@ struct World<'a> {
 impl<'a> World<'a> {
     fn new(plan: &Plan, new_data: NewData<'a>) -> World<'a> {
         let mut random = Random::new(plan.seed);
-        let members: Vec<Member> = founders(&plan);
+        let members: Vec<Member> = founders(plan);
         // The last register has this value at the founding.
         let founding = |id| match plan.trouble.contains(&Trouble::OtherFounder) {
             true if id == 1 && plan.founders > 1 => 8 * (plan.seed % 2),

@@ -106,6 +106,14 @@ impl Cluster {
         }
     }
 
+    /// Stops a member's process for a time.
+    pub async fn stall(&self, member: usize, time: Duration) -> Result<()> {
+        let pid = Pid::from_child(&self.members[member].as_ref().context("the member is not running")?.child);
+        kill_process(pid, Signal::STOP)?;
+        sleep(time).await;
+        Ok(kill_process(pid, Signal::CONT)?)
+    }
+
     pub fn check_alive(&mut self) -> Result<()> {
         for (member, process) in self.members.iter_mut().enumerate() {
             if let Some(process) = process

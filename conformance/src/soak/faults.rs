@@ -71,7 +71,6 @@ impl Soak {
     /// Keeps several writes under way on all members, kills one member, and waits for the outcomes.
     async fn write_until_killed(&mut self, victim: usize) -> Result<Vec<Sent>> {
         let writes = WRITES_IN_FLIGHT + self.random.within(1..3 * WRITES_IN_FLIGHT);
-        let share = self.data.all().len() / writes;
         let (mut sent, mut calls): (Vec<Sent>, _) = (Vec::new(), JoinSet::new());
         let silent = || format!("a write got no answer within {ANSWER_MAX:?}");
         for number in 0..writes {
@@ -84,11 +83,7 @@ impl Soak {
                     Err(status) => return Err(status).context("a write was refused before the kill"),
                 }
             }
-            // Each write reads and changes keys of its own, and begins with a put by which it is recognized.
-            let span = self.random.run(number * share..(number + 1) * share, 100);
-            let middle = span.start + span.len() / 2;
-            let mut write = self.puts(span.start..middle, NO_LEASE).swap_remove(0);
-            write.success.extend(self.mixed_operations(middle..span.end));
+            let write = self.nth_write(number, writes);
             let member = if number + 1 == writes { victim } else { self.any_member() };
             let call = send(self.cluster.channel(member)?, write.request(&self.data));
             calls.spawn(async move { (number, timeout(ANSWER_MAX, call).await) });
@@ -102,6 +97,16 @@ impl Soak {
             sent[number].reply = outcome.with_context(silent)?.ok().map(Response::into_inner);
         }
         Ok(sent)
+    }
+
+    /// One of several writes. It reads and changes keys of its own, and begins with a put by which it is recognized.
+    pub(super) fn nth_write(&mut self, number: usize, writes: usize) -> Write {
+        let share = self.data.all().len() / writes;
+        let span = self.random.run(number * share..(number + 1) * share, 100);
+        let middle = span.start + span.len() / 2;
+        let mut write = self.puts(span.start..middle, NO_LEASE).swap_remove(0);
+        write.success.extend(self.mixed_operations(middle..span.end));
+        write
     }
 
     /// Starts a member without the image of its index, so that it reads all rows.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
 use tokio::time::sleep;
 use tonic::Code;
@@ -29,6 +29,10 @@ const EXPIRY_MAX: Duration = Duration::from_secs(120);
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 /// A database server measures leases with another clock than ours.
 const CLOCK_ERROR_MAX: Duration = Duration::from_millis(100);
+/// A server stands still for the first time, and then runs for the second, which is shorter than the lease.
+const STALL: [Duration; 2] = [Duration::from_millis(2200), Duration::from_millis(1200)];
+/// It has then run for the time of the lease and for one grace, and twice as long.
+const STALLS_MAX: usize = 8;
 const LASTING_LEASES_MAX: usize = 8;
 
 pub struct Expiring {
@@ -56,6 +60,10 @@ impl Soak {
         let revoke = async |channel| LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id }).await;
         let reply = self.cluster.change(member, Code::NotFound, revoke).await.context("revoke a lease")?;
         self.counts.add(Count::KeysRevoked, self.model.revoke(id));
+        for member in self.cluster.running() {
+            let renewed = self.cluster.ask(member, async |channel| renew(channel, id).await).await??;
+            same("the renewal of a revoked lease", renewed, 0)?;
+        }
         let Some(reply) = reply else { return Ok(()) };
         same("the revision of a revocation", revision_of(reply.header), self.model.revision)
     }
@@ -83,6 +91,20 @@ impl Soak {
         }
         let member = self.any_member();
         if restarts { self.compare_all(member).await } else { self.compare_leases(member).await }
+    }
+
+    /// Stalls add the time that was lost and one grace, and no more.
+    pub(super) async fn expire_lease_through_stalls(&mut self) -> Result<()> {
+        self.attach_to_short_lease(SHORT_TTL_SECONDS).await?;
+        for _ in 0..STALLS_MAX {
+            self.cluster.stall(0, STALL[0]).await?;
+            sleep(STALL[1]).await;
+            let listed = self.listed_leases(0).await?;
+            if self.expiring.iter().all(|lease| !listed.contains(&lease.id)) {
+                return self.await_expiries().await;
+            }
+        }
+        anyhow::bail!("a lease that nobody renews has outlived {STALLS_MAX} stalls")
     }
 
     async fn attach_to_short_lease(&mut self, ttl_seconds: i64) -> Result<()> {
@@ -182,4 +204,13 @@ impl Soak {
         let (stride, length) = (self.random.within(1..4), self.random.within(most / 2..most));
         self.random.run(self.data.all(), length * stride).step_by(stride).collect()
     }
+}
+
+/// The new time to live; 0 if the lease is over.
+async fn renew(channel: tonic::transport::Channel, id: i64) -> Result<tonic::Response<i64>, tonic::Status> {
+    let mut replies = LeaseClient::new(channel)
+        .lease_keep_alive(tokio_stream::once(LeaseKeepAliveRequest { id }))
+        .await?
+        .into_inner();
+    Ok(tonic::Response::new(replies.message().await?.map_or(0, |reply| reply.ttl)))
 }

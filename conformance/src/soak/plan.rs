@@ -24,6 +24,8 @@ pub enum Step {
     LoseImage,
     Outage,
     Restore,
+    BadLinks,
+    Stalls,
 }
 
 /// Distance of a compaction from the newest revision.
@@ -99,5 +101,10 @@ pub fn round(round: u64, config: &Config, random: &mut Random) -> Vec<Step> {
         steps.push(random.pick(&[Step::Terminate, Step::Kill, Step::Defragment]));
         steps.extend([Step::Grow, Step::Grow]);
     }
+    // In a group, a stall brings a new leader, which grants a full term.
+    steps.extend((config.members == 1 && round.is_multiple_of(CYCLE_ROUNDS)).then_some(Step::Stalls));
+    steps.extend(
+        matches!(config.storage, super::Storage::Postgres | super::Storage::Mysql).then_some(Step::BadLinks),
+    );
     steps
 }

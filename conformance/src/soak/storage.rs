@@ -19,7 +19,7 @@ use crate::ports::free_port;
 use crate::server::{kine_path, upstream_path};
 
 /// More than any run needs: a history without compactions is several times as large as the data.
-const QUOTA_BYTES: u64 = 64 << 30;
+pub const QUOTA_BYTES: u64 = 64 << 30;
 const RESTORE_MAX: Duration = Duration::from_secs(900);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -53,7 +53,7 @@ impl fmt::Display for Storage {
 pub struct Files {
     pub storage: Storage,
     dir: TempDir,
-    database: Option<Database>,
+    pub database: Option<Database>,
     /// Counts the restores; each makes a new database or a new cluster.
     generation: usize,
     /// Ports for clients, and URLs for peers, by member.
@@ -184,7 +184,7 @@ impl Files {
     }
 
     /// kine's `--endpoint`. Makes the directory of a SQLite file.
-    fn endpoint(&self) -> Result<String> {
+    pub fn endpoint(&self) -> Result<String> {
         if let Some(database) = &self.database {
             return Ok(database.endpoint_of(&format!("soak{}", self.generation)));
         }

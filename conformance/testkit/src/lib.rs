@@ -39,6 +39,8 @@ pub mod etcdctl;
 pub mod group;
 pub mod http;
 pub mod image;
+#[doc(hidden)]
+pub mod link;
 pub mod node;
 pub mod ports;
 pub mod process;
