@@ -3,6 +3,9 @@
 mod endpoints;
 mod faults;
 mod fixtures;
+mod health;
+mod links;
+mod losses;
 mod proxy;
 mod refusals;
 mod restore;
@@ -191,7 +194,7 @@ async fn writers_on_all_processes_share_one_order_in_postgres() {
     }
 }
 
-/// A process that is paused may hold the lock on the order. The others get it after five seconds.
+/// A process that is paused may hold the lock on the order. The others get it after two seconds.
 async fn pause_each(servers: &[Server]) {
     for server in servers {
         more_writes(servers, 200).await;
@@ -242,6 +245,19 @@ async fn leases(engine: Engine) {
     for server in &servers {
         let channel = connect(&server.endpoint()).await.unwrap();
         clients.push((LeaseClient::new(channel.clone()), KvClient::new(channel)));
+    }
+    for id in -30..0 {
+        clients[1].0.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
+        for expected in [60, 0] {
+            let mut answers = clients[1]
+                .0
+                .lease_keep_alive(tokio_stream::once(LeaseKeepAliveRequest { id }))
+                .await
+                .unwrap()
+                .into_inner();
+            assert_eq!(answers.message().await.unwrap().unwrap().ttl, expected, "{engine:?}");
+            clients[0].0.lease_revoke(proto::etcdserverpb::LeaseRevokeRequest { id }).await.ok();
+        }
     }
     let (lease, kv) = &mut clients[0];
     for id in [1, 2] {

@@ -13,19 +13,19 @@ use crate::proxy::Proxy;
 use crate::upkeep::{hash, snapshot};
 use crate::{WITHIN, flavor, history, kv, on};
 
-fn put(key: &str, value: &str) -> PutRequest {
+pub fn put(key: &str, value: &str) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
 }
 
 /// The value of a key, by a linearizable read.
-async fn get(server: &Server, key: &str) -> Result<Option<String>, tonic::Status> {
+pub async fn get(server: &Server, key: &str) -> Result<Option<String>, tonic::Status> {
     let found =
         kv(server).await.range(RangeRequest { key: key.to_owned().into(), ..Default::default() }).await?;
     Ok(found.into_inner().kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
 }
 
 /// Makes a server read-only without ending its sessions. The login of the tests may write to MySQL nevertheless.
-fn demote(database: &Database) {
+pub fn demote(database: &Database) {
     if database.engine().is_postgres() {
         database
             .administer("ALTER SYSTEM SET default_transaction_read_only = on; SELECT pg_reload_conf()")

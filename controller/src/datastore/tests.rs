@@ -416,3 +416,24 @@ fn force_new_cluster_is_ignored_by_a_controller_that_joins_and_at_its_next_start
     assert!(!forces(&raft(), None));
     assert!(forces(&forcing, None));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_that_went_back_while_the_controller_was_stopped_is_noticed() {
+    let database = testkit::database::Database::shared(testkit::database::Engine::Postgres);
+    let (machine, endpoint) = (Machine::with_keys(), database.endpoint_of("went_back"));
+    let write_and_lose = async |key| {
+        let running = machine.start(&postgres(&endpoint)).await.unwrap();
+        running.put(key, 0).await;
+        running.stop().await;
+        database.sql("went_back", "UPDATE kine_batches SET id = 1 WHERE seq > 0").unwrap();
+    };
+    write_and_lose("first").await;
+    let error = machine.start(&postgres(&endpoint)).await.err().unwrap().to_string();
+    database.sql("went_back", error.split_once("run this in the database: ").expect(&error).1).unwrap();
+    write_and_lose("second").await;
+    let running = machine.start(&postgres(&format!("{endpoint}&fenced_failover=true"))).await.unwrap();
+    let members = super::members::Members::of(&running.socket);
+    assert_eq!(members.alarms().await.unwrap()[0].kind, "LOSTCOMMITS");
+    assert_eq!(members.status().await.unwrap().alarms, ["LOSTCOMMITS"]);
+    running.stop().await;
+}

@@ -1,0 +1,94 @@
+//! Two servers with one store: both writable, or the one that lacks commits in place of the other.
+
+use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use proto::etcdserverpb::watch_client::WatchClient;
+use proto::etcdserverpb::watch_request::RequestUnion;
+use proto::etcdserverpb::{StatusRequest, WatchCreateRequest, WatchRequest};
+use testkit::database::{Database, Durable, Engine};
+use testkit::server::{Server, connect};
+use testkit::wait::{until, until_async};
+
+use crate::health::readyz;
+use crate::proxy::Proxy;
+use crate::switchover::{demote, get, put};
+use crate::{flavor, kv, on};
+
+fn copy(name: &str, from: &Database, to: &Database) {
+    to.administer(&format!("CREATE DATABASE {name}")).unwrap();
+    to.sql(name, &from.dump(name).unwrap()).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_is_written_while_two_listed_servers_are_writable() {
+    let engine = Engine::Postgres;
+    let (first, second) = (Database::shared(engine), Database::start(engine, Durable::No).unwrap());
+    // Two ways to one server are no rivals.
+    let proxy = Proxy::before(first.port()).await;
+    let hosts = format!("{},127.0.0.1:{},127.0.0.1:{}", first.port(), proxy.port, second.port());
+    let endpoint = first.endpoint_of("rivals").replace(&first.port().to_string(), &hosts);
+    first.administer("CREATE DATABASE rivals").unwrap();
+    let server = Server::start(flavor(engine), on(&endpoint)).await.unwrap();
+    kv(&server).await.put(put("a", "v")).await.unwrap();
+    copy("rivals", first, &second);
+    until("the notice", || readyz(&server).body.contains("two servers are writable").then_some(()));
+    let (late, ()) = tokio::join!(Server::start(flavor(engine), on(&endpoint)), async {
+        assert!(kv(&server).await.put(put("b", "v")).await.is_err());
+        demote(&second);
+    });
+    let late = late.unwrap();
+    assert!(late.log().contains("two servers are writable"), "{}", late.log());
+    until_async("a write", async || kv(&server).await.put(put("c", "v")).await.ok()).await;
+    assert_eq!(
+        (get(&late, "b").await.unwrap(), get(&late, "c").await.unwrap()),
+        (None, Some("v".to_owned()))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_fenced_failover_all_processes_go_on_with_new_revisions_and_an_alarm() {
+    for engine in [Engine::Postgres, Engine::Mariadb] {
+        let (old, new) = (Database::start(engine, Durable::No).unwrap(), Database::shared(engine));
+        let proxy = Proxy::before(old.port()).await;
+        let fenced = |endpoint: String| {
+            format!("{endpoint}{}fenced_failover=true", if endpoint.contains('?') { '&' } else { '?' })
+        };
+        let endpoint =
+            fenced(old.endpoint_of("fenced").replace(&old.port().to_string(), &proxy.port.to_string()));
+        let knowing = Server::start(flavor(engine), on(&endpoint)).await.unwrap();
+        kv(&knowing).await.put(put("kept", "v")).await.unwrap();
+        copy("fenced", &old, new);
+        kv(&knowing).await.put(put("lost", "old")).await.unwrap();
+        // This one has never seen the lost write, and uses its revision again.
+        let ignorant = Server::start(flavor(engine), on(&fenced(new.endpoint_of("fenced")))).await.unwrap();
+        kv(&ignorant).await.put(put("next", "new")).await.unwrap();
+        let mut watches = Vec::new();
+        for server in [&knowing, &ignorant] {
+            let create =
+                RequestUnion::CreateRequest(WatchCreateRequest { key: "lost".into(), ..Default::default() });
+            let mut client = WatchClient::new(connect(&server.endpoint()).await.unwrap());
+            let mut watch = client
+                .watch(tokio_stream::once(WatchRequest { request_union: Some(create) }))
+                .await
+                .unwrap()
+                .into_inner();
+            assert!(watch.message().await.unwrap().unwrap().created);
+            watches.push((server, watch));
+        }
+        proxy.lead_to(new.port());
+        old.command("crash").unwrap();
+        for (server, mut watch) in watches {
+            let written =
+                until_async("a write", async || kv(server).await.put(put("after", "v")).await.ok()).await;
+            assert!((1_000_000_000..1_000_000_009).contains(&written.into_inner().header.unwrap().revision));
+            assert!(watch.message().await.unwrap().unwrap().compact_revision > 3);
+            for (key, value) in [("kept", Some("v")), ("lost", None), ("next", Some("new"))] {
+                assert_eq!(get(server, key).await.unwrap().as_deref(), value, "{engine:?}");
+            }
+            let status = MaintenanceClient::new(connect(&server.endpoint()).await.unwrap())
+                .status(StatusRequest {})
+                .await;
+            assert!(status.unwrap().get_ref().errors[0].ends_with("alarm:LOSTCOMMITS"));
+            crate::upkeep::snapshot(server).await.unwrap();
+        }
+    }
+}
