@@ -2,6 +2,7 @@
 
 pub mod background;
 pub mod fatal;
+pub mod heap;
 pub mod park;
 pub mod priority;
 pub mod probe;

@@ -36,6 +36,7 @@ use crate::metrics::requests::Applied;
 use crate::mvcc::State;
 use crate::mvcc::range::Values;
 use crate::os::fatal::stop_process;
+use crate::os::heap::Heap;
 use crate::os::park::block_on;
 use crate::threshold::Threshold;
 use crate::txn::REPLY_BYTES_MAX;
@@ -137,6 +138,7 @@ pub struct Work {
     compactions: [Location; 3],
     /// Time until which the clients of the last batch are expected to send their next commands.
     quiet_at: Instant,
+    heap: Heap,
     /// When a full disk is tried again; `None`: the last write fitted.
     probe_at: Option<Instant>,
     /// Term in which this process has led last.
@@ -159,6 +161,7 @@ impl Default for Work {
             compacted_at: None,
             compactions: [0; 3],
             quiet_at: Instant::now(),
+            heap: Heap::default(),
             probe_at: None,
             led_in: None,
         }

@@ -170,6 +170,7 @@ impl Driver {
         }
         if let Some(since) = self.work.compacted_at.take() {
             self.applied.metrics.upkeep.compaction_ms.observe(since.elapsed().as_secs_f64() * 1e3);
+            self.work.heap.trim();
         }
     }
 

@@ -1,0 +1,25 @@
+//! Returns freed memory to the kernel. glibc does that by itself only at the end of a heap, so a process would keep the size of its peaks.
+
+use std::time::{Duration, Instant};
+
+/// A trim locks each arena while it walks the free blocks.
+const INTERVAL_MIN: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub struct Heap {
+    trimmed_at: Option<Instant>,
+}
+
+impl Heap {
+    pub fn trim(&mut self) {
+        if self.trimmed_at.is_some_and(|at| at.elapsed() < INTERVAL_MIN) {
+            return;
+        }
+        self.trimmed_at = Some(Instant::now());
+        // SAFETY: it has no preconditions, and takes the allocator's locks itself.
+        #[cfg(target_env = "gnu")]
+        unsafe {
+            libc::malloc_trim(0);
+        }
+    }
+}
