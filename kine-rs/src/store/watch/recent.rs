@@ -14,8 +14,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// Changesets kept in memory so that a watcher only a little behind needs no disk.
-const RECENT_CHANGES_MAX: Threshold = Threshold::new(16 << 10, 256);
-const RECENT_BYTES_MAX: Threshold = Threshold::new(8 << 20, 256 << 10);
+const RECENT_CHANGES_MAX: Threshold = Threshold::new(4 << 10, 256);
+const RECENT_BYTES_MAX: Threshold = Threshold::new(2 << 20, 256 << 10);
 /// Number of runs that they make up, about.
 const RUNS: usize = 64;
 
