@@ -10,6 +10,7 @@
 mod budget;
 mod by_key;
 mod catch_up;
+mod create;
 mod event;
 mod handle;
 mod history;
@@ -21,10 +22,10 @@ mod queue;
 mod recent;
 
 pub use budget::WatchBudget;
+pub use create::Create;
 pub use event::{Frame, Item, WatchRefusal};
 pub use handle::{HubHandle, Publisher, Stream};
 pub use hub::Hub;
 pub use index::Watched;
-pub use message::Create;
 pub use queue::Queue;
 pub(crate) use {long::Long, queue::Outgoing};

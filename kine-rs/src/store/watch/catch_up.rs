@@ -5,10 +5,11 @@
 //! all watchers is read again for the rest. Decides nothing about liveness: it reports how far it got, the hub decides.
 
 use super::budget::WatchBudget;
+use super::create::Create;
 use super::event::{Events, Item, change};
 use super::history::{Block, Extent, History};
 use super::long::{Long, Source};
-use super::message::{CaughtUp, Create, Outcome};
+use super::message::{CaughtUp, Outcome};
 use super::queue::{Outgoing, Queue};
 use super::recent::Entry;
 use crate::backend::interface::{Changeset, KeyChange, ReadError, RowReader};

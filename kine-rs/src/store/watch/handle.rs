@@ -1,8 +1,9 @@
 //! Access to the hub for the writer and for streams: its mailbox, behind one type for each of them.
 
 use super::budget::WatchBudget;
+use super::create::Create;
 use super::event::WatchRefusal;
-use super::message::{Create, HubCounts, HubMessage};
+use super::message::{HubCounts, HubMessage};
 use super::queue::Queue;
 use crate::backend::interface::Changeset;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -10,11 +10,12 @@ mod check;
 mod missed;
 
 use super::budget::WatchBudget;
+use super::create::Create;
 use super::event::{Events, Item, WatchRefusal};
 use super::handle::{Closed, HubHandle};
 use super::history::History;
 use super::index::{Index, Watched};
-use super::message::{Create, HubCounts, HubMessage};
+use super::message::{HubCounts, HubMessage};
 use super::queue::Queue;
 use super::recent::{Entry, RecentChanges};
 use crate::apply::Identity;

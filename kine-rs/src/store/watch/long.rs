@@ -1,9 +1,9 @@
 //! The events of a revision that is too large for memory, for one watcher. They are read from the rows while the client takes them.
 
 use super::budget::WatchBudget;
+use super::create::Create;
 use super::event::{Events, Item, change, encode};
 use super::history::{BLOCK_ROWS, Extent};
-use super::message::Create;
 use crate::backend::interface::{KeyChange, ReadError, RowReader, ScanFrom};
 use crate::backend::pin::Pin;
 use crate::mvcc::{Location, ReadView, Version};
