@@ -21,7 +21,13 @@ fn either_of_two_controllers_can_fail_beside_a_witness() {
     }
     let network = Network::new(3);
     let mut machines: Machines = (1..=3).map(|machine| (machine, on(&network, machine))).collect();
-    machines.values_mut().for_each(Cluster::run_api_alone);
+    let port = machines[&1].port;
+    for machine in machines.values_mut() {
+        let config = fs::read_to_string(machine.config()).unwrap();
+        fs::write(machine.config(), config.replace(&machine.port.to_string(), &port.to_string())).unwrap();
+        machine.port = port;
+        machine.run_api_alone();
+    }
     machines.get_mut(&WITNESS).unwrap().arguments.push("--witness".to_owned());
     assert!(error_of(machines[&WITNESS].controller(&[])).contains("cannot create a cluster"));
     start(&mut machines, 1);

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join3};
+use futures::future::{OptionFuture, join_all, join3, join4};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 use worker::host::paths::Paths;
@@ -142,8 +142,24 @@ async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>
     // The datastore's monitor reports a controller that is gone.
     let reported = watch::Sender::default();
     let probe = |server: &str| api_client::readyz(paths, format!("https://{server}"));
-    join3(
+    let first_answer = async {
+        loop {
+            sleep(LIST_EVERY).await;
+            let known = servers.borrow().clone();
+            let asked = known.iter().map(|server| async { PACE.is_healthy(&mut probe(server)).await });
+            if join_all(asked).await.contains(&true) {
+                return problem.resolve();
+            }
+            problem.report(
+                Severity::Warning,
+                format!("votes, but no API server answers at {}", known.join(", ")),
+                "give it the spec.api.port of the controllers, and open that port",
+            );
+        }
+    };
+    join4(
         list,
+        first_answer,
         controller_health::follow(servers.subscribe(), &reported, &avoided, PACE, probe),
         balancer.run(),
     )

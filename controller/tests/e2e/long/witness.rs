@@ -31,6 +31,9 @@ fn a_witness_with_pods_gets_new_releases_and_new_keys() {
     });
     assert!(!last.contains("Failed"), "{last}");
 
+    until("the leases to show the end of all trials", || {
+        (!first.kubectl(&["get", "leases", "-A", "-oyaml"]).contains("on-trial: \"true\"")).then_some(())
+    });
     let keys = |machine: &Cluster| {
         ["ca.key", "etcd/ca.crt", "sa.key"]
             .map(|file| fs::read(machine.data_dir().join("pki").join(file)).unwrap())
