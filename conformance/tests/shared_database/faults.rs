@@ -392,13 +392,15 @@ async fn loses_commits(engine: Engine) {
     let server = Server::start(flavor(engine), on(&endpoint)).await.unwrap();
     let mut client = kv(&server).await;
     let found = client.range(all.clone()).await.unwrap().into_inner();
-    assert_eq!((found.kvs.len(), found.header.unwrap().revision), (1, 4), "revision 3 was seen, and is lost");
+    let revision = found.header.unwrap().revision;
+    assert_eq!(found.kvs.len(), 1);
+    assert!(revision > 1_000_000, "a process that has died may have seen far more than revision 3");
     // A client that knows revision 3 has to read everything anew.
     assert!(
         client.range(RangeRequest { revision: 3, ..all }).await.unwrap_err().message().contains("compacted")
     );
     let put = client.put(put("c")).await.unwrap().into_inner();
-    assert_eq!(put.header.unwrap().revision, 5);
+    assert_eq!(put.header.unwrap().revision, revision + 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -59,15 +59,15 @@ pub async fn check(
     if address.settings().has_fenced_failover {
         return resume(connection, address, known).await;
     }
-    quick(address, halt(connection, known.revision + MARGIN)).await?;
+    quick(address, halt(connection, known)).await?;
     Err(Failure::refused(address, schema::LOST.to_owned()))
 }
 
-/// Keeps all processes from using the tables. When they go on, the revision is at least this one.
-pub async fn halt(connection: &mut Connection, revision: i64) -> Result<(), Error> {
+/// Keeps all processes from using the tables. They go on at a revision that none of them has seen.
+pub async fn halt(connection: &mut Connection, known: Known) -> Result<(), Error> {
     connection.lock().await?;
     // Another process may have known more.
-    let revision = revision.max(newest_revision(connection).await?);
+    let revision = (known.revision + MARGIN).max(newest_revision(connection).await?);
     let records = raised(revision).map(|record| record.to_stored());
     for StoredRecord { bucket, key, value } in records.into_iter().chain([resumed(revision)]) {
         let (bucket, key, value) = (Value::Number(bucket), Value::Bytes(&key), value.unwrap_or_default());

@@ -218,7 +218,7 @@ impl Session {
         if self.address.settings().has_fenced_failover {
             return loss::resume(connection, &self.address, self.known()).await;
         }
-        quick(&self.address, loss::halt(connection, self.revision + 1)).await?;
+        quick(&self.address, loss::halt(connection, self.known())).await?;
         stop_process(&format!("{}: {}", self.address, schema::LOST))
     }
 
