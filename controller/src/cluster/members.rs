@@ -5,13 +5,16 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 use worker::host::causes::with_causes;
 
 use super::context::Context;
+use super::leases;
 use crate::datastore::members::{Group, Member, Members, MembersError};
+use crate::reconcile::leadership::NAMESPACE;
 use crate::reconcile::{Decision, Describe, Failure, Part, Subject, Watches, all, api};
 use crate::resources::control_node::ControlNode;
 use crate::resources::etcd_member::{EtcdMember, Spec, Status};
@@ -24,6 +27,7 @@ const FAILED: &str = "Failed";
 pub struct EtcdMembers {
     objects: Api<EtcdMember>,
     control_nodes: Api<ControlNode>,
+    leases: Api<Lease>,
     members: Members,
 }
 
@@ -123,6 +127,7 @@ impl EtcdMembers {
         EtcdMembers {
             objects,
             control_nodes: ControlNode::api(&cx.client),
+            leases: cx.within(NAMESPACE),
             members: cx.settings.members.clone().expect("the table checks it"),
         }
     }
@@ -159,6 +164,12 @@ impl EtcdMembers {
 
     async fn record_removal(&self, object: &EtcdMember, status: &Status) -> kube::Result<()> {
         api::optional(self.control_nodes.delete(&object.name_any(), &DeleteParams::default()).await)?;
+        // A removed member cannot give up its lease. Machines may share a name, and then nothing says whose lease it is.
+        let mut held = leases::with_witnesses(&self.leases).await?;
+        held.retain(|lease| leases::machine(lease).is_some_and(|machine| machine.node == object.name_any()));
+        if let [lease] = &held[..] {
+            api::optional(self.leases.delete(&lease.name_any(), &DeleteParams::default()).await)?;
+        }
         self.set_status(object, status).await
     }
 

@@ -92,6 +92,10 @@ fn either_of_two_controllers_can_fail_beside_a_witness() {
     }
 
     machines[&2].k0s(&["etcd", "leave"]);
+    until("its lease to go", || {
+        let leases = machines[&1].kubectl(&["get", "leases", "-nkube-node-lease", "-oname"]);
+        (!leases.contains("controller-2")).then_some(())
+    });
     assert!(error_of(machines[&1].command(&["etcd", "leave"])).contains("The only active controller"));
 }
 
