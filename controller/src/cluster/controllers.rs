@@ -121,8 +121,9 @@ impl Part for Controllers {
         if self.cx.setup.is_witness {
             // Nothing here depends on the number of controllers.
             let census = Census { running: 0, has_had_several: false };
+            let all = leases::with_witnesses(&self.leases).await.describe("cannot renew it")?;
             return Ok(Facts {
-                name: self.cx.key(),
+                name: leases::name(&all, &self.cx.key(), &self.cx.settings.host_name),
                 census,
                 published: Some(census),
                 are_elections_spared: false,

@@ -152,8 +152,8 @@ async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>
             }
             problem.report(
                 Severity::Warning,
-                format!("votes, but no API server answers at {}", known.join(", ")),
-                "give it the spec.api.port of the controllers, and open that port",
+                format!("votes, but no API server answers among {known:?}"),
+                "run a controller without --witness; this machine needs its spec.api.port, and must reach that port",
             );
         }
     };
