@@ -40,7 +40,7 @@ pub enum BackupError {
     #[error("cannot write the archive")]
     Write(#[source] io::Error),
     #[error(
-        "this controller cannot confirm that it has the newest data, as when most controllers are unreachable"
+        "this controller cannot confirm that it has the newest data, as when most controllers are unreachable or the database is read-only"
     )]
     NotCurrent(#[source] MembersError),
     #[error("the backup could not be restored, because of this controller's keys: {}", .0.join("; "))]

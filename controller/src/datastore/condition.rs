@@ -134,7 +134,7 @@ impl Condition {
             self.quorum.show(
                 Severity::Warning,
                 (voters == 2).then(|| "has two voters, so it stops when either fails".to_owned()),
-                "join a third controller, or a small machine with `k0s controller --witness`",
+                "join another controller, or a small machine with `k0s controller --witness`",
             );
             match laggards(&progress, &group).as_slice() {
                 [] => self.others.resolve(),
