@@ -16,6 +16,7 @@ use super::api::{Api, SYSTEM};
 use super::control_plane::{Controller, LEASES, own_name, time_of};
 use super::pods::Server;
 use super::{AGAIN_AFTER, Check, Fault, Outcomes, Probe, STATE_BY, name};
+use crate::api_servers::{NODE, PREFIX};
 use crate::config::join_host_port;
 use crate::monitoring::certificates;
 use crate::virtual_address;
@@ -101,6 +102,17 @@ impl Check<'_> {
             );
             if !controller.is_own {
                 of_machine(&controller.name, report, found);
+            }
+        }
+        // The datastore's status names a witness that is silent.
+        for lease in
+            self.api.list(&format!("{LEASES}?labelSelector=app.kubernetes.io/component%3Dwitness")).await?
+        {
+            let is_held =
+                name(&lease).starts_with(PREFIX) && !text(&lease["spec"]["holderIdentity"]).is_empty();
+            let machine = text(&lease["metadata"]["annotations"][NODE]);
+            if is_held && machine != own_name() {
+                of_machine(machine, Report::in_object(&lease), found);
             }
         }
         let spec = &self.options.config.spec;

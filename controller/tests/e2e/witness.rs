@@ -47,6 +47,12 @@ fn either_of_two_controllers_can_fail_beside_a_witness() {
         (!listed.stdout.is_empty()).then_some(())
     });
 
+    until("its state in the check", || {
+        let checked = machines[&1].command(&["check"]).output().unwrap();
+        let printed = String::from_utf8(checked.stdout).unwrap();
+        printed.lines().any(|line| line.contains("disk") && line.contains("controller-3")).then_some(())
+    });
+
     // Only the witness has the last writes of the leader.
     let first = leader(&machines[&1]);
     network.connect(3 - first, false);
