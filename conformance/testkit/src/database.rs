@@ -94,8 +94,10 @@ start() {
 const MARIADB: &str = r#"
 crash() { kill -KILL $server; }
 stop() { kill -TERM $server; }
+# At its start, a server deletes all temporary tables there, also those of other servers.
+export TMPDIR=$dir
 prepare() {
-    mariadb-install-db --no-defaults --datadir="$dir/data" --auth-root-authentication-method=normal --skip-test-db
+    mariadb-install-db --no-defaults --datadir="$dir/data" --auth-root-authentication-method=normal --skip-test-db &&
     printf '%s;\n' "CREATE USER IF NOT EXISTS tcp@localhost" "GRANT ALL ON *.* TO tcp@localhost" >users.sql
 }
 start() {
