@@ -31,12 +31,20 @@ async fn nothing_is_written_while_two_listed_servers_are_writable() {
     kv(&server).await.put(put("a", "v")).await.unwrap();
     copy("rivals", first, &second);
     until("the notice", || readyz(&server).body.contains("two servers are writable").then_some(()));
-    let (late, ()) = tokio::join!(Server::start(flavor(engine), on(&endpoint)), async {
-        assert!(kv(&server).await.put(put("b", "v")).await.is_err());
+    assert!(kv(&server).await.put(put("b", "v")).await.is_err());
+    let log = std::cell::OnceCell::new();
+    let start = Server::start_on(flavor(engine), on(&endpoint), |dir| {
+        log.set(dir.join("server.log")).unwrap();
+        Ok(())
+    });
+    let (late, ()) = tokio::join!(start, async {
+        until_async("the start to wait", async || {
+            std::fs::read_to_string(log.get()?).ok()?.find("two servers are writable")
+        })
+        .await;
         demote(&second);
     });
     let late = late.unwrap();
-    assert!(late.log().contains("two servers are writable"), "{}", late.log());
     until_async("a write", async || kv(&server).await.put(put("c", "v")).await.ok()).await;
     assert_eq!(
         (get(&late, "b").await.unwrap(), get(&late, "c").await.unwrap()),
