@@ -42,20 +42,25 @@ async fn a_crash_of_mariadb_costs_time_but_no_write() {
     crashes(Engine::Mariadb).await;
 }
 
-/// Not on MySQL: on a busy machine its start takes longer than requests wait.
+/// On a busy machine a start can take longer than requests wait, and that of MySQL always does.
 async fn crashes(engine: Engine) {
     let database = Database::start(engine, Durable::Yes).unwrap();
-    writers_on_all(engine, &database.endpoint(), async |servers| {
+    let mut outage = Duration::ZERO;
+    let failures = crate::failures_of_writers(engine, &database.endpoint(), async |servers| {
         for end in ["crash", "stop", "crash"].into_iter().take(effort::choose(2, 3)) {
             more_writes(servers, 200).await;
             // A MariaDB that gets the signal to stop while it starts neither stops nor starts.
             database.wait_until_ready().unwrap();
+            let begun = std::time::Instant::now();
             database.command(end).unwrap();
             database.command("start").unwrap();
+            database.wait_until_ready().unwrap();
+            outage = outage.max(begun.elapsed());
         }
         more_writes(servers, 200).await;
     })
     .await;
+    assert!(failures.is_empty() || outage > Duration::from_secs(5), "{failures:?}");
 }
 
 /// The database commits, and the process does not learn of it.

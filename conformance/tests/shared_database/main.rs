@@ -118,6 +118,15 @@ fn history(channel: Channel, upto: i64) -> JoinHandle<BTreeMap<i64, (Bytes, Byte
 /// Clients of all processes write, each to a key of its own and all to one key, while `disturb` runs. Every write that was
 /// acknowledged took effect once, at its revision, and watches through every process show the same history.
 async fn writers_on_all(engine: Engine, endpoint: &str, disturb: impl AsyncFnOnce(&[Server])) {
+    assert_eq!(failures_of_writers(engine, endpoint, disturb).await, [""; 0]);
+}
+
+/// A client whose request fails goes on with a new key of its own.
+async fn failures_of_writers(
+    engine: Engine,
+    endpoint: &str,
+    disturb: impl AsyncFnOnce(&[Server]),
+) -> Vec<String> {
     const CLIENTS: usize = 4;
     let servers = processes(engine, endpoint).await;
     let stop = Arc::new(AtomicBool::new(false));
@@ -127,22 +136,28 @@ async fn writers_on_all(engine: Engine, endpoint: &str, disturb: impl AsyncFnOnc
             let mut kv = kv(server).await;
             let stop = stop.clone();
             clients.push(tokio::spawn(async move {
-                let own = format!("c/{process}/{client}");
-                let (mut version, mut acknowledged) = (0, Vec::new());
+                let (mut version, mut acknowledged, mut failures) = (0, Vec::new(), Vec::new());
                 while !stop.load(Ordering::Relaxed) {
-                    match increment(&mut kv, &own, version).await {
-                        Ok(Some(revision)) => acknowledged.push((revision, own.clone(), version)),
-                        Ok(None) => panic!("put {version} of {own} was done twice, or lost"),
-                        Err(status) => panic!("{own}: {status}"),
-                    }
-                    version += 1;
-                    let shared = kv.range(RangeRequest { key: "c/all".into(), ..Default::default() }).await;
-                    let shared = shared.unwrap().into_inner().kvs.first().map_or(0, |kv| kv.version);
-                    if let Some(revision) = increment(&mut kv, "c/all", shared).await.unwrap() {
-                        acknowledged.push((revision, "c/all".to_owned(), shared));
-                    }
+                    let own = format!("c/{process}/{client}/{}", failures.len());
+                    let round = async {
+                        let revision = increment(&mut kv, &own, version).await?;
+                        let revision = revision
+                            .unwrap_or_else(|| panic!("put {version} of {own} was done twice, or lost"));
+                        acknowledged.push((revision, own.clone(), version));
+                        let shared =
+                            kv.range(RangeRequest { key: "c/all".into(), ..Default::default() }).await?;
+                        let shared = shared.into_inner().kvs.first().map_or(0, |kv| kv.version);
+                        if let Some(revision) = increment(&mut kv, "c/all", shared).await? {
+                            acknowledged.push((revision, "c/all".to_owned(), shared));
+                        }
+                        Ok::<_, tonic::Status>(version + 1)
+                    };
+                    version = round
+                        .await
+                        .inspect_err(|status| failures.push(format!("{own}: {status}")))
+                        .unwrap_or(0);
                 }
-                acknowledged
+                (acknowledged, failures)
             }));
         }
     }
@@ -155,9 +170,10 @@ async fn writers_on_all(engine: Engine, endpoint: &str, disturb: impl AsyncFnOnc
     .await;
     disturb(&servers).await;
     stop.store(true, Ordering::Relaxed);
-    let mut acknowledged = BTreeMap::new();
+    let (mut acknowledged, mut failures) = (BTreeMap::new(), Vec::new());
     for client in clients {
-        let writes = client.await.unwrap();
+        let (writes, failed) = client.await.unwrap();
+        failures.extend(failed);
         assert!(!writes.is_empty());
         for (revision, key, version) in writes {
             assert_eq!(acknowledged.insert(revision, (key, version)), None, "one write for each revision");
@@ -168,12 +184,13 @@ async fn writers_on_all(engine: Engine, endpoint: &str, disturb: impl AsyncFnOnc
         let seen = history(connect(&server.endpoint()).await.unwrap(), last);
         let seen = tokio::time::timeout(WITHIN, seen).await.expect("the process has everything").unwrap();
         let by_clients = seen.values().filter(|(key, _)| !key.starts_with(b"c/while/")).count();
-        assert_eq!(by_clients, acknowledged.len(), "every write was acknowledged");
+        assert!(by_clients <= acknowledged.len() + failures.len(), "every write was answered");
         for (revision, (key, version)) in &acknowledged {
             let expected = (Bytes::from(key.clone()), Bytes::from(version.to_string()));
             assert_eq!(seen[revision], expected);
         }
     }
+    failures
 }
 
 /// Waits until the clients of [`writers_on_all`] have made this many more revisions.
