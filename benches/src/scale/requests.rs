@@ -61,7 +61,10 @@ impl Requests {
 
     fn failed(&self) -> impl Iterator<Item = (&String, &u64)> {
         self.0.iter().filter(|(series, count)| {
-            let is_server_error = series.starts_with(API_REQUESTS) && series.contains("code=\"5");
+            // k0s probes the way to each kubelet, and simulated nodes have none.
+            let is_probe = series.contains("subresource=\"proxy\"");
+            let is_server_error =
+                series.starts_with(API_REQUESTS) && series.contains("code=\"5") && !is_probe;
             let is_page = PAGES.iter().all(|label| series.contains(label));
             let is_difference = series.starts_with(COMPARISONS) && series.contains("status=\"failure\"");
             let is_failure =
@@ -112,6 +115,9 @@ mod tests {
     #[test]
     fn conflicts_expired_tokens_and_errors_of_the_start_are_not_failures() {
         run_with("").check().unwrap();
+        run_with("apiserver_request_total{code=\"500\",resource=\"nodes\",subresource=\"proxy\"} 9")
+            .check()
+            .unwrap();
         assert_eq!(
             run_with("").to_string(),
             "1500002 to kube-apiserver, 9 from it to the datastore, 0 failed"
