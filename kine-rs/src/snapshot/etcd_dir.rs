@@ -2,7 +2,7 @@
 //!
 //! Invariant: no acknowledged write is left behind. etcd writes its database (`member/snap/db`) some time after its log
 //! (`member/wal`), and completes it when it is stopped properly. So the database is taken only if the log ends with it.
-//! Nothing in the directory is changed. Called by the `etcd` of this release and by `controller`.
+//! Only `retire` changes the directory. Called by the `etcd` of this release and by `controller`.
 
 use super::fields::{Field, Fields};
 use super::{Restore, RestoreError, Restored, restore};
@@ -12,6 +12,12 @@ use crate::bbolt::etcd::{Image, Member, SnapshotReadError, SnapshotReader, Trail
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+
+const SNAP: &str = "member/snap";
+const RETIRED: &str = "member/snap.retired";
+/// Content of the file that takes the place of `SNAP`.
+const NOTICE: &str = "the data of this etcd was taken over, and is outdated. To use it all the same, and lose every later write, \
+                      replace the file member/snap by the directory member/snap.retired";
 
 /// Kinds of records in etcd's log.
 const METADATA: u64 = 1;
@@ -67,6 +73,32 @@ impl EtcdDir {
         })
     }
 
+    /// Keeps every etcd from starting in `dir`, with a file where it needs a directory. The data stays. It can be repeated.
+    #[doc(hidden)]
+    pub fn retire(dir: &Path) -> io::Result<()> {
+        let snap = dir.join(SNAP);
+        if snap.is_dir() {
+            fs::rename(&snap, dir.join(RETIRED))?;
+        }
+        if !snap.exists() && EtcdDir::is_retired(dir) {
+            atomic_file::replace(&snap, format!("{NOTICE}\n").as_bytes(), &snap.with_extension("new"))?;
+        }
+        Ok(())
+    }
+
+    #[doc(hidden)]
+    pub fn is_retired(dir: &Path) -> bool {
+        let snap = dir.join(SNAP);
+        snap.is_file() || !snap.exists() && dir.join(RETIRED).exists()
+    }
+
+    /// The directories with the data of a retired etcd.
+    #[doc(hidden)]
+    pub fn retired_data(dir: &Path) -> Vec<PathBuf> {
+        let all = ["member/wal", RETIRED].map(|name| dir.join(name));
+        all.into_iter().filter(|data| dir.join(SNAP).is_file() && data.exists()).collect()
+    }
+
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -99,6 +131,9 @@ impl EtcdDir {
 
     /// Makes a store with everything that is in the directory, all or nothing.
     pub fn restore(&self, endpoint: &Endpoint) -> Result<Restored, EtcdDirError> {
+        if EtcdDir::is_retired(&self.dir) {
+            return Err(EtcdDirError::Read { path: self.dir.clone(), error: io::Error::other(NOTICE) });
+        }
         if self.log.last_change > self.image.meta.consistent_index {
             return Err(EtcdDirError::NotStopped { dir: self.dir.clone() });
         }
@@ -110,7 +145,7 @@ impl EtcdDir {
 }
 
 fn database(dir: &Path) -> PathBuf {
-    dir.join("member/snap/db")
+    dir.join(if EtcdDir::is_retired(dir) { RETIRED } else { SNAP }).join("db")
 }
 
 fn open(path: &Path) -> Result<File, EtcdDirError> {

@@ -54,7 +54,9 @@ pub fn prepare(
     if let Some(dir) = wal_dir {
         place_log(&options.log_dir, dir)?;
     }
-    etcd.map_or(Ok(()), |etcd| take_over(&etcd, found, options))
+    etcd.map_or(Ok(()), |etcd| take_over(&etcd, found, options))?;
+    EtcdDir::retire(data_dir)
+        .map_err(|error| VerifyError::DataDir { path: data_dir.to_owned(), error: error.to_string() })
 }
 
 /// Puts the raft log into a directory of its own. A link in its usual place leads there, so that a start without the flag finds it, too.
