@@ -40,8 +40,10 @@ pub use sql::{
     OutageReport as SqlOutageReport, Tls as SqlTls,
 };
 pub use sqlite::has_data as sqlite_has_data;
+pub(crate) use sqlite::inspect as inspect_sqlite;
+#[doc(hidden)]
+pub use sqlite::set_aside as set_sqlite_aside;
 pub use sqlite::{Durable, OpenError as SqliteError, Options as SqliteOptions};
-pub(crate) use sqlite::{inspect as inspect_sqlite, set_aside as set_sqlite_aside};
 
 pub use crate::compat::backend::*;
 

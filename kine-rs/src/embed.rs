@@ -1,11 +1,14 @@
 //! The datastore inside another program's process: its own threads, started and stopped by plain calls.
 
 use crate::config::{Config, SERVING_NICE};
-use crate::server::{App, StartError};
+use crate::server::{App, Handle, StartError};
 use std::net::SocketAddr;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::oneshot;
+
+#[doc(hidden)]
+pub use crate::os::unix_socket::bind as bind_socket;
 
 /// A running datastore. Dropping it without `stop` leaves it running until the process ends, and loses nothing.
 pub struct Datastore {
@@ -20,6 +23,12 @@ impl Datastore {
     /// # Errors
     /// When the store can't be opened or a socket can't be bound; nothing runs then.
     pub fn start(config: Config) -> Result<Datastore, StartError> {
+        Ok(Datastore::with_handle(config)?.0)
+    }
+
+    /// The store's files stay open until the handle is dropped.
+    #[doc(hidden)]
+    pub fn with_handle(config: Config) -> Result<(Datastore, Handle), StartError> {
         let (started, outcome) = std::sync::mpsc::sync_channel(1);
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::Builder::new()
@@ -31,7 +40,7 @@ impl Datastore {
                         Ok(app) => app,
                         Err(error) => return report(&started, Err(error)),
                     };
-                    report(&started, Ok(app.addresses()));
+                    report(&started, Ok((app.addresses(), app.handle())));
                     let (grace, wanted) = tokio::sync::watch::channel(Duration::ZERO);
                     let stop = async move {
                         // A handle that was dropped never stops the store.
@@ -45,8 +54,8 @@ impl Datastore {
                 });
             })
             .expect("a thread can be started while the process starts");
-        let addresses = outcome.recv().expect("the datastore thread reports before it ends")?;
-        Ok(Datastore { addresses, stop, thread })
+        let (addresses, handle) = outcome.recv().expect("the datastore thread reports before it ends")?;
+        Ok((Datastore { addresses, stop, thread }, handle))
     }
 
     /// TCP addresses it listens on.

@@ -5,6 +5,7 @@
 //! and closes the store last.
 
 mod grpc;
+mod handle;
 mod http;
 mod http2;
 mod listen;
@@ -13,6 +14,8 @@ mod requests;
 mod router;
 
 pub use grpc::{length, measured};
+#[doc(hidden)]
+pub use handle::Handle;
 pub use http::gateway;
 
 use crate::about::About;
@@ -23,7 +26,7 @@ use crate::auth::Tokens;
 use crate::auth::jwt::JwtError;
 use crate::auth::sessions;
 use crate::backend::OpenError;
-use crate::config::{Config, Connections, Http, Listen, Listener, Serves};
+use crate::config::{Config, Connections, Listen, Listener, Serves};
 use crate::metrics::Metrics;
 use crate::store::auto_compaction::{self, AutoCompaction};
 use crate::store::budget::{Budget, Share};
@@ -70,9 +73,8 @@ pub struct App {
     slots: Arc<Slots>,
     auto_compaction: Option<AutoCompaction>,
     comparison_interval: Duration,
-    http: Arc<Http>,
+    router: Router,
     connections: Connections,
-    request_bytes: usize,
 }
 
 impl App {
@@ -132,17 +134,37 @@ impl App {
             features: config.features,
         });
         let slow = SlowLog { limits: config.slow_requests, remote: Arc::from("") };
+        let api = Api { store, limits: config.limits, about, auth, slow, requests: requests::All::default() };
+        let arrivals = Arrivals {
+            // A message that does not fit is refused. If it waited, it would keep the memory of the part that has arrived.
+            share: Share::new(Budget::new(config.request_bytes, 0)),
+            streams: Share::new(Budget::new(config.request_bytes, 0)),
+            message_bytes_max: api.limits.message_bytes_max(),
+            stall_max: connections.stall_max,
+        };
         Ok(App {
-            api: Api { store, limits: config.limits, about, auth, slow, requests: requests::All::default() },
+            router: Router::new(api.clone(), Arc::new(config.http), arrivals),
+            api,
             threads,
             listeners,
             slots,
             auto_compaction: config.auto_compaction,
             comparison_interval: config.comparison_interval,
-            http: Arc::new(config.http),
+
             connections,
-            request_bytes: config.request_bytes,
         })
+    }
+
+    pub(crate) fn handle(&self) -> Handle {
+        let server = ConnectionServer {
+            router: self.router.clone(),
+            security: Security::Plain,
+            options: self.connections,
+            requests: self.api.requests.clone(),
+            slots: self.slots.clone(),
+            closed: watch::channel(false).1,
+        };
+        Handle { store: self.api.store.clone(), server, runtime: tokio::runtime::Handle::current() }
     }
 
     /// The TCP addresses for clients, with the real port where the configuration has 0.
@@ -152,7 +174,7 @@ impl App {
             .filter(|listener| matches!(listener.serves, Serves::Everything | Serves::Grpc))
             .filter_map(|listener| match &listener.bound {
                 Bound::Tcp(listener) => listener.local_addr().ok(),
-                Bound::Unix(..) | Bound::Members(_) => None,
+                Bound::Unix(..) | Bound::Lent(_) | Bound::Members(_) => None,
             })
             .collect()
     }
@@ -162,7 +184,7 @@ impl App {
         let at = |listener: &BoundListener| match &listener.bound {
             Bound::Tcp(listener) => listener.local_addr().ok().map(Listen::Tcp),
             Bound::Unix(_, path) => Some(Listen::Unix(path.clone())),
-            Bound::Members(_) => None,
+            Bound::Lent(_) | Bound::Members(_) => None,
         };
         self.listeners.iter().filter_map(at).collect()
     }
@@ -180,31 +202,15 @@ impl App {
     /// Serves until `stop` is done; then lets requests under way finish for at most `grace` (asked at that moment), and
     /// closes the store.
     pub async fn serve(self, stop: impl Future<Output = ()>, grace: impl FnOnce() -> Duration) {
-        let App {
-            api,
-            threads,
-            listeners,
-            slots,
-            auto_compaction,
-            comparison_interval,
-            http,
-            connections,
-            request_bytes,
-        } = self;
+        let App { api, threads, listeners, slots, auto_compaction, comparison_interval, router, connections } =
+            self;
         let (closing, closed) = watch::channel(false);
         let requests = api.requests.clone();
         let mut background = JoinSet::new();
         if let Some(options) = auto_compaction {
             background.spawn(auto_compaction::run(options, api.store.clone()));
         }
-        let arrivals = Arrivals {
-            // A message that does not fit is refused. If it waited, it would keep the memory of the part that has arrived.
-            share: Share::new(Budget::new(request_bytes, 0)),
-            streams: Share::new(Budget::new(request_bytes, 0)),
-            message_bytes_max: api.limits.message_bytes_max(),
-            stall_max: connections.stall_max,
-        };
-        let router = Router::new(api.clone(), http, arrivals);
+
         if let Some(requests) = api.store.peer_requests() {
             background.spawn(members::serve::run(api.clone(), requests));
             background.spawn(api.store.clone().time_requests());

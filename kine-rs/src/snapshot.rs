@@ -38,6 +38,9 @@ const LENGTHS_MAX: Threshold = Threshold::new(1 << 20, 256);
 const WALKS_MAX: usize = 4;
 /// Header of the reply to the Snapshot RPC, with the revision of the snapshot. etcd has none.
 pub(crate) const REVISION_HEADER: &str = "k0s-revision";
+/// Member of the alarm CORRUPT with which k0s fences a store that its cluster has left. A snapshot is without it.
+#[doc(hidden)]
+pub const FENCE: u64 = 0xfe_9ced;
 /// Bytes of values read at a time: a piece is about as long.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
@@ -218,7 +221,12 @@ pub fn image(view: &State, identity: &Identity, about: &About, members: Vec<Memb
                 LeaseRecord { id, ttl, remaining_ttl: if left == ttl { 0 } else { left.max(1) } }
             })
             .collect(),
-        alarms: view.alarms.iter().map(|&(member_id, alarm)| AlarmMember { member_id, alarm }).collect(),
+        alarms: view
+            .alarms
+            .iter()
+            .filter(|alarm| alarm.0 != FENCE)
+            .map(|&(member_id, alarm)| AlarmMember { member_id, alarm })
+            .collect(),
         auth: Auth { enabled: Some(view.auth.enabled), revision: view.auth.revision },
         users: view.auth.users().cloned().collect(),
         roles: view.auth.roles().cloned().collect(),

@@ -327,6 +327,25 @@ impl Store {
         Ok(answered)
     }
 
+    /// Orders commands of the server in this sequence, and in as few batches as they fit into. Fails unless this process leads.
+    #[doc(hidden)]
+    pub async fn order_all(&self, commands: Vec<Command>) -> Result<Vec<Reply>, ProposeError> {
+        let (mut outcomes, mut replies) = (Vec::new(), Vec::new());
+        for command in commands {
+            let weight =
+                QueuedBytes::add(&self.inner.waiting, &command, usize::MAX).expect("no bound is given");
+            let (reply, outcome) = oneshot::channel();
+            let (caller, answer) = (Caller::Server, AnswerAt::Commit);
+            let proposal = Proposal { caller, command, reply: Some(reply), weight, answer, forwarded: None };
+            self.inner.mailbox.send(proposal).await.map_err(|_| ProposeError::Stopped)?;
+            outcomes.push(outcome);
+        }
+        for outcome in outcomes {
+            replies.push(outcome.await.map_err(|_| ProposeError::Stopped)??.reply);
+        }
+        Ok(replies)
+    }
+
     /// Hands a command to the driver of this process, and waits for its reply.
     async fn order(
         &self,

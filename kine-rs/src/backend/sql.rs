@@ -72,6 +72,17 @@ pub struct Options {
     pub health: Health,
 }
 
+impl Options {
+    /// Drops the tables of a store that no process has open. The table that keeps Go kines out stays.
+    #[doc(hidden)]
+    pub async fn drop_store(&self) -> Result<(), Failure> {
+        let mut connection = schema::connect(&self.address).await?;
+        let all =
+            "DROP TABLE IF EXISTS kine_head, kine_rows, kine_batches, kine_records, kine_leases, kine_peers";
+        connection.run(all.to_owned()).await.map_err(|error| self.address.failure(error))
+    }
+}
+
 impl From<Address> for Options {
     fn from(address: Address) -> Self {
         Options { address, health: Health::default() }

@@ -1,10 +1,12 @@
 //! Reads a snapshot from a store that runs, as `etcdctl snapshot save` does, for a program that is not async. Called by `controller`.
 
 use crate::bbolt::Digest;
+use crate::bbolt::etcd::{SnapshotReader, TrailerPolicy};
 use bytes::Bytes;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use std::io::{self, Read};
+use std::fs::File;
+use std::io::{self, Read, Seek};
 use std::path::Path;
 use tokio::runtime::Runtime;
 use tonic::Streaming;
@@ -18,6 +20,8 @@ pub struct Arriving {
     blob: Bytes,
     len: u64,
     revision: Option<i64>,
+    /// The whole snapshot, after `measure`.
+    file: Option<File>,
 }
 
 impl Arriving {
@@ -36,10 +40,25 @@ impl Arriving {
         };
         let (messages, SnapshotResponse { remaining_bytes, blob, .. }, revision) = runtime.block_on(begin)?;
         let len = remaining_bytes + (blob.len() + size_of::<Digest>()) as u64;
-        Ok(Arriving { runtime, messages, blob, len, revision })
+        Ok(Arriving { runtime, messages, blob, len, revision, file: None })
     }
 
-    /// `None` from an earlier release.
+    /// Receives all of it into an empty file, to find the length and the revision of a snapshot of etcd.
+    #[doc(hidden)]
+    pub fn measure(&mut self, mut file: File) -> io::Result<()> {
+        self.len = io::copy(self, &mut file)?;
+        let snapshot = SnapshotReader::open(&file, TrailerPolicy::Skipped).map_err(io::Error::other)?;
+        let (meta, mut records) = (&snapshot.image().meta, snapshot.records());
+        self.revision = meta.scheduled_compact.max(meta.finished_compact).max(Some(1));
+        while let Some(record) = records.next().map_err(io::Error::other)? {
+            self.revision = self.revision.max(Some(record.key.main));
+        }
+        file.rewind()?;
+        self.file = Some(file);
+        Ok(())
+    }
+
+    /// `None` from etcd, and from an earlier release.
     pub fn revision(&self) -> Option<i64> {
         self.revision
     }
@@ -52,6 +71,9 @@ impl Arriving {
 
 impl Read for Arriving {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if let Some(file) = &mut self.file {
+            return file.read(buffer);
+        }
         while self.blob.is_empty() {
             match self.runtime.block_on(self.messages.message()).map_err(io::Error::other)? {
                 Some(message) => self.blob = message.blob,

@@ -82,6 +82,8 @@ struct Table {
     by_deadline: BTreeSet<(Instant, i64)>,
     /// Another process decides when leases end.
     rests: bool,
+    /// The store follows another one, in which the leases end.
+    is_mirror: bool,
     /// `None`: no checkpoints are made.
     checkpoints: Option<Checkpoints>,
     /// When the oldest question to the quorum was asked after which none has been answered.
@@ -213,6 +215,16 @@ impl Lessor {
         self.changed.notify_one();
     }
 
+    /// No lease ends in a mirror of another store. Afterwards each begins a full term, because renewals are not mirrored.
+    #[doc(hidden)]
+    pub fn set_mirror(&self, is_mirror: bool, now: Instant) {
+        let mut table = self.lock();
+        table.is_mirror = is_mirror;
+        let leases = table.leases.iter().map(|(id, deadline)| (*id, deadline.granted)).collect();
+        table.replace(leases, now);
+        self.changed.notify_one();
+    }
+
     /// Leaves it to a database to make up for outages.
     pub(super) fn share(&self) {
         self.lock().is_shared = true;
@@ -271,7 +283,8 @@ impl Lessor {
                 return None;
             }
             let now = Instant::now();
-            if !table.rests && table.by_deadline.first().is_some_and(|(at, _)| *at <= now) {
+            if !table.rests && !table.is_mirror && table.by_deadline.first().is_some_and(|(at, _)| *at <= now)
+            {
                 drop(table);
                 let is_confirmed = self.confirm();
                 table = self.lock();
@@ -285,7 +298,7 @@ impl Lessor {
             if !checkpoints.is_empty() {
                 return Some(Task::Checkpoint(checkpoints));
             }
-            table = match table.by_deadline.first().filter(|_| !table.rests) {
+            table = match table.by_deadline.first().filter(|_| !table.rests && !table.is_mirror) {
                 Some(&(at, _)) => {
                     // Short waits before a deadline show whether the process has stood still.
                     let wait = at.saturating_duration_since(now);

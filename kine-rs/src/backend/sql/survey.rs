@@ -1,7 +1,7 @@
 //! Finds out which store a database contains, without creating or changing anything. A caller that expects a certain store asks before it
 //! opens one, because opening makes a store where there is none, and takes over that of a Go kine.
 
-use super::connection::{Connection, quick};
+use super::connection::{Columns, Connection, Value, quick};
 use super::failure::{Failure, Kind};
 use super::{Address, Background, Options, REPORT_INTERVAL, RETRY_AFTER, START_MAX, takeover};
 use std::time::Instant;
@@ -18,6 +18,47 @@ pub enum Contents {
 }
 
 impl Options {
+    /// [`Options::survey`] that does not wait for the database. A store without rows counts as nothing.
+    #[doc(hidden)]
+    pub async fn is_empty(&self) -> Result<bool, Failure> {
+        match read(&self.address).await {
+            Ok(Contents::Nothing) => Ok(true),
+            Ok(Contents::GoKine) => Ok(false),
+            Ok(Contents::Store { .. }) => {
+                // MySQL keeps the rows of a restore that did not finish.
+                let used = "SELECT 1 FROM kine_rows, kine_head WHERE format <> -3 LIMIT 1";
+                let (mut connection, mut is_empty) = (Connection::open(&self.address).await?, true);
+                let found = |_: &dyn Columns| {
+                    is_empty = false;
+                    Ok(())
+                };
+                quick(&self.address, connection.query(used, &[], found)).await?;
+                Ok(is_empty)
+            }
+            Err(failure) if failure.kind == Kind::NoDatabase => Ok(true),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Reads a key without opening the store. It may have to search all rows.
+    #[doc(hidden)]
+    pub async fn last_value(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
+        let mut value = None;
+        let read = async {
+            let mut connection = Connection::open(&self.address).await?;
+            let last = match connection.is_postgres() {
+                true => "SELECT value FROM kine_rows WHERE name = $1 ORDER BY location DESC LIMIT 1",
+                false => "SELECT value FROM kine_rows WHERE name = ? ORDER BY location DESC LIMIT 1",
+            };
+            let found = |row: &dyn Columns| row.bytes(0).map(|bytes| value = Some(bytes.into_owned()));
+            quick(&self.address, connection.query(last, &[Value::Bytes(key)], found)).await
+        };
+        match read.await {
+            Err(failure) if !matches!(failure.kind, Kind::NoDatabase | Kind::NoTable) => Err(failure),
+            _ => Ok(value),
+        }
+    }
+
     /// Blocks, and waits for a database that cannot be reached as long as a start does.
     pub fn survey(&self) -> Result<Contents, Failure> {
         let background = Background::start();

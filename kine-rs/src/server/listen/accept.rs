@@ -63,7 +63,7 @@ fn is_of_one_client(error: &io::Error) -> bool {
 async fn accept(listener: &Bound) -> io::Result<Accepted> {
     match listener {
         Bound::Tcp(listener) => listener.accept().await.map(|(stream, remote)| Accepted::Tcp(stream, remote)),
-        Bound::Unix(listener, _) => Ok(Accepted::Unix(listener.accept().await?.0)),
+        Bound::Unix(listener, _) | Bound::Lent(listener) => Ok(Accepted::Unix(listener.accept().await?.0)),
         Bound::Members(strangers) => match strangers.lock().await.recv().await {
             // From the runtime of the store to this one.
             Some(Socket::Tcp(stream)) => {

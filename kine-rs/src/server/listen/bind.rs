@@ -28,6 +28,8 @@ pub enum Bound {
     Tcp(TcpListener),
     /// Its file is removed when the listener goes.
     Unix(UnixListener, PathBuf),
+    /// Its owner keeps it open when this one goes.
+    Lent(UnixListener),
     /// The raft group listens, and hands on callers who are no members.
     Members(Mutex<mpsc::Receiver<raftstore::Socket>>),
 }

@@ -68,6 +68,11 @@ impl HubHandle {
         drop(self.mailbox.send(HubMessage::Stop).await);
     }
 
+    /// Ends the streams that exist. Their clients resume by revision.
+    pub(crate) async fn end_streams(&self) {
+        drop(self.mailbox.send(HubMessage::EndStreams).await);
+    }
+
     /// Ends the hub; blocks while its mailbox is full.
     pub fn stop(&self) {
         // Gone already: nothing to stop.

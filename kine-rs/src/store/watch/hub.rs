@@ -235,6 +235,7 @@ impl Core {
             HubMessage::CaughtUp { stream, caught_up } => self.caught_up(stream, caught_up),
             // The receiver may have been dropped.
             HubMessage::Count { reply } => drop(reply.send(self.count())),
+            HubMessage::EndStreams => self.streams.values().for_each(|stream| stream.queue.close()),
             HubMessage::Stop => {}
         }
     }

@@ -47,6 +47,7 @@ pub(super) enum HubMessage {
     Count {
         reply: oneshot::Sender<HubCounts>,
     },
+    EndStreams,
     Stop,
 }
 

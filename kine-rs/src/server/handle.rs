@@ -1,0 +1,50 @@
+//! Access to a running server for the program that embeds it, which needs it to put one store in the place of another.
+
+use super::catch_up;
+use super::listen::accept::Accept;
+use super::listen::bind::Bound;
+use super::listen::connection::{ConnectionServer, is_true};
+use crate::store::Store;
+use std::io;
+use std::os::unix::net::UnixListener;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+/// A client can begin a watch until it has learned that its connection closes.
+const END_WATCHES_EVERY: Duration = Duration::from_millis(50);
+
+pub struct Handle {
+    pub store: Store,
+    pub(super) server: ConnectionServer,
+    pub(super) runtime: tokio::runtime::Handle,
+}
+
+impl Handle {
+    /// Serves a listener that does not block, until `closed` is true. Then the requests in flight are answered and all watches end. New
+    /// connections wait in the listener, for whoever has a clone of it.
+    pub fn serve(
+        &self,
+        listener: UnixListener,
+        mut closed: watch::Receiver<bool>,
+    ) -> io::Result<JoinHandle<()>> {
+        let _runtime = self.runtime.enter();
+        let (listener, store) =
+            (Bound::Lent(tokio::net::UnixListener::from_std(listener)?), self.store.clone());
+        let server = ConnectionServer { closed: closed.clone(), ..self.server.clone() };
+        Ok(tokio::spawn(async move {
+            catch_up(&store, closed.clone()).await;
+            let end_watches = async {
+                is_true(&mut closed).await;
+                loop {
+                    tokio::time::sleep(END_WATCHES_EVERY).await;
+                    store.hub().end_streams().await;
+                }
+            };
+            tokio::select! {
+                () = Accept { slots: server.slots.clone(), server }.run(listener) => {}
+                () = end_watches => {}
+            }
+        }))
+    }
+}
