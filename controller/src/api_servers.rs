@@ -25,9 +25,12 @@ const UNUSED_AFTER: Duration = Duration::from_secs(300);
 
 /// False if the controller has given it up, or has not renewed it for minutes.
 pub fn is_in_use(lease: &Lease) -> bool {
+    holder(lease).is_some() && was_renewed_lately(lease)
+}
+
+pub fn was_renewed_lately(lease: &Lease) -> bool {
     let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
-    holder(lease).is_some()
-        && renewed.is_some_and(|renewed| jiff::Timestamp::now() - UNUSED_AFTER < renewed.0)
+    renewed.is_some_and(|renewed| jiff::Timestamp::now() - UNUSED_AFTER < renewed.0)
 }
 
 /// The remedy for an error of an API server that has asked a kubelet.

@@ -9,6 +9,7 @@ mod check;
 mod config;
 mod controller;
 mod ctr;
+mod datastore;
 mod etcd;
 mod feature_gates;
 mod fetch;
@@ -104,6 +105,9 @@ enum Command {
     /// Manage the datastore: its members, alarms and space
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Etcd(etcd::Etcd),
+    /// Move the cluster's data to another storage
+    #[command(subcommand_required = true, arg_required_else_help = true)]
+    Datastore(datastore::Datastore),
     /// Manage the tokens that machines join the cluster with
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Token(token::Token),
@@ -300,6 +304,7 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
         Command::Backup(backup) => backup.run(),
         Command::Restore(restore) => restore.run(),
         Command::History(history) => history.run(),
+        Command::Datastore(datastore) => datastore.run(),
         Command::SecretsEncrypt(secrets) => secrets.run(),
         Command::Certificate(certificate) => certificate.run(),
         Command::Upgrade(upgrade) => upgrade.run(),

@@ -69,7 +69,7 @@ pub(crate) use certificates::survey;
 use context::{Context, Controller};
 pub use desired::Desired;
 use desired::{Census, ObjectState};
-pub(crate) use leases::Roster;
+pub(crate) use leases::{Roster, all_running};
 pub(crate) use rotation::Rotation;
 pub use settings::Settings;
 pub(crate) use settings::Setup;

@@ -55,6 +55,7 @@ pub use components::{
     ControllerManager, InstallConfig, Konnectivity, MetricsServer, Scheduler, SystemUsers, Telemetry,
 };
 pub use document::DocumentError;
+pub(crate) use document::write as to_yaml;
 pub use duration::age;
 pub use duration::{DurationOrNanos, GoDuration};
 pub use extensions::{Chart, Extensions, Helm, Repository, StorageExtension, StorageExtensionType};

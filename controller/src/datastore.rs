@@ -1,7 +1,6 @@
 //! The cluster's datastore: a part of this process, on a Unix socket that only kube-apiserver can reach.
 //!
-//! Invariant: the socket's directory belongs to kube-apiserver's user, and no other account may enter it. A datastore that cannot
-//! go on (a failed fsync) ends the whole process and the components with it, so that no answer claims more than is on disk.
+//! Invariant: a datastore that cannot go on (a failed fsync) ends the whole process and the components with it, so that no answer claims more than is on disk.
 //! `run` starts it before every component and stops it after them; the configuration says which store it is. The data directory
 //! remembers how it stands to a cluster ([`Standing`]), which `join` asks before a start.
 
@@ -11,65 +10,93 @@ pub mod existing;
 pub mod gateway;
 pub(crate) mod level;
 pub mod members;
+pub(crate) mod moves;
 pub mod reconnect;
+pub(crate) mod relay;
 mod shared_database;
+pub(crate) mod socket;
+pub(crate) mod store;
 #[cfg(test)]
 pub mod tests;
-mod upstream_etcd;
+pub(crate) mod upstream_etcd;
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use kine_rs::backend::{
-    self, DataDirState, Endpoint, RaftMember, RaftOptions, RaftStart, Removal, SqlHealth, SqlHealthReport,
-    SqlOptions, Suggestions, TlsFiles,
-};
-use kine_rs::config::{Config, Listen};
-use kine_rs::embed;
+use kine_rs::backend::{self, DataDirState, RaftStart, Removal, SqlHealth, SqlHealthReport, Suggestions};
+use kine_rs::config::Config;
 use kine_rs::server::StartError;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 use worker::status;
 
 use self::existing::ExistingError;
-use self::members::{Members, MembersError, Place};
-use self::shared_database::{Expected, SharedDatabaseError};
+use self::members::{MembersError, Place};
+use self::shared_database::SharedDatabaseError;
+use self::socket::Socket;
+use self::store::Store;
 use self::upstream_etcd::TakeoverError;
-use crate::accounts::{Account, Accounts};
-use crate::blocking::blocking;
+use crate::accounts::Accounts;
 pub use crate::compat::datastore::*;
-use crate::config::{self, ExternalCluster};
+use crate::config;
 
-const SOCKET_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
-/// Pause between two looks at the datastore's thread.
-const POLL: Duration = Duration::from_secs(1);
 /// Exists once the other members have removed this one.
 const LEFT: &str = "left";
 
 /// Content of that file if this member was removed before it had finished joining.
 const NEVER_JOINED: &str = "it had not finished joining\n";
 
-/// Exists while `force-new-cluster` is set and was carried out, or was ignored by a controller that joined.
-const FORCED: &str = "forced";
-
 /// File with the random number that distinguishes a group from others that this machine founds.
 const FOUNDING: &str = "founding";
 
-/// File with the last batch that this controller has seen in a database.
-const LAST_BATCH: &str = "datastore.batch";
-
 /// A datastore that serves.
 pub struct Datastore {
-    /// `None`: the datastore is an external etcd.
-    running: Option<embed::Datastore>,
-    removal: Removal,
-    suggestions: Suggestions,
+    store: Store,
+    socket: Socket,
+}
+
+/// The datastore of a running controller, which a move replaces.
+#[derive(Debug, Clone)]
+pub(crate) struct InUse {
+    pub datastore: config::Datastore,
+    /// It is upstream's etcd, although the configuration means raft.
+    pub is_upstream: bool,
+    pub health: SqlHealth,
+    pub removal: Removal,
+    pub suggestions: Suggestions,
+}
+
+impl InUse {
+    pub fn new(datastore: config::Datastore, health: SqlHealth) -> InUse {
+        InUse {
+            datastore,
+            is_upstream: false,
+            health,
+            removal: Removal::default(),
+            suggestions: Suggestions::default(),
+        }
+    }
+
+    pub fn is_raft(&self) -> bool {
+        self.datastore.kind() == config::DatastoreKind::Raft && !self.is_upstream
+    }
+
+    /// Does the work until it ends, and begins it anew after each move.
+    pub async fn each<F: Future>(mut in_use: watch::Receiver<InUse>, work: impl Fn(InUse) -> F) -> F::Output {
+        loop {
+            let current = in_use.borrow_and_update().clone();
+            tokio::select! {
+                ended = work(current) => return ended,
+                Ok(()) = in_use.changed() => {}
+            }
+        }
+    }
 }
 
 /// What a datastore needs from its controller to start.
@@ -125,6 +152,12 @@ pub enum DatastoreError {
 }
 
 impl DatastoreError {
+    pub(crate) fn of_move(error: anyhow::Error) -> DatastoreError {
+        error
+            .downcast()
+            .unwrap_or_else(|error| TakeoverError::Move(worker::host::causes::with_causes(&*error)).into())
+    }
+
     pub(crate) fn skew(reason: String) -> DatastoreError {
         TakeoverError::Skew(reason).into()
     }
@@ -136,122 +169,31 @@ impl Datastore {
         datastore: &config::Datastore,
         options: StartOptions<'_>,
     ) -> Result<Datastore, DatastoreError> {
-        Datastore::start_with(datastore, options, Config::default()).await
-    }
-
-    /// `base` has the settings that do not depend on the storage.
-    pub(crate) async fn start_with(
-        datastore: &config::Datastore,
-        StartOptions { paths, accounts, place, health, is_single, serving_nice, timing }: StartOptions<'_>,
-        base: Config,
-    ) -> Result<Datastore, DatastoreError> {
-        // A controller that joins gets its data from the others.
-        if place.is_none() {
-            let (datastore, paths) = (datastore.clone(), paths.clone());
-            blocking(move || existing::settle(&datastore, &paths)).await?;
-        }
-        let expected = Expected::read(datastore, paths)?;
-        if let Some(expected) = &expected {
-            expected.check(&health).await?;
-        }
-        let database = paths.database();
-        let file = match datastore {
-            config::Datastore::Sqlite { file } => file,
-            config::Datastore::Raft { .. } | config::Datastore::Postgres(_) | config::Datastore::Mysql(_) => {
-                &database
-            }
-            config::Datastore::ExternalEtcd(external) => {
-                check_files(external, &paths.data_dir)?;
-                return Ok(Datastore {
-                    running: None,
-                    removal: Removal::default(),
-                    suggestions: Suggestions::default(),
-                });
-            }
-        };
-        let client = accounts.owner(Account::KubeApiserver);
-        // The client gets the directory last: until then it could replace the socket with a link.
-        let (socket_dir, root) = (paths.datastore_socket_dir(), accounts.owner(Account::Root));
-        files::ensure_directory(&socket_dir, Access::owned_by(DIRECTORY_MODE, root))?;
-        // Upstream's kine runs as kube-apiserver's user and leaves a directory of that user. A directory elsewhere was chosen by
-        // the user and keeps its access.
-        if file.parent() == Some(&paths.database_dir()) {
-            files::ensure_directory(&paths.database_dir(), Access::owned_by(DIRECTORY_MODE, root))?;
-        }
-        let is_forced = must_force(datastore, paths, place.as_ref())?;
-        let socket = paths.datastore_socket();
-        let (removal, suggestions) = (Removal::default(), Suggestions::default());
-        let endpoint = match datastore {
-            config::Datastore::Raft { peer_address, .. } => {
-                let member = member(paths, peer_address, place)?;
-                let [heartbeat, election] = timing.unwrap_or([member.heartbeat, member.election]);
-                let (removal, suggestions) = (Some(removal.clone()), suggestions.clone());
-                Endpoint::Raft(Box::new(RaftOptions {
-                    force_new_cluster: is_forced,
-                    removal,
-                    suggestions,
-                    heartbeat,
-                    election,
-                    ..member
-                }))
-            }
-            config::Datastore::Postgres(address) | config::Datastore::Mysql(address) => {
-                address.remember_in(paths.data_dir.join(LAST_BATCH));
-                Endpoint::Sql(SqlOptions { address: address.clone(), health })
-            }
-            _ => Endpoint::sqlite(file),
-        };
-        let listen = vec![Listen::Unix(socket.clone())];
-        let config = Config { endpoint, member_name: member_name(), listen, serving_nice, ..base };
-        let running = blocking(|| embed::Datastore::start(config)).await?;
-        if let Some(expected) = &expected
-            && let Err(error) = expected.confirm(&socket).await
-        {
-            blocking(move || running.stop(Duration::ZERO)).await;
-            return Err(error.into());
-        }
-        files::set_access(&socket, Access::owned_by(SOCKET_MODE, client))?;
-        files::set_access(&socket_dir, Access::owned_by(DIRECTORY_MODE, client))?;
-        if is_forced {
-            files::replace(&paths.database_dir().join(FORCED), b"", Access::new(FILE_MODE))?;
-        }
-        if is_single && let config::Datastore::Raft { .. } = datastore {
-            let others = Members::of(&socket).known().await?.members.len() - 1;
-            if others > 0 {
-                blocking(move || running.stop(Duration::ZERO)).await;
-                return Err(DatastoreError::NotSingle(others));
-            }
-        }
-        Ok(Datastore { running: Some(running), removal, suggestions })
+        let (paths, accounts) = (options.paths, options.accounts);
+        let store = Store::open(datastore, options, Config::default()).await?;
+        let mut socket = Socket::bind(paths, accounts)?;
+        store.serve(&mut socket)?;
+        Ok(Datastore { store, socket })
     }
 
     /// Tells when the other controllers have removed this one from the datastore.
     pub fn removal(&self) -> Removal {
-        self.removal.clone()
+        self.store.in_use.removal.clone()
     }
 
     /// Where a member looks for the others, see [`reconnect`].
     pub fn suggestions(&self) -> Suggestions {
-        self.suggestions.clone()
+        self.store.in_use.suggestions.clone()
     }
 
     /// Completes when the datastore has ended: by itself, or because `stop` was sent the time that requests under way may take.
-    pub async fn run(self, mut stop: oneshot::Receiver<Duration>) {
-        let Some(running) = self.running else {
-            return match stop.await {
-                Ok(_) => {}
-                Err(_) => std::future::pending().await,
-            };
-        };
-        loop {
-            match tokio::time::timeout(POLL, &mut stop).await {
-                Ok(Ok(grace)) => return blocking(move || running.stop(grace)).await,
-                // The sender is gone, and with it the node: the process is about to end.
-                Ok(Err(_)) => return std::future::pending().await,
-                Err(_) if running.is_finished() => return,
-                Err(_) => {}
-            }
+    pub async fn run(mut self, stop: oneshot::Receiver<Duration>) {
+        tokio::select! {
+            // If the sender is gone, so is the node: the process is about to end.
+            Ok(grace) = stop => self.socket.drain(grace).await,
+            () = self.store.ended() => return,
         }
+        self.store.stop().await;
     }
 }
 
@@ -275,40 +217,6 @@ pub fn database(
     })
 }
 
-/// This controller's member of the replicated datastore.
-fn member(paths: &Paths, peer_address: &str, place: Option<Place>) -> Result<RaftOptions, FileError> {
-    let peer_url = config::peer_url(peer_address);
-    let start = match place {
-        Some(Place { cluster_id, member_id, members }) => {
-            let members = members.into_iter().map(|member| RaftMember {
-                id: member.id,
-                name: member.name,
-                peer_urls: member.peer_urls,
-                learner: member.is_learner,
-                ..RaftMember::default()
-            });
-            RaftStart::Join { id: member_id, cluster: cluster_id, members: members.collect() }
-        }
-        // It has no effect on a member that exists.
-        None => found(paths, &peer_url)?,
-    };
-    let tls = TlsFiles {
-        certificate: paths.pki("etcd/peer.crt"),
-        key: paths.pki("etcd/peer.key"),
-        for_clients: None,
-        authority: Some(paths.pki("etcd/ca.crt")),
-        revocations: None,
-        names: Default::default(),
-    };
-    Ok(RaftOptions {
-        listen: vec![peer_url.clone()],
-        advertised: Some(peer_url),
-        tls: Some(tls),
-        level: level::datastore_level(),
-        ..RaftOptions::new(&paths.database(), &log_dir(paths), start)
-    })
-}
-
 /// Founds a group of this controller alone. Its ids contain a random number: a machine that has lost its log must not come back as the
 /// member that it was, because it would break the promises that it made to the others.
 fn found(paths: &Paths, peer_url: &str) -> Result<RaftStart, FileError> {
@@ -320,52 +228,6 @@ fn found(paths: &Paths, peer_url: &str) -> Result<RaftStart, FileError> {
     }
     let number = fs::read_to_string(&path).map_err(FileError::on("read", &path))?;
     Ok(backend::found_alone(member_name(), peer_url, &number))
-}
-
-/// True if this start makes the member the only one. The setting works once, because later starts would remove controllers that have
-/// joined meanwhile. It never works on a controller that joins (one with a `place`), which would serve an empty store.
-fn must_force(
-    datastore: &config::Datastore,
-    paths: &Paths,
-    place: Option<&Place>,
-) -> Result<bool, FileError> {
-    let mark = paths.database_dir().join(FORCED);
-    match datastore {
-        config::Datastore::Raft { force_new_cluster: true, .. } if place.is_some() => {
-            tracing::warn!(
-                "force-new-cluster is ignored on a controller that joins: remove it from spec.storage.etcd.extraArgs"
-            );
-            // Before the member exists: a start after a crash has no place, and must not force either.
-            files::replace(&mark, b"", Access::new(FILE_MODE)).map(|()| false)
-        }
-        config::Datastore::Raft { force_new_cluster: true, .. } if mark.exists() => {
-            tracing::warn!(
-                "force-new-cluster was handled at an earlier start: remove it from spec.storage.etcd.extraArgs"
-            );
-            Ok(false)
-        }
-        config::Datastore::Raft { force_new_cluster: true, .. } => {
-            tracing::warn!(
-                "force-new-cluster: this controller continues alone, and the others have to join again"
-            );
-            Ok(true)
-        }
-        _ if mark.exists() => fs::remove_file(&mark).map_err(FileError::on("remove", &mark)).map(|()| false),
-        _ => Ok(false),
-    }
-}
-
-/// Checks the files for an external etcd. kube-apiserver would only say that it cannot start.
-fn check_files(external: &ExternalCluster, data_dir: &Path) -> Result<(), DatastoreError> {
-    let ExternalCluster { ca_file, client_cert_file, client_key_file, .. } = external;
-    let files =
-        [("caFile", ca_file), ("clientCertFile", client_cert_file), ("clientKeyFile", client_key_file)];
-    for (field, file) in files.into_iter().filter(|(_, file)| !file.is_empty()) {
-        // A relative path is relative to kube-apiserver's working directory.
-        let path = data_dir.join(file);
-        fs::File::open(&path).map_err(|source| DatastoreError::ExternalFile { field, path, source })?;
-    }
-    Ok(())
 }
 
 /// A process has one member, and the public types on its way cannot gain a field.
@@ -405,7 +267,7 @@ pub fn standing(datastore: &config::Datastore, paths: &Paths) -> Result<Standing
     Ok(match existing::state(paths)? {
         DataDirState::Empty => Standing::New,
         DataDirState::Joining => Standing::Joining,
-        DataDirState::Etcd if upstream_etcd::has_left(&paths.etcd_dir())? => Standing::Left,
+        DataDirState::Etcd if upstream_etcd::has_left(paths)? => Standing::Left,
         DataDirState::Etcd | DataDirState::Database | DataDirState::Restored | DataDirState::Member => {
             Standing::Belongs
         }

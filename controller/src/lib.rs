@@ -23,6 +23,7 @@ mod history;
 mod https;
 pub mod join;
 mod key_rotation;
+mod migration;
 pub mod monitoring;
 pub mod pki;
 pub mod plan;

@@ -12,6 +12,7 @@ pub mod authorities;
 pub mod certificate;
 pub(crate) mod journal;
 pub mod leaves;
+pub(crate) mod member;
 pub mod names;
 pub(crate) mod seal;
 pub(crate) mod succession;

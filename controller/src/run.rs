@@ -82,6 +82,8 @@ async fn until_stopped(
     lock: &RuntimeLock,
     signals: &mut Signals,
 ) -> Result<(), RunError> {
+    crate::migration::files::complete_switch(&options.paths)
+        .map_err(crate::datastore::DatastoreError::of_move)?;
     let node = Node::open(options, lock)?;
     serve(Controller { node, options, setup }, signals).await
 }

@@ -23,6 +23,7 @@ use super::{CHANGING, CONFIGURATION, ETCD_SNAPSHOT, KEYS, SHARED, origin};
 use crate::config::{ClusterConfig, Datastore, HostAddresses};
 use crate::datastore::client::call::{CallError, current_revision};
 use crate::datastore::members::MembersError;
+use crate::datastore::moves::Moves;
 use crate::pki::authorities;
 
 const SECRET_MODE: u32 = 0o600;
@@ -95,8 +96,14 @@ fn write_all_but(
     left_out: Option<&'static str>,
 ) -> Result<(Timestamp, i64), BackupError> {
     tracing::info!("Backup step: datastore");
-    let snapshot = Arriving::from_socket(&paths.datastore_socket()).map_err(BackupError::Datastore)?;
-    let taken = (Timestamp::now(), snapshot.revision().unwrap_or_default());
+    let mut snapshot = Arriving::from_socket(&paths.datastore_socket()).map_err(BackupError::Datastore)?;
+    let time = Timestamp::now();
+    if Moves::read(paths)?.runs_etcd {
+        tempfile::tempfile_in(&paths.data_dir)
+            .and_then(|file| snapshot.measure(file))
+            .map_err(BackupError::Datastore)?;
+    }
+    let taken = (time, snapshot.revision().unwrap_or_default());
     pack(out, paths, configuration, |archive| {
         archive.add_snapshot(snapshot)?;
         for name in [KEYS].iter().chain(&SHARED).filter(|name| Some(**name) != left_out) {
@@ -142,11 +149,12 @@ fn pack<W: Write>(
         time: OffsetDateTime::now_utc().unix_timestamp().unsigned_abs(),
     };
     let origin = fs::read_to_string(origin::file(paths)).ok();
+    let moved = after_move(configuration, paths);
     let mut texts = origin
         .as_deref()
         .map(|text| (origin::NAME, text))
         .into_iter()
-        .chain([(CONFIGURATION, configuration)]);
+        .chain([(CONFIGURATION, moved.as_deref().unwrap_or(configuration))]);
     let filled = fill(&mut archive).and_then(|()| {
         texts.try_for_each(|(name, text)| {
             archive.add(Path::new(name), SECRET_MODE, text.len() as u64, text.as_bytes())
@@ -163,6 +171,17 @@ fn pack<W: Write>(
         .and_then(GzEncoder::finish)
         .and_then(|mut out| out.flush())
         .map_err(BackupError::Write)
+}
+
+/// The configuration with the storage to which the cluster has moved since it was read.
+fn after_move(configuration: &str, paths: &Paths) -> Option<String> {
+    let mut storage = Moves::in_use(paths)?.to_document();
+    let mut document: Value = serde_saphyr::from_str(configuration).ok()?;
+    if let Some(etcd) = document.pointer("/spec/storage/etcd") {
+        storage["etcd"] = etcd.clone();
+    }
+    document["spec"]["storage"] = storage;
+    Some(crate::config::to_yaml(document.as_object()?))
 }
 
 /// Existing files that the components' extra arguments name and the archive does not have, each with its field.

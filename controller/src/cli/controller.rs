@@ -16,6 +16,7 @@ use super::worker::{NodeFlags, STDIN, token_source};
 use super::{LongRunningLogFlags, PathFlags};
 use crate::cluster::Setup;
 use crate::config::{self, GoDuration, HostAddresses, Overrides, Source, StorageType};
+use crate::datastore::existing;
 use crate::join::entry::TokenSource;
 use crate::monitoring;
 use crate::plan::Disableable;
@@ -118,14 +119,15 @@ impl Controller {
         self.logs.install();
         let init_only = self.init_only;
         let ignore_checks = self.ignore_pre_flight_checks;
-        let setup = Setup {
+        let mut setup = Setup {
             has_strict_node_names: self.strict_node_names,
             has_selinux: self.node.selinux,
             is_sole: self.sole_controller,
             is_witness: self.witness,
             ..Setup::default()
         };
-        let options = self.options(started)?;
+        let (options, has_moved) = self.read_after_moves(started, |warning| tracing::warn!("{warning}"))?;
+        setup.has_old_storage = has_moved;
         let mut problems = run::check::settings(&options).errors;
         // The files of `--init-only` may be made for another machine.
         if !init_only {
@@ -161,6 +163,11 @@ impl Controller {
     }
 
     pub(super) fn read(self, started: Instant, warn: impl Fn(&str)) -> anyhow::Result<Options> {
+        Ok(self.read_after_moves(started, warn)?.0)
+    }
+
+    /// Also returns whether the cluster has moved away from the configured storage. The options have the new one then.
+    fn read_after_moves(self, started: Instant, warn: impl Fn(&str)) -> anyhow::Result<(Options, bool)> {
         let taint = self.taint();
         let token = token_source(self.join_token, self.token_file)?;
         ensure!(
@@ -187,7 +194,17 @@ impl Controller {
         for warning in &loaded.warnings {
             warn(warning);
         }
-        if loaded.file.is_some() && loaded.config.spec.storage.is_managed_etcd() {
+        let moved = existing::moved_from(&loaded.config.spec.storage, &paths);
+        if let Some(target) = &moved {
+            warn(&format!("the datastore has moved, and k0s follows it: {}", target.remedy()));
+            loaded.config.spec.storage = target.applied_to(&loaded.config.spec.storage);
+        }
+        let datastore = loaded.config.spec.datastore(&paths.data_dir)?;
+        if loaded.file.is_some()
+            && moved.is_none()
+            && loaded.config.spec.storage.is_managed_etcd()
+            && !existing::runs_etcd(&datastore, &paths)
+        {
             tracing::info!(
                 "spec.storage.type is etcd: k0s uses its own datastore instead, which has etcd's API and replicates the data by raft"
             );
@@ -213,7 +230,6 @@ impl Controller {
             }
             false => None,
         };
-        let datastore = loaded.config.spec.datastore(&paths.data_dir)?;
         let is_local = matches!(datastore, config::Datastore::Raft { .. } | config::Datastore::Sqlite { .. });
         ensure!(
             !self.sole_controller || is_local && token.is_none(),
@@ -227,7 +243,7 @@ impl Controller {
                 "--witness is a voter among controllers on raft: leave it out with another storage, --single, --sole-controller or force-new-cluster"
             );
         }
-        Ok(Options {
+        let options = Options {
             single: self.single,
             worker,
             datastore,
@@ -251,7 +267,8 @@ impl Controller {
             is_repeatable: !matches!(source, Source::Stdin) && !matches!(token, Some(TokenSource::Stdin)),
             token,
             paths,
-        })
+        };
+        Ok((options, moved.is_some()))
     }
 }
 

@@ -10,6 +10,7 @@ use worker::host::paths::{self, PathChoices, Paths};
 use worker::status::client::AskError;
 
 use crate::config::{self, ClusterConfig, HostAddresses, Overrides, Source, StorageType};
+use crate::datastore::moves::Moves;
 use crate::service::{self, Service};
 
 pub struct Located {
@@ -96,7 +97,11 @@ impl Located {
         let Some(running) = &self.running else { return self.config_of(source) };
         let document = serde_json::to_vec(&running.node_config).context("cannot copy the configuration")?;
         let loaded = config::parse(&document, &self.overrides(), &HostAddresses::detect()?);
-        Ok(loaded.context("cannot read the configuration of the running k0s")?.config)
+        let mut config = loaded.context("cannot read the configuration of the running k0s")?.config;
+        if let Some(target) = Moves::in_use(&self.paths) {
+            config.spec.storage = target.applied_to(&config.spec.storage);
+        }
+        Ok(config)
     }
 
     /// That of the running instance, else that of the service.

@@ -12,7 +12,7 @@ mod drain;
 mod events;
 mod facts;
 mod late;
-mod lease;
+pub mod lease;
 mod next;
 mod relay;
 mod retreat;

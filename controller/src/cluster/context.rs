@@ -16,6 +16,7 @@ use super::image_choice::Chosen;
 use super::leases::{self, Machine};
 use super::settings::{Settings, Setup};
 use crate::config::{ClusterConfig, Provider};
+use crate::datastore::members::Members;
 use crate::monitoring::Activity;
 use crate::reconcile::{Failure, Watches};
 use crate::resources::{Kind, Object};
@@ -65,6 +66,12 @@ impl Controller {
     pub fn own_stacks(&self) -> Vec<&'static str> {
         let calico = (self.own.spec.network.provider == Provider::Calico).then_some(addons::CALICO);
         addons::STACKS.into_iter().chain(calico).collect()
+    }
+
+    /// `None` unless the datastore is our raft group.
+    pub fn members(&self) -> Option<Members> {
+        let Some(in_use) = &self.setup.datastore else { return self.settings.members.clone() };
+        in_use.borrow().is_raft().then(|| Members::of(&self.settings.paths.datastore_socket()))
     }
 
     pub fn fleet(&self) -> Result<Fleet, Failure> {

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::desired::Census;
 use super::settings::Settings;
-use crate::api_servers::is_in_use;
 pub use crate::api_servers::{ADDRESS, LABELS, NODE, PREFIX};
+use crate::api_servers::{is_in_use, was_renewed_lately};
 use crate::reconcile::leadership::{NAMESPACE, Sighting, WATCH_FOR, holder};
 use crate::reconcile::{Memory, api};
 
@@ -144,6 +144,30 @@ pub async fn list(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
 /// The leases of all machines that have the cluster's keys.
 pub async fn with_witnesses(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
     selected(leases, WITH_WITNESSES).await
+}
+
+/// True if a controller of upstream's k0s has run in the last minutes. Its lease may have no labels.
+pub async fn has_upstream(client: &Client) -> kube::Result<bool> {
+    let all = selected(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
+    Ok(all.iter().any(|lease| !lease.annotations().contains_key(NODE) && was_renewed_lately(lease)))
+}
+
+/// The names of all controllers, upstream's too. Fails if one is stopped.
+pub async fn all_running(client: &Client) -> anyhow::Result<Vec<String>> {
+    let all = selected(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
+    let (running, stopped): (Vec<_>, Vec<_>) = all.iter().partition(|lease| is_in_use(lease));
+    // A machine whose address has changed has several leases, and a sole controller does not renew its own.
+    let node = |lease: &Lease| lease.annotations().get(NODE).cloned().unwrap_or_else(|| lease.name_any());
+    if let Some(lease) =
+        stopped.iter().find(|lease| all.len() > 1 && running.iter().all(|other| node(other) != node(lease)))
+    {
+        anyhow::bail!(
+            "the controller {} does not run: start it, or, if it is gone, run `k0s kubectl delete lease -n {NAMESPACE} {}`",
+            node(lease),
+            lease.name_any()
+        );
+    }
+    Ok(running.into_iter().map(node).collect())
 }
 
 async fn selected(leases: &Api<Lease>, selector: &str) -> kube::Result<Vec<Lease>> {

@@ -128,7 +128,7 @@ impl EtcdMembers {
             objects,
             control_nodes: ControlNode::api(&cx.client),
             leases: cx.within(NAMESPACE),
-            members: cx.settings.members.clone().expect("the table checks it"),
+            members: Members::of(&cx.settings.paths.datastore_socket()),
         }
     }
 

@@ -31,7 +31,7 @@ fn table(cx: &Context) -> Vec<Runner> {
     each.add("releases", releases::Releases::new, runs("autopilot"));
     each.add("retreat", autopilot::Retreat::new, runs("autopilot"));
     each.add("relay", autopilot::Relay::new, runs("autopilot"));
-    each.add("members", members::EtcdMembers::new, settings.has_peers && settings.members.is_some());
+    each.add("members", members::EtcdMembers::new, settings.has_peers && cx.members().is_some());
     each.add("release", recorded_release::RecordedRelease::new, cx.setup.kubernetes.is_some());
     each.add("emulation", emulation_end::EmulationEnd::new, cx.setup.emulated.borrow().is_some());
     leader.add("first-configuration", configuration::FirstConfiguration::new, settings.has_dynamic_config);
@@ -43,8 +43,18 @@ fn table(cx: &Context) -> Vec<Runner> {
     leader.add("manifests", stacks::Sources::new, true);
     leader.add("stacks", stacks::Stacks::new, true);
     leader.add("helm", helm::Charts::new, runs("helm"));
-    leader.add("channels", autopilot::Channels::new, runs("autopilot"));
-    leader.add("autopilot", autopilot::Pilot::new, runs("autopilot"));
+    if runs("autopilot") {
+        leader.work(|cx| async move {
+            let mut pilot = Runner::default();
+            pilot.add("channels", autopilot::Channels::new, true);
+            pilot.add("autopilot", autopilot::Pilot::new, true);
+            let work = || together(pilot.parts.iter().map(|start| start(cx.clone())).collect());
+            match autopilot::lease::is_contested(&cx).await {
+                true => autopilot::lease::leadership(&cx).work(work).await,
+                false => work().await,
+            }
+        });
+    }
     leader.add("node-roles", node_roles::NodeRoles::new, runs("node-role"));
     leader.add("approvals", approvals::Approvals::new, runs("csr-approver"));
     leader.add("node-names", node_names::NodeNames::new, runs("system-rbac"));
@@ -94,7 +104,11 @@ pub async fn run(cx: Context) -> Infallible {
 /// Lets the other controllers take over at once.
 pub async fn release_leases(cx: &Context) {
     if cx.settings.has_peers {
-        let held: Vec<_> = table(cx).iter().filter_map(|runner| runner.leadership(cx)).collect();
+        let held: Vec<_> = table(cx)
+            .iter()
+            .filter_map(|runner| runner.leadership(cx))
+            .chain([autopilot::lease::leadership(cx)])
+            .collect();
         join(leases::release(&cx.client, &cx.key()), join_all(held.iter().map(Leadership::release))).await;
     }
 }

@@ -54,6 +54,10 @@ pub(crate) struct Setup {
     /// The earlier minor release that k0s has the components emulate.
     pub emulated: tokio::sync::watch::Sender<Option<u32>>,
     pub config_file: Option<std::path::PathBuf>,
+    /// The cluster has moved away from the storage that the configuration names.
+    pub has_old_storage: bool,
+    /// Replaces [`Settings::members`], which is that of the start.
+    pub datastore: Option<tokio::sync::watch::Receiver<crate::datastore::InUse>>,
     /// `--metrics-port` of `k0s worker`.
     pub worker_metrics_port: Option<u16>,
 }

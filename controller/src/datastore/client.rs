@@ -3,10 +3,11 @@
 pub mod call;
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryFutureExt;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::lease_client::LeaseClient;
@@ -31,6 +32,19 @@ pub fn failed(status: Status) -> io::Error {
     io::Error::other(format!("the datastore does not answer: {}", status.message()))
 }
 
+/// A connection without time limits, which is made at the first request and again after a failure.
+pub fn channel(socket: PathBuf) -> Channel {
+    let connect =
+        move |_| tokio::net::UnixStream::connect(socket.clone()).map_ok(hyper_util::rt::TokioIo::new);
+    Endpoint::from_static("http://localhost").connect_with_connector_lazy(tower::service_fn(connect))
+}
+
+impl From<Channel> for Client {
+    fn from(channel: Channel) -> Client {
+        Client(channel)
+    }
+}
+
 impl Client {
     /// It connects at the first request, and again after a failure.
     pub fn of(socket: &Path) -> io::Result<Client> {
@@ -39,7 +53,7 @@ impl Client {
         Ok(Client(endpoint.timeout(ANSWER_WITHIN).connect_timeout(ANSWER_WITHIN).connect_lazy()))
     }
 
-    fn keys(&self) -> KvClient<Channel> {
+    pub fn keys(&self) -> KvClient<Channel> {
         KvClient::new(self.0.clone()).max_decoding_message_size(usize::MAX)
     }
 
@@ -128,11 +142,19 @@ impl Client {
 
     /// Watches all keys. No reply has a part of a revision.
     pub async fn watch(&self, start_revision: i64) -> io::Result<Streaming<WatchResponse>> {
+        self.watch_range("\0", "\0", start_revision).await
+    }
+
+    pub async fn watch_range(
+        &self,
+        key: &'static str,
+        end: &'static str,
+        start_revision: i64,
+    ) -> io::Result<Streaming<WatchResponse>> {
         use futures::stream::{StreamExt, iter, pending};
-        let all = Bytes::from_static(b"\0");
         let create = WatchCreateRequest {
-            key: all.clone(),
-            range_end: all,
+            key: key.into(),
+            range_end: end.into(),
             start_revision,
             ..WatchCreateRequest::default()
         };

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kine_rs::backend::SqlHealth;
+use kine_rs::snapshot::FENCE;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use worker::host::paths::Paths;
 use worker::status::Datastore;
 use worker::status::problems::{Reporter, Severity};
 
+use super::InUse;
 use super::members::{Group, Members, Progress};
 use crate::config::DatastoreKind;
 
@@ -22,9 +24,8 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(4);
 pub const LAG_ENTRIES_MAX: u64 = 5_000;
 
 pub struct Condition {
-    kind: DatastoreKind,
+    in_use: watch::Receiver<InUse>,
     members: Members,
-    database: SqlHealth,
     /// False until a member has a leader for the first time: that wait has a message of its own.
     has_started: AtomicBool,
     own: Reporter,
@@ -36,11 +37,10 @@ pub struct Condition {
 }
 
 impl Condition {
-    pub fn new(kind: DatastoreKind, paths: &Paths, database: SqlHealth) -> Arc<Condition> {
+    pub fn new(in_use: watch::Receiver<InUse>, paths: &Paths) -> Arc<Condition> {
         Arc::new(Condition {
-            kind,
+            in_use,
             members: Members::of(&paths.datastore_socket()),
-            database,
             has_started: AtomicBool::new(false),
             own: Reporter::new("datastore"),
             evidence: kine_rs::backend::evidence_directory(&paths.database()),
@@ -59,7 +59,13 @@ impl Condition {
     }
 
     pub async fn examine(&self) -> Datastore {
-        let mut found = Datastore { kind: self.kind.to_string(), ..Datastore::default() };
+        let in_use = self.in_use.borrow().clone();
+        let kind = if in_use.is_upstream { "etcd".to_owned() } else { in_use.datastore.kind().to_string() };
+        if !in_use.is_raft() {
+            self.others.resolve();
+            self.quorum.resolve();
+        }
+        let mut found = Datastore { kind, ..Datastore::default() };
         self.repair.show(
             Severity::Warning,
             self.evidence.exists().then(|| {
@@ -67,15 +73,15 @@ impl Condition {
             }),
             &format!("check this machine's memory and disk, then remove {}", self.evidence.display()),
         );
-        if self.kind != DatastoreKind::ExternalEtcd {
+        if in_use.datastore.kind() != DatastoreKind::ExternalEtcd {
             // The fields that were found in time are shown.
-            timeout(ANSWERED_WITHIN, self.ask(&mut found)).await.ok();
+            timeout(ANSWERED_WITHIN, self.ask(&in_use, &mut found)).await.ok();
         }
         found
     }
 
-    async fn ask(&self, found: &mut Datastore) {
-        if let Some(outage) = self.database.report().outage {
+    async fn ask(&self, in_use: &InUse, found: &mut Datastore) {
+        if let Some(outage) = in_use.health.report().outage {
             let remedy = "check the database server and the network to it";
             return self.own.report(Severity::NotReady, outage.reason, remedy);
         }
@@ -83,7 +89,7 @@ impl Condition {
         let Ok(status) = self.members.status().await else { return };
         found.size_bytes = Some(status.db_size);
         found.alarms = status.alarms.clone();
-        let is_raft = self.kind == DatastoreKind::Raft;
+        let is_raft = in_use.datastore.kind() == DatastoreKind::Raft;
         if is_raft {
             let role = match status.member_id() {
                 own if own == status.leader => "leader",
@@ -105,7 +111,10 @@ impl Condition {
             );
         }
         self.has_started.store(true, Ordering::Relaxed);
+        let is_fenced = found.alarms.iter().any(|alarm| alarm == "CORRUPT")
+            && self.members.alarms().await.is_ok_and(|all| all.iter().any(|alarm| alarm.member_id == FENCE));
         match found.alarms.first() {
+_ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because it was exported", "continue with upstream's k0s; only if no controller has done so, `k0s etcd alarm disarm` resumes here"),
             None => self.own.resolve(),
             Some(alarm) if alarm == "NOSPACE" => self.own.report(
                 Severity::NotReady,

@@ -10,12 +10,14 @@ use kine_rs::backend::{
     DataDirError, DataDirState, OpenError, RaftOptions, RaftStart, SqlAddress, sqlite_has_data,
 };
 use kine_rs::conversion::{self, ConversionError};
+use kine_rs::snapshot::EtcdDir;
 use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 
+use super::moves::{Moves, Target};
 use super::upstream_etcd::{self, TakeoverError};
 use super::{FILE_MODE, found, log_dir};
-use crate::config::{Datastore, peer_url};
+use crate::config::{Datastore, Storage, peer_url};
 
 /// File in the data directory that names the place of the cluster's data. It is in another directory than that data, because it must
 /// survive the loss of the data. For a database server, a second line has the id of the store.
@@ -25,7 +27,7 @@ const STORE_ID: &str = "\ncluster id ";
 
 /// Content of that file.
 #[derive(Debug)]
-pub(super) struct Remembered {
+pub(crate) struct Remembered {
     pub place: String,
     /// `None` in the files of earlier releases, too.
     pub cluster_id: Option<u64>,
@@ -106,6 +108,9 @@ impl Held {
         paths: &Paths,
     ) -> Result<Conversion<'a>, ExistingError> {
         let configured = || place(datastore, paths);
+        if matches!(self, Held::Sqlite | Held::Raft) {
+            upstream_etcd::check_unused(paths)?;
+        }
         match (self, datastore) {
             (Held::Nothing, Datastore::Raft { .. }) => check_not_lost(configured(), paths)?,
             (Held::Nothing, Datastore::Sqlite { file }) if !sqlite_has_data(file) => {
@@ -139,12 +144,29 @@ impl Held {
 
 /// The state of the datastore's files in the data directory.
 pub fn state(paths: &Paths) -> Result<DataDirState, ExistingError> {
-    Ok(DataDirState::read(&member(paths), Some(&paths.etcd_dir()))?)
+    let etcd_dir = Some(paths.etcd_dir()).filter(|dir| !EtcdDir::is_retired(dir));
+    Ok(DataDirState::read(&member(paths), etcd_dir.as_deref())?)
+}
+
+/// True if the configured datastore is the member of upstream's etcd that this machine has.
+pub(crate) fn runs_etcd(datastore: &Datastore, paths: &Paths) -> bool {
+    matches!((datastore, Held::read(paths)), (Datastore::Raft { .. }, Ok(Held::Etcd)))
+        && upstream_etcd::must_run(paths)
+}
+
+/// The storage to which the cluster has moved from the configured one.
+pub(crate) fn moved_from(storage: &Storage, paths: &Paths) -> Option<Target> {
+    let Moves { in_use, left, .. } = Moves::read(paths).ok()?;
+    let (target, configured) = (in_use?, place(&storage.datastore(&paths.data_dir).ok()?, paths));
+    let is_configured = target.datastore(storage, paths).is_ok_and(|used| place(&used, paths) == configured);
+    (left.contains(&configured) && !is_configured).then_some(target)
 }
 
 /// Finds the refusals of [`settle`] that the data directory alone shows. Changes nothing.
 pub fn check(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError> {
-    if let Conversion::FromEtcd = Held::read(paths)?.conversion(datastore, paths)? {
+    if let Conversion::FromEtcd = Held::read(paths)?.conversion(datastore, paths)?
+        && !runs_etcd(datastore, paths)
+    {
         upstream_etcd::read_alone(&paths.etcd_dir())?;
     }
     Ok(())
@@ -162,9 +184,18 @@ pub fn check_etcd_members(datastore: &Datastore, paths: &Paths) -> Result<(), Ex
 pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError> {
     let converted = paths.database_dir();
     conversion::complete(&member(paths)).map_err(FileError::on("convert the datastore in", &converted))?;
-    match Held::read(paths)?.conversion(datastore, paths)? {
+    let (held, etcd_dir) = (Held::read(paths)?, paths.etcd_dir());
+    let retire = || EtcdDir::retire(&etcd_dir).map_err(FileError::on("retire the etcd in", &etcd_dir));
+    let conversion = held.conversion(datastore, paths)?;
+    if matches!(held, Held::Sqlite | Held::Raft) {
+        retire()?;
+    }
+    match conversion {
         Conversion::None => Ok(()),
-        Conversion::FromEtcd => Ok(upstream_etcd::take_over(&paths.etcd_dir(), &paths.database())?),
+        Conversion::FromEtcd => {
+            upstream_etcd::take_over(&etcd_dir, &paths.database())?;
+            Ok(retire()?)
+        }
         Conversion::ToServer(address) => {
             let (held, configured) = (paths.database_dir(), place(datastore, paths));
             tracing::info!(
@@ -224,7 +255,7 @@ pub fn is_remembered(paths: &Paths) -> bool {
     mark(paths).exists()
 }
 
-pub(super) fn mark(paths: &Paths) -> PathBuf {
+pub(crate) fn mark(paths: &Paths) -> PathBuf {
     paths.data_dir.join(PLACE)
 }
 
@@ -236,7 +267,7 @@ fn check_not_lost(configured: String, paths: &Paths) -> Result<(), ExistingError
 }
 
 /// Place of a datastore's data, for messages.
-pub(super) fn place(datastore: &Datastore, paths: &Paths) -> String {
+pub(crate) fn place(datastore: &Datastore, paths: &Paths) -> String {
     match datastore {
         Datastore::Raft { .. } => paths.database_dir().display().to_string(),
         Datastore::Sqlite { file } => file.display().to_string(),

@@ -1,10 +1,12 @@
 //! A controller's datastore in this process, through every change of its kind.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use kine_rs::backend::{Endpoint, SqlOptions};
 use kine_rs::bbolt::etcd::{Image, Member, Meta, RecordKey, SnapshotPlanner, SnapshotWriter};
 use kine_rs::config::parse_endpoint;
 use serde_json::{Value, json};
@@ -15,7 +17,9 @@ use tokio::sync::Mutex;
 use worker::host::paths::PathChoices;
 use worker::status::client;
 
+use super::store::must_force;
 use super::*;
+use crate::blocking::blocking;
 use crate::pki::authorities::Signers;
 use crate::pki::names::Name;
 use crate::pki::{Authorities, PeerRequest, Request, leaves};
@@ -116,7 +120,7 @@ impl Machine {
             serving_nice: 0,
             timing: None,
         };
-        let running = Datastore::start(datastore, start_options).await?.running.expect("it runs here");
+        let running = Datastore::start(datastore, start_options).await?;
         Ok(Running { running, socket: self.paths.datastore_socket() })
     }
 
@@ -159,7 +163,7 @@ pub fn postgres(endpoint: &str) -> config::Datastore {
 }
 
 pub struct Running {
-    running: embed::Datastore,
+    running: Datastore,
     pub socket: PathBuf,
 }
 
@@ -194,7 +198,9 @@ impl Running {
     }
 
     pub async fn stop(self) {
-        blocking(move || self.running.stop(Duration::ZERO)).await;
+        let (stop, stopped) = oneshot::channel();
+        stop.send(Duration::ZERO).unwrap();
+        self.running.run(stopped).await;
         end_of_group().await;
     }
 }
@@ -363,6 +369,28 @@ async fn upstreams_etcd_is_taken_over_once() {
         running.put("new", 0).await;
         running.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_etcd_that_was_taken_over_never_becomes_a_second_history() {
+    let machine = Machine::with_keys();
+    let (snap, datastore) = (machine.paths.etcd_dir().join("member/snap"), machine.sqlite());
+    machine.hold_etcd(1, &[1], 9);
+    // As release 100 has left it.
+    for has_run_since in [false, true] {
+        machine.start(&datastore).await.unwrap().stop().await;
+        assert!(snap.is_file());
+        fs::remove_file(&snap).unwrap();
+        fs::rename(snap.with_extension("retired"), &snap).unwrap();
+        if has_run_since {
+            fs::File::open(snap.join("db"))
+                .unwrap()
+                .set_modified(std::time::SystemTime::now() + Duration::from_secs(60))
+                .unwrap();
+        }
+    }
+    let error = machine.start(&datastore).await.err().unwrap().to_string();
+    assert!(error.contains("two histories") && snap.is_dir(), "{error}");
 }
 
 #[tokio::test]

@@ -1,11 +1,19 @@
-//! Takes over the data of upstream's managed etcd: a controller of upstream k0s is replaced in place.
+//! The data of upstream's managed etcd, on a machine whose controller is replaced in place.
 //!
-//! Nothing in etcd's directory is changed: upstream's k0s can go on with it as long as the new one has not been used.
+//! An only member is converted at once. A member of a group keeps running, as a child, until the datastore is moved.
+//! Invariant: once our store has the data, no etcd starts on it.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use kine_rs::backend::Endpoint;
 use kine_rs::snapshot::{EtcdDir, EtcdDirError};
+use worker::host::paths::Paths;
+
+use super::moves::Moves;
+
+/// Times of files that were copied together differ by less.
+const USED_LATER_BY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 pub enum TakeoverError {
@@ -15,8 +23,9 @@ pub enum TakeoverError {
     )]
     NotStopped { dir: PathBuf },
     #[error(
-        "the etcd in {dir} has {members} members: with the old k0s, let the other controllers leave (`k0s etcd leave` on each), stop the \
-         last one, and start this k0s there; then the others can join it on empty data directories"
+        "the etcd in {dir} has {members} members, so k0s must keep it running. That needs the storage type etcd, and the program `etcd` \
+         that the old k0s has put into the data directory's `bin`: start the old k0s once if it is missing, or let the other controllers leave \
+         (`k0s etcd leave` on each)"
     )]
     Members { dir: PathBuf, members: usize },
     #[error(
@@ -26,6 +35,14 @@ pub enum TakeoverError {
     Left { dir: PathBuf },
     #[error("cannot take over the etcd in {dir}")]
     Read { dir: PathBuf, source: Box<EtcdDirError> },
+    #[error(
+        "two histories are side by side, and neither was changed: the etcd in {dir} was used after the datastore in {own}. Move away \
+         the directory whose data you do not want"
+    )]
+    UsedLater { dir: PathBuf, own: PathBuf },
+    /// Of a move, or of the etcd that runs until then.
+    #[error("{0}")]
+    Move(String),
     /// The data is of another release of Kubernetes than the programs can take over.
     #[error("{0}")]
     Skew(String),
@@ -58,9 +75,45 @@ pub fn take_over(etcd_dir: &Path, database: &Path) -> Result<(), TakeoverError> 
     Ok(())
 }
 
-/// True if the other controllers have removed the etcd in `etcd_dir`.
-pub fn has_left(etcd_dir: &Path) -> Result<bool, TakeoverError> {
-    let etcd = EtcdDir::read(etcd_dir);
-    let failed = |error| TakeoverError::Read { dir: etcd_dir.to_owned(), source: Box::new(error) };
-    Ok(etcd.map_err(failed)?.has_left())
+/// True if the other controllers have removed this machine's etcd.
+pub fn has_left(paths: &Paths) -> Result<bool, TakeoverError> {
+    match EtcdDir::read(&paths.etcd_dir()) {
+        Ok(etcd) => Ok(etcd.has_left()),
+        // etcd repairs the end of its log after a power cut.
+        Err(_) if must_run(paths) => Ok(false),
+        Err(error) => Err(failed(&paths.etcd_dir(), error)),
+    }
+}
+
+/// The program that has run on this data, or else that in `--bin-dir`. One in `PATH` may be of any release.
+pub fn program(paths: &Paths) -> Option<PathBuf> {
+    let directories = [paths.staged_bin_dir()].into_iter().chain(paths.bin_dir.clone());
+    directories.map(|directory| directory.join("etcd")).find(|file| file.is_file())
+}
+
+/// True if k0s runs the etcd, and does not convert it.
+pub fn must_run(paths: &Paths) -> bool {
+    program(paths).is_some()
+        && (Moves::read(paths).is_ok_and(|moves| moves.runs_etcd)
+            || matches!(read_alone(&paths.etcd_dir()), Err(TakeoverError::Members { .. })))
+}
+
+/// Refuses an etcd beside our store that has run since the takeover. Release 100 left that possible, and so does an export.
+pub fn check_unused(paths: &Paths) -> Result<(), TakeoverError> {
+    let (dir, own) = (paths.etcd_dir(), paths.database_dir());
+    match last_write(&dir.join("member/snap/db"), 0) {
+        Some(used) if last_write(&own, 2).is_some_and(|own| own + USED_LATER_BY < used) => {
+            Err(TakeoverError::UsedLater { dir, own })
+        }
+        _ => Ok(()),
+    }
+}
+
+fn last_write(path: &Path, depth: u8) -> Option<SystemTime> {
+    match path.read_dir() {
+        Ok(entries) => {
+            entries.flatten().filter_map(|entry| last_write(&entry.path(), depth.checked_sub(1)?)).max()
+        }
+        Err(_) => path.metadata().ok()?.modified().ok(),
+    }
 }

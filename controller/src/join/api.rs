@@ -9,6 +9,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject;
 use time::OffsetDateTime;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use worker::host::accept;
 use worker::host::join_token::BootstrapToken;
 
@@ -28,6 +30,7 @@ use super::documents::{Authorities, CA_PATH, FURTHER_FILES, MEMBERS_PATH, Member
 use super::token;
 use crate::api_client::ClientError;
 use crate::config::{self, DatastoreKind};
+use crate::datastore::InUse;
 use crate::datastore::members::{Members, MembersError, Place};
 use crate::election::Elections;
 use crate::https::{self, PerAddress};
@@ -82,6 +85,8 @@ pub struct JoinApi {
 
 struct Service {
     settings: Settings,
+    /// Replaces the storage and the members of `settings`, which a move changes.
+    in_use: OnceLock<(watch::Receiver<InUse>, Members)>,
     /// Held while a member is added. It remembers a member that has not started yet, and when it was first seen so.
     addition: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
@@ -97,8 +102,13 @@ impl JoinApi {
         let port = settings.port;
         let listener =
             https::listen(settings.address, port).await.map_err(|source| ListenError { port, source })?;
-        let service = Service { settings, addition: Default::default() };
+        let service = Service { settings, in_use: OnceLock::new(), addition: Default::default() };
         Ok(JoinApi { listener, service: Arc::new(service) })
+    }
+
+    pub(crate) fn following(self, in_use: watch::Receiver<InUse>, members: Members) -> JoinApi {
+        self.service.in_use.get_or_init(|| (in_use, members));
+        self
     }
 
     /// Runs until it is dropped.
@@ -135,9 +145,16 @@ impl Service {
     }
 
     async fn answer(&self, request: Request<Incoming>, client: SocketAddr) -> Response<Full<Bytes>> {
+        let (storage, members, is_upstream) = match self.in_use.get() {
+            Some((in_use, members)) => {
+                let in_use = in_use.borrow();
+                (in_use.datastore.kind(), in_use.is_raft().then_some(members), in_use.is_upstream)
+            }
+            None => (self.settings.storage, self.settings.members.as_ref(), false),
+        };
         let expected = match request.uri().path() {
             CA_PATH => Method::GET,
-            MEMBERS_PATH if self.settings.members.is_some() => Method::POST,
+            MEMBERS_PATH if members.is_some() => Method::POST,
             _ => return plain(StatusCode::NOT_FOUND, "404 page not found"),
         };
         if *request.method() != expected {
@@ -166,18 +183,31 @@ impl Service {
                 return plain(StatusCode::SERVICE_UNAVAILABLE, "the Kubernetes API does not answer yet");
             }
         }
-        match &self.settings.members {
+        if members.is_none() && !is_upstream && storage.is_shared() && self.in_use.get().is_some() {
+            // The only member of a raft group held none before its move.
+            self.settings.elections.require().await;
+        }
+        match members {
+            _ if is_upstream => plain(
+                StatusCode::CONFLICT,
+                "the datastore is still upstream's etcd: first run `k0s datastore move --to raft`",
+            ),
             Some(members) if expected == Method::POST => self.add_member(members, request, client).await,
-            _ => self.authorities(&token, client),
+            _ => self.authorities(storage, &token, client),
         }
     }
 
-    fn authorities(&self, token: &BootstrapToken, client: SocketAddr) -> Response<Full<Bytes>> {
+    fn authorities(
+        &self,
+        storage: DatastoreKind,
+        token: &BootstrapToken,
+        client: SocketAddr,
+    ) -> Response<Full<Bytes>> {
         match Bundle::read(&self.settings.pki_dir) {
             Ok(bundle) => {
                 tracing::info!(%client, token = token.id(), "sending the CAs to a joining controller");
                 let now = OffsetDateTime::now_utc().unix_timestamp();
-                let mut answer = Authorities::new(bundle, self.settings.storage, now);
+                let mut answer = Authorities::new(bundle, storage, now);
                 let read = |name: &str| {
                     Some((name.to_owned(), std::fs::read_to_string(self.settings.pki_dir.join(name)).ok()?))
                 };

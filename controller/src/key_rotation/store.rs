@@ -11,6 +11,7 @@ use worker::host::paths::Paths;
 use super::Record;
 use crate::config::{self, Spec};
 use crate::datastore::client::Client;
+use crate::datastore::moves::Moves;
 use crate::reconcile::api;
 
 const KEY: &str = "/k0s/key-rotation";
@@ -39,7 +40,7 @@ impl Store {
     }
 
     pub fn needs_api(&self) -> bool {
-        self.api.is_some()
+        self.api.is_some() && Moves::in_use(&self.paths).is_none()
     }
 
     pub async fn read(&self) -> io::Result<(Record, Version)> {
@@ -102,6 +103,7 @@ impl Store {
         let client = self
             .api
             .as_ref()
+            .filter(|_| self.needs_api())
             .map(|api| crate::api_client::admin(&self.paths, api))
             .transpose()
             .map_err(io::Error::other)?;

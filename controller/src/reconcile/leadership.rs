@@ -80,7 +80,15 @@ pub struct Leadership {
 
 impl Leadership {
     pub fn new(client: &Client, name: impl Into<String>, identity: &str, elections: Elections) -> Leadership {
-        let leases = Api::namespaced(client.clone(), NAMESPACE);
+        Leadership::of(Api::namespaced(client.clone(), NAMESPACE), name, identity, elections)
+    }
+
+    pub fn of(
+        leases: Api<Lease>,
+        name: impl Into<String>,
+        identity: &str,
+        elections: Elections,
+    ) -> Leadership {
         Leadership { leases, name: name.into(), identity: identity.to_owned(), elections }
     }
 

@@ -16,7 +16,7 @@ use crate::pki::authorities::Signers;
 use crate::pki::certificate::Authority;
 use crate::pki::journal::Journal;
 use crate::pki::succession::Key;
-use crate::pki::{Authorities, Issued, PkiError, Request, leaves};
+use crate::pki::{Authorities, Issued, PeerRequest, PkiError, Request, leaves};
 use crate::plan;
 
 /// Time before the end of a CA from which on it is reported. No certificate outlives its CA.
@@ -91,6 +91,22 @@ impl Certificates {
         };
         (self.source, self.issued) = blocking(change).await.map_err(|error| with_causes(&*error))?;
         Ok(())
+    }
+
+    /// After a move of the datastore: renews the certificate of its member, too, if it has one.
+    pub async fn set_member(&mut self, peer: Option<PeerRequest>) {
+        if peer.is_some() == self.source.request.peer.is_some() {
+            return;
+        }
+        let (paths, request) = (self.source.paths.clone(), Request { peer, ..self.source.request.clone() });
+        match blocking(move || Source::issue(&Authorities::Create, paths, request)).await {
+            Ok(issued) => (self.source, self.issued) = issued,
+            Err(error) => self.renewal.report(
+                Severity::Error,
+                format!("cannot be renewed: {}", with_causes(&error)),
+                "restart k0s",
+            ),
+        }
     }
 
     pub fn cluster_ca(&self) -> &Authority {

@@ -16,7 +16,10 @@ use super::own_keys::Order;
 use super::prepare::{Prepared, planned};
 use super::{Options, RunError};
 use crate::config::ClusterConfig;
+use crate::datastore::InUse;
 use crate::election::Elections;
+use crate::migration::Route;
+use crate::pki::member;
 use crate::pki::succession::Key;
 use crate::plan::{self, Facts};
 use crate::{cluster, emulation};
@@ -27,7 +30,11 @@ pub(super) async fn run(
     cluster: &mut cluster::Handle,
     options: &Options,
     (prepared, mut orders, mut to_emulate): (Prepared, mpsc::Receiver<Order>, watch::Receiver<Option<u32>>),
-    ports: &watch::Sender<Vec<PortClaim>>,
+    (ports, mut in_use, route): (
+        &watch::Sender<Vec<PortClaim>>,
+        watch::Receiver<InUse>,
+        &watch::Sender<Route>,
+    ),
     elections: &Elections,
     ready: impl FnOnce(),
 ) -> Result<Infallible, RunError> {
@@ -35,11 +42,20 @@ pub(super) async fn run(
     let mut config = Arc::new(options.config.clone());
     facts.has_peers &= !elections.are_spared();
     let mut emulated = *to_emulate.borrow_and_update();
+    let (mut routes, on_socket) = (route.subscribe(), on_socket(&of_api_server));
+    let member = |in_use: &InUse| {
+        (in_use.is_raft() || in_use.is_upstream).then(|| member::request(&options.config.spec.storage.etcd))
+    };
+    // The start may have finished a move.
+    let peer = member(&in_use.borrow_and_update());
+    certificates.set_member(peer).await;
     let stages = |config: &ClusterConfig, facts: &Facts, emulated| {
         let of = |config| planned(&emulation::configured(config, emulated), facts, &search);
         let mut stages = of(config)?.stages;
         // A mistake in the cluster-wide configuration must not take away the API that is needed to correct it.
-        stages[0] = of(&of_api_server)?.stages.swap_remove(0);
+        stages[0] = of(if *route.borrow() == Route::Direct { &of_api_server } else { &on_socket })?
+            .stages
+            .swap_remove(0);
         Ok::<_, MissingExecutable>(stages)
     };
     start_api_server(group, &stages(&config, &facts, emulated)?, options).await?;
@@ -84,6 +100,17 @@ pub(super) async fn run(
                 }
                 answer.send(outcome).ok();
             }
+            Ok(()) = in_use.changed() => {
+                let peer = member(&in_use.borrow());
+                certificates.set_member(peer).await;
+                // The parts of the cluster begin anew, with the new storage.
+                cluster.use_new_credentials();
+            }
+            true = async { routes.wait_for(|route| *route == Route::Changing).await.is_ok() } => {
+                let applied = group.apply(stages(&config, &facts, emulated)?).await;
+                let applied = applied.inspect_err(|error| tracing::error!("{error}"));
+                route.send_replace(if applied.is_ok() { Route::Socket } else { Route::Direct });
+            }
             desired = cluster.changed() => wanted = desired.config,
             Ok(()) = to_emulate.changed() => next_emulated = *to_emulate.borrow(),
             () = elections.requested() => {
@@ -108,6 +135,15 @@ pub(super) async fn run(
             elections.confirm();
         }
     }
+}
+
+/// The configuration of a kube-apiserver that reaches its external etcd through the datastore's socket.
+fn on_socket(config: &ClusterConfig) -> ClusterConfig {
+    let mut config = config.clone();
+    if let Some(external) = config.spec.storage.etcd.external_cluster.take() {
+        config.spec.api.extra_args.entry("etcd-prefix".to_owned()).or_insert(external.etcd_prefix);
+    }
+    config
 }
 
 /// kube-apiserver reads the service-account keys, and the CA of kubelets, only when it starts.

@@ -10,8 +10,8 @@ use crate::accounts::Accounts;
 use crate::config::{Datastore, GoDuration};
 use crate::datastore::members::Members;
 use crate::election::Elections;
+use crate::pki;
 use crate::pki::names::{ServerNameFacts, server_names};
-use crate::pki::{self, PeerRequest};
 use crate::plan;
 use crate::{backup, cluster};
 
@@ -61,14 +61,8 @@ pub fn of_pki(options: &Options, accounts: Accounts) -> pki::Request {
         leaf_lifetime: lifetime(spec.api.ca.certificates_expire_after),
         accounts,
         local_api_url: spec.api.local_url(),
-        peer: match &options.datastore {
-            Datastore::Raft { peer_address, .. } => Some(PeerRequest {
-                address: peer_address.clone(),
-                authority_lifetime: lifetime(spec.storage.etcd.ca.expires_after),
-                leaf_lifetime: lifetime(spec.storage.etcd.ca.certificates_expire_after),
-            }),
-            _ => None,
-        },
+        peer: matches!(options.datastore, Datastore::Raft { .. })
+            .then(|| pki::member::request(&spec.storage.etcd)),
         serves_join_api: options.serves_join_api(),
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::OptionFuture;
-use kine_rs::backend::{Removal, SqlHealth, Suggestions};
+use kine_rs::backend::SqlHealth;
 use tokio::sync::{oneshot, watch};
 use worker::host::causes::with_causes;
 use worker::host::instance::{K0sVars, RuntimeConfigSpec, RuntimeLock};
@@ -32,12 +32,14 @@ use crate::accounts::{Account, Accounts};
 use crate::blocking::blocking;
 use crate::cluster::{Roster, Rotation, Setup};
 use crate::config::{self, DatastoreKind};
+use crate::datastore::client::Client;
 use crate::datastore::condition::Condition;
 use crate::datastore::members::{Members, Place};
-use crate::datastore::{self, Datastore, DatastoreError, Standing, StartOptions};
+use crate::datastore::{self, DatastoreError, InUse, Standing};
 use crate::election::Elections;
 use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
+use crate::migration::{self, Keeper, Route, Site};
 use crate::monitoring::{Activity, Machine, MetricsPort, Sources};
 use crate::plan::{self, Plan};
 use crate::programs::{self, Program};
@@ -72,8 +74,10 @@ pub(super) struct Node {
     worker: Worker,
     tasks: Tasks,
     activity: Activity,
-    /// Of the connection to the database, if the datastore has one.
-    health: SqlHealth,
+    in_use: watch::Sender<InUse>,
+    route: watch::Sender<Route>,
+    /// For a member of upstream's etcd, until the datastore takes it.
+    etcd: Option<Group>,
     stop_datastore: Option<oneshot::Sender<Duration>>,
     cluster: Option<cluster::Handle>,
     virtual_addresses: VirtualAddresses,
@@ -92,17 +96,21 @@ impl Node {
         lock.publish(RuntimeConfigSpec { node_config, k0s_vars: vars.clone() })?;
         let state_dir = options.paths.processes_dir();
         let launcher = Launcher::open(LauncherConfig { state_dir, cgroups: CgroupUse::WherePossible })?;
-        let group = Group::new(launcher.clone());
+        let (group, etcd) = (Group::new(launcher.clone()), Group::new(launcher.clone()));
         let worker = Worker::new(launcher.clone());
         let mut tasks = Tasks::default();
         let starting = Reporter::new("controller");
         starting.report(Severity::Waiting, "starting", "");
         let status = StatusServer::bind(&options.paths.status_socket)?;
-        let health = SqlHealth::default();
-        let database = datastore::database(&options.datastore, health.clone());
-        let condition = Condition::new(options.datastore.kind(), &options.paths, health.clone());
+        let (in_use, current) = watch::channel(InUse::new(options.datastore.clone(), SqlHealth::default()));
+        let condition = Condition::new(current.clone(), &options.paths);
+        let database = Box::new(move || {
+            let current = current.borrow();
+            datastore::database(&current.datastore, current.health.clone())()
+        });
         tasks.spawn("datastore's monitor", Arc::clone(&condition).follow());
-        let source = StatusSource { database, ..status_source(options, vars, &group, &worker, condition) };
+        let source =
+            StatusSource { database, ..status_source(options, vars, [&etcd, &group], &worker, condition) };
         tasks.spawn("monitor of the disks", disk::follow(options.paths.clone()));
         let activity = Activity { components: Some(group.board()), ..Activity::default() };
         let Activity { backup, holders, .. } = activity.clone();
@@ -129,7 +137,9 @@ impl Node {
             worker,
             tasks,
             activity,
-            health,
+            in_use,
+            route: watch::Sender::default(),
+            etcd: Some(etcd),
             stop_datastore,
             cluster,
             virtual_addresses,
@@ -150,11 +160,13 @@ impl Node {
             Program::ask(&options.paths, plan::KUBE_APISERVER),
             OptionFuture::from(options.worker.as_ref().map(Fitted::new))
         );
+        let given = setup.clone();
         let is_sole = setup.is_sole || !options.datastore.kind().is_shared();
         let setup = Setup {
             is_sole,
             kubernetes: server.as_ref().and_then(|server| server.release),
             config_file: options.config_file.clone(),
+            datastore: Some(self.in_use.subscribe()),
             ..setup
         };
         let (mut evidence, emulated) = (Evidence::default(), setup.emulated.clone());
@@ -195,22 +207,21 @@ impl Node {
             self.activity.driver.clone(),
             &self.activity.holders,
         );
-        let serving = self
-            .start_datastore(options, &facts.accounts, place, options.single || is_sole, Default::default())
-            .await?;
-        let restarts = super::api_restart::follow(
-            options.datastore.clone(),
-            options.paths.clone(),
-            options.config.spec.api.local_url(),
-            self.group.board(),
-        );
+        self.start_datastore(options, &given, &facts.accounts, place, Default::default()).await?;
+        let (paths, url, board) =
+            (options.paths.clone(), options.config.spec.api.local_url(), self.group.board());
+        let restarts = InUse::each(self.in_use.subscribe(), move |in_use| {
+            super::api_restart::follow(in_use.datastore, paths.clone(), url.clone(), board.clone())
+        });
         self.tasks.spawn("monitor of kube-apiserver's datastore", restarts);
         let (ports, ports_in_use) = watch::channel(plan.ports.clone());
         self.serve_metrics(options, ports_in_use).await?;
         let settings = facts::of_cluster(options, facts);
         let elections = settings.elections.clone();
         if options.serves_join_api() && !is_sole {
-            self.tasks.spawn("join API", join_api(options, elections.clone()).await?.run());
+            let (api, members) =
+                (join_api(options, elections.clone()).await?, Members::of(&options.paths.datastore_socket()));
+            self.tasks.spawn("join API", api.following(self.in_use.subscribe(), members).run());
         }
 
         let config = Arc::new(options.config.clone());
@@ -227,10 +238,11 @@ impl Node {
         let (handle, reconciler) = cluster::with_setup(config, settings, setup, self.activity.clone());
         self.tasks.spawn(CLUSTER, reconciler);
 
-        let Node { group, worker, tasks, cluster, activity, starting, .. } = self;
+        let Node { group, worker, tasks, cluster, activity, starting, in_use, route, .. } = self;
         let cluster = cluster.insert(handle);
         let components = async {
-            if let config::Datastore::Raft { peer_address, .. } = &options.datastore {
+            let current = || in_use.borrow().datastore.clone();
+            if let config::Datastore::Raft { peer_address, .. } = &current() {
                 let members = Members::of(&options.paths.datastore_socket());
                 let peer_url = config::peer_url(peer_address);
                 members.wait_until_voter(&peer_url).await;
@@ -238,8 +250,8 @@ impl Node {
                     elections.spare();
                 }
             }
-            datastore::existing::remember(&options.datastore, &options.paths)?;
-            let is_external = matches!(options.datastore, config::Datastore::ExternalEtcd(_));
+            datastore::existing::remember(&current(), &options.paths)?;
+            let is_external = matches!(current(), config::Datastore::ExternalEtcd(_));
             if let Some(server) = server.as_ref().filter(|_| !is_external) {
                 evidence = stored_release(options).await;
                 check_skew(&evidence, server, options)?;
@@ -261,6 +273,16 @@ impl Node {
                 backup::new_life::begin(&options.paths).await;
             }
             own_keys.catch_up(&mut prepared.certificates).await;
+            let prefix = if is_external { None } else { stored_prefix(options).await };
+            if let Some(prefix) = prefix {
+                if plan::hardening::encrypts_secrets(&options.config) {
+                    let reason = anyhow::anyhow!(
+                        "spec.api.encryptSecrets needs the keys in /registry, and this cluster has them in {prefix}: turn it off"
+                    );
+                    return Err(DatastoreError::of_move(reason).into());
+                }
+                prepared.of_api_server.spec.api.extra_args.entry("etcd-prefix".to_owned()).or_insert(prefix);
+            }
             let has_keyring = !is_external
                 && secrets::prepare(
                     &options.paths,
@@ -271,40 +293,44 @@ impl Node {
                 .await;
             prepared.facts.has_keyring = has_keyring;
             tokio::select! {
-                ended = components::run(group, cluster, options, (prepared, orders, emulated.subscribe()), &ports, &elections, ready) => ended,
+                ended = components::run(group, cluster, options, (prepared, orders, emulated.subscribe()), (&ports, in_use.subscribe(), route), &elections, ready) => ended,
                 never = Box::pin(activity.driver.run("own-keys", |_| own_keys)) => match never {},
                 never = Box::pin(rotation.run(&activity.driver)), if has_keyring => match never {},
             }
         };
         tokio::select! {
             ended = components => ended,
-            ended = beside(options, worker, kubelet.as_ref(), tasks, serving) => ended,
+            ended = beside(options, worker, kubelet.as_ref(), tasks, in_use.subscribe()) => ended,
         }
     }
 
     async fn start_datastore(
         &mut self,
         options: &Options,
+        setup: &Setup,
         accounts: &Accounts,
         place: Option<Place>,
-        is_single: bool,
         base: kine_rs::config::Config,
-    ) -> Result<(Removal, Suggestions), RunError> {
-        let start_options = StartOptions {
-            paths: &options.paths,
-            accounts,
-            place,
-            health: self.health.clone(),
-            is_single,
-            serving_nice: options.datastore_nice,
-            timing: options.config.spec.storage.etcd.timing(),
+    ) -> Result<(), RunError> {
+        let site = Site {
+            paths: options.paths.clone(),
+            accounts: accounts.clone(),
+            spec: options.config.spec.clone(),
+            configured: (!setup.has_old_storage)
+                .then(|| datastore::existing::place(&options.datastore, &options.paths)),
+            is_single: options.single || setup.is_sole,
+            is_sole: setup.is_sole,
+            base: kine_rs::config::Config { serving_nice: options.datastore_nice, ..base },
+            route: self.route.clone(),
         };
-        let datastore = Datastore::start_with(&options.datastore, start_options, base).await?;
-        let (removal, suggestions) = (datastore.removal(), datastore.suggestions());
+        let etcd = self.etcd.take().expect("the datastore starts once");
+        let keeper = Box::pin(Keeper::start(site, place, etcd, self.in_use.clone()))
+            .await
+            .map_err(DatastoreError::of_move)?;
         let (stop, stopped) = oneshot::channel();
         self.stop_datastore = Some(stop);
-        self.tasks.spawn(DATASTORE, datastore.run(stopped));
-        Ok((removal, suggestions))
+        self.tasks.spawn(DATASTORE, keeper.run(stopped));
+        Ok(())
     }
 
     async fn serve_metrics(
@@ -381,7 +407,7 @@ async fn beside(
     worker: &mut Worker,
     kubelet: Option<&Fitted>,
     tasks: &mut Tasks,
-    (removal, suggestions): (Removal, Suggestions),
+    in_use: watch::Receiver<InUse>,
 ) -> Result<Infallible, RunError> {
     let pods = async {
         let Some(kubelet) = kubelet else { return std::future::pending().await };
@@ -392,15 +418,20 @@ async fn beside(
         .await
         .0
     };
+    let removal = InUse::each(in_use, |InUse { datastore, removal, suggestions, .. }| async move {
+        tokio::select! {
+            never = datastore::reconnect::follow(&datastore, &options.paths, &suggestions) => match never {},
+            () = removal.happened() => {}
+        }
+    });
     tokio::select! {
         never = pods => match never {},
-        never = datastore::reconnect::follow(&options.datastore, &options.paths, &suggestions) => match never {},
         new = address::changed(options) => {
             tracing::warn!("this machine's address has changed to {new}: starting again with it; pods keep running");
             Err(RunError::AddressChanged)
         }
         name = tasks.next_end() => Err(RunError::TaskEnded(name)),
-        () = removal.happened() => {
+        () = removal => {
             match datastore::mark_left(&options.paths)? {
                 Standing::NeverJoined => Err(RunError::NeverJoined),
                 _ => Err(RunError::Removed(options.paths.data_dir.clone())),
@@ -420,6 +451,18 @@ async fn stored_release(options: &Options) -> Evidence {
     loop {
         match Evidence::in_datastore(&options.paths).await {
             Ok(evidence) => return evidence,
+            Err(_) => tokio::time::sleep(READ_AGAIN_AFTER).await,
+        }
+    }
+}
+
+/// The prefix that the cluster's keys had in an external etcd, and still have.
+async fn stored_prefix(options: &Options) -> Option<String> {
+    loop {
+        match async { Client::of(&options.paths.datastore_socket())?.get(migration::record::PREFIX).await }
+            .await
+        {
+            Ok(found) => return Some(String::from_utf8_lossy(&found?.value).into_owned()),
             Err(_) => tokio::time::sleep(READ_AGAIN_AFTER).await,
         }
     }

@@ -20,7 +20,7 @@ use crate::{config, release};
 pub(super) fn status_source(
     options: &Options,
     vars: K0sVars,
-    group: &Group,
+    groups: [&Group; 2],
     worker: &Worker,
     condition: Arc<Condition>,
 ) -> StatusSource {
@@ -31,8 +31,8 @@ pub(super) fn status_source(
         cluster_config: options.config.to_shown_document(),
         ..source.status
     };
-    let (board, workers) = (group.board(), worker.board());
-    let components = Box::new(move || [board.snapshot(), workers.snapshot()].concat());
+    let ([etcd, board], workers) = (groups.map(Group::board), worker.board());
+    let components = Box::new(move || [etcd.snapshot(), board.snapshot(), workers.snapshot()].concat());
     let kubeconfig = options.worker.as_ref().map(|worker| worker.paths.kubelet_kubeconfig_in_use());
     let datastore = Box::new(move || {
         let condition = Arc::clone(&condition);

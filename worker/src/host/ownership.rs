@@ -32,6 +32,7 @@ const OF_DATA_DIR: &[&str] = &[
     "upgrade",
     "datastore",
     "datastore.batch",
+    "datastore.moves",
     "konnectivity.conf",
     "kubelet-bootstrap.conf",
     "kubelet-config.yaml",
@@ -50,9 +51,11 @@ const OF_RUN_DIR: &[&str] = &[
     "kine",
     "konnectivity-server",
     "kubelet",
+    "moves.lock",
     "peer-urls",
     "processes",
     "status.sock",
+    "store",
     "k0s.yaml.lock",
 ];
 const OF_KUBELET_DIR: &[&str] = &[

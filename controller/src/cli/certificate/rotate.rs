@@ -13,7 +13,9 @@ use worker::host::text;
 use super::Controller;
 use crate::cluster::survey;
 use crate::config::{Datastore, Spec};
+use crate::datastore::{client, existing};
 use crate::key_rotation::{self, Phase};
+use crate::migration::record::Board;
 use crate::pki::certificate::{Authority, CertifiedKey};
 use crate::pki::succession::{Key, Successor, fingerprint};
 use crate::{secrets, upgrade};
@@ -63,6 +65,14 @@ impl Rotate {
             return Ok(());
         }
         last.check_dropped(&dir)?;
+        ensure!(
+            !existing::runs_etcd(&spec.datastore(&paths.data_dir)?, paths),
+            "the datastore is still upstream's etcd: first run `k0s datastore move --to raft`"
+        );
+        // An external etcd may refuse k0s the key of moves.
+        if !store.needs_api() {
+            Board::of(client::channel(paths.datastore_socket())).refuse_in_flight().await?;
+        }
         let is_raft = matches!(spec.datastore(&paths.data_dir), Ok(Datastore::Raft { .. }));
         ensure!(
             is_raft || !kinds.contains(&Key::Datastore),

@@ -128,7 +128,7 @@ pub async fn unhealthy_controller(cx: &Context, names: &[String]) -> Result<Opti
             return Ok(Some(format!("the API of the controller {name} is not ready")));
         }
     }
-    let Some(members) = cx.settings.members.as_ref().filter(|_| !names.is_empty()) else { return Ok(None) };
+    let Some(members) = cx.members().filter(|_| !names.is_empty()) else { return Ok(None) };
     Ok(match tokio::try_join!(members.progress(), members.known()) {
         Ok((progress, group)) => laggards(&progress, &group).into_iter().next(),
         Err(_) => Some("the datastore has no leader".to_owned()),

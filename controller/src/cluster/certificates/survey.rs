@@ -44,7 +44,7 @@ pub async fn obstacle(client: &Client) -> kube::Result<Option<String>> {
     // A sole controller does not renew its lease, and the command looks at its own machine.
     Ok(all.iter().filter(runs).filter(|_| all.len() > 1).find_map(|lease| {
         let reason = match lease.annotations().get(ON_TRIAL).map(String::as_str) {
-            None => "has a release that cannot follow a rotation: upgrade it first",
+            None => "has a release that cannot take part: upgrade it first",
             Some("true") => "is trying an upgrade: wait for its end",
             Some(_) => return None,
         };

@@ -58,7 +58,7 @@ impl Node {
         kubelet_certificate::provide(options, certificates.cluster_ca());
         let client_urls = vec![kine_rs::backend::WITNESS_URL.to_owned()];
         let base = kine_rs::config::Config { client_urls, cache_bytes: CACHE_BYTES, ..Default::default() };
-        let serving = self.start_datastore(options, &accounts, place, false, base).await?;
+        self.start_datastore(options, &setup, &accounts, place, base).await?;
         self.serve_metrics(options, watch::channel(Vec::new()).1).await?;
 
         let (config, settings) = (
@@ -71,7 +71,7 @@ impl Node {
         self.tasks.spawn(CLUSTER, reconciler);
         let kubelet = OptionFuture::from(options.worker.as_ref().map(Fitted::new)).await;
 
-        let Node { worker, tasks, cluster, activity, starting, .. } = self;
+        let Node { worker, tasks, cluster, activity, starting, in_use, .. } = self;
         let cluster = cluster.insert(handle);
         let vote = async {
             let members = Members::of(&paths.datastore_socket());
@@ -94,7 +94,7 @@ impl Node {
         };
         tokio::select! {
             ended = vote => ended,
-            ended = beside(options, worker, kubelet.as_ref(), tasks, serving) => ended,
+            ended = beside(options, worker, kubelet.as_ref(), tasks, in_use.subscribe()) => ended,
         }
     }
 }

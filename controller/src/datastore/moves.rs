@@ -1,0 +1,154 @@
+//! What a controller remembers of the moves of its datastore: `<data>/datastore.moves`, in JSON.
+//!
+//! Invariant: a controller that has held its clients for a switch serves neither store until it knows the outcome, also after a crash.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
+
+use crate::config::{Datastore, FieldError, Kine, Storage, StorageType, hidden_in};
+
+/// The storage that a move leads to.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Target {
+    /// `raft`, `sqlite`, `postgres` or `mysql`.
+    pub kind: String,
+    pub data_source: String,
+    pub extra_args: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Moves {
+    /// This k0s has run the member of upstream's etcd, and goes on with that until a move.
+    pub runs_etcd: bool,
+    pub switch: Option<Switch>,
+    /// The last move that has switched.
+    pub last: Option<u64>,
+    /// The storage in use, until a start finds it in the configuration.
+    pub in_use: Option<Target>,
+    /// Places that the cluster has left since then.
+    pub left: Vec<String>,
+    /// Where the member also listens, until the group lists it at the usual port.
+    pub interim_port: Option<u16>,
+    /// Databases with data that no controller uses, by the move that has left it there.
+    pub unused: BTreeMap<u64, Target>,
+    /// SQLite files that the user had named, which now end in `.moved`.
+    pub unused_files: BTreeSet<PathBuf>,
+}
+
+/// A switch in flight.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Switch {
+    pub id: u64,
+    pub target: Target,
+    pub peer_port: u16,
+    /// Of the new store.
+    pub cluster_id: u64,
+    /// The old store, if it is a SQLite file that the user has named.
+    pub old_file: Option<PathBuf>,
+    /// The cluster uses the new store, and only this machine's files have to follow.
+    pub is_decided: bool,
+}
+
+impl Target {
+    pub fn of(kind: StorageType, kine: Option<&Kine>) -> Target {
+        let Kine { data_source, extra_args, .. } = kine.cloned().unwrap_or_default();
+        Target { kind: kind.to_string(), data_source: data_source.reveal().to_owned(), extra_args }
+    }
+
+    /// This machine's own settings stay, such as its peer address.
+    pub fn applied_to(&self, storage: &Storage) -> Storage {
+        let mut storage = storage.clone();
+        storage.kind =
+            self.kind.parse().ok().filter(|kind| *kind != StorageType::Raft).unwrap_or(StorageType::Etcd);
+        storage.etcd.external_cluster = None;
+        storage.kine = (!self.data_source.is_empty()).then(|| Kine {
+            data_source: self.data_source.clone().into(),
+            extra_args: self.extra_args.clone(),
+            raw_args: Vec::new(),
+        });
+        storage
+    }
+
+    pub fn datastore(&self, storage: &Storage, paths: &Paths) -> Result<Datastore, FieldError> {
+        self.applied_to(storage).datastore(&paths.data_dir)
+    }
+
+    /// As `spec.storage`.
+    pub fn to_document(&self) -> Value {
+        let mut document = json!({"type": self.kind});
+        if !self.data_source.is_empty() {
+            document["kine"] = json!({"dataSource": self.data_source});
+        }
+        if !self.extra_args.is_empty() {
+            document["kine"]["extraArgs"] = json!(self.extra_args);
+        }
+        document
+    }
+
+    /// Tells the user what to configure, without a password.
+    pub fn remedy(&self) -> String {
+        let mut settings = format!("spec.storage.type: {}", self.kind);
+        if !self.data_source.is_empty() {
+            settings += &format!(", spec.storage.kine.dataSource: {}", hidden_in(&self.data_source));
+        }
+        for (name, value) in &self.extra_args {
+            settings += &format!(", spec.storage.kine.extraArgs.{name}: {value}");
+        }
+        format!("in k0s.yaml, replace the old storage by `{settings}`, and leave out --storage")
+    }
+}
+
+impl Moves {
+    fn file(paths: &Paths) -> PathBuf {
+        paths.data_dir.join("datastore.moves")
+    }
+
+    pub fn read(paths: &Paths) -> Result<Moves, FileError> {
+        let file = Moves::file(paths);
+        if !file.exists() {
+            return Ok(Moves::default());
+        }
+        fs::read(&file)
+            .and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other))
+            .map_err(FileError::on("read", &file))
+    }
+
+    /// Writes only if something has changed.
+    pub fn update(paths: &Paths, change: impl FnOnce(&mut Moves)) -> Result<(), FileError> {
+        // `k0s datastore prune` changes the file, too.
+        let lock = paths.run_dir.join("moves.lock");
+        let _held = fs::File::options()
+            .append(true)
+            .create(true)
+            .mode(super::FILE_MODE)
+            .open(&lock)
+            .and_then(|file| file.lock().map(|()| file))
+            .map_err(FileError::on("lock", &lock))?;
+        let before = Moves::read(paths)?;
+        let mut after = before.clone();
+        change(&mut after);
+        if after == before {
+            return Ok(());
+        }
+        files::replace(
+            &Moves::file(paths),
+            json!(after).to_string().as_bytes(),
+            Access::new(super::FILE_MODE),
+        )
+    }
+
+    /// The storage in use, if a running controller's configuration may name another one.
+    pub fn in_use(paths: &Paths) -> Option<Target> {
+        Moves::read(paths).ok()?.in_use
+    }
+}

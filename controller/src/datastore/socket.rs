@@ -1,0 +1,70 @@
+//! The socket of the datastore's clients. It outlives a store: while none serves it, connections wait in it.
+//!
+//! Invariant: the socket's directory belongs to kube-apiserver's user, and no other account may enter it.
+
+use std::io;
+use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
+
+use super::{DIRECTORY_MODE, FILE_MODE};
+use crate::accounts::{Account, Accounts};
+
+pub struct Socket {
+    listener: UnixListener,
+    path: PathBuf,
+    /// The task that serves, and the flag that ends it.
+    server: Option<(JoinHandle<()>, watch::Sender<bool>)>,
+}
+
+impl Socket {
+    pub fn bind(paths: &Paths, accounts: &Accounts) -> Result<Socket, FileError> {
+        let (directory, path) = (paths.datastore_socket_dir(), paths.datastore_socket());
+        // The client gets the directory last: until then it could replace the socket with a link.
+        files::ensure_directory(&directory, Access::owned_by(DIRECTORY_MODE, accounts.owner(Account::Root)))?;
+        let listener = kine_rs::embed::bind_socket(&path).map_err(FileError::on("listen on", &path))?;
+        listener.set_nonblocking(true).map_err(FileError::on("listen on", &path))?;
+        let client = accounts.owner(Account::KubeApiserver);
+        files::set_access(&path, Access::owned_by(FILE_MODE, client))?;
+        files::set_access(&directory, Access::owned_by(DIRECTORY_MODE, client))?;
+        Ok(Socket { listener, path, server: None })
+    }
+
+    /// Starts a server, unless one serves.
+    pub(super) fn serve(
+        &mut self,
+        start: impl FnOnce(UnixListener, watch::Receiver<bool>) -> io::Result<JoinHandle<()>>,
+    ) -> Result<(), FileError> {
+        if self.server.as_ref().is_none_or(|(_, closed)| *closed.borrow()) {
+            let (close, closed) = watch::channel(false);
+            let task = self.listener.try_clone().and_then(|listener| start(listener, closed));
+            let task = task.map_err(FileError::on("listen on", &self.path))?;
+            self.server.replace((task, close)).inspect(|(draining, _)| draining.abort());
+        }
+        Ok(())
+    }
+
+    /// Closes all connections, once their requests in flight are answered or `grace` is over. No client hears from the store afterwards.
+    pub async fn drain(&mut self, grace: Duration) {
+        let Some((task, close)) = &mut self.server else { return };
+        close.send_replace(true);
+        if tokio::time::timeout(grace, &mut *task).await.is_err() {
+            tracing::info!("closing connections to the datastore that are still busy after {grace:?}");
+            task.abort();
+            task.await.ok();
+        }
+        self.server = None;
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        // The next start replaces a file that stays.
+        std::fs::remove_file(&self.path).ok();
+    }
+}

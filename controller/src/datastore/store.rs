@@ -1,0 +1,286 @@
+//! One open store: ours, on a socket that only k0s uses, or a real etcd. Clients reach it once it serves the [`Socket`].
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use kine_rs::backend::{Endpoint, RaftMember, RaftOptions, RaftStart, SqlOptions, TlsFiles};
+use kine_rs::config::{Config, Listen};
+use kine_rs::embed;
+use kine_rs::server::Handle;
+use tonic::transport::Channel;
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
+
+use super::members::{Members, Place};
+use super::moves::Moves;
+use super::relay::Etcd;
+use super::shared_database::Expected;
+use super::socket::Socket;
+use super::{
+    DIRECTORY_MODE, DatastoreError, FILE_MODE, InUse, StartOptions, existing, found, level, log_dir,
+    member_name,
+};
+use crate::accounts::Account;
+use crate::blocking::blocking;
+use crate::config::{self, ExternalCluster, PEER_PORT};
+
+/// Pause between two looks at the datastore's thread.
+const POLL: Duration = Duration::from_secs(1);
+/// For k0s's own connections. Those of clients are closed by then.
+const STOP_WITHIN: Duration = Duration::from_millis(200);
+/// File with the last batch that this controller has seen in a database.
+const LAST_BATCH: &str = "datastore.batch";
+/// Exists while `force-new-cluster` is set and was carried out, or was ignored by a controller that joined.
+pub const FORCED: &str = "forced";
+
+pub struct Store {
+    pub in_use: InUse,
+    server: Server,
+    channel: Channel,
+}
+
+enum Server {
+    Own(embed::Datastore, Box<Handle>, PathBuf),
+    Etcd(Etcd),
+    Stopped,
+}
+
+impl Store {
+    /// Opens the configured datastore on the data that this machine has. `base` has the settings that do not depend on the storage.
+    pub async fn open(
+        datastore: &config::Datastore,
+        options: StartOptions<'_>,
+        base: Config,
+    ) -> Result<Store, DatastoreError> {
+        let StartOptions { paths, accounts, is_single, .. } = options;
+        // A controller that joins gets its data from the others.
+        if options.place.is_none() {
+            let (datastore, paths) = (datastore.clone(), paths.clone());
+            blocking(move || existing::settle(&datastore, &paths)).await?;
+        }
+        let expected = Expected::read(datastore, paths)?;
+        if let Some(expected) = &expected {
+            expected.check(&options.health).await?;
+        }
+        let in_use = InUse::new(datastore.clone(), options.health.clone());
+        match datastore {
+            config::Datastore::ExternalEtcd(external) => {
+                check_files(external, &paths.data_dir)?;
+                return Ok(Store::of_etcd(in_use, Etcd::external(external, &paths.data_dir)));
+            }
+            // A directory elsewhere was chosen by the user and keeps its access.
+            config::Datastore::Sqlite { file } if file.parent() != Some(&paths.database_dir()) => {}
+            // Upstream's kine runs as kube-apiserver's user and leaves a directory of that user.
+            _ => files::ensure_directory(
+                &paths.database_dir(),
+                Access::owned_by(DIRECTORY_MODE, accounts.owner(Account::Root)),
+            )?,
+        }
+        let is_forced = must_force(datastore, paths, options.place.as_ref())?;
+        let mut endpoint = endpoint(&in_use, &options, paths, PEER_PORT)?;
+        if let (Endpoint::Raft(member), config::Datastore::Raft { peer_address, .. }) =
+            (&mut endpoint, datastore)
+        {
+            member.force_new_cluster = is_forced;
+            member.listen.extend(Moves::read(paths)?.interim_port.map(|port| peer_url(peer_address, port)));
+        }
+        let mut store =
+            Store::start(in_use, Config { endpoint, serving_nice: options.serving_nice, ..base }, paths)
+                .await?;
+        let checked = async {
+            let Server::Own(.., socket) = &store.server else { unreachable!("it was just started") };
+            if let Some(expected) = &expected {
+                expected.confirm(socket).await?;
+            }
+            if is_forced {
+                files::replace(&paths.database_dir().join(FORCED), b"", Access::new(FILE_MODE))?;
+            }
+            if is_single
+                && store.in_use.is_raft()
+                && let others @ 1.. = Members::of(socket).known().await?.members.len() - 1
+            {
+                return Err(DatastoreError::NotSingle(others));
+            }
+            Ok(())
+        };
+        if let Err(error) = checked.await {
+            store.stop().await;
+            return Err(error);
+        }
+        Ok(store)
+    }
+
+    /// Opens the endpoint of `config` as it is.
+    pub async fn start(in_use: InUse, config: Config, paths: &Paths) -> Result<Store, DatastoreError> {
+        /// Each has its own socket, because two run during a move.
+        static STARTS: AtomicU32 = AtomicU32::new(0);
+        let directory = paths.run_dir.join("store");
+        files::ensure_directory(&directory, Access::new(DIRECTORY_MODE))?;
+        let socket = directory.join(STARTS.fetch_add(1, Ordering::Relaxed).to_string());
+        let config =
+            Config { member_name: member_name(), listen: vec![Listen::Unix(socket.clone())], ..config };
+        let (running, handle) = {
+            let (opened, outcome) = tokio::sync::oneshot::channel();
+            tokio::task::spawn_blocking(move || {
+                // A store that nobody waits for must not keep running.
+                if let Err(Ok((running, _))) = opened.send(embed::Datastore::with_handle(config)) {
+                    running.stop(Duration::ZERO);
+                }
+            });
+            outcome.await.expect("opening does not panic")?
+        };
+        let channel = super::client::channel(socket.clone());
+        Ok(Store { in_use, server: Server::Own(running, Box::new(handle), socket), channel })
+    }
+
+    pub fn of_etcd(in_use: InUse, etcd: Etcd) -> Store {
+        Store { in_use, channel: etcd.channel(), server: Server::Etcd(etcd) }
+    }
+
+    /// It works while clients are held.
+    pub fn channel(&self) -> Channel {
+        self.channel.clone()
+    }
+
+    /// `None` for a real etcd.
+    pub fn own(&self) -> Option<(&kine_rs::store::Store, Members)> {
+        let Server::Own(_, handle, socket) = &self.server else { return None };
+        Some((&handle.store, Members::of(socket)))
+    }
+
+    pub fn serve(&self, socket: &mut Socket) -> Result<(), FileError> {
+        match &self.server {
+            Server::Own(_, handle, _) => socket.serve(|listener, closed| handle.serve(listener, closed)),
+            Server::Etcd(etcd) => socket.serve(|listener, closed| etcd.serve(listener, closed)),
+            Server::Stopped => Ok(()),
+        }
+    }
+
+    /// Completes if it ends by itself.
+    pub async fn ended(&self) {
+        while !matches!(&self.server, Server::Own(running, ..) if running.is_finished()) {
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    pub async fn stop(&mut self) {
+        if let Server::Own(running, handle, _) = std::mem::replace(&mut self.server, Server::Stopped) {
+            drop(handle);
+            blocking(move || running.stop(STOP_WITHIN)).await;
+        }
+    }
+}
+
+pub fn peer_url(address: &str, port: u16) -> String {
+    format!("https://{}", config::join_host_port(address, port))
+}
+
+/// The backend of one of our storages. A member has its files where `data` has them.
+pub fn endpoint(
+    in_use: &InUse,
+    options: &StartOptions<'_>,
+    data: &Paths,
+    peer_port: u16,
+) -> Result<Endpoint, FileError> {
+    Ok(match &in_use.datastore {
+        config::Datastore::Raft { peer_address, .. } => {
+            let member =
+                member(options.paths, data, peer_url(peer_address, peer_port), options.place.clone())?;
+            let [heartbeat, election] = options.timing.unwrap_or([member.heartbeat, member.election]);
+            let (removal, suggestions) = (Some(in_use.removal.clone()), in_use.suggestions.clone());
+            Endpoint::Raft(Box::new(RaftOptions { removal, suggestions, heartbeat, election, ..member }))
+        }
+        config::Datastore::Postgres(address) | config::Datastore::Mysql(address) => {
+            address.remember_in(options.paths.data_dir.join(LAST_BATCH));
+            Endpoint::Sql(SqlOptions { address: address.clone(), health: in_use.health.clone() })
+        }
+        config::Datastore::Sqlite { file } => Endpoint::sqlite(file),
+        config::Datastore::ExternalEtcd(_) => unreachable!("it is not ours"),
+    })
+}
+
+/// This controller's member of the replicated datastore, with its data where `data` has it.
+fn member(
+    paths: &Paths,
+    data: &Paths,
+    peer_url: String,
+    place: Option<Place>,
+) -> Result<RaftOptions, FileError> {
+    let start = match place {
+        Some(Place { cluster_id, member_id, members }) => {
+            let members = members.into_iter().map(|member| RaftMember {
+                id: member.id,
+                name: member.name,
+                peer_urls: member.peer_urls,
+                learner: member.is_learner,
+                ..RaftMember::default()
+            });
+            RaftStart::Join { id: member_id, cluster: cluster_id, members: members.collect() }
+        }
+        // It has no effect on a member that exists.
+        None => found(data, &peer_url)?,
+    };
+    let tls = TlsFiles {
+        certificate: paths.pki("etcd/peer.crt"),
+        key: paths.pki("etcd/peer.key"),
+        for_clients: None,
+        authority: Some(paths.pki("etcd/ca.crt")),
+        revocations: None,
+        names: Default::default(),
+    };
+    Ok(RaftOptions {
+        listen: vec![peer_url.clone()],
+        advertised: Some(peer_url),
+        tls: Some(tls),
+        level: level::datastore_level(),
+        ..RaftOptions::new(&data.database(), &log_dir(data), start)
+    })
+}
+
+/// True if this start makes the member the only one. The setting works once, because later starts would remove controllers that have
+/// joined meanwhile. It never works on a controller that joins (one with a `place`), which would serve an empty store.
+pub(super) fn must_force(
+    datastore: &config::Datastore,
+    paths: &Paths,
+    place: Option<&Place>,
+) -> Result<bool, FileError> {
+    let mark = paths.database_dir().join(FORCED);
+    match datastore {
+        config::Datastore::Raft { force_new_cluster: true, .. } if place.is_some() => {
+            tracing::warn!(
+                "force-new-cluster is ignored on a controller that joins: remove it from spec.storage.etcd.extraArgs"
+            );
+            // Before the member exists: a start after a crash has no place, and must not force either.
+            files::replace(&mark, b"", Access::new(FILE_MODE)).map(|()| false)
+        }
+        config::Datastore::Raft { force_new_cluster: true, .. } if mark.exists() => {
+            tracing::warn!(
+                "force-new-cluster was handled at an earlier start: remove it from spec.storage.etcd.extraArgs"
+            );
+            Ok(false)
+        }
+        config::Datastore::Raft { force_new_cluster: true, .. } => {
+            tracing::warn!(
+                "force-new-cluster: this controller continues alone, and the others have to join again"
+            );
+            Ok(true)
+        }
+        _ if mark.exists() => fs::remove_file(&mark).map_err(FileError::on("remove", &mark)).map(|()| false),
+        _ => Ok(false),
+    }
+}
+
+/// Checks the files for an external etcd. kube-apiserver would only say that it cannot start.
+fn check_files(external: &ExternalCluster, data_dir: &Path) -> Result<(), DatastoreError> {
+    let ExternalCluster { ca_file, client_cert_file, client_key_file, .. } = external;
+    let files =
+        [("caFile", ca_file), ("clientCertFile", client_cert_file), ("clientKeyFile", client_key_file)];
+    for (field, file) in files.into_iter().filter(|(_, file)| !file.is_empty()) {
+        // A relative path is relative to kube-apiserver's working directory.
+        let path = data_dir.join(file);
+        fs::File::open(&path).map_err(|source| DatastoreError::ExternalFile { field, path, source })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,122 @@
+//! The files of a move. All are in `<data>/db`, which may be a disk of its own.
+//!
+//! | directory | content |
+//! |---|---|
+//! | `incoming` | the new store, until the old one's files are out of the way |
+//! | `arrived` | the same from then on, while its files move up |
+//! | `retired-<id>` | the old store, until it is pruned |
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use kine_rs::backend::set_sqlite_aside;
+use kine_rs::snapshot::EtcdDir;
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
+
+use super::record::database;
+use crate::config::Storage;
+use crate::datastore::existing::{self, Remembered};
+use crate::datastore::moves::Moves;
+use crate::datastore::store::FORCED;
+
+const INCOMING: &str = "incoming";
+const ARRIVED: &str = "arrived";
+const RETIRED: &str = "retired-";
+/// A SQLite database whose data a start has copied to a server.
+const MOVED: &str = "state.db.moved";
+const PRIVATE: Access = Access::new(0o700);
+
+/// Makes a data directory for the new store.
+pub(super) fn of_copy(paths: &Paths) -> Result<Paths, FileError> {
+    let copy = Paths { data_dir: paths.database_dir().join(INCOMING), ..paths.clone() };
+    for directory in [&paths.database_dir(), &copy.data_dir, &copy.database_dir()] {
+        files::ensure_directory(directory, PRIVATE)?;
+        directory.parent().into_iter().try_for_each(files::sync)?;
+    }
+    // A force-new-cluster that was left in the configuration must not split the new group.
+    files::ensure(&copy.database_dir().join(FORCED), b"", Access::new(0o600))?;
+    Ok(copy)
+}
+
+pub(super) fn discard_copy(paths: &Paths) -> Result<(), FileError> {
+    named(&paths.database_dir(), |name| [INCOMING, ARRIVED].contains(&name))?
+        .iter()
+        .try_for_each(|path| remove(path))
+}
+
+/// The files of the store that is in `<data>/db`.
+pub(super) fn of_store(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
+    named(&paths.database_dir(), |name| {
+        name.starts_with("state.") && !name.starts_with(MOVED) || ["raft", "founding"].contains(&name)
+    })
+}
+
+/// Puts the new store in the place of the old one, if a switch is decided. Neither may have files open. It can be repeated after a crash.
+pub fn complete_switch(paths: &Paths) -> Result<()> {
+    let Some(switch) = Moves::read(paths)?.switch.filter(|switch| switch.is_decided) else { return Ok(()) };
+    let (directory, etcd_dir) = (paths.database_dir(), paths.etcd_dir());
+    let (incoming, arrived) = (directory.join(INCOMING), directory.join(ARRIVED));
+    if incoming.exists() {
+        EtcdDir::retire(&etcd_dir).map_err(FileError::on("retire the etcd in", &etcd_dir))?;
+        if let Some(file) = &switch.old_file {
+            set_sqlite_aside(file).map_err(FileError::on("rename", file))?;
+        }
+        move_all(of_store(paths)?, &directory.join(format!("{RETIRED}{:016x}", switch.id)))?;
+        fs::rename(&incoming, &arrived).map_err(FileError::on("rename", &incoming))?;
+        files::sync(&directory)?;
+    }
+    move_all(named(&Paths { data_dir: arrived, ..paths.clone() }.database_dir(), |_| true)?, &directory)?;
+    let datastore = switch.target.datastore(&Storage::default(), paths)?;
+    Remembered {
+        place: existing::place(&datastore, paths),
+        cluster_id: database(&datastore).map(|_| switch.cluster_id),
+    }
+    .write(paths)?;
+    Moves::update(paths, |moves| {
+        moves.switch = None;
+        moves.unused_files.extend(switch.old_file);
+    })?;
+    Ok(discard_copy(paths)?)
+}
+
+/// The data that moves and takeovers have left on this machine.
+pub fn retired(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
+    let mut all = EtcdDir::retired_data(&paths.etcd_dir());
+    all.extend(named(&paths.database_dir(), |name| name.starts_with(RETIRED) || name.starts_with(MOVED))?);
+    for file in Moves::read(paths)?.unused_files {
+        let moved = format!("{}.moved", file.file_name().unwrap_or_default().display());
+        all.extend(named(atomic_file::directory_of(&file), |name| name.starts_with(&moved))?);
+    }
+    Ok(all)
+}
+
+pub fn remove(path: &Path) -> Result<(), FileError> {
+    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+        .map_err(FileError::on("remove", path))
+}
+
+fn move_all(all: Vec<PathBuf>, directory: &Path) -> Result<(), FileError> {
+    for path in &all {
+        files::ensure_directory(directory, PRIVATE)?;
+        fs::rename(path, directory.join(path.file_name().unwrap_or_default()))
+            .map_err(FileError::on("rename", path))?;
+    }
+    all.first().map_or(Ok(()), |first| {
+        [directory, atomic_file::directory_of(first)].into_iter().try_for_each(files::sync)
+    })
+}
+
+fn named(directory: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>, FileError> {
+    if !directory.exists() {
+        return Ok(Vec::new());
+    }
+    let entries: Vec<_> =
+        directory.read_dir().and_then(Iterator::collect).map_err(FileError::on("read", directory))?;
+    Ok(entries
+        .iter()
+        .filter(|entry| entry.file_name().to_str().is_some_and(&is_wanted))
+        .map(fs::DirEntry::path)
+        .collect())
+}
