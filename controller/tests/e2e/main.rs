@@ -18,6 +18,7 @@ mod logins;
 mod logs;
 mod long;
 mod monitoring;
+mod moves;
 mod node_names;
 mod one_file;
 mod ordinary_user;
