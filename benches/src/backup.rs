@@ -1,5 +1,7 @@
 //! The cost of continuous backups for a busy controller, and the times of a restore and of a drill.
 
+mod moves;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

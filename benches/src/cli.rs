@@ -43,7 +43,7 @@ enum Command {
     Replay(one_server::Replay),
     /// Start a server, and measure writes, snapshots and restarts at several sizes
     Growth(one_server::Growth),
-    /// Start a controller, and measure its continuous backup
+    /// Start a controller, and measure its continuous backup and its moves
     Backup(backup::Options),
 }
 

@@ -12,6 +12,8 @@ enum Experiment {
     Writes,
     /// Restores of 1 GB, with and without 100,000 later changes, and drills
     Restores,
+    /// Moves of 1 GB between storages under 500 writes a second, beside a snapshot and a restore
+    Moves,
 }
 
 #[derive(Args)]
@@ -28,6 +30,16 @@ pub struct Options {
     work_dir: PathBuf,
     #[arg(long, default_value_t = 5)]
     rounds: u32,
+    /// Storages that the moves visit after raft; by default every pair once
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "sqlite,raft,postgres,raft,mysql,sqlite,postgres,mysql,postgres,sqlite,mysql,raft"
+    )]
+    route: Vec<String>,
+    /// Objects of 10 kB that are moved
+    #[arg(long, default_value_t = 100_000)]
+    objects: u64,
 }
 
 impl Options {
@@ -35,6 +47,7 @@ impl Options {
         let backup = Backup { k0s: absolute(self.k0s)?, upstream: absolute(self.upstream)? };
         let work_dir = absolute(self.work_dir)?;
         match self.experiment {
+            Experiment::Moves => backup.moves(&work_dir, &self.route, self.objects).await,
             Experiment::Writes => backup.writes(&work_dir, self.rounds).await,
             Experiment::Restores => backup.restores(&work_dir, self.rounds).await,
         }
