@@ -57,6 +57,11 @@ impl Release {
         Release::parse(K0S).expect("it has this form")
     }
 
+    /// Ours are numbered from 100.
+    pub(crate) fn is_upstream(self) -> bool {
+        self.number < Some(100)
+    }
+
     pub fn parse(text: &str) -> Option<Release> {
         let text = text.trim().trim_start_matches('v');
         let (version, build) = text.split_once('+').unwrap_or((text, ""));

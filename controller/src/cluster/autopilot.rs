@@ -91,6 +91,7 @@ impl Part for Pilot {
             stored.as_ref().and_then(|(plan, status)| Some((*plan, status, next::current(plan, status)?)));
         let is_staging =
             running.is_some_and(|(plan, status, _)| staging::is_due(plan, status, &facts.rollout));
+        facts.is_from_upstream = is_staging && super::bootstrap_rbac::serves_upstreams_plan(client).await?;
         facts.machines = self.machines(running, is_staging).await?;
         if let Some((plan, status)) = &stored {
             let has_newcomers = status.state == State::Completed && !late::newcomers(&facts, plan).is_empty();

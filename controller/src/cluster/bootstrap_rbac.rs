@@ -2,10 +2,23 @@
 //!
 //! `node_names` approves the first request, kube-controller-manager the renewals, and `approvals` serving certificates.
 
+use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
+use kube::{Api, Client};
 use serde_json::{Value, json};
+
+use crate::resources::plan::Plan;
 
 /// Upstream's name of the stack.
 pub const STACK: &str = "bootstraprbac";
+
+/// True while a Plan runs that may replace upstream's workers. Their agents need a role of upstream's stack, which ours would prune.
+pub async fn serves_upstreams_plan(client: &Client) -> kube::Result<bool> {
+    if Api::<ClusterRoleBinding>::all(client.clone()).get_opt("system:nodes:autopilot").await?.is_none() {
+        return Ok(false);
+    }
+    let plan = crate::reconcile::api::optional(Plan::api(client).get(crate::upgrade::plan::NAME).await)?;
+    Ok(plan.and_then(|plan| plan.status).is_some_and(|status| !status.state.is_final()))
+}
 
 pub fn objects() -> Vec<Value> {
     let approved = "system:certificates.k8s.io:certificatesigningrequests";

@@ -10,7 +10,7 @@ use super::leases::NODE;
 use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
 use crate::release;
 use crate::resources::control_node::{ControlNode, Status};
-use crate::upgrade::fleet::{MODE, WITH_PODS, WITNESS};
+use crate::upgrade::fleet::{MODE, MODE_OF_UPSTREAM, WITH_PODS, WITNESS};
 
 const LABEL_BYTES_MAX: usize = 63;
 
@@ -41,8 +41,8 @@ impl OwnControlNode {
             ("kubernetes.io/os", "linux"),
             ("kubernetes.io/arch", release::architecture()),
         ];
-        let annotations =
-            [(MODE, if settings.runs_pods { WITH_PODS } else { "controller" }), (NODE, &settings.node_name)];
+        let mode = if settings.runs_pods { WITH_PODS } else { "controller" };
+        let annotations = [(MODE, mode), (MODE_OF_UPSTREAM, mode), (NODE, &settings.node_name)];
         let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
         let mut wanted = ControlNode::new(&name, ());
         wanted.labels_mut().extend(labels.map(owned));

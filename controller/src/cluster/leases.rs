@@ -146,10 +146,11 @@ pub async fn with_witnesses(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
     selected(leases, WITH_WITNESSES).await
 }
 
-/// True if a controller of upstream's k0s has run in the last minutes. Its lease may have no labels.
-pub async fn has_upstream(client: &Client) -> kube::Result<bool> {
-    let all = selected(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
-    Ok(all.iter().any(|lease| !lease.annotations().contains_key(NODE) && was_renewed_lately(lease)))
+/// The leases of the controllers of upstream's k0s that have run in the last minutes. They may have no labels.
+pub async fn of_upstream(client: &Client) -> kube::Result<Vec<Lease>> {
+    let mut all = selected(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
+    all.retain(|lease| !lease.annotations().contains_key(NODE) && was_renewed_lately(lease));
+    Ok(all)
 }
 
 /// The names of all controllers, upstream's too. Fails if one is stopped.

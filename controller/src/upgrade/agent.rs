@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use worker::host::causes::with_causes;
 use worker::host::paths::Paths;
@@ -69,6 +70,8 @@ enum Step {
     /// Does what the signal asks for, if the Plan confirms it.
     Obey(Signal),
     Report(Outcome, Signal),
+    /// Upstream's agent has installed this file, and may have cordoned the node. Its last step is left to this one.
+    Succeed(Signal),
     /// Restarts k0s for the trial of this release.
     Restart(String),
     /// Drops a file that was prepared, and so cancels a download.
@@ -145,6 +148,10 @@ impl Part for Follower {
             Step::Report(outcome, signal) => {
                 agent.report(signal, outcome).await.describe("cannot report its state")
             }
+            Step::Succeed(signal) => {
+                agent.uncordon().await.describe("cannot uncordon its node")?;
+                agent.report(signal, &Ok(Some(Phase::Completed))).await.describe("cannot report its state")
+            }
             Step::Restart(release) => {
                 tracing::info!("restarting to try {release}");
                 super::restart(std::process::id()).describe("cannot restart")
@@ -165,8 +172,11 @@ fn follow_trial(signal: Signal, record: Option<Record>) -> Option<Step> {
         }
         Some(Record { state: State::Installed, .. }) => Ok(Some(Phase::UnCordoning)),
         Some(Record { from, reason, .. }) => Err(failed(format!("went back to {from}: {reason}"))),
-        // Upstream's Autopilot has installed this file.
-        None if Release::parse(&file.version) == Some(Release::own()) => Ok(Some(Phase::UnCordoning)),
+        None if Release::parse(&file.version) == Some(Release::own())
+            || file.forceupdate && signal.attempt.is_empty() =>
+        {
+            return Some(Step::Succeed(signal));
+        }
         None => Err(failed("it has no record of this upgrade")),
     };
     Some(Step::Report(outcome, signal))
@@ -249,6 +259,20 @@ impl Agent {
 
     async fn client(&self) -> Result<Client, Failure> {
         (self.connect)().await.ok_or_else(|| Failure::Transient("this machine has no credentials".to_owned()))
+    }
+
+    async fn uncordon(&self) -> Result<(), Failure> {
+        let client = self.client().await?;
+        let node = match self.role {
+            Role::Controller => {
+                super::fleet::node_of(&self.role.objects(&client).get_metadata(&self.name).await?.metadata)
+            }
+            Role::Worker => Some(self.name.clone()),
+        };
+        if let Some(node) = node {
+            api::optional(kube::Api::<Node>::all(client).uncordon(&node).await)?;
+        }
+        Ok(())
     }
 
     async fn report(&self, signal: &Signal, outcome: &Outcome) -> Result<(), Failure> {
@@ -408,6 +432,12 @@ mod tests {
             })
             .assert(expected);
         }
+        signal.command.k0supdate = Some(File { version: crate::release::K0S.to_owned(), ..File::default() });
+        Decision::of::<Follower>(Facts {
+            signal: Some(signal.in_phase(Phase::Restart, "")),
+            record: Ok(None),
+        })
+        .assert(&["Succeed("]);
     }
 
     #[test]

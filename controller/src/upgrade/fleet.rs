@@ -18,8 +18,9 @@ use crate::release::{Kubernetes, Release};
 use crate::resources::control_node::ControlNode;
 use crate::skew;
 
-/// Annotation of a ControlNode, and its value for a controller that runs pods.
+/// Annotation of a ControlNode under our name and upstream's, and its value for a controller that runs pods.
 pub const MODE: &str = "k0sproject.io/autopilot.mode";
+pub const MODE_OF_UPSTREAM: &str = "autopilot.k0sproject.io/mode";
 pub const WITH_PODS: &str = "controller+worker";
 /// Label of the ControlNode of a witness.
 pub const WITNESS: &str = "k0s.k0sproject.io/witness";
@@ -53,7 +54,7 @@ pub struct Member {
 /// Name of the Node of a controller that runs pods.
 pub fn node_of(controller: &ObjectMeta) -> Option<String> {
     let annotations = controller.annotations.as_ref()?;
-    annotations.get(MODE).filter(|mode| *mode == WITH_PODS)?;
+    annotations.get(MODE).or(annotations.get(MODE_OF_UPSTREAM)).filter(|mode| *mode == WITH_PODS)?;
     annotations.get(NODE).or(controller.name.as_ref()).cloned()
 }
 

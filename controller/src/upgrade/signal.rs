@@ -22,6 +22,8 @@ pub const GROUP: &str = AUTOPILOT.0;
 pub const VERSION: &str = AUTOPILOT.1;
 const FORM: &str = "k0sproject.io/autopilot-signal-version";
 const DATA: &str = "k0sproject.io/autopilot-signal-data";
+/// Repeats `created`, `attempt` and `seconds`: upstream's agent drops the last two when it writes the signal.
+const ATTEMPT: &str = "k0s.k0sproject.io/signal-attempt";
 /// Label of a machine whose signal the leader has not closed, so that it need not list all nodes.
 pub const OPEN: &str = "autopilot.k0sproject.io/signalled";
 
@@ -103,7 +105,19 @@ pub fn now() -> String {
 
 impl Signal {
     pub fn of(machine: &ObjectMeta) -> Option<Signal> {
-        serde_json::from_str(machine.annotations.as_ref()?.get(DATA)?).ok()
+        let annotations = machine.annotations.as_ref()?;
+        let signal: Signal = serde_json::from_str(annotations.get(DATA)?).ok()?;
+        Some(
+            match annotations.get(ATTEMPT).and_then(|text| serde_json::from_str::<(String, _, _)>(text).ok())
+            {
+                Some((created, attempt, seconds))
+                    if signal.attempt.is_empty() && created == signal.created =>
+                {
+                    Signal { attempt, seconds, ..signal }
+                }
+                _ => signal,
+            },
+        )
     }
 
     pub fn phase(&self) -> Option<Phase> {
@@ -147,7 +161,8 @@ impl Signal {
         machine: &ObjectMeta,
         is_open: Option<bool>,
     ) -> kube::Result<()> {
-        let annotations = json!({FORM: "v2", DATA: json!(self).to_string()});
+        let attempt = json!([self.created, self.attempt, self.seconds]).to_string();
+        let annotations = json!({FORM: "v2", DATA: json!(self).to_string(), ATTEMPT: attempt});
         let mut metadata = json!({"annotations": annotations, "resourceVersion": machine.resource_version});
         if let Some(is_open) = is_open {
             metadata["labels"] = json!({OPEN: is_open.then_some("true")});
@@ -157,5 +172,20 @@ impl Signal {
             .patch_metadata(machine.name.as_deref().unwrap_or_default(), &PatchParams::default(), &patch)
             .await
             .map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signal_keeps_its_attempt_when_upstreams_agent_has_written_it() {
+        let attempt = |created: &str| {
+            let annotations =
+                json!({DATA: json!({"created": created}).to_string(), ATTEMPT: r#"["noon", "a1", 60]"#});
+            Signal::of(&serde_json::from_value(json!({"annotations": annotations})).unwrap()).unwrap().attempt
+        };
+        assert_eq!([attempt("noon"), attempt("later")], ["a1", ""]);
     }
 }

@@ -34,7 +34,7 @@ pub async fn is_contested(cx: &Context) -> bool {
     let has_etcd = cx.setup.datastore.as_ref().is_some_and(|in_use| in_use.borrow().is_upstream);
     let ask = async || {
         let exists = cx.settings.has_peers && cx.within::<Lease>(NAMESPACE).get_opt(NAME).await?.is_some();
-        kube::Result::<bool>::Ok(exists && (has_etcd || leases::has_upstream(&cx.client).await?))
+        kube::Result::<bool>::Ok(exists && (has_etcd || !leases::of_upstream(&cx.client).await?.is_empty()))
     };
     loop {
         match ask().await {

@@ -82,6 +82,25 @@ fn get_files(
     for (at, id, _) in waiting {
         let Some(machine) = facts.machines.get(&id) else { continue };
         let Some(planned) = plan.signal(at, &machine.platform) else { continue };
+        // Upstream's leader has begun its restart.
+        let restarts = |signal: &Signal| {
+            signal.attempt.is_empty()
+                && signal.plan_id == plan.id
+                && matches!(signal.phase(), Some(Phase::ApplyingUpdate | Phase::Restart))
+        };
+        if machine.signal.as_ref().is_some_and(restarts) && machine.waited < ANSWER_WITHIN {
+            busy.push(id.1);
+            continue;
+        }
+        // Upstream's agent may restart as soon as it has the file, so it gets its signal with its turn.
+        if facts
+            .fleet
+            .0
+            .get(&id)
+            .is_some_and(|member| member.release().map_or(facts.is_from_upstream, Release::is_upstream))
+        {
+            continue;
+        }
         match machine.signal.as_ref().filter(|signal| machine.is_open && signal.asks_the_same_as(&planned)) {
             None if room == 0 => continue,
             None => change(

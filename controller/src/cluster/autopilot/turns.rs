@@ -245,4 +245,18 @@ mod tests {
         facts.object.as_mut().unwrap().annotations_mut().insert(plan::PAUSED.to_owned(), "true".to_owned());
         Decision::of::<Pilot>(facts).check(name, &["[SignalCompleted, SignalPending] 0 b: waits"]);
     }
+
+    #[test]
+    fn a_machine_of_upstream_gets_no_file_before_its_turn() {
+        for (is_from_upstream, expected) in [
+            (false, &["Open a None", "Open b None", "on a, b"][..]),
+            (true, &["check", "checking the cluster"]),
+        ] {
+            let mut facts = Facts { is_from_upstream, ..running(None, false) };
+            facts.fleet.0 = facts.machines.keys().map(|id| (id.clone(), fleet::Member::default())).collect();
+            let status = facts.object.as_mut().unwrap().status.as_mut().unwrap();
+            status.commands[0].set(&(Role::Worker, "a".to_owned()), TargetState::SignalPending, "");
+            Decision::of::<Pilot>(facts).check(name, expected);
+        }
+    }
 }

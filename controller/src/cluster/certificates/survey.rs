@@ -36,6 +36,12 @@ pub async fn obstacle(client: &Client) -> kube::Result<Option<String>> {
     if plan.is_some_and(|plan| plan.status.is_none_or(|status| !status.state.is_final())) {
         return Ok(Some("a Plan is upgrading the cluster: wait for its end, or delete it".to_owned()));
     }
+    if let Some(machine) = leases::of_upstream(client).await?.iter().find_map(leases::machine) {
+        return Ok(Some(format!(
+            "the controller {} runs upstream's k0s, or an old release: upgrade it first",
+            machine.node
+        )));
+    }
     let runs = |lease: &&Lease| {
         let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
         renewed.is_some_and(|renewed| Timestamp::now() < renewed.0 + LEASE)

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -24,6 +25,8 @@ use crate::reconcile::{Decision, Failure, Memory, Part, Subject, Watches};
 const OWN: &str = "manifests of k0s";
 const ALL: &str = "manifests";
 
+const PLAN_LOOK_EVERY: Duration = Duration::from_secs(10);
+
 pub struct Sources {
     cx: Context,
     /// Files that were logged as ignored.
@@ -39,6 +42,7 @@ pub struct Facts {
     applies_files: bool,
     /// Its stack stays, because the user may have objects in its namespace.
     has_pushgateway: bool,
+    waits_for_plan: bool,
 }
 
 /// Origin of a stack's objects.
@@ -92,7 +96,11 @@ impl Part for Sources {
 
     async fn observe(&self) -> Result<Facts, Failure> {
         let (settings, mut built_in) = (&self.cx.settings, Vec::new());
-        if !settings.disables("system-rbac") {
+        let is_declared = self.cx.backlog.stacks.borrow().contains_key(bootstrap_rbac::STACK);
+        let waits_for_plan = !is_declared
+            && !settings.disables("autopilot")
+            && bootstrap_rbac::serves_upstreams_plan(&self.cx.client).await?;
+        if !settings.disables("system-rbac") && !waits_for_plan {
             built_in.push((bootstrap_rbac::STACK.to_owned(), Source::BuiltIn(bootstrap_rbac::objects)));
         }
         if settings.has_dynamic_config {
@@ -107,6 +115,7 @@ impl Part for Sources {
         let mut gateway = found.iter().filter_map(|found| found.get("metrics")?.bytes(&gateway));
         let has_pushgateway = gateway.any(|text| String::from_utf8_lossy(text).contains("k0s-pushgateway"));
         Ok(Facts {
+            waits_for_plan,
             has_pushgateway,
             own,
             found,
@@ -117,9 +126,10 @@ impl Part for Sources {
     }
 
     fn decide(
-        Facts { own, found, built_in: mut stacks, declared, applies_files, has_pushgateway }: Facts,
+        Facts { own, found, built_in: mut stacks, declared, applies_files, has_pushgateway, waits_for_plan }: Facts,
         decision: &mut Decision<Step>,
     ) {
+        decision.again_after = waits_for_plan.then_some(PLAN_LOOK_EVERY);
         let is_written = |file: &File| {
             let of_stack = found.as_ref().ok().and_then(|found| found.get(file.stack));
             of_stack.and_then(|files| files.bytes(&file.path)) == file.text.as_ref().map(String::as_bytes)
@@ -286,6 +296,7 @@ mod tests {
                 built_in: Vec::new(),
                 declared,
                 applies_files: true,
+                waits_for_plan: false,
                 has_pushgateway: false,
             })
             .check(name, expected);
