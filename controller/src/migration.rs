@@ -92,7 +92,7 @@ impl Keeper {
             }
         }
         if Moves::in_use(&keeper.site.paths).is_some() && keeper.site.is_configured()? {
-            Moves::update(&keeper.site.paths, |moves| (moves.in_use, moves.left) = (None, Vec::new()))?;
+            Moves::update(&keeper.site.paths, |moves| moves.in_use = None)?;
         }
         keeper.serve()?;
         Ok(keeper)
@@ -139,9 +139,16 @@ impl Keeper {
                 record = self.next_move() => record?,
                 () = self.store.ended() => bail!("the datastore has ended"),
             };
+            let in_flight = Reporter::new("datastore");
+            in_flight.show(
+                Severity::Warning,
+                (!record.is_dry_run).then(|| format!("is being moved to {}", record.to)),
+                "",
+            );
             let Keeper { site, socket, store, new, .. } = self;
             let failure = attempt::take_part(&record, site, store, socket, new).await.err();
             let reason = failure.map(|error| format!("{}: {}", self.site.name(), with_causes(&*error)));
+            drop(in_flight);
             self.conclude(record.id, reason.unwrap_or_default()).await?;
         }
     }

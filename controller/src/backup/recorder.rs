@@ -153,6 +153,7 @@ impl Recorder<'_> {
     async fn follow(&mut self, is_over: &mut watch::Receiver<bool>, problem: &Failure) -> io::Result<()> {
         let mut replies = self.term.datastore.watch(self.revision + 1).await?;
         problem.unless(Ok(()));
+        let mut has_had_events = false;
         let mut end = pin!(async { drop(is_over.wait_for(|is_over| *is_over).await) });
         loop {
             let (since, due) = self.batch.as_ref().map(|batch| (batch.since, batch.due)).unzip();
@@ -164,8 +165,15 @@ impl Recorder<'_> {
                     self.flush_unless_queued().await?;
                     continue;
                 }
-                reply = replies.message() => reply.map_err(client::failed)?,
+                reply = replies.message() => reply,
             };
+            // A move of the datastore ends all watches, and that is no failure.
+            if reply.is_err() && std::mem::take(&mut has_had_events) {
+                self.flush().await?;
+                replies = self.term.datastore.watch(self.revision + 1).await?;
+                continue;
+            }
+            let reply = reply.map_err(client::failed)?;
             let reply = reply.ok_or_else(|| io::Error::other("the datastore has ended the watch"))?;
             if reply.compact_revision > 0 {
                 tracing::warn!(
@@ -182,6 +190,7 @@ impl Recorder<'_> {
             let Some(time) = self.term.now() else { return Ok(()) };
             for events in reply.events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
                 self.add(events, time).await?;
+                has_had_events = true;
             }
         }
     }

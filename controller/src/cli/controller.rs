@@ -191,19 +191,24 @@ impl Controller {
         let mut loaded = config::load(&source, &overrides, &host)?;
         // A witness relays the API on loopback, whose name is in the certificates of the controllers.
         loaded.config.spec.api.only_bind_to_address &= !self.witness;
-        for warning in &loaded.warnings {
-            warn(warning);
-        }
+
         let moved = existing::moved_from(&loaded.config.spec.storage, &paths);
         if let Some(target) = &moved {
             warn(&format!("the datastore has moved, and k0s follows it: {}", target.remedy()));
             loaded.config.spec.storage = target.applied_to(&loaded.config.spec.storage);
         }
         let datastore = loaded.config.spec.datastore(&paths.data_dir)?;
+        let runs_etcd = existing::runs_etcd(&datastore, &paths);
+        // A real etcd gets all its arguments.
+        loaded
+            .warnings
+            .iter()
+            .filter(|warning| !(runs_etcd && warning.starts_with("spec.storage.etcd.")))
+            .for_each(|warning| warn(warning));
         if loaded.file.is_some()
             && moved.is_none()
             && loaded.config.spec.storage.is_managed_etcd()
-            && !existing::runs_etcd(&datastore, &paths)
+            && !runs_etcd
         {
             tracing::info!(
                 "spec.storage.type is etcd: k0s uses its own datastore instead, which has etcd's API and replicates the data by raft"

@@ -251,6 +251,11 @@ async fn leave(members: &Members, address: &str, datastore: &Datastore, paths: &
     }
     let own = members.status().await?.member_id();
     if member.id == own {
+        if datastore::existing::runs_etcd(datastore, paths) {
+            bail!(
+                "this member is upstream's etcd: stop k0s here, and run `k0s etcd leave --peer-address {address}` on another controller"
+            );
+        }
         members.hand_over(&group).await?;
     }
     if let Err(error) = members.try_remove(member.id).await {

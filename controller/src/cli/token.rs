@@ -132,6 +132,12 @@ impl Create {
         let datastore =
             config.spec.datastore(&located.paths.data_dir).map_err(|error| Failure::Final(error.into()))?;
         self.check(datastore.kind(), status.single_node).map_err(Failure::Final)?;
+        if self.role == Role::Controller && crate::datastore::existing::runs_etcd(&datastore, &located.paths)
+        {
+            return Err(Failure::Final(anyhow::anyhow!(
+                "refusing to create token: first run `k0s datastore move --to raft`"
+            )));
+        }
         let is_sole =
             |argument: &String| ["--sole-controller", "--sole-controller=true"].contains(&argument.as_str());
         if self.role == Role::Controller && status.args.iter().any(is_sole) {

@@ -134,6 +134,15 @@ impl Held {
             (Held::Etcd, _) => {
                 return Err(ExistingError::Beside { held: paths.etcd_dir(), configured: configured() });
             }
+            (Held::Sqlite | Held::Raft, _) if Moves::read(paths)?.left.contains(&configured()) => {
+                let kind = if self == Held::Raft { "raft" } else { "sqlite" }.to_owned();
+                let remedy = Target { kind, ..Target::default() }.remedy();
+                return Err(TakeoverError::Move(format!(
+                    "the cluster has moved away from {}: {remedy}",
+                    configured()
+                ))
+                .into());
+            }
             (Held::Sqlite | Held::Raft, _) => {
                 return Err(ExistingError::Beside { held: paths.database_dir(), configured: configured() });
             }

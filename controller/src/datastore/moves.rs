@@ -34,13 +34,13 @@ pub struct Moves {
     pub last: Option<u64>,
     /// The storage in use, until a start finds it in the configuration.
     pub in_use: Option<Target>,
-    /// Places that the cluster has left since then.
-    pub left: Vec<String>,
+    /// Places that the cluster has left.
+    pub left: BTreeSet<String>,
     /// Where the member also listens, until the group lists it at the usual port.
     pub interim_port: Option<u16>,
     /// Databases with data that no controller uses, by the move that has left it there.
     pub unused: BTreeMap<u64, Target>,
-    /// SQLite files that the user had named, which now end in `.moved`.
+    /// SQLite files whose names now end in `.moved`.
     pub unused_files: BTreeSet<PathBuf>,
 }
 
@@ -53,7 +53,7 @@ pub struct Switch {
     pub peer_port: u16,
     /// Of the new store.
     pub cluster_id: u64,
-    /// The old store, if it is a SQLite file that the user has named.
+    /// The old store, if it is a SQLite file.
     pub old_file: Option<PathBuf>,
     /// The cluster uses the new store, and only this machine's files have to follow.
     pub is_decided: bool,

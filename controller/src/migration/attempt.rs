@@ -214,7 +214,7 @@ impl Attempt<'_> {
         let (own, _) = store.own().expect("it is ours");
         own.read(Freshness::Linearizable).await.context("the new store does not answer")?;
         let old_file = match self.site.datastore()? {
-            Datastore::Sqlite { file } if file != paths.database() => Some(file),
+            Datastore::Sqlite { file } => Some(file),
             _ => None,
         };
         let switch = Switch {

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use kine_rs::backend::SqlOptions;
+use proto::etcdserverpb::auth_client::AuthClient;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use proto::etcdserverpb::{RangeRequest, StatusRequest};
+use proto::etcdserverpb::{AuthUserListRequest, RangeRequest, StatusRequest};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::transport::Channel;
 use worker::host::paths::Paths;
@@ -44,18 +45,26 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
     if let Some(database) = database {
         ensure!(!site.is_sole, "--sole-controller needs raft or SQLite: restart it without that flag");
         match team.leads() {
-            true => vacant(&database, paths).await?,
+            true => {
+                vacant(&database, paths).await?;
+                database.check_writable().await?;
+            }
             false => drop(database.is_empty().await?),
         }
     }
     if let Datastore::ExternalEtcd(external) = site.datastore()? {
+        let users = answer(AuthClient::new(old.clone()).user_list(AuthUserListRequest {})).await?;
+        users.map_err(failed).context("a snapshot and the fence need etcd's role root")?;
         only_tenant(&old.into(), &external).await?;
     }
     let (port, mut listener) = (team.record.peer_port, None);
     if let Datastore::Raft { peer_address, .. } = target {
         let bound = TcpListener::bind((peer_address.as_str(), port)).await;
         listener = Some(bound.with_context(|| {
-            format!("raft cannot listen on port {port} of {peer_address} (spec.storage.etcd.peerAddress)")
+            format!(
+                "raft cannot listen on port {port} of {peer_address} (spec.storage.etcd.peerAddress{})",
+                if port == crate::config::PEER_PORT { "" } else { ", --interim-port" }
+            )
         })?);
     }
     team.meet(Step::Checked).await;

@@ -24,7 +24,7 @@ use crate::datastore::store::FORCED;
 const INCOMING: &str = "incoming";
 const ARRIVED: &str = "arrived";
 const RETIRED: &str = "retired-";
-/// A SQLite database whose data a start has copied to a server.
+/// A SQLite database whose data was moved.
 const MOVED: &str = "state.db.moved";
 const PRIVATE: Access = Access::new(0o700);
 
@@ -68,6 +68,10 @@ pub fn complete_switch(paths: &Paths) -> Result<()> {
         files::sync(&directory)?;
     }
     move_all(named(&Paths { data_dir: arrived, ..paths.clone() }.database_dir(), |_| true)?, &directory)?;
+    // A Go kine would begin an empty cluster where it finds no file.
+    if let Some(file) = switch.old_file.as_ref().filter(|file| !file.exists()) {
+        files::ensure_directory(file, PRIVATE)?;
+    }
     let datastore = switch.target.datastore(&Storage::default(), paths)?;
     Remembered {
         place: existing::place(&datastore, paths),
@@ -76,7 +80,7 @@ pub fn complete_switch(paths: &Paths) -> Result<()> {
     .write(paths)?;
     Moves::update(paths, |moves| {
         moves.switch = None;
-        moves.unused_files.extend(switch.old_file);
+        moves.unused_files.extend(switch.old_file.filter(|file| *file != paths.database()));
     })?;
     Ok(discard_copy(paths)?)
 }

@@ -32,6 +32,14 @@ impl Keeper {
     /// `reason` ends the move if it is still in flight.
     pub(super) async fn conclude(&mut self, id: u64, reason: String) -> Result<()> {
         let switch = Moves::read(&self.site.paths)?.switch;
+        if switch.is_none() {
+            // The others learn it first, but the copy may have filled the old store's disk.
+            timeout(super::LOOK_AGAIN_AFTER, Board::of(self.store.channel()).end(id, reason.clone()))
+                .await
+                .ok();
+            self.new.close().await;
+            files::discard_copy(&self.site.paths)?;
+        }
         let has_switched = tokio::select! {
             has_switched = ask_old(&self.store, id, &reason) => has_switched,
             () = ask_new(&self.site, self.new.open.as_ref(), switch.as_ref()) => true,
@@ -203,7 +211,7 @@ fn decide(site: &mut Site, switch: Switch) -> Result<()> {
     Ok(Moves::update(&site.paths, |moves| {
         moves.unused.retain(|_, unused| *unused != switch.target);
         moves.unused.extend(old_database.map(|old| (switch.id, old)));
-        moves.left.push(place);
+        moves.left.insert(place);
         moves.runs_etcd = false;
         moves.last = Some(switch.id);
         moves.in_use = Some(switch.target.clone());

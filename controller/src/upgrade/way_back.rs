@@ -4,13 +4,23 @@ use worker::host::paths::Paths;
 
 use super::expected::{Expected, Older};
 use super::{Installed, Record, examine};
+use crate::datastore::moves::Moves;
 use crate::programs::Program;
 use crate::release::Kubernetes;
 use crate::skew::Evidence;
 
-/// The reason why the previous Kubernetes would not start on the data of the controller that runs here.
+/// The reason why the previous file or its Kubernetes would not start on the data of the controller that runs here.
 async fn skew(paths: &Paths) -> Option<String> {
-    let Record { from, installed, .. } = Record::read(paths).ok()?.filter(|_| paths.bin_dir.is_none())?;
+    let Record { from, installed, .. } = Record::read(paths).ok()??;
+    if let Some(target) = Moves::in_use(paths) {
+        return Some(format!(
+            "{from} may not follow the move of the datastore: {}; then restart k0s",
+            target.remedy()
+        ));
+    }
+    if paths.bin_dir.is_some() {
+        return None;
+    }
     let previous = Program { file: Installed(installed).previous(), release: Kubernetes::parse(&from) };
     Evidence::in_datastore(paths).await.ok()?.refusal(&previous)
 }

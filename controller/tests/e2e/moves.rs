@@ -162,8 +162,14 @@ fn one_controller_moves_from_an_external_etcd_through_all_storages() {
             .to_string(),
     )
     .unwrap();
-    for target in [RAFT, &["--to=mysql", "--config", config.to_str().unwrap()], &sqlite, RAFT, &sqlite] {
+    let mysql = ["--to=mysql", "--config", config.to_str().unwrap()];
+    for target in [RAFT, &sqlite, &mysql, RAFT, &sqlite] {
         move_to(&cluster, target);
+        assert_eq!(
+            cluster.data_dir().join("db/state.db").is_dir(),
+            target == mysql,
+            "no kine begins an empty cluster there"
+        );
         history.more_writes();
     }
     history.check(&cluster, false);

@@ -73,6 +73,18 @@ pub struct Options {
 }
 
 impl Options {
+    /// Checks that a store could be made, if the database exists.
+    #[doc(hidden)]
+    pub async fn check_writable(&self) -> Result<(), Failure> {
+        let mut connection = match Connection::open(&self.address).await {
+            Err(missing) if missing.kind == failure::Kind::NoDatabase => return Ok(()),
+            opened => opened?,
+        };
+        connection.check_limits(&self.address).await?;
+        let probe = "CREATE TABLE IF NOT EXISTS kine_probe (id BIGINT PRIMARY KEY); DROP TABLE kine_probe";
+        connection::quick(&self.address, connection.run(probe.to_owned())).await
+    }
+
     /// Drops the tables of a store that no process has open. The table that keeps Go kines out stays.
     #[doc(hidden)]
     pub async fn drop_store(&self) -> Result<(), Failure> {

@@ -36,6 +36,8 @@ impl Handle {
             catch_up(&store, closed.clone()).await;
             let end_watches = async {
                 is_true(&mut closed).await;
+                // An idle watch could not resume after a compaction otherwise.
+                store.hub().notify_all().await;
                 loop {
                     tokio::time::sleep(END_WATCHES_EVERY).await;
                     store.hub().end_streams().await;

@@ -226,6 +226,7 @@ fn a_store_keeps_its_ids_term_and_index_when_it_becomes_a_member() {
         let before = status(&server);
         server.stop();
         let after = status(&member(machine.dir.path(), "data"));
+        assert_eq!(machine.file("snap").is_file(), is_etcd, "no etcd starts there any more");
         for field in ["cluster_id", "member_id", "revision"] {
             assert_eq!(after["header"][field], before["header"][field], "{field}");
         }

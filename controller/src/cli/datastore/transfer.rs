@@ -19,6 +19,7 @@ use crate::datastore::moves::Target;
 use crate::migration::Site;
 use crate::migration::record::{Board, Record, Secrets, State, Step};
 use crate::pki::member;
+use crate::resources::etcd_member::EtcdMember;
 use crate::{api_client, key_rotation};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -43,7 +44,7 @@ pub struct Move {
     #[arg(long)]
     no_other_clients: bool,
     /// Port of raft while upstream's etcd has 2380
-    #[arg(long, value_name = "PORT", default_value_t = 2381, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", default_value_t = 2382, value_parser = clap::value_parser!(u16).range(1..))]
     interim_port: u16,
     /// End the move in flight
     #[arg(long, conflicts_with_all = ["to", "dry_run"])]
@@ -53,7 +54,7 @@ pub struct Move {
 impl Move {
     pub(super) async fn run(self, controller: &Controller, located: &Located) -> anyhow::Result<()> {
         let Controller { paths, spec, board } = controller;
-        let seen = board.read().await.context("the datastore must run: see `k0s status`")?;
+        let seen = board.read().await.context("the datastore must run (`k0s status`), and in an etcd with authentication k0s needs the role root")?;
         let in_flight = seen.record.clone().filter(|record| record.state.is_in_flight());
         let Some(kind) = &self.to else {
             let id = in_flight.context("no move is in flight")?.id;
@@ -106,6 +107,11 @@ impl Move {
         watch(board, id).await?;
         if self.dry_run {
             return print(&format!("The cluster can move to {to}.\n"));
+        }
+        if !matches!(new, Datastore::Raft { .. }) {
+            // They would only mislead. A cluster that never had members lacks the kind.
+            let members = EtcdMember::api(&api_client::admin(paths, &spec.api)?);
+            members.delete_collection(&Default::default(), &Default::default()).await.ok();
         }
         print(&format!("The cluster uses {to}.\n"))?;
         if !(is_upstream && matches!(new, Datastore::Raft { .. })) {

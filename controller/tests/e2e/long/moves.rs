@@ -33,7 +33,7 @@ fn pods_outlast_moves_and_kills_at_random_points() {
         return;
     }
     let (network, database) = (Network::new(0), Database::start(Engine::Postgres, Durable::Yes).unwrap());
-    let mut machines = upstream::replaced_one_by_one(&network, |_| {});
+    let mut machines = upstream::replaced_one_by_one(&network, |machine| machine.has_konnectivity = true);
     let mut worker = Cluster::on_own_host("worker", Some(&network));
     worker.be_a_worker();
     worker.arguments.push(machines[0].k0s(&["token", "create"]).trim().to_owned());

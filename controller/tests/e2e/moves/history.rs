@@ -165,7 +165,7 @@ fn write(socket: &Path, seen: &Mutex<Seen>, stop: &AtomicBool) {
             (format!("w{:016x}", rand::random::<u64>()), Instant::now(), String::new());
         let (body, mut api) =
             (json!({"metadata": {"name": name}}).to_string(), UnixStream::connect(socket).unwrap());
-        write!(api, "POST {PATH} HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+        write!(api, "POST {PATH} HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}", body.len()).ok();
         api.read_to_string(&mut reply).ok();
         let mut seen = seen.lock().unwrap();
         seen.longest = seen.longest.max(begun.elapsed());

@@ -26,7 +26,7 @@ pub fn has_data(database: &Path) -> bool {
     if database.is_symlink() && !database.exists() {
         return true;
     }
-    let is_filled = |file: &Path| file.metadata().is_ok_and(|found| found.len() > 0);
+    let is_filled = |file: &Path| file.metadata().is_ok_and(|found| !found.is_dir() && found.len() > 0);
     (is_filled(database) || is_filled(&beside(database, "-wal"))) && !stub::is_at(database)
 }
 

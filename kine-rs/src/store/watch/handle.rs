@@ -68,6 +68,10 @@ impl HubHandle {
         drop(self.mailbox.send(HubMessage::Stop).await);
     }
 
+    pub(crate) async fn notify_all(&self) {
+        drop(self.mailbox.send(HubMessage::NotifyAll).await);
+    }
+
     /// Ends the streams that exist. Their clients resume by revision.
     pub(crate) async fn end_streams(&self) {
         drop(self.mailbox.send(HubMessage::EndStreams).await);

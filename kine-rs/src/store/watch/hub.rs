@@ -235,6 +235,8 @@ impl Core {
             HubMessage::CaughtUp { stream, caught_up } => self.caught_up(stream, caught_up),
             // The receiver may have been dropped.
             HubMessage::Count { reply } => drop(reply.send(self.count())),
+            // The first tick passes over those that have had events.
+            HubMessage::NotifyAll => (0..2).for_each(|_| self.tick()),
             HubMessage::EndStreams => self.streams.values().for_each(|stream| stream.queue.close()),
             HubMessage::Stop => {}
         }

@@ -47,6 +47,8 @@ pub(super) enum HubMessage {
     Count {
         reply: oneshot::Sender<HubCounts>,
     },
+    /// Tells every watcher that wants progress notifications its revision.
+    NotifyAll,
     EndStreams,
     Stop,
 }
