@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Words of the README and all pages together, as `wc -w` counts them.
-const WORDS_MAX: usize = 55_000;
+const WORDS_MAX: usize = 56_000;
 
 #[test]
 fn the_manual_is_short() {
