@@ -10,11 +10,12 @@ use anyhow::{Result, ensure};
 use futures::future::{try_join, try_join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use proto::etcdserverpb::PutRequest;
+use proto::etcdserverpb::kv_client::KvClient;
 use serde_json::json;
 use testkit::database::{Database, Durable, Engine};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use super::{Backup, Controller, POLL, config_map};
+use super::{Backup, POLL, config_map};
 use crate::effort::{CLIENTS, CREATE_BYTES, mb};
 use crate::request::value;
 use crate::running::Running;
@@ -59,11 +60,9 @@ impl Backup {
                     .await
                     .inspect(|_| has_moved.store(true, Ordering::Relaxed))
             };
-            let (moved, waits) = try_join(
-                moved,
-                try_join_all((0..WRITERS).map(|writer| controller.write(writer, &has_moved))),
-            )
-            .await?;
+            let (moved, waits) =
+                try_join(moved, try_join_all((0..WRITERS).map(|writer| write(dir, writer, &has_moved))))
+                    .await?;
             let longest = waits.into_iter().max().unwrap_or_default();
             println!(
                 "| {from} | {to} | {offline:.1?} | {moved:.1?} | {longest:.2?} | {:.0} MB | {:.0} MB |",
@@ -97,36 +96,35 @@ impl Backup {
     }
 }
 
-impl Controller {
-    /// Returns the longest wait. Fails if a write is lost or applied twice.
-    async fn write(&self, writer: u64, stop: &AtomicBool) -> Result<Duration> {
-        let mut kv = self.connections[writer as usize % self.connections.len()].kv();
-        sleep(WRITE_EVERY * writer as u32 / WRITERS as u32).await;
-        let (mut turns, mut longest, mut last) = (interval(WRITE_EVERY), Duration::ZERO, None);
-        turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let put = PutRequest {
-            key: format!("/written/{writer}").into(),
-            value: value(CREATE_BYTES, writer),
-            prev_kv: true,
-            ..PutRequest::default()
+/// Returns the longest wait. Fails if a write is lost or applied twice.
+async fn write(dir: &Path, writer: u64, stop: &AtomicBool) -> Result<Duration> {
+    // Unlike the other connections here, this one is made again after a switch.
+    let mut kv = KvClient::connect(format!("unix://{}/run/kine/kine.sock", dir.display())).await?;
+    sleep(WRITE_EVERY * writer as u32 / WRITERS as u32).await;
+    let (mut turns, mut longest, mut last) = (interval(WRITE_EVERY), Duration::ZERO, None);
+    turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let put = PutRequest {
+        key: format!("/written/{writer}").into(),
+        value: value(CREATE_BYTES, writer),
+        prev_kv: true,
+        ..PutRequest::default()
+    };
+    while !stop.load(Ordering::Relaxed) {
+        turns.tick().await;
+        let begun = Instant::now();
+        // etcd's client repeats a request that a closing connection has not sent; this one leaves that to its caller.
+        let reply = match kv.put(put.clone()).await {
+            Ok(reply) => reply.into_inner(),
+            Err(_) => kv.put(put.clone()).await?.into_inner(),
         };
-        while !stop.load(Ordering::Relaxed) {
-            turns.tick().await;
-            let begun = Instant::now();
-            // etcd's client repeats a request that a closing connection has not sent; this one leaves that to its caller.
-            let reply = match kv.put(put.clone()).await {
-                Ok(reply) => reply.into_inner(),
-                Err(_) => kv.put(put.clone()).await?.into_inner(),
-            };
-            longest = longest.max(begun.elapsed());
-            ensure!(
-                last.is_none() || last == reply.prev_kv.map(|pair| pair.mod_revision),
-                "a write was lost or applied twice"
-            );
-            last = reply.header.map(|header| header.revision);
-        }
-        Ok(longest)
+        longest = longest.max(begun.elapsed());
+        ensure!(
+            last.is_none() || last == reply.prev_kv.map(|pair| pair.mod_revision),
+            "a write was lost or applied twice"
+        );
+        last = reply.header.map(|header| header.revision);
     }
+    Ok(longest)
 }
 
 async fn run(mut command: Command, dir: &Path, mut meanwhile: impl FnMut()) -> Result<Duration> {
