@@ -6,6 +6,7 @@ use std::future::pending;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use futures::future::OptionFuture;
 use kine_rs::backend::SqlHealth;
 use tokio::time::{sleep, timeout};
 use worker::host::causes::with_causes;
@@ -24,7 +25,8 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 const SHOWN_AFTER: Duration = Duration::from_secs(5);
 /// For a server, which outlives the move. The members of a group stop, and their files get other names.
 const FENCE_SERVER_WITHIN: Duration = Duration::from_secs(60);
-const FENCE_GROUP_WITHIN: Duration = Duration::from_secs(1);
+/// While the clients wait.
+const FENCE_WITHIN: Duration = Duration::from_millis(500);
 /// Time for each member before this one to restart.
 const TURN_WITHIN: Duration = Duration::from_secs(20);
 
@@ -54,6 +56,8 @@ impl Keeper {
             return Ok(files::discard_copy(&self.site.paths)?);
         };
         let was_local = self.site.is_local()?;
+        // After the decision, no start comes back to the old store.
+        let is_fenced = fence(&self.store, FENCE_WITHIN).await;
         decide(&mut self.site, switch)?;
         let mut old =
             std::mem::replace(&mut self.store, self.new.open.take().context("the new store is not open")?);
@@ -65,7 +69,7 @@ impl Keeper {
             tracing::info!("moving the datastore: the clients use the new store");
             self.store.serve(&mut self.socket)
         };
-        tokio::join!(fence(&old, was_local), arrive).1?;
+        tokio::join!(arrive, OptionFuture::from((!is_fenced && !was_local).then(|| fence_server(&old)))).0?;
         old.stop().await;
         drop(old);
         stop_etcd(&mut self.etcd).await;
@@ -140,14 +144,14 @@ pub async fn recover(site: &mut Site, etcd: &mut Group) -> Result<()> {
         has_switched = of_old => has_switched,
         () = ask_new(site, new.open.as_ref(), Some(&switch)) => true,
     };
+    if let Some(old) = old.as_ref().filter(|_| has_switched && !was_local) {
+        fence_server(old).await;
+    }
     match has_switched {
         true => decide(site, switch)?,
         false => Moves::update(&site.paths, |moves| moves.switch = None)?,
     }
     if let Some(mut old) = old {
-        if has_switched {
-            fence(&old, was_local).await;
-        }
         old.stop().await;
     }
     new.close().await;
@@ -220,10 +224,13 @@ fn decide(site: &mut Site, switch: Switch) -> Result<()> {
     })?)
 }
 
-async fn fence(old: &Store, is_local: bool) {
-    let (board, limit) =
-        (Board::of(old.channel()), if is_local { FENCE_GROUP_WITHIN } else { FENCE_SERVER_WITHIN });
-    if timeout(limit, until_ok(|| board.fence())).await.is_err() && !is_local {
+async fn fence(old: &Store, limit: Duration) -> bool {
+    let board = Board::of(old.channel());
+    timeout(limit, until_ok(|| board.fence())).await.is_ok()
+}
+
+async fn fence_server(old: &Store) {
+    if !fence(old, FENCE_SERVER_WITHIN).await {
         tracing::warn!(
             "the old store is unreachable, so it may lack its fence: keep programs other than this k0s from using it"
         );

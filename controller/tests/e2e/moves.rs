@@ -178,7 +178,15 @@ fn one_controller_moves_from_an_external_etcd_through_all_storages() {
     assert!(left.contains("TTL(3000s)") && left.contains("/tenant/leased"), "{left}");
 
     let before = stored(&cluster);
-    restart(&mut cluster);
+    for (target, moment) in [(RAFT, "holding the clients"), (&sqlite, "the clients use the new store")] {
+        let logged = cluster.log().len();
+        let mut moving = Process::start(&mut command(&cluster, target), &cluster.dir().join("move.log"));
+        while moving.is_running() && !cluster.log()[logged..].contains(moment) {
+            std::thread::sleep(std::time::Duration::from_millis(2));
+        }
+        restart(&mut cluster);
+        move_to(&cluster, target);
+    }
     assert!(cluster.wait_until_ready().contains("has moved to sqlite"));
     cluster.use_storage_of_config("sqlite");
     restart(&mut cluster);
