@@ -44,9 +44,11 @@ fn one_place_replaces_a_file() {
         // These move files or directories that exist already.
         "controller/src/backup/restore.rs",
         "controller/src/cli/fetch.rs",
+        "controller/src/migration/files.rs",
         "controller/src/upgrade.rs",
         "kine-rs/src/backend/raft/rowfiles/import.rs",
         "kine-rs/src/cli/logs/rotation.rs",
+        "kine-rs/src/snapshot/etcd_dir.rs",
         "worker/src/host/logs/files.rs",
     ];
     check(&["fs::rename", ".persist("], "internal/atomic-file/", &exceptions);
