@@ -17,13 +17,14 @@ pub const HIDDEN: &str = "<hidden>";
 const FORMAT: &str = "password";
 /// The password of a URL, or the value of a flag.
 static IN_TEXT: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(r"(?i)(?<user>://[^/:@ ]*:)[^/ ]+(?<at>@)|(?<flag>(passwords?|secret|secret[-_]?key|token|authorization)=).*")
+    // MySQL's data source is no URL: its password may have any character.
+    Regex::new(r"(?i)(?<mysql>^mysql://[^:]*:).+(?<last>@)|(?<user>://[^/: ]*:)[^/]+(?<at>@)|(?<flag>(passwords?|secret|secret[-_]?key|token|authorization)=).*")
         .expect("it is valid")
 });
 
 /// A URL or an argument without its password.
 pub fn hidden_in(text: &str) -> String {
-    IN_TEXT.replace_all(text, format!("${{user}}${{flag}}{HIDDEN}${{at}}")).into_owned()
+    IN_TEXT.replace_all(text, format!("${{mysql}}${{user}}${{flag}}{HIDDEN}${{last}}${{at}}")).into_owned()
 }
 
 /// Replaces every secret in a document with this schema.
@@ -152,5 +153,19 @@ mod tests {
         let mut shown = document("p@ss");
         hide(&mut shown, &Value::Null);
         assert_eq!(shown, document(HIDDEN));
+    }
+
+    #[test]
+    fn a_data_source_loses_its_password_and_nothing_else() {
+        for (form, password) in [
+            ("mysql://k0s:PW@tcp(db:3306)/k0s", "a/b c@d"),
+            ("mysql://k0s@server:PW@unix(/run/mysql.sock)/k0s", "a"),
+            ("postgres://k0s@server:PW@db:5432/k0s", "a b"),
+            ("postgres://db:5432/k0s?password=PW", "a@b/c"),
+            ("mysql://k0s@tcp(db:3306)/k0s?password_file=/etc/k0s/db", ""),
+            ("postgres://db:5432/k0s?user=k0s@server", ""),
+        ] {
+            assert_eq!(hidden_in(&form.replace("PW", password)), form.replace("PW", HIDDEN));
+        }
     }
 }

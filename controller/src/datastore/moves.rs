@@ -1,4 +1,4 @@
-//! What a controller remembers of the moves of its datastore: `<data>/datastore.moves`, in JSON.
+//! `<data>/datastore.moves`: a JSON file with the state of this controller's datastore moves.
 //!
 //! Invariant: a controller that has held its clients for a switch serves neither store until it knows the outcome, also after a crash.
 
@@ -36,7 +36,7 @@ pub struct Moves {
     pub in_use: Option<Target>,
     /// Places that the cluster has left.
     pub left: BTreeSet<String>,
-    /// Where the member also listens, until the group lists it at the usual port.
+    /// A second peer port, on which the member listens until the group lists it at the usual one.
     pub interim_port: Option<u16>,
     /// Databases with data that no controller uses, by the move that has left it there.
     pub unused: BTreeMap<u64, Target>,
@@ -102,7 +102,7 @@ impl Target {
             settings += &format!(", spec.storage.kine.dataSource: {}", hidden_in(&self.data_source));
         }
         for (name, value) in &self.extra_args {
-            settings += &format!(", spec.storage.kine.extraArgs.{name}: {value}");
+            settings += &format!(", spec.storage.kine.extraArgs.{name}: {}", hidden_in(value));
         }
         format!("in k0s.yaml, replace the old storage by `{settings}`, and leave out --storage")
     }
