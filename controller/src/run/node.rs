@@ -274,23 +274,23 @@ impl Node {
             }
             own_keys.catch_up(&mut prepared.certificates).await;
             let prefix = if is_external { None } else { stored_prefix(options).await };
+            let encrypts = plan::hardening::encrypts_secrets(&options.config) && prefix.is_none();
             if let Some(prefix) = prefix {
-                if plan::hardening::encrypts_secrets(&options.config) {
+                if options.config.spec.api.encrypt_secrets {
                     let reason = anyhow::anyhow!(
                         "spec.api.encryptSecrets needs the keys in /registry, and this cluster has them in {prefix}: turn it off"
                     );
                     return Err(DatastoreError::of_move(reason).into());
                 }
+                if plan::hardening::encrypts_secrets(&options.config) {
+                    tracing::warn!(
+                        "spec.hardening encrypts no Secrets: this cluster has its keys in {prefix}, not in /registry"
+                    );
+                }
                 prepared.of_api_server.spec.api.extra_args.entry("etcd-prefix".to_owned()).or_insert(prefix);
             }
-            let has_keyring = !is_external
-                && secrets::prepare(
-                    &options.paths,
-                    plan::hardening::encrypts_secrets(&options.config),
-                    !has_peers,
-                    owner,
-                )
-                .await;
+            let has_keyring =
+                !is_external && secrets::prepare(&options.paths, encrypts, !has_peers, owner).await;
             prepared.facts.has_keyring = has_keyring;
             tokio::select! {
                 ended = components::run(group, cluster, options, (prepared, orders, emulated.subscribe()), (&ports, in_use.subscribe(), route), &elections, ready) => ended,

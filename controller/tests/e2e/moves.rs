@@ -189,7 +189,10 @@ fn one_controller_moves_from_an_external_etcd_through_all_storages() {
     }
     assert!(cluster.wait_until_ready().contains("has moved to sqlite"));
     cluster.use_storage_of_config("sqlite");
+    fs::write(cluster.config(), fs::read_to_string(cluster.config()).unwrap() + "  hardening: cis\n")
+        .unwrap();
     restart(&mut cluster);
+    assert!(cluster.log().contains("encrypts no Secrets: this cluster has its keys in /tenant"));
     assert!(!cluster.wait_until_ready().contains("has moved"));
     assert_eq!(stored(&cluster), before);
 }
