@@ -98,6 +98,7 @@ impl Part for Sources {
         let (settings, mut built_in) = (&self.cx.settings, Vec::new());
         let is_declared = self.cx.backlog.stacks.borrow().contains_key(bootstrap_rbac::STACK);
         let waits_for_plan = !is_declared
+            && !settings.disables("system-rbac")
             && !settings.disables("autopilot")
             && bootstrap_rbac::serves_upstreams_plan(&self.cx.client).await?;
         if !settings.disables("system-rbac") && !waits_for_plan {
