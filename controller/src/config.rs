@@ -70,6 +70,7 @@ pub use schedule::Schedule;
 pub(crate) use secret::hidden_in;
 pub use secret::{HIDDEN, Secret};
 pub use source::{DEFAULT_FILE, Source};
+pub(crate) use storage::peer_url_at;
 pub use storage::{
     Datastore, DatastoreKind, Etcd, ExternalCluster, Kine, PEER_PORT, Storage, StorageType, UnknownStorage,
     peer_url,

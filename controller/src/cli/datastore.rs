@@ -91,6 +91,7 @@ async fn prune(Controller { paths, spec, board }: &Controller, is_dry_run: bool)
             Ok(_) => {}
             Err(error) => {
                 eprintln!("Warning: old data may remain: {error}");
+                is_clean = false;
                 continue;
             }
         }

@@ -115,7 +115,11 @@ pub enum Datastore {
 
 /// URL at which other controllers replicate the datastore with the one at this address.
 pub fn peer_url(address: &str) -> String {
-    format!("https://{}", join_host_port(address, PEER_PORT))
+    peer_url_at(address, PEER_PORT)
+}
+
+pub(crate) fn peer_url_at(address: &str, port: u16) -> String {
+    format!("https://{}", join_host_port(address, port))
 }
 
 /// A kind of [`Datastore`].

@@ -159,7 +159,8 @@ pub fn state(paths: &Paths) -> Result<DataDirState, ExistingError> {
 
 /// True if the configured datastore is the member of upstream's etcd that this machine has.
 pub(crate) fn runs_etcd(datastore: &Datastore, paths: &Paths) -> bool {
-    matches!((datastore, Held::read(paths)), (Datastore::Raft { .. }, Ok(Held::Etcd)))
+    matches!(datastore, Datastore::Raft { .. })
+        && matches!(Held::read(paths), Ok(Held::Etcd))
         && upstream_etcd::must_run(paths)
 }
 

@@ -84,7 +84,9 @@ impl Store {
             (&mut endpoint, datastore)
         {
             member.force_new_cluster = is_forced;
-            member.listen.extend(Moves::read(paths)?.interim_port.map(|port| peer_url(peer_address, port)));
+            member
+                .listen
+                .extend(Moves::read(paths)?.interim_port.map(|port| config::peer_url_at(peer_address, port)));
         }
         let mut store =
             Store::start(in_use, Config { endpoint, serving_nice: options.serving_nice, ..base }, paths)
@@ -173,10 +175,6 @@ impl Store {
     }
 }
 
-pub fn peer_url(address: &str, port: u16) -> String {
-    format!("https://{}", config::join_host_port(address, port))
-}
-
 /// The backend of one of our storages. A member has its files where `data` has them.
 pub fn endpoint(
     in_use: &InUse,
@@ -186,8 +184,12 @@ pub fn endpoint(
 ) -> Result<Endpoint, FileError> {
     Ok(match &in_use.datastore {
         config::Datastore::Raft { peer_address, .. } => {
-            let member =
-                member(options.paths, data, peer_url(peer_address, peer_port), options.place.clone())?;
+            let member = member(
+                options.paths,
+                data,
+                config::peer_url_at(peer_address, peer_port),
+                options.place.clone(),
+            )?;
             let [heartbeat, election] = options.timing.unwrap_or([member.heartbeat, member.election]);
             let (removal, suggestions) = (Some(in_use.removal.clone()), in_use.suggestions.clone());
             Endpoint::Raft(Box::new(RaftOptions { removal, suggestions, heartbeat, election, ..member }))

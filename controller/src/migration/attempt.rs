@@ -15,11 +15,11 @@ use super::record::{self, Board, Record, Report, Secrets, State, Step, answer, d
 use super::site::{Route, Site};
 use super::team::{Team, within};
 use super::{DRAIN_WITHIN, checks};
-use crate::config::Datastore;
+use crate::config::{Datastore, peer_url_at};
 use crate::datastore::client::Client;
 use crate::datastore::moves::{Moves, Switch, Target};
 use crate::datastore::socket::Socket;
-use crate::datastore::store::{Store, peer_url};
+use crate::datastore::store::Store;
 use crate::pki::certificate::CertifiedKey;
 use crate::pki::member;
 
@@ -147,7 +147,7 @@ impl Attempt<'_> {
         within(
             limit,
             "its member did not catch up",
-            members.wait_until_voter(&peer_url(peer_address, record.peer_port)),
+            members.wait_until_voter(&peer_url_at(peer_address, record.peer_port)),
         )
         .await?;
         Ok(store)
@@ -176,7 +176,7 @@ impl Attempt<'_> {
                 let added = async {
                     loop {
                         // It is refused until the last change of members has taken effect.
-                        match members.add_learner(&peer_url(&address, record.peer_port)).await {
+                        match members.add_learner(&peer_url_at(&address, record.peer_port)).await {
                             Ok(place) => return place,
                             Err(_) => sleep(ASK_AGAIN_AFTER).await,
                         }
@@ -195,10 +195,10 @@ impl Attempt<'_> {
             caught_up().await??;
             self.get_ready(store).await?;
             let switch = async {
-                board.advance(record.id, State::Marked).await?;
-                marked.await?;
                 let held_at =
                     team.all.borrow().values().map(|report| report.revision).max().unwrap_or_default();
+                board.advance(record.id, State::Marked).await?;
+                marked.await?;
                 mirror.complete().await?;
                 mirror.refuse_writers(held_at).await?;
                 board.advance(record.id, State::Switched).await.map(drop)

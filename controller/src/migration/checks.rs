@@ -1,4 +1,4 @@
-//! What each controller checks before a move changes anything.
+//! The checks that each controller runs before a move changes anything.
 
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;

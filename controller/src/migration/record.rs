@@ -1,4 +1,4 @@
-//! What the controllers share about a move, as JSON under keys that no API shows: its record, and a report of each controller.
+//! The record of a move and each controller's report, shared as JSON under keys that no API shows.
 //!
 //! The keys are mirrored like all others, so the new store has the record up to the mark.
 
@@ -73,7 +73,7 @@ pub struct Secrets {
     pub ca: Option<[String; 2]>,
 }
 
-/// What a controller has done, in order.
+/// The steps that a controller completes in a move, in order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Step {
     #[default]

@@ -57,6 +57,6 @@ fn new_key() -> Result<String, PkiError> {
     Ok(certificate::generate_keys(1)?.remove(0).serialize_pem())
 }
 
-fn lifetime(duration: GoDuration) -> Duration {
+pub fn lifetime(duration: GoDuration) -> Duration {
     duration.to_std().expect("the rules refuse a lifetime that is not positive")
 }

@@ -7,10 +7,11 @@ use worker::host::memory;
 use worker::host::paths::Paths;
 
 use crate::accounts::Accounts;
-use crate::config::{Datastore, GoDuration};
+use crate::config::Datastore;
 use crate::datastore::members::Members;
 use crate::election::Elections;
 use crate::pki;
+use crate::pki::member::lifetime;
 use crate::pki::names::{ServerNameFacts, server_names};
 use crate::plan;
 use crate::{backup, cluster};
@@ -53,8 +54,6 @@ pub fn of_pki(options: &Options, accounts: Accounts) -> pki::Request {
         service_addresses: &spec.network.api_service_addresses(spec.primary_address_family()),
         local_addresses: &options.host.addresses,
     };
-    let lifetime =
-        |duration: GoDuration| duration.to_std().expect("the rules refuse a lifetime that is not positive");
     pki::Request {
         server_names: server_names(&names),
         authority_lifetime: lifetime(spec.api.ca.expires_after),

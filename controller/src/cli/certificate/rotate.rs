@@ -65,15 +65,16 @@ impl Rotate {
             return Ok(());
         }
         last.check_dropped(&dir)?;
+        let datastore = spec.datastore(&paths.data_dir)?;
         ensure!(
-            !existing::runs_etcd(&spec.datastore(&paths.data_dir)?, paths),
+            !existing::runs_etcd(&datastore, paths),
             "the datastore is still upstream's etcd: first run `k0s datastore move --to raft`"
         );
         // An external etcd may refuse k0s the key of moves.
         if !store.needs_api() {
             Board::of(client::channel(paths.datastore_socket())).refuse_in_flight().await?;
         }
-        let is_raft = matches!(spec.datastore(&paths.data_dir), Ok(Datastore::Raft { .. }));
+        let is_raft = matches!(datastore, Datastore::Raft { .. });
         ensure!(
             is_raft || !kinds.contains(&Key::Datastore),
             "--ca=datastore: only raft has this CA, and this cluster has another storage: leave it out"
