@@ -13,11 +13,15 @@ mod checks;
 mod copy;
 mod etcd_child;
 pub mod files;
+mod leftover;
 mod mirror;
 mod outcome;
+pub mod prune;
 pub mod record;
 mod site;
 mod team;
+#[cfg(test)]
+mod tests;
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -3,16 +3,15 @@
 mod export;
 mod transfer;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use clap::{Args, Subcommand};
 use worker::host::paths::Paths;
 
 use super::{LogFlags, PathFlags, instance, print, status};
 use crate::config::{Source, Spec};
 use crate::datastore::client;
-use crate::datastore::moves::Moves;
-use crate::migration::files;
-use crate::migration::record::{self, Board, Record, State};
+use crate::migration::prune::{self, Mode, Outcome};
+use crate::migration::record::Board;
 
 #[derive(Debug, Args)]
 pub struct Datastore {
@@ -57,47 +56,30 @@ impl Datastore {
             match self.command {
                 Command::Move(command) => command.run(&controller, &located).await,
                 Command::Export(command) => command.run(&controller).await,
-                Command::Prune { dry_run } => prune(&controller, dry_run).await,
+                Command::Prune { dry_run: true } => prune(&controller, Mode::DryRun).await,
+                Command::Prune { dry_run: false } => prune(&controller, Mode::Remove).await,
             }
         })
     }
 }
 
-async fn prune(Controller { paths, spec, board }: &Controller, is_dry_run: bool) -> anyhow::Result<()> {
-    // Read first: a move that begins later is not among them.
-    let Moves { unused, switch, .. } = Moves::read(paths)?;
-    board.refuse_in_flight().await?;
-    ensure!(switch.is_none(), "this controller has not finished its move: see `k0s status`");
-    let (verb, retired) = (if is_dry_run { "would remove" } else { "removed" }, files::retired(paths)?);
-    let mut is_clean = retired.is_empty();
-    for path in retired {
-        if !is_dry_run {
-            files::remove(&path)?;
-        }
-        print(&format!("{verb} {}\n", path.display()))?;
-    }
-    for (id, target) in unused {
-        let database =
-            record::database(&target.datastore(&spec.storage, paths)?).context("it is no database")?;
-        match Record::in_database(&database).await {
-            // The database may have another store by now.
-            Ok(Some(record)) if record.id == id && record.state != State::Arrived => {
-                if !is_dry_run {
-                    database.drop_store().await?;
-                }
+async fn prune(Controller { paths, spec, board }: &Controller, mode: Mode) -> anyhow::Result<()> {
+    let verb = if mode == Mode::DryRun { "would remove" } else { "removed" };
+    let mut is_clean = true;
+    let report = |outcome| {
+        match outcome {
+            Outcome::Removed(name) => {
                 is_clean = false;
-                print(&format!("{verb} the tables in the {}\n", database.address))?;
+                print(&format!("{verb} {name}\n"))?;
             }
-            Ok(_) => {}
-            Err(error) => {
+            Outcome::Kept(name, reason) => eprintln!("Warning: keeping {name}: {reason}"),
+            Outcome::Unreachable(error) => {
+                is_clean = false;
                 eprintln!("Warning: old data may remain: {error}");
-                is_clean = false;
-                continue;
             }
         }
-        if !is_dry_run {
-            Moves::update(paths, |moves| drop(moves.unused.remove(&id)))?;
-        }
-    }
+        Ok(())
+    };
+    prune::run(paths, (&spec.storage, board), mode, report).await?;
     if is_clean { print("nothing to remove\n") } else { Ok(()) }
 }

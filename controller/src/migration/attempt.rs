@@ -93,7 +93,7 @@ impl Attempt<'_> {
         }
         let snapshot = new.download(team, site, old.channel(), size).await?;
         if let Some(database) = database(&datastore) {
-            checks::vacant(&database, &site.paths).await?;
+            checks::vacant(&database, record.from, &site.paths).await?;
             within(limit, "the database was not prepared", database.drop_store()).await??;
         }
         let store = new.open(site, target, record.peer_port, Origin::Snapshot(snapshot)).await?;

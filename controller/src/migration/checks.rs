@@ -12,7 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tonic::transport::Channel;
 use worker::host::paths::Paths;
 
-use super::record::{Record, State, Step, answer, database};
+use super::leftover::{self, Leftover};
+use super::record::{Step, answer, database};
 use super::site::Site;
 use super::team::{Team, within};
 use crate::config::{Datastore, ExternalCluster};
@@ -46,7 +47,7 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
         ensure!(!site.is_sole, "--sole-controller needs raft or SQLite: restart it without that flag");
         match team.leads() {
             true => {
-                vacant(&database, paths).await?;
+                vacant(&database, team.record.from, paths).await?;
                 database.check_writable().await?;
             }
             false => drop(database.is_empty().await?),
@@ -107,22 +108,23 @@ fn disk(paths: &Paths, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Accepts a database without data, or with the copy of a move that has failed.
-pub async fn vacant(database: &SqlOptions, paths: &Paths) -> Result<()> {
+/// Accepts a database without data, or with the copy that a failed move has made of the store `in_use`.
+pub async fn vacant(database: &SqlOptions, in_use: u64, paths: &Paths) -> Result<()> {
     if database.is_empty().await? {
         return Ok(());
     }
-    let (unused, name) = (Moves::read(paths)?.unused, &database.address);
-    match Record::in_database(database)
-        .await?
-        .filter(|record| unused.contains_key(&record.id))
-        .map(|record| record.state)
-    {
-        Some(State::Switched) => {
+    let name = &database.address;
+    match leftover::find(database, in_use, &Moves::read(paths)?.unused).await?.map(|found| found.kind) {
+        Some(Leftover::Copy { of }) if of == in_use => Ok(()),
+        Some(Leftover::Copy { .. }) => bail!(
+            "the {name} is not empty: an earlier move has left a copy of another datastore there; if you do not need that copy, \
+             remove it with `k0s datastore prune`"
+        ),
+        Some(Leftover::Retired) => {
             bail!("the {name} is not empty: remove this cluster's old data with `k0s datastore prune`")
         }
-        None | Some(State::Arrived) => bail!("the {name} is not empty: name a new or empty one"),
-        Some(_) => Ok(()),
+        Some(Leftover::InUse) => bail!("the cluster uses the {name} already, under another address"),
+        Some(Leftover::Unknown) | None => bail!("the {name} is not empty: name a new or empty one"),
     }
 }
 

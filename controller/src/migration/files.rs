@@ -13,10 +13,10 @@ use anyhow::Result;
 use kine_rs::backend::set_sqlite_aside;
 use kine_rs::snapshot::EtcdDir;
 use worker::host::files::{self, Access, FileError};
-use worker::host::paths::Paths;
+use worker::host::paths::{Paths, same_file};
 
 use super::record::database;
-use crate::config::Storage;
+use crate::config::{Datastore, Storage};
 use crate::datastore::existing::{self, Remembered};
 use crate::datastore::moves::Moves;
 use crate::datastore::store::FORCED;
@@ -26,6 +26,10 @@ const ARRIVED: &str = "arrived";
 const RETIRED: &str = "retired-";
 /// A SQLite database whose data was moved.
 const MOVED: &str = "state.db.moved";
+/// Suffix of the file that a process locks while it has a database open.
+const LOCK: &str = ".lock";
+/// Suffixes of all files of a SQLite database.
+const SUFFIXES: [&str; 5] = ["", "-wal", "-shm", ".index", LOCK];
 const PRIVATE: Access = Access::new(0o700);
 
 /// Makes a data directory for the new store.
@@ -86,7 +90,7 @@ pub fn complete_switch(paths: &Paths) -> Result<()> {
 }
 
 /// The data that moves and takeovers have left on this machine.
-pub fn retired(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
+pub(super) fn retired(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
     let mut all = EtcdDir::retired_data(&paths.etcd_dir());
     all.extend(named(&paths.database_dir(), |name| name.starts_with(RETIRED) || name.starts_with(MOVED))?);
     for file in Moves::read(paths)?.unused_files {
@@ -96,7 +100,44 @@ pub fn retired(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
     Ok(all)
 }
 
-pub fn remove(path: &Path) -> Result<(), FileError> {
+/// The files of this controller's store, and those of the `retired` databases that any process has open. A file that is reached
+/// through a symbolic link is listed under both names.
+pub(super) fn in_use(
+    datastore: &Datastore,
+    retired: &[PathBuf],
+    paths: &Paths,
+) -> Result<Vec<PathBuf>, FileError> {
+    let mut stores = of_store(paths)?;
+    if let Datastore::Sqlite { file } = datastore {
+        stores.push(file.clone());
+    }
+    for path in retired {
+        let files = if path.is_dir() { named(path, |_| true)? } else { vec![path.clone()] };
+        stores.extend(files.iter().filter(|file| is_held_lock(file)).map(|lock| lock.with_extension("")));
+    }
+    let targets = Vec::from_iter(stores.iter().filter_map(|store| store.canonicalize().ok()));
+    let mut all = Vec::new();
+    for store in stores.into_iter().chain(targets) {
+        all.extend(SUFFIXES.map(|suffix| {
+            let mut name = store.clone().into_os_string();
+            name.push(suffix);
+            PathBuf::from(name)
+        }));
+    }
+    Ok(all)
+}
+
+/// True if `path` is one of the `used` files, or a directory above one.
+pub(super) fn is_needed_by(path: &Path, used: &[PathBuf]) -> bool {
+    used.iter().flat_map(|file| file.ancestors()).any(|needed| same_file(needed, path))
+}
+
+fn is_held_lock(file: &Path) -> bool {
+    file.to_string_lossy().ends_with(LOCK)
+        && fs::File::open(file).is_ok_and(|lock| matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)))
+}
+
+pub(super) fn remove(path: &Path) -> Result<(), FileError> {
     if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
         .map_err(FileError::on("remove", path))
 }
