@@ -18,6 +18,7 @@ pub(crate) mod socket;
 pub(crate) mod store;
 #[cfg(test)]
 pub mod tests;
+mod unfinished_copy;
 pub(crate) mod upstream_etcd;
 
 use std::fs;
@@ -156,6 +157,10 @@ impl DatastoreError {
         error
             .downcast()
             .unwrap_or_else(|error| TakeoverError::Move(worker::host::causes::with_causes(&*error)).into())
+    }
+
+    pub(crate) fn is_unfinished_copy(&self) -> bool {
+        matches!(self, DatastoreError::SharedDatabase(SharedDatabaseError::UnfinishedCopy(_)))
     }
 
     pub(crate) fn skew(reason: String) -> DatastoreError {

@@ -7,7 +7,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use kine_rs::backend::{
-    DataDirError, DataDirState, OpenError, RaftOptions, RaftStart, SqlAddress, sqlite_has_data,
+    DataDirError, DataDirState, OpenError, RaftOptions, RaftStart, SqlAddress, SqlContents, SqlOptions,
+    sqlite_has_data,
 };
 use kine_rs::conversion::{self, ConversionError};
 use kine_rs::snapshot::EtcdDir;
@@ -206,25 +207,7 @@ pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError>
             upstream_etcd::take_over(&etcd_dir, &paths.database())?;
             Ok(retire()?)
         }
-        Conversion::ToServer(address) => {
-            let (held, configured) = (paths.database_dir(), place(datastore, paths));
-            tracing::info!(
-                "moving the data in {} to {configured}, unless that contains data already",
-                held.display()
-            );
-            conversion::to_server(&paths.database(), address.clone().into()).map_err(
-                |error| match error {
-                    ConversionError::Open(OpenError::Occupied(_)) => ExistingError::Both { held, configured },
-                    error => ExistingError::Move { held, configured, source: Box::new(error) },
-                },
-            )?;
-            // The store there has a new id, which the start records.
-            let mark = mark(paths);
-            if mark.exists() {
-                fs::remove_file(&mark).map_err(FileError::on("remove", &mark))?;
-            }
-            Ok(())
-        }
+        Conversion::ToServer(address) => convert_to_server(address, place(datastore, paths), paths),
         Conversion::FromRaft => {
             // The start matters only if the conversion to raft was interrupted before the group was founded.
             let member = RaftOptions { start: found(paths, &peer_url("localhost"))?, ..member(paths) };
@@ -234,6 +217,27 @@ pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError>
             })
         }
     }
+}
+
+fn convert_to_server(address: &SqlAddress, configured: String, paths: &Paths) -> Result<(), ExistingError> {
+    let held = paths.database_dir();
+    tracing::info!(
+        "moving the data in {} to {configured}, unless that contains data already",
+        held.display()
+    );
+    let server = SqlOptions::from(address.clone());
+    let converted = conversion::to_server(&paths.database(), server.clone())
+        .and_then(|()| server.survey().map_err(|failure| OpenError::Sql(failure).into()));
+    let cluster_id = match converted {
+        Ok(SqlContents::Store { cluster_id }) => Some(cluster_id),
+        Ok(SqlContents::Nothing | SqlContents::GoKine) => None,
+        Err(ConversionError::Open(OpenError::Occupied(_))) => {
+            return Err(ExistingError::Both { held, configured });
+        }
+        Err(error) => return Err(ExistingError::Move { held, configured, source: Box::new(error) }),
+    };
+    // Without its new id, a store that was converted with a move in flight would look like the copy of that move.
+    Ok(Remembered { place: configured, cluster_id }.write(paths)?)
 }
 
 /// Remembers where the cluster's data is. From now on this controller never begins with an empty datastore by itself.

@@ -14,6 +14,24 @@ use worker::host::paths::Paths;
 
 use crate::config::{Datastore, FieldError, Kine, Storage, StorageType, hidden_in};
 
+/// The key of the last move's record in a store.
+pub const KEY: &str = "/k0s/move";
+
+/// The state in that record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    Running,
+    /// This write is the last one that the new store gets.
+    Marked,
+    /// In the old store: the cluster has left it.
+    Switched,
+    /// In the new store: the cluster uses it.
+    Arrived,
+    /// The end of a dry run.
+    Checked,
+    Failed(String),
+}
+
 /// The storage that a move leads to.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -57,6 +75,12 @@ pub struct Switch {
     pub old_file: Option<PathBuf>,
     /// The cluster uses the new store, and only this machine's files have to follow.
     pub is_decided: bool,
+}
+
+impl State {
+    pub fn is_in_flight(&self) -> bool {
+        matches!(self, State::Running | State::Marked)
+    }
 }
 
 impl Target {

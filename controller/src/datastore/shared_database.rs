@@ -2,7 +2,8 @@
 //!
 //! Invariant: a controller that has run or joined never serves an empty store, or that of another cluster: kubelets would trust it, and
 //! remove their pods. The store is known by its id, which the data directory records. Until there is a record, as after a join or an
-//! earlier release, it is known by the cluster's CA, which kube-apiserver publishes in it.
+//! earlier release, it is known by the cluster's CA, which kube-apiserver publishes in it. The copy of a move has that CA,
+//! too, so `unfinished_copy` is asked first.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,9 +14,12 @@ use proto::etcdserverpb::RangeRequest;
 use worker::host::files::FileError;
 use worker::host::paths::Paths;
 
+use super::DatastoreError;
 use super::client::call::range;
-use super::existing::{self, Remembered};
+use super::existing::{self, ExistingError, Remembered};
 use super::members::MembersError;
+use super::moves;
+use super::unfinished_copy::{self, Candidate, UnfinishedCopy};
 use crate::blocking::blocking;
 use crate::config::Datastore;
 use crate::pki::authorities;
@@ -44,6 +48,8 @@ pub enum SharedDatabaseError {
          controllers, or restore a backup; to begin another cluster, empty {data_dir}"
     )]
     NotJoined { configured: String, data_dir: PathBuf },
+    #[error(transparent)]
+    UnfinishedCopy(#[from] UnfinishedCopy),
     #[error("cannot find out which cluster the database contains")]
     Read(#[from] MembersError),
     #[error(transparent)]
@@ -84,7 +90,8 @@ impl Expected {
         match blocking(move || server.survey()).await? {
             SqlContents::Nothing => Err(self.empty()),
             SqlContents::Store { cluster_id }
-                if self.cluster_id().is_none_or(|known| known == cluster_id) =>
+                if self.cluster_id().is_none_or(|known| known == cluster_id)
+                    || self.candidate(cluster_id).has_consent() =>
             {
                 Ok(())
             }
@@ -99,7 +106,14 @@ impl Expected {
         let reply = range(socket, request, ANSWER_WITHIN).await.map_err(MembersError::from)?;
         let header = reply.header.unwrap_or_default();
         let cluster_id = header.cluster_id;
+        let candidate = self.candidate(cluster_id);
+        let request = RangeRequest { key: moves::KEY.into(), serializable: true, ..RangeRequest::default() };
+        let last_move = range(socket, request, ANSWER_WITHIN).await.map_err(MembersError::from)?.kvs.pop();
+        if let Some(refusal) = candidate.refusal(&last_move.unwrap_or_default().value)? {
+            return Err(refusal.into());
+        }
         let is_own = match self.cluster_id() {
+            _ if candidate.has_consent() => true,
             Some(known) => known == cluster_id,
             None if self.is_new() => true,
             None => match reply.kvs.first().map(|found| &found.value).filter(|value| !value.is_empty()) {
@@ -111,7 +125,12 @@ impl Expected {
         if !is_own {
             return Err(self.foreign());
         }
-        Ok(Remembered { place: self.configured.clone(), cluster_id: Some(cluster_id) }.write(&self.paths)?)
+        Remembered { place: self.configured.clone(), cluster_id: Some(cluster_id) }.write(&self.paths)?;
+        Ok(candidate.remove_consent()?)
+    }
+
+    fn candidate(&self, cluster_id: u64) -> Candidate<'_> {
+        Candidate { place: &self.configured, cluster_id, paths: &self.paths }
     }
 
     fn cluster_id(&self) -> Option<u64> {
@@ -164,5 +183,26 @@ impl Expected {
             configured: self.configured.clone(),
             data_dir: self.paths.data_dir.clone(),
         }
+    }
+}
+
+/// Replaces a refusal whose remedy leads to the configured database, if that database has the copy of an unfinished move.
+pub async fn name_copy(refusal: DatastoreError, datastore: &Datastore, paths: &Paths) -> DatastoreError {
+    let (Datastore::Postgres(address) | Datastore::Mysql(address)) = datastore else { return refusal };
+    let (DatastoreError::Existing(ExistingError::Beside { .. } | ExistingError::Both { .. })
+    | DatastoreError::SharedDatabase(SharedDatabaseError::Foreign { .. })) = &refusal
+    else {
+        return refusal;
+    };
+    match unfinished_copy::refusal_of_closed(
+        address.clone().into(),
+        &existing::place(datastore, paths),
+        paths,
+    )
+    .await
+    {
+        Ok(Some(copy)) => SharedDatabaseError::from(copy).into(),
+        // If the database cannot be read now, the start that opens it refuses a copy.
+        Ok(None) | Err(_) => refusal,
     }
 }

@@ -16,7 +16,7 @@ use worker::host::paths::Paths;
 use super::members::{Members, Place};
 use super::moves::Moves;
 use super::relay::Etcd;
-use super::shared_database::Expected;
+use super::shared_database::{Expected, name_copy};
 use super::socket::Socket;
 use super::{
     DIRECTORY_MODE, DatastoreError, FILE_MODE, InUse, StartOptions, existing, found, level, log_dir,
@@ -55,15 +55,10 @@ impl Store {
         base: Config,
     ) -> Result<Store, DatastoreError> {
         let StartOptions { paths, accounts, is_single, .. } = options;
-        // A controller that joins gets its data from the others.
-        if options.place.is_none() {
-            let (datastore, paths) = (datastore.clone(), paths.clone());
-            blocking(move || existing::settle(&datastore, &paths)).await?;
-        }
-        let expected = Expected::read(datastore, paths)?;
-        if let Some(expected) = &expected {
-            expected.check(&options.health).await?;
-        }
+        let expected = match check_data(datastore, &options).await {
+            Ok(expected) => expected,
+            Err(refusal) => return Err(name_copy(refusal, datastore, paths).await),
+        };
         let in_use = InUse::new(datastore.clone(), options.health.clone());
         match datastore {
             config::Datastore::ExternalEtcd(external) => {
@@ -173,6 +168,24 @@ impl Store {
             blocking(move || running.stop(STOP_WITHIN)).await;
         }
     }
+}
+
+/// Converts the data of this machine, and refuses what can be refused before the store is open.
+async fn check_data(
+    datastore: &config::Datastore,
+    options: &StartOptions<'_>,
+) -> Result<Option<Expected>, DatastoreError> {
+    // A controller that joins gets its data from the others.
+    if options.place.is_none() {
+        let datastore = datastore.clone();
+        let paths = options.paths.clone();
+        blocking(move || existing::settle(&datastore, &paths)).await?;
+    }
+    let expected = Expected::read(datastore, options.paths)?;
+    if let Some(expected) = &expected {
+        expected.check(&options.health).await?;
+    }
+    Ok(expected)
 }
 
 /// The backend of one of our storages. A member has its files where `data` has them.

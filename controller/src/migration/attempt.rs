@@ -15,6 +15,7 @@ use super::record::{self, Board, Record, Report, Secrets, State, Step, answer, d
 use super::site::{Route, Site};
 use super::team::{Team, within};
 use super::{DRAIN_WITHIN, checks};
+use crate::blocking::blocking;
 use crate::config::{Datastore, peer_url_at};
 use crate::datastore::client::Client;
 use crate::datastore::moves::{Moves, Switch, Target};
@@ -91,8 +92,11 @@ impl Attempt<'_> {
             self.get_ready(store).await?;
             return self.hold(socket, pending()).await;
         }
-        let snapshot = new.download(team, site, old.channel(), size).await?;
+        let mut snapshot = new.download(team, site, old.channel(), size).await?;
         if let Some(database) = database(&datastore) {
+            team.own.send_modify(|own| own.leaves_copy = true);
+            let id = record.id;
+            snapshot = blocking(move || snapshot.check_record(id).map(|()| snapshot)).await?;
             checks::vacant(&database, record.from, &site.paths).await?;
             within(limit, "the database was not prepared", database.drop_store()).await??;
         }

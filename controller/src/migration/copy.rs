@@ -6,19 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use futures::{StreamExt, TryStreamExt};
 use kine_rs::backend::SqlHealth;
 use kine_rs::bbolt::ReadAt;
-use kine_rs::bbolt::etcd::TrailerPolicy;
+use kine_rs::bbolt::etcd::{SnapshotReader, TrailerPolicy};
 use kine_rs::config::Config;
 use kine_rs::snapshot::{Restore, restore};
+use prost::Message;
 use proto::etcdserverpb::SnapshotRequest;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use proto::mvccpb::KeyValue;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
 use super::files;
+use super::record::{self, Record};
 use super::site::Site;
 use super::team::{Team, within};
 use crate::blocking::blocking;
@@ -125,6 +128,27 @@ impl NewStore {
         if let Some(mut store) = std::mem::take(self).open {
             store.stop().await;
         }
+    }
+}
+
+impl Snapshot {
+    /// Checks that the snapshot has the record of this move in flight, which marks the copy as unfinished. A member that lags lacks
+    /// the record, and a move may have ended just before its snapshot. Blocks.
+    pub fn check_record(&self, id: u64) -> Result<()> {
+        let reader = SnapshotReader::open(&self.file, TrailerPolicy::Skipped)?;
+        let mut versions = reader.records();
+        let mut last = None;
+        while let Some(version) = versions.next()? {
+            let pair = KeyValue::decode(version.value)?;
+            if pair.key == record::KEY {
+                last = serde_json::from_slice::<Record>(&pair.value).ok();
+            }
+        }
+        ensure!(
+            last.is_some_and(|record| record.id == id && record.state.is_in_flight()),
+            "the snapshot was taken before or after this move: repeat the command"
+        );
+        Ok(())
     }
 }
 

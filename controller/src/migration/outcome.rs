@@ -18,6 +18,7 @@ use super::record::{Board, Record, Report, State, Step, database};
 use super::site::{Route, Site};
 use super::{DRAIN_WITHIN, Keeper, files, stop_etcd};
 use crate::config::{self, Datastore, PEER_PORT, StorageType};
+use crate::datastore::DatastoreError;
 use crate::datastore::moves::{Moves, Switch, Target};
 use crate::datastore::store::Store;
 
@@ -27,6 +28,8 @@ const SHOWN_AFTER: Duration = Duration::from_secs(5);
 const FENCE_SERVER_WITHIN: Duration = Duration::from_secs(60);
 /// While the clients wait.
 const FENCE_WITHIN: Duration = Duration::from_millis(500);
+/// Time for the other controllers to tell the new store of a switch that has just happened.
+const ARRIVAL_WITHIN: Duration = Duration::from_secs(5);
 /// Time for each member before this one to restart.
 const TURN_WITHIN: Duration = Duration::from_secs(20);
 
@@ -134,17 +137,28 @@ pub async fn recover(site: &mut Site, etcd: &mut Group) -> Result<()> {
     let of_old = async {
         loop {
             match &old {
-                Some(old) => return ask_old(old, switch.id, &reason).await,
-                None => old = site.open(None, SqlHealth::default(), etcd).await.map_err(failed).ok(),
+                Some(old) => return Ok(ask_old(old, switch.id, &reason).await),
+                None => match site.open(None, SqlHealth::default(), etcd).await {
+                    Ok(store) => old = Some(store),
+                    // k0s.yaml names the new store already, so the old one cannot be asked.
+                    Err(error) if error.downcast_ref().is_some_and(DatastoreError::is_unfinished_copy) => {
+                        sleep(ARRIVAL_WITHIN).await;
+                        return Err(error);
+                    }
+                    Err(error) => failed(error),
+                },
             }
             sleep(super::LOOK_AGAIN_AFTER).await;
         }
     };
     let has_switched = tokio::select! {
-        has_switched = of_old => has_switched,
+        has_switched = of_old => has_switched?,
         () = ask_new(site, new.open.as_ref(), Some(&switch)) => true,
     };
-    if let Some(old) = old.as_ref().filter(|_| has_switched && !was_local) {
+    // The configured store may be the new one, which must not get the fence.
+    let is_new =
+        |store: &Store| store.own().is_some_and(|(own, _)| own.identity().cluster_id == switch.cluster_id);
+    if let Some(old) = old.as_ref().filter(|old| has_switched && !was_local && !is_new(old)) {
         fence_server(old).await;
     }
     match has_switched {
@@ -172,7 +186,8 @@ async fn ask_old(old: &Store, id: u64, reason: &str) -> bool {
     if let Some(State::Failed(reason)) = &state {
         tracing::warn!("the datastore was not moved: {reason}");
     }
-    state == Some(State::Switched)
+    // `Arrived` if a controller that has restarted was given the new store in its configuration.
+    matches!(state, Some(State::Switched | State::Arrived))
 }
 
 /// Completes if the new store shows that the cluster uses it.

@@ -20,9 +20,9 @@ use crate::config::Datastore;
 use crate::datastore::client::{Client, failed};
 use crate::datastore::members::Place;
 use crate::datastore::moves::Target;
+pub use crate::datastore::moves::{KEY, State};
 use crate::pki::seal::Seal;
 
-pub const KEY: &str = "/k0s/move";
 /// Followed by a controller's name.
 const REPORTS: &str = "/k0s/move/";
 const END: &str = "/k0s/move0";
@@ -50,20 +50,6 @@ pub struct Record {
     pub is_dry_run: bool,
     /// [`Secrets`], in hexadecimal.
     pub sealed: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum State {
-    Running,
-    /// This write is the last one that the new store gets.
-    Marked,
-    /// In the old store: the cluster has left it.
-    Switched,
-    /// In the new store: the cluster uses it.
-    Arrived,
-    /// The end of a dry run.
-    Checked,
-    Failed(String),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -102,6 +88,9 @@ pub struct Report {
     pub progress: Option<(String, u64, u64)>,
     /// From the leader: the controller that joins the new group next.
     pub invited: Option<(String, Place)>,
+    /// From the leader: a database may have its copy, which outlives a move that fails.
+    #[serde(default)]
+    pub leaves_copy: bool,
     /// When it was last written.
     #[serde(skip)]
     pub revision: i64,
@@ -116,12 +105,6 @@ pub struct Seen {
     pub reports: BTreeMap<String, Report>,
     pub revision: i64,
     pub cluster_id: u64,
-}
-
-impl State {
-    pub fn is_in_flight(&self) -> bool {
-        matches!(self, State::Running | State::Marked)
-    }
 }
 
 impl Secrets {
@@ -216,7 +199,17 @@ impl Board {
             else {
                 return Ok(seen.record);
             };
-            let record = Record { state: state.clone(), ..record };
+            let state = match &state {
+                State::Failed(reason) if seen.reports.values().any(|report| report.leaves_copy) => {
+                    State::Failed(format!(
+                        "{reason}. An outdated copy may remain in {}, so keep the old storage in k0s.yaml. Repeat the move to replace \
+                         the copy, or remove it with `k0s datastore prune` on {}",
+                        record.to, record.leader
+                    ))
+                }
+                state => state.clone(),
+            };
+            let record = Record { state, ..record };
             if self.replace(&seen, &record).await? {
                 return Ok(Some(record));
             }

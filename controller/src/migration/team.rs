@@ -62,7 +62,8 @@ impl Team<'_> {
             self.all.send_replace(seen.reports);
             let own = self.own.borrow().clone();
             if written.as_ref().is_none_or(|(last, at)| {
-                (last.step, &last.invited) != (own.step, &own.invited) || at.elapsed() > REPORT_EVERY
+                (last.step, &last.invited, last.leaves_copy) != (own.step, &own.invited, own.leaves_copy)
+                    || at.elapsed() > REPORT_EVERY
             }) {
                 board.report(&self.name, &own).await?;
                 written = Some((own, Instant::now()));

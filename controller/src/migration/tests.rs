@@ -15,13 +15,14 @@ use crate::accounts::Accounts;
 use crate::blocking::blocking;
 use crate::config::{ClusterConfig, HostAddresses, PEER_PORT, Spec};
 use crate::datastore::client::{self, Client};
-use crate::datastore::moves::Target;
-use crate::datastore::tests::Machine;
+use crate::datastore::moves::{Switch, Target};
+use crate::datastore::tests::{Machine, PKI};
 
 /// Only a test that fails waits so long.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(120);
 /// The name of a second controller, whose part the test plays.
 const OTHER: &str = "other";
+const ETCD: &str = "the etcd at https://etcd.example:2379";
 
 /// The datastore of a running controller.
 struct Controller<'a> {
@@ -255,5 +256,130 @@ async fn prune_keeps_a_retired_file_that_is_in_use_again() {
         for running in [controller].into_iter().chain(other_process) {
             running.stop().await;
         }
+    }
+}
+
+/// A controller whose cluster was in the place that this text of `<data>/datastore` names.
+fn machine_that_used(place: &str) -> Machine {
+    let machine = Machine::with_keys();
+    fs::write(existing::mark(&machine.paths), place).unwrap();
+    machine
+}
+
+fn joined_machine() -> Machine {
+    let machine = Machine::with_keys();
+    fs::write(machine.paths.pki(crate::pki::authorities::IMPORTED), "").unwrap();
+    machine
+}
+
+/// A controller of an external etcd that was killed while it held its clients for the switch to this database.
+async fn machine_killed_in_the_switch(database: &Target) -> Machine {
+    let machine = machine_that_used(ETCD);
+    let id = Record::in_database(&options(database)).await.unwrap().unwrap().id;
+    let SqlContents::Store { cluster_id } = contents(database).await else { panic!("there is no copy") };
+    let target = database.clone();
+    let switch = Switch { id, target, peer_port: PEER_PORT, cluster_id, old_file: None, is_decided: false };
+    fs::create_dir_all(&machine.paths.run_dir).unwrap();
+    Moves::update(&machine.paths, |moves| moves.switch = Some(switch)).unwrap();
+    machine
+}
+
+/// Returns a controller on SQLite whose move to the database has failed. The store has the cluster's CA.
+async fn machine_with_copy_in(database: &Target) -> Machine {
+    let machine = Machine::with_keys();
+    let controller = Controller::start(&machine, &sqlite()).await.unwrap();
+    let published = "/registry/configmaps/kube-system/extension-apiserver-authentication";
+    controller.client.put(published, PKI.text("ca.crt").into()).await.unwrap();
+    let reason = controller.fail_to_move(database).await;
+    assert!(reason.contains("copy may remain") && reason.contains("`k0s datastore prune`"), "{reason}");
+    controller.stop().await;
+    machine
+}
+
+async fn refusal(machine: &Machine, storage: &Target) -> String {
+    let error = Controller::start(machine, storage).await.err().expect("the start is refused");
+    let text = with_causes(&*error);
+    assert!(text.contains("the copy from a move that has not finished"), "{text}");
+    text
+}
+
+/// Starts the controller, and checks that the store takes writes.
+async fn serves(machine: &Machine, storage: &Target) {
+    let controller = Controller::start(machine, storage).await.unwrap();
+    controller.client.put("written", Vec::new()).await.unwrap();
+    controller.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_controller_starts_on_the_copy_of_a_failed_move_until_the_operator_chooses_it() {
+    let database = new_database();
+    let mover = machine_with_copy_in(&database).await;
+    let of_database = machine_that_used("the PostgreSQL database old at db\ncluster id 1\n");
+    let of_etcd = machine_that_used(ETCD);
+    let joined = joined_machine();
+    let killed = machine_killed_in_the_switch(&database).await;
+    for machine in [&mover, &of_database, &of_etcd, &joined, &Machine::with_keys(), &killed] {
+        let mark = fs::read(existing::mark(&machine.paths)).ok();
+        refusal(machine, &renamed(&database)).await;
+        assert_eq!(fs::read(existing::mark(&machine.paths)).ok(), mark);
+    }
+    serves(&mover, &sqlite()).await;
+
+    let text = refusal(&of_database, &database).await;
+    let remedy = text.split('`').find(|part| part.starts_with("touch")).unwrap();
+    assert!(std::process::Command::new("sh").args(["-c", remedy]).status().unwrap().success());
+    // The record is `Failed` after the first start, as it is where `+k0s.101` has started on a copy.
+    for machine in [&of_database, &of_database, &of_etcd, &joined, &killed] {
+        serves(machine, &database).await;
+    }
+    let controller = Controller::start(&mover, &sqlite()).await.unwrap();
+    assert!(controller.fail_to_move(&database).await.contains("name a new or empty one"));
+    assert_eq!(controller.prune(Mode::Remove).await, [tables(Some(Reason::Unknown))]);
+    controller.stop().await;
+    serves(&joined, &database).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn controllers_that_missed_a_successful_switch_follow_it() {
+    let database = new_database();
+    machine_with_copy_in(&database).await;
+    let killed_before_the_decision = machine_killed_in_the_switch(&database).await;
+    let killed_after_it = machine_killed_in_the_switch(&database).await;
+    let id = Moves::read(&killed_after_it.paths).unwrap().switch.unwrap().id;
+    let decide = |moves: &mut Moves| {
+        moves.last = Some(id);
+        moves.switch.as_mut().unwrap().is_decided = true;
+    };
+    Moves::update(&killed_after_it.paths, decide).unwrap();
+    files::complete_switch(&killed_after_it.paths).unwrap();
+
+    // No controller has told the new store of the switch yet.
+    let controller = Controller::start(&killed_after_it, &database).await.unwrap();
+    let arrived = async {
+        while controller.board.record().await.unwrap().unwrap().state != State::Arrived {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(PROGRESS_WITHIN, arrived).await.unwrap();
+    for machine in [&killed_before_the_decision, &machine_that_used(ETCD), &joined_machine()] {
+        serves(machine, &database).await;
+    }
+    assert_eq!(Moves::read(&killed_before_the_decision.paths).unwrap().last, Some(id));
+    controller.stop().await;
+}
+
+/// A restore leaves a SQLite database, so this is also a backup that was taken during a move.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_was_converted_with_a_move_in_flight_opens() {
+    let failed = new_database();
+    let machine = machine_with_copy_in(&failed).await;
+    let in_flight = options(&failed).last_value(record::KEY.as_bytes()).await.unwrap().unwrap();
+    // This datastore takes no part in moves, so the record stays in flight.
+    let running = machine.start(&machine.sqlite()).await.unwrap();
+    Client::of(&running.socket).unwrap().put(record::KEY, in_flight).await.unwrap();
+    running.stop().await;
+    let database = new_database();
+    for machine in [&machine, &machine, &joined_machine()] {
+        serves(machine, &database).await;
     }
 }

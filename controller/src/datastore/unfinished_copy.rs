@@ -1,0 +1,166 @@
+//! Keeps a controller from serving the copy that an unfinished move has left in a database. `shared_database` asks before each start.
+//!
+//! Invariant: a copy contains the record of its move, which is in flight and names another store as its source. The record is part of
+//! the snapshot that fills the database, and only the switch changes its state to `Arrived`. Copies for raft and SQLite need no such
+//! check: they are in a directory of their own until the switch.
+
+use std::fs;
+use std::path::PathBuf;
+
+use kine_rs::backend::{SqlContents, SqlOptions};
+use serde::Deserialize;
+use worker::host::files::FileError;
+use worker::host::paths::Paths;
+
+use super::existing::Remembered;
+use super::moves::{KEY, Moves, State};
+use crate::blocking::blocking;
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{place} contains the copy from a move that has not finished, so it lacks the cluster's later writes: configure the storage that \
+     the cluster used before the move, start k0s, and repeat `k0s datastore move`. Only if that storage is lost for good, or if you have \
+     restored a snapshot to this database, continue with this data: run `touch '{consent}'`, and start k0s again"
+)]
+pub struct UnfinishedCopy {
+    place: String,
+    consent: PathBuf,
+}
+
+/// The fields of a move's record that tell a copy from its source.
+#[derive(Deserialize)]
+struct LastMove {
+    id: u64,
+    state: State,
+    from: u64,
+}
+
+/// What this controller's data directory says about a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum History {
+    /// It has never used the store.
+    None,
+    /// It has served the store or converted its data to it, or the operator has chosen the store.
+    Chosen,
+    /// It has switched to the store in the move of the record.
+    Switched,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Serve,
+    ServeWithWarning,
+    Refuse,
+}
+
+/// A store in a database that a controller is about to serve.
+pub(super) struct Candidate<'a> {
+    /// For messages.
+    pub place: &'a str,
+    pub cluster_id: u64,
+    pub paths: &'a Paths,
+}
+
+impl Candidate<'_> {
+    /// `record` is the store's value of [`KEY`].
+    pub fn refusal(&self, record: &[u8]) -> Result<Option<UnfinishedCopy>, FileError> {
+        let Ok(last_move) = serde_json::from_slice::<LastMove>(record) else { return Ok(None) };
+        let place = self.place.to_owned();
+        match judge(self.cluster_id, &last_move, self.history(last_move.id)?) {
+            Verdict::Serve => {}
+            Verdict::ServeWithWarning => tracing::warn!(
+                "{place} has the record of a move that began in another store and did not finish. This is normal after a restore or a \
+                 conversion. If k0s was started on the copy from that move, the writes that the old store got afterwards are missing"
+            ),
+            Verdict::Refuse => return Ok(Some(UnfinishedCopy { place, consent: self.consent() })),
+        }
+        Ok(None)
+    }
+
+    /// True if the operator has decided to continue with this store.
+    pub fn has_consent(&self) -> bool {
+        self.consent().exists()
+    }
+
+    /// The data directory has recorded the store, so the operator's decision is no longer needed.
+    pub fn remove_consent(&self) -> Result<(), FileError> {
+        let consent = self.consent();
+        if consent.exists() {
+            fs::remove_file(&consent).map_err(FileError::on("remove", &consent))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Its name has the store's id, so that a forgotten file does not admit a later copy.
+    fn consent(&self) -> PathBuf {
+        self.paths.data_dir.join(format!("datastore.accept-{:x}", self.cluster_id))
+    }
+
+    fn history(&self, move_id: u64) -> Result<History, FileError> {
+        let is_remembered =
+            Remembered::read(self.paths)?.and_then(|known| known.cluster_id) == Some(self.cluster_id);
+        Ok(if is_remembered && Moves::read(self.paths)?.last == Some(move_id) {
+            History::Switched
+        } else if is_remembered || self.has_consent() {
+            History::Chosen
+        } else {
+            History::None
+        })
+    }
+}
+
+/// The refusal for a database that is not open. Reading the record this way may search all rows, so only a start that has failed does it.
+pub(super) async fn refusal_of_closed(
+    database: SqlOptions,
+    place: &str,
+    paths: &Paths,
+) -> anyhow::Result<Option<UnfinishedCopy>> {
+    let Some(record) = database.last_value(KEY.as_bytes()).await? else { return Ok(None) };
+    let SqlContents::Store { cluster_id } = blocking(move || database.survey()).await? else {
+        return Ok(None);
+    };
+    Ok(Candidate { place, cluster_id, paths }.refusal(&record)?)
+}
+
+fn judge(cluster_id: u64, last_move: &LastMove, history: History) -> Verdict {
+    if last_move.from == cluster_id || history == History::Switched {
+        return Verdict::Serve;
+    }
+    match last_move.state {
+        State::Running | State::Marked if history == History::None => Verdict::Refuse,
+        // No copy is made with the state `Failed`: a controller has served this store, or the data was converted or restored.
+        State::Running | State::Marked | State::Failed(_) => Verdict::ServeWithWarning,
+        // `migration` refuses a store that the cluster has left.
+        State::Arrived | State::Checked | State::Switched => Verdict::Serve,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::{Refuse, Serve, ServeWithWarning};
+    use super::*;
+
+    #[test]
+    fn only_a_copy_that_nobody_has_switched_to_or_chosen_is_refused() {
+        const STORE: u64 = 1;
+        const OTHER: u64 = 2;
+        let histories = [History::None, History::Chosen, History::Switched];
+        let rows = [
+            (State::Running, [Refuse, ServeWithWarning, Serve]),
+            (State::Marked, [Refuse, ServeWithWarning, Serve]),
+            (State::Failed(String::new()), [ServeWithWarning, ServeWithWarning, Serve]),
+            (State::Arrived, [Serve; 3]),
+            (State::Checked, [Serve; 3]),
+            (State::Switched, [Serve; 3]),
+        ];
+        for (state, expected) in rows {
+            let verdicts = |from| {
+                let last_move = LastMove { id: 7, state: state.clone(), from };
+                histories.map(|history| judge(STORE, &last_move, history))
+            };
+            assert_eq!(verdicts(OTHER), expected, "{state:?}");
+            assert_eq!(verdicts(STORE), [Serve; 3], "{state:?} in the source");
+        }
+    }
+}
