@@ -9,7 +9,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use kine_rs::backend::set_sqlite_aside;
 use kine_rs::snapshot::EtcdDir;
 use worker::host::files::{self, Access, FileError};
@@ -44,10 +44,20 @@ pub(super) fn of_copy(paths: &Paths) -> Result<Paths, FileError> {
     Ok(copy)
 }
 
-pub(super) fn discard_copy(paths: &Paths) -> Result<(), FileError> {
-    named(&paths.database_dir(), |name| [INCOMING, ARRIVED].contains(&name))?
+/// Removes the new store of a move that has not switched, or the empty directories that a switch has left.
+pub(super) fn discard_copy(paths: &Paths) -> Result<()> {
+    let directory = paths.database_dir();
+    // Files arrive there only after the old store was retired, so they are the cluster's data, whatever `datastore.moves` says.
+    let arrived = Paths { data_dir: directory.join(ARRIVED), ..paths.clone() }.database_dir();
+    ensure!(
+        named(&arrived, |_| true)?.is_empty(),
+        "{0} contains the cluster's data from an interrupted move: move everything in it to {1}, and start k0s again",
+        arrived.display(),
+        directory.display()
+    );
+    Ok(named(&directory, |name| [INCOMING, ARRIVED].contains(&name))?
         .iter()
-        .try_for_each(|path| remove(path))
+        .try_for_each(|path| remove(path))?)
 }
 
 /// The files of the store that is in `<data>/db`.
@@ -86,18 +96,30 @@ pub fn complete_switch(paths: &Paths) -> Result<()> {
         moves.switch = None;
         moves.unused_files.extend(switch.old_file.filter(|file| *file != paths.database()));
     })?;
-    Ok(discard_copy(paths)?)
+    discard_copy(paths)
 }
 
 /// The data that moves and takeovers have left on this machine.
 pub(super) fn retired(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
     let mut all = EtcdDir::retired_data(&paths.etcd_dir());
-    all.extend(named(&paths.database_dir(), |name| name.starts_with(RETIRED) || name.starts_with(MOVED))?);
+    all.extend(named(&paths.database_dir(), |name| is_retired_store(name) || is_set_aside(name, MOVED))?);
     for file in Moves::read(paths)?.unused_files {
         let moved = format!("{}.moved", file.file_name().unwrap_or_default().display());
-        all.extend(named(atomic_file::directory_of(&file), |name| name.starts_with(&moved))?);
+        all.extend(named(atomic_file::directory_of(&file), |name| is_set_aside(name, &moved))?);
     }
     Ok(all)
+}
+
+fn is_retired_store(name: &str) -> bool {
+    name.strip_prefix(RETIRED)
+        .is_some_and(|id| id.len() == 16 && id.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+/// True for the names that k0s gives to the files of a database that it sets aside as `moved`. A user's own copies may begin alike.
+fn is_set_aside(name: &str, moved: &str) -> bool {
+    let is_number = |text: &str| text.strip_prefix('.').is_some_and(|number| number.parse::<u8>().is_ok());
+    let mut middles = SUFFIXES.iter().filter_map(|suffix| name.strip_prefix(moved)?.strip_suffix(suffix));
+    middles.any(|middle| middle.is_empty() || is_number(middle))
 }
 
 /// The files of this controller's store, and those of the `retired` databases that any process has open. A file that is reached
@@ -164,4 +186,46 @@ fn named(directory: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathB
         .filter(|entry| entry.file_name().to_str().is_some_and(&is_wanted))
         .map(fs::DirEntry::path)
         .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::datastore::tests::Machine;
+
+    #[test]
+    fn only_the_names_that_k0s_gives_count_as_retired() {
+        let machine = Machine::without_keys();
+        let directory = machine.paths.database_dir();
+        fs::create_dir(&directory).unwrap();
+        let ours =
+            ["retired-00000000000000af", "state.db.moved", "state.db.moved-wal", "state.db.moved.2.index"];
+        let others = [
+            "retired-by-hand",
+            "state.db",
+            "state.db.moved.bak",
+            "state.db.moved.20261230",
+            "state.db.moved2",
+        ];
+        for name in ours.iter().chain(&others) {
+            fs::write(directory.join(name), "data").unwrap();
+        }
+        let mut found = retired(&machine.paths).unwrap();
+        found.sort();
+        assert_eq!(found, ours.map(|name| directory.join(name)));
+    }
+
+    #[test]
+    fn a_store_that_has_arrived_is_not_discarded_when_the_note_of_its_switch_is_gone() {
+        let machine = Machine::without_keys();
+        let directory = machine.paths.database_dir();
+        let arrived = directory.join("arrived/db/state.db");
+        fs::create_dir_all(arrived.parent().unwrap()).unwrap();
+        fs::write(&arrived, "data").unwrap();
+        let error = discard_copy(&machine.paths).unwrap_err().to_string();
+        assert!(error.contains("move everything in it"), "{error}");
+        fs::rename(&arrived, machine.paths.database()).unwrap();
+        discard_copy(&machine.paths).unwrap();
+        assert_eq!(named(&directory, |_| true).unwrap(), [machine.paths.database()]);
+    }
 }

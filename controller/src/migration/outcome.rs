@@ -56,7 +56,7 @@ impl Keeper {
             }
             self.new.close().await;
             Moves::update(&self.site.paths, |moves| moves.switch = None)?;
-            return Ok(files::discard_copy(&self.site.paths)?);
+            return files::discard_copy(&self.site.paths);
         };
         let was_local = self.site.is_local()?;
         // After the decision, no start comes back to the old store.
