@@ -9,7 +9,7 @@
 //!   k0s-origin.json            the release and the flags
 //! ```
 //! `take` writes an archive while the controller runs, `restore` puts one into a data directory, and `unpack` reads what may come from
-//! hostile hands. Called by `k0s backup` and `k0s restore`.
+//! hostile hands. `replace` restores over a stopped cluster, whose data `replaced` keeps. Called by `k0s backup` and `k0s restore`.
 //!
 //! With `spec.backup`, the `scheduler` writes series to a `target` that the cluster has `ownership` of. In the `term` of each, the
 //! `archiver` sends such archives, and the `recorder` and `files` send the changes between them. Commands sort the `catalog` into a
@@ -36,6 +36,8 @@ mod prune;
 pub(crate) mod reader;
 pub(crate) mod record;
 mod recorder;
+mod replace;
+pub(crate) mod replaced;
 mod restore;
 mod retention;
 pub(crate) mod route;
@@ -50,6 +52,8 @@ mod unpack;
 
 pub(crate) use fetch::fetch;
 pub(crate) use origin::Origin;
+pub(crate) use replace::{prepare_to_rejoin, replace};
+pub(crate) use restore::Destination;
 pub use restore::{Interrupted, Restore, RestoreError, check_complete};
 pub(crate) use scheduled::Job;
 pub use scheduled::Scheduled;

@@ -1,14 +1,15 @@
 //! Removes k0s from this machine: everything that a controller or worker has made, and nothing of the user's.
 //!
 //! ```text
-//! locks ─► processes ─► mounts ─► cgroups, firewall, network ─► users ─► directories ─► service
+//! locks ─► name the backups ─► processes ─► mounts ─► cgroups, firewall, network ─► users ─► directories ─► service
 //! ```
 //! Invariant: no file is deleted while something is still mounted below the directory, because that could be a volume with data. A step
 //! that fails is reported at the end, and the steps that do not need it still run. The service goes last, because its definition is the
 //! only record of where the directories are. `owned` decides which parts of them belong to k0s. Called by `k0s reset`.
 
 #[cfg(test)]
-mod apart;
+pub(crate) mod apart;
+mod backups;
 mod cgroups;
 pub(crate) mod directories;
 mod firewall;
@@ -97,12 +98,14 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
         }
     }
 
+    let trees: Vec<PathBuf> = own.iter().flatten().flat_map(Owned::trees).collect();
+    backups::announce(&trees);
+
     let mut problems = Problems::default();
     problems.note("processes", processes::end_all(paths, &run_trees));
     if let Some(socket) = own_runtime {
         problems.note("pods", remove_pods(socket));
     }
-    let trees: Vec<PathBuf> = own.iter().flatten().flat_map(Owned::trees).collect();
     let unmounted = problems
         .note("mounts", mounts::remove_below(&trees.iter().map(PathBuf::as_path).collect::<Vec<_>>()));
     problems.note("cgroups", cgroups::remove_components(&paths.processes_dir()));

@@ -13,7 +13,7 @@ use super::lineage::{Lineage, Moment};
 use super::names::{Archive, shown};
 use super::reader::{Reader, is_damage};
 use super::recorder::{SEND_AFTER, SEND_QUIET_AFTER};
-use super::restore::{OfTarget, Restore, RestoreError};
+use super::restore::{Destination, OfTarget, Restore, RestoreError};
 use super::route::{Chain, Point};
 use super::unpack::UnpackError;
 
@@ -22,8 +22,9 @@ pub fn fetch<'a>(
     reader: &Reader,
     lineage: &Lineage,
     chain: &Chain<'_>,
-    paths: &'a Paths,
+    destination: Destination<'a>,
 ) -> anyhow::Result<(Restore<'a>, Moment)> {
+    let paths = destination.paths();
     let mut files = chain.files.map(|files| download(reader, files, paths)).transpose()?;
     let head = lineage.head().map(|head| head.series.clone()).unwrap_or_default();
     let rest = OfTarget {
@@ -47,7 +48,7 @@ pub fn fetch<'a>(
                 .any(announces_files);
         })
         .map(|revision| revision.map(|revision| Later { events: revision.events, leases: revision.leases }));
-    let prepared = Restore::of_target(bar.wrap_read(archive), &mut later, rest, paths);
+    let prepared = Restore::of_target(bar.wrap_read(archive), &mut later, rest, destination);
     drop((later, bar));
     let restore = match (prepared, reader.interruption.take()) {
         (_, Some(error)) => Err(error).context(failed)?,

@@ -1,4 +1,4 @@
-//! Puts a backup into a data directory that has no cluster.
+//! Puts a backup into a data directory that has no cluster. For one that has a cluster, it prepares the backup for `replace`.
 //!
 //! ```text
 //! locks ─► <data>/restoring: unpack, check, make the database ─► move everything to its place ─► remove `restoring`
@@ -8,6 +8,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
@@ -31,10 +32,12 @@ use crate::pki::authorities;
 use crate::pki::journal::Journal;
 use crate::reset::directories;
 
-const RESTORING: &str = "restoring";
+pub(super) const RESTORING: &str = "restoring";
+/// In the directory of the database, while `replaced` takes the files of a cluster.
+pub(super) const REPLACING: &str = "replacing";
 const DATABASE: &str = "db";
 /// Files in that directory that an unfinished join or restore can have left. Others, such as a database that was moved aside, stay.
-const LEFTOVERS: [&str; 10] = [
+pub(super) const LEFTOVERS: [&str; 10] = [
     new_life::NOTE,
     "left",
     "forced",
@@ -46,10 +49,26 @@ const LEFTOVERS: [&str; 10] = [
     "state.db-shm",
     "state.db.index",
 ];
-const DIRECTORY_MODE: u32 = 0o700;
+pub(super) const PRIVATE: Access = Access::new(0o700);
 const NEW_DIRECTORY: Access = Access::new(0o755);
 
 type Revisions<'a> = &'a mut dyn Iterator<Item = io::Result<snapshot::Later>>;
+
+/// The data directory of a restore.
+#[derive(Debug, Clone, Copy)]
+pub enum Destination<'a> {
+    /// It must not have a cluster. [`Restore::complete`] follows.
+    Vacant(&'a Paths),
+    /// It may have a stopped cluster. `replace` follows.
+    Occupied(&'a Paths),
+}
+
+impl<'a> Destination<'a> {
+    pub fn paths(self) -> &'a Paths {
+        let (Destination::Vacant(paths) | Destination::Occupied(paths)) = self;
+        paths
+    }
+}
 
 /// The parts of a restore from a target that its archive lacks.
 #[derive(Default)]
@@ -67,7 +86,7 @@ pub enum RestoreError {
     #[error("{0}: k0s must be down during the restore operation, stop it with `k0s stop`")]
     Running(#[from] RuntimeConfigError),
     #[error(
-        "{0} already contains a cluster: remove that with `k0s reset`, move the directory away, or name another one with --data-dir"
+        "{0} already contains a cluster: add --replace to restore in its place, or name another directory with --data-dir"
     )]
     Occupied(PathBuf),
     #[error(
@@ -90,7 +109,9 @@ pub enum RestoreError {
 
 /// A start on a directory to which a backup was not completely restored.
 #[derive(Debug, thiserror::Error)]
-#[error("a restore into {0} was interrupted: repeat `k0s restore`, or remove everything with `k0s reset`")]
+#[error(
+    "a restore into {0} was interrupted: repeat `k0s restore` with the same flags, or remove everything with `k0s reset`"
+)]
 pub struct Interrupted(PathBuf);
 
 pub fn check_complete(paths: &Paths) -> Result<(), Interrupted> {
@@ -124,24 +145,48 @@ impl<'a> Restore<'a> {
         later: Revisions<'_>,
         paths: &'a Paths,
     ) -> Result<Restore<'a>, RestoreError> {
-        Restore::of_target(archive, later, OfTarget::default(), paths)
+        Restore::of_target(archive, later, OfTarget::default(), Destination::Vacant(paths))
+    }
+
+    /// [`Restore::prepare`] for either kind of destination.
+    pub(crate) fn of_archive(
+        archive: impl Read,
+        destination: Destination<'a>,
+    ) -> Result<Restore<'a>, RestoreError> {
+        Restore::of_target(archive, &mut std::iter::empty(), OfTarget::default(), destination)
     }
 
     pub(super) fn of_target(
         archive: impl Read,
         later: Revisions<'_>,
         rest: OfTarget<'_>,
-        paths: &'a Paths,
+        destination: Destination<'a>,
     ) -> Result<Restore<'a>, RestoreError> {
-        fs::create_dir_all(&paths.data_dir).map_err(FileError::on("create directory", &paths.data_dir))?;
-        Purpose::Run.of(&paths.run_dir).claim(NEW_DIRECTORY)?;
-        let lock = RuntimeLock::take(paths)?;
-        let is_begun = check_complete(paths).is_err();
-        if !is_begun {
-            check_vacant(paths)?;
-            check_own(paths)?;
-        }
-        let directory = paths.data_dir.join(RESTORING);
+        let paths = destination.paths();
+        let lock = lock(paths)?;
+        let is_interrupted = check_complete(paths).is_err();
+        let (directory, is_begun) = match destination {
+            Destination::Vacant(_) => {
+                if paths.database_dir().join(REPLACING).exists() {
+                    return Err(RestoreError::Occupied(paths.data_dir.clone()));
+                }
+                if !is_interrupted {
+                    check_vacant(paths)?;
+                    check_own(paths)?;
+                }
+                (paths.data_dir.join(RESTORING), is_interrupted)
+            }
+            Destination::Occupied(_) => {
+                if !is_interrupted && check_vacant(paths).is_ok() {
+                    check_own(paths)?;
+                    // Before `db` exists, which would count as another program's.
+                    claim(paths)?;
+                }
+                make_database_dir(paths)?;
+                // This is the database's own disk, and the cluster can still start if this process is killed meanwhile.
+                (paths.database_dir().join(RESTORING), false)
+            }
+        };
         let mut restore = Restore { paths, _lock: lock, directory, is_begun, configuration: None };
         restore.fill(archive, later, rest)?;
         Ok(restore)
@@ -154,7 +199,7 @@ impl<'a> Restore<'a> {
         rest: OfTarget<'_>,
     ) -> Result<(), RestoreError> {
         let at = |name: &str| self.directory.join(name);
-        files::ensure_directory(&self.directory, Access::new(DIRECTORY_MODE))?;
+        files::ensure_directory(&self.directory, PRIVATE)?;
         // The directory itself stays: it may mark an earlier restore that was interrupted.
         for entry in fs::read_dir(&self.directory).map_err(FileError::on("read", &self.directory))? {
             remove(&entry.map_err(FileError::on("read", &self.directory))?.path())?;
@@ -194,6 +239,10 @@ impl<'a> Restore<'a> {
         Origin::read(&self.directory)
     }
 
+    pub(super) fn paths(&self) -> &'a Paths {
+        self.paths
+    }
+
     /// It has the archive's files.
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
@@ -210,22 +259,28 @@ impl<'a> Restore<'a> {
     /// When the disk fails. The restore has to be repeated then.
     pub fn complete(mut self) -> Result<(), RestoreError> {
         let data_dir = &self.paths.data_dir;
-        Purpose::Data.of(data_dir).claim(NEW_DIRECTORY)?;
+        claim(self.paths)?;
         sync(data_dir)?;
         self.is_begun = true;
         // It has leftovers at most, such as those of a machine that never finished joining.
         remove(&data_dir.join(KEYS))?;
         LEFTOVERS.iter().try_for_each(|name| remove(&data_dir.join(DATABASE).join(name)))?;
+        self.move_to_place()?;
+        sync(data_dir)?;
+        remove(&self.directory)?;
+        Ok(sync(data_dir)?)
+    }
+
+    pub(super) fn move_to_place(&self) -> Result<(), FileError> {
         for name in SHARED.iter().chain(&[KEYS, DATABASE]) {
-            let (from, to) = (self.directory.join(name), data_dir.join(name));
+            let from = self.directory.join(name);
+            let to = self.paths.data_dir.join(name);
             if from.exists() {
                 tracing::info!("restoring to `{}`", to.display());
                 move_into(&from, &to)?;
             }
         }
-        sync(data_dir)?;
-        remove(&self.directory)?;
-        Ok(sync(data_dir)?)
+        Ok(())
     }
 }
 
@@ -237,6 +292,24 @@ impl Drop for Restore<'_> {
             tracing::error!("{}", with_causes(&error));
         }
     }
+}
+
+/// Keeps k0s from starting on the data directory. Fails if it runs there.
+pub(super) fn lock(paths: &Paths) -> Result<RuntimeLock, RestoreError> {
+    fs::create_dir_all(&paths.data_dir).map_err(FileError::on("create directory", &paths.data_dir))?;
+    Purpose::Run.of(&paths.run_dir).claim(NEW_DIRECTORY)?;
+    Ok(RuntimeLock::take(paths)?)
+}
+
+/// Marks the data directory for `k0s reset`.
+pub(super) fn claim(paths: &Paths) -> Result<(), FileError> {
+    Purpose::Data.of(&paths.data_dir).claim(NEW_DIRECTORY)
+}
+
+/// An existing directory keeps its owner and mode.
+pub(super) fn make_database_dir(paths: &Paths) -> Result<(), FileError> {
+    let directory = paths.database_dir();
+    if directory.is_dir() { Ok(()) } else { files::ensure_directory(&directory, PRIVATE) }
 }
 
 /// Puts newer files in the place of an unpacked archive's.
@@ -378,16 +451,16 @@ fn restore_snapshot(
     Ok(())
 }
 
-/// Moves a file, or the files of a directory into one that may exist.
-fn move_into(from: &Path, to: &Path) -> Result<(), FileError> {
-    if !from.is_dir() {
-        return match fs::rename(from, to) {
-            // The user has put the directory on another disk.
-            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-                let copied = fs::copy(from, to).and_then(|_| File::open(to)?.sync_all());
-                copied.and_then(|()| fs::remove_file(from)).map_err(FileError::on("write", to))
+/// Moves a file or a link, or the files of a directory into one that may exist. A mount point is emptied and stays.
+pub(super) fn move_into(from: &Path, to: &Path) -> Result<(), FileError> {
+    if from.is_symlink() || !from.is_dir() {
+        return match rename(from, to) {
+            // The user has put one of the directories on another disk.
+            Err(error) if error.source.kind() == io::ErrorKind::CrossesDevices => {
+                copy(from, to)?;
+                fs::remove_file(from).map_err(FileError::on("remove", from))
             }
-            moved => moved.map_err(FileError::on("write", to)),
+            moved => moved,
         };
     }
     fs::create_dir_all(to).map_err(FileError::on("create directory", to))?;
@@ -395,15 +468,38 @@ fn move_into(from: &Path, to: &Path) -> Result<(), FileError> {
         let entry = entry.map_err(FileError::on("read", from))?;
         move_into(&entry.path(), &to.join(entry.file_name()))?;
     }
-    fs::remove_dir(from).map_err(FileError::on("remove", from))
+    match fs::remove_dir(from) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(()),
+        removed => removed.map_err(FileError::on("remove", from)),
+    }
 }
 
-fn remove(path: &Path) -> Result<(), FileError> {
+pub(super) fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
+    fs::rename(from, to).map_err(FileError::on("write", to))
+}
+
+/// Copies a file or a link durably. As with a rename, a link at `to` is replaced, and the file behind it stays as it is.
+fn copy(from: &Path, to: &Path) -> Result<(), FileError> {
+    if let Ok(target) = fs::read_link(from) {
+        // An interrupted attempt may have made it.
+        if to.is_symlink() {
+            fs::remove_file(to).map_err(FileError::on("remove", to))?;
+        }
+        return symlink(target, to).map_err(FileError::on("write", to));
+    }
+    let mut source = File::open(from).map_err(FileError::on("read", from))?;
+    let mode = source.metadata().map_err(FileError::on("read", from))?.mode() & 0o777;
+    files::replace_with(to, Access::new(mode), |copy| {
+        io::copy(&mut source, copy).map(drop).map_err(FileError::on("write", to))
+    })
+}
+
+pub(super) fn remove(path: &Path) -> Result<(), FileError> {
     directories::remove(path).map_err(FileError::on("remove", path))
 }
 
 /// Waits until everything on the disk with this directory is durable.
-fn sync(directory: &Path) -> Result<(), FileError> {
+pub(super) fn sync(directory: &Path) -> Result<(), FileError> {
     let opened = File::open(directory).and_then(|opened| Ok(rustix::fs::syncfs(opened)?));
     opened.map_err(FileError::on("sync", directory))
 }

@@ -40,7 +40,7 @@ impl Job {
         let place = Reporter::new("spec.backup.target");
         if matches!(self.location(), Ok(Location::Directory(path)) if path.starts_with(&self.paths.data_dir))
         {
-            let message = "is inside the data directory: `k0s reset` deletes it, and a restore needs that directory empty";
+            let message = "is inside the data directory: `k0s reset` deletes it, and it is lost with the cluster's disk";
             place.report(Severity::Warning, message, "choose a directory on another disk, or a bucket");
         }
         let mut last = None;

@@ -1,5 +1,7 @@
 //! A backup of an earlier build is restored, whole and with every kind of damage.
 
+mod replacing;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
@@ -107,7 +109,7 @@ fn a_target_of_release_100_is_restored_at_each_point_and_its_cluster_goes_on_in_
     ] {
         let (machine, (lineage, chain)) =
             (Machine::without_keys(), catalog.route(point, Choice::default()).unwrap());
-        fetch(&reader, lineage, &chain, &machine.paths).unwrap().0.complete().unwrap();
+        fetch(&reader, lineage, &chain, Destination::Vacant(&machine.paths)).unwrap().0.complete().unwrap();
         reader.runtime.block_on(async {
             let running = machine.start(&machine.sqlite()).await.unwrap();
             let names =

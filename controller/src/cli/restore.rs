@@ -1,5 +1,7 @@
 //! `k0s restore`.
 
+mod in_place;
+
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
@@ -11,9 +13,11 @@ use worker::host::files::{self, Access};
 use worker::host::paths::{PathChoices, Paths};
 use worker::host::progress;
 
+use self::in_place::Controller;
 use super::target::{ChoiceFlags, PointFlags, TargetFlags};
 use super::worker::STDIN;
 use super::{LogFlags, PathFlags, instance};
+use crate::backup::Destination;
 use crate::backup::catalog::Detail;
 use crate::backup::names::shown;
 use crate::config::document;
@@ -32,8 +36,15 @@ pub struct Restore {
     #[command(flatten)]
     logs: LogFlags,
     /// An archive (- is standard input), or the directory or s3://bucket/prefix of scheduled backups [default with --config or --at: spec.backup.target]
-    #[arg(value_name = "FILE|TARGET", required_unless_present_any = ["config", "identity", "at", "at_revision", "archive", "series"])]
+    #[arg(value_name = "FILE|TARGET", required_unless_present_any = ["config", "identity", "at", "at_revision", "archive", "series", "rejoin"])]
     source: Option<PathBuf>,
+    /// Restore over this machine's stopped cluster, and keep its data until the restored cluster is ready. --config is then the
+    /// configuration of the next start [default: that of the service, else that of the archive]
+    #[arg(long)]
+    replace: bool,
+    /// On each other controller of a restored cluster: set its data aside, so that its next start joins with a token
+    #[arg(long, conflicts_with_all = ["source", "replace", "at", "at_revision", "archive", "series", "config_out"])]
+    rejoin: bool,
     #[command(flatten)]
     point: PointFlags,
     #[command(flatten)]
@@ -53,10 +64,19 @@ impl Restore {
     pub fn run(self) -> anyhow::Result<()> {
         files::use_usual_umask();
         self.logs.install();
-        let paths = Paths::resolve(
-            PathChoices { bin_dir: self.bin_dir.clone(), ..self.paths.clone().choices() },
-            super::is_root(),
-        )?;
+        let choices = PathChoices { bin_dir: self.bin_dir.clone(), ..self.paths.clone().choices() };
+        if self.rejoin {
+            return Controller::find(choices)?.prepare_to_rejoin();
+        }
+        let replaced = self.replace.then(|| Controller::find(choices.clone())).transpose()?;
+        let (paths, configured) = match &replaced {
+            Some(controller) => {
+                (controller.paths.clone(), controller.datastore(self.target.config.as_deref())?)
+            }
+            None => (Paths::resolve(choices, super::is_root())?, None),
+        };
+        let destination =
+            if self.replace { Destination::Occupied(&paths) } else { Destination::Vacant(&paths) };
         // `k0s reset` removes /etc/k0s, and a fresh machine lacks it.
         if let Some(directory) = self.config_out.as_deref().and_then(Path::parent) {
             fs::create_dir_all(directory)
@@ -64,8 +84,8 @@ impl Restore {
         }
         let is_file = |source: &&PathBuf| !source.is_dir() && !source.to_string_lossy().contains("://");
         let (restore, archive) = match self.source.as_ref().filter(is_file) {
-            Some(file) => (self.of_file(file, &paths)?, file.clone()),
-            None => self.of_target(&paths)?,
+            Some(file) => (self.of_file(file, destination)?, file.clone()),
+            None => self.of_target(destination)?,
         };
         if let Some(reason) = skew(&restore, &paths)? {
             bail!("nothing was restored: {reason}");
@@ -83,8 +103,10 @@ impl Restore {
             self.paths.choices().data_dir.map(|_| format!(" --data-dir {}", paths.data_dir.display())),
         );
         next.extend(paths.bin_dir.iter().map(|dir| format!(" --bin-dir {}", dir.display())));
-        if let Some(configuration) = &restore.configuration {
-            advise_on_backups(configuration);
+        restore.configuration.iter().for_each(|configuration| advise_on_backups(configuration));
+        // A machine that keeps its own configuration needs that of the archive only on request.
+        let is_wanted = configured.is_none() || self.config_out.is_some();
+        if let Some(configuration) = restore.configuration.as_ref().filter(|_| is_wanted) {
             let file = self.config_out.unwrap_or_else(|| configuration_file(&archive));
             if file.as_os_str() == STDIN {
                 super::print(
@@ -93,17 +115,24 @@ impl Restore {
             } else {
                 let file = std::path::absolute(&file).context("cannot find the working directory")?;
                 save(&file, configuration)?;
-                if file.is_file() {
+                if file.is_file() && configured.is_none() {
                     next = format!("{next} --config {}", file.display());
                 }
             }
         }
-        restore.complete()?;
+        match &replaced {
+            Some(controller) => {
+                next.extend(self.target.config.map(|file| format!(" --config {}", file.display())));
+                next = controller.start_command().unwrap_or(next);
+                controller.replace(restore, configured)?;
+            }
+            None => restore.complete()?,
+        }
         eprintln!("restored the cluster to {}; start it with: {next}", paths.data_dir.display());
         Ok(())
     }
 
-    fn of_file<'a>(&self, file: &Path, paths: &'a Paths) -> anyhow::Result<backup::Restore<'a>> {
+    fn of_file<'a>(&self, file: &Path, destination: Destination<'a>) -> anyhow::Result<backup::Restore<'a>> {
         let choice = self.choice.choice();
         ensure!(
             self.point.at.is_none()
@@ -119,14 +148,14 @@ impl Restore {
         let size = fs::metadata(file).ok().filter(|file| file.is_file()).map(|file| file.len());
         let bar = progress::bytes("restoring", size);
         let archive = self.target.identities()?.open(bar.wrap_read(archive));
-        Ok(backup::Restore::prepare(
+        Ok(backup::Restore::of_archive(
             archive.with_context(|| format!("cannot read {}", file.display()))?,
-            paths,
+            destination,
         )?)
     }
 
     /// Also returns the name of the archive.
-    fn of_target<'a>(&self, paths: &'a Paths) -> anyhow::Result<(backup::Restore<'a>, PathBuf)> {
+    fn of_target<'a>(&self, destination: Destination<'a>) -> anyhow::Result<(backup::Restore<'a>, PathBuf)> {
         let (point, given) =
             (self.point.point()?, self.source.as_ref().map(|source| source.to_string_lossy()));
         let (reader, catalog) = self.target.open(
@@ -136,7 +165,7 @@ impl Restore {
         )?;
         let (lineage, chain) =
             catalog.route(point, self.choice.choice()).context("nothing was restored from the target")?;
-        let (restore, reached) = backup::fetch(&reader, lineage, &chain, paths)?;
+        let (restore, reached) = backup::fetch(&reader, lineage, &chain, destination)?;
         eprintln!("restoring the cluster as it was at {}, revision {}", shown(reached.0), reached.1);
         Ok((restore, chain.files.unwrap_or(chain.archive).file.name.clone().into()))
     }

@@ -198,7 +198,7 @@ impl Upgrade {
                             sleep(LOOK_EVERY).await;
                         }
                         eprintln!(
-                            "upgraded to {version}; once all controllers have it, only a restore goes back"
+                            "upgraded to {version}; once all controllers have it, a rollback needs `k0s restore --replace` with the backup from before the upgrade"
                         );
                     } else {
                         eprintln!("upgraded to {version}; `k0s upgrade --rollback` goes back");

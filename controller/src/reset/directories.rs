@@ -37,6 +37,12 @@ pub fn remove_with_last(path: &Path, last: &Path) -> io::Result<()> {
     remove(path)
 }
 
+/// True if the path is a directory on another mount than its parent.
+pub(super) fn is_mount_point(path: &Path) -> bool {
+    let mount = |path: &Path| open(CWD, path, OFlags::empty()).and_then(|directory| mount_of(&directory));
+    matches!((mount(path), mount(atomic_file::directory_of(path))), (Ok(own), Ok(parent)) if own != parent)
+}
+
 /// Removes everything in a directory but `kept`.
 fn empty(directory: OwnedFd, path: &Path, kept: Option<&OsStr>) -> io::Result<()> {
     let names = names(&directory).map_err(|errno| failed(errno, path))?;

@@ -1,4 +1,5 @@
 //! Says when this machine is ready: in the log, to the service manager, and on a terminal with the commands to try next.
+//! That is also the moment from which the data that a restore has replaced is no longer needed.
 
 use std::future::pending;
 use std::pin::pin;
@@ -10,6 +11,8 @@ use worker::host::logs;
 use worker::host::paths::{PathChoices, Paths};
 use worker::status::problems;
 
+use crate::backup::replaced;
+use crate::blocking::blocking;
 use crate::systemd::notify;
 
 /// Time after which a unit of type `notify` counts as started anyway. Whatever starts several controllers one after the other would wait
@@ -50,6 +53,7 @@ impl Announcement {
         problems::until_ready().await;
         tracing::info!("this {} is ready after {:.1} s", self.subject, self.started.elapsed().as_secs_f64());
         logs::show(&self.summary());
+        blocking(move || replaced::remove_all(&self.paths)).await;
         pending().await
     }
 

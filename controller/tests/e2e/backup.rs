@@ -1,4 +1,4 @@
-//! A backup of a running cluster becomes a cluster on another host.
+//! A backup of a running cluster becomes a cluster on another host, and then replaces that cluster.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -6,6 +6,8 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 use testkit::node::Cluster;
+use testkit::process::stderr;
+use testkit::wait::until;
 
 use crate::refusals::error_of;
 
@@ -79,8 +81,24 @@ impl Backup {
         // No client may take new changes for those that it knows from the old cluster.
         cluster.kubectl(&["create", "configmap", "new"]);
         assert!(revision(&cluster.kubectl_json(&["get", "configmap", "new"])) > last);
+        let replace = |cluster: &Cluster| {
+            let mut command = restore(cluster, &archive);
+            command.arg("--replace");
+            command
+        };
+        assert!(error_of(replace(&cluster)).contains("k0s must be down"));
         cluster.kill();
         let error = error_of(restore(&cluster, &archive));
-        assert!(error.contains("already contains a cluster"), "{error}");
+        assert!(error.contains("already contains a cluster: add --replace"), "{error}");
+
+        let output = replace(&cluster).output().unwrap();
+        let kept = cluster.data_dir().join("db/retired-by-restore-1");
+        assert!(output.status.success() && stderr(&output).contains(kept.to_str().unwrap()), "{output:?}");
+        assert!(kept.join("db/raft").is_dir());
+        cluster.start();
+        cluster.wait_until_up();
+        assert_eq!(cluster.kubectl_json(&["get", "configmap", "saved"]), saved);
+        assert!(stderr(&cluster.try_kubectl(&["get", "configmap", "new"])).contains("NotFound"));
+        until("the replaced data to be deleted", || (!kept.exists()).then_some(()));
     }
 }

@@ -16,6 +16,7 @@ mod official;
 mod ownership;
 mod point_in_time;
 mod release;
+mod rollback;
 mod rotation;
 mod undo;
 mod witness;

@@ -225,13 +225,33 @@ fn a_controller_has_system_users_until_the_reset(machine: &Machine) {
         let is_user = |line: &&str| line.starts_with(&format!("{name}:")) && line.contains(&home);
         assert_eq!(installed.lines().filter(is_user).count(), 1, "{name}: {installed}");
     }
+    a_restore_in_place_keeps_the_service(machine);
     // As a killed k0s leaves it.
     let group = component_group(machine);
     machine.run(&format!("mkdir {group}; echo 'spec: {{api: {{port: x}}}}' >/etc/k0s/k0s.yaml"));
     let said = machine.k0s("reset");
     assert!(said.contains("system users with non-default names are not removed"), "{said}");
+    assert!(said.contains("deletes the backup archive") && said.contains("retired-by-restore-1"), "{said}");
     assert_eq!(accounts(), before);
     machine.run(&format!("[ ! -e {group} ]"));
+}
+
+/// The commands find the directories and the configuration in the service.
+fn a_restore_in_place_keeps_the_service(machine: &Machine) {
+    let archive = machine.at("k0s/saved");
+    fs::write(&archive, include_bytes!("../../../conformance/fixtures/backup.tar.gz")).unwrap();
+    let restore = format!("restore --replace {}", archive.display());
+    assert!(machine.error_of(&restore).contains("a backup of another cluster"));
+    fs::rename(machine.at("k0s/pki"), machine.at("pki")).unwrap();
+    machine.run("touch /run/k0scontroller.pid");
+    assert!(machine.error_of(&restore).contains("stop the service k0scontroller"));
+    machine.run("rm /run/k0scontroller.pid");
+    assert!(machine.k0s(&restore).contains("start it with: k0s start"));
+    assert!(machine.at("k0s/db/state.db").exists());
+
+    assert!(machine.k0s("restore --rejoin").contains("k0s install controller --force --token-file"));
+    machine.k0s(&format!("install controller --force --token-file /run/new-token {}", directories(machine)));
+    assert!(machine.k0s("restore --rejoin").contains("write it to /run/new-token"));
 }
 
 fn component_group(machine: &Machine) -> String {

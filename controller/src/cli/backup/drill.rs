@@ -49,7 +49,8 @@ impl Drill {
             PathChoices { data_dir: Some(directory.path().join("data")), ..PathChoices::default() },
             false,
         )?;
-        let (restored, (time, revision)) = backup::fetch(&reader, lineage, &chain, &paths)?;
+        let (restored, (time, revision)) =
+            backup::fetch(&reader, lineage, &chain, backup::Destination::Vacant(&paths))?;
         if let Some(reason) = restore::skew(&restored, &located.paths)? {
             bail!("this k0s could not run the restored cluster: {reason}");
         }

@@ -1,9 +1,9 @@
 //! Finds out which store a database contains, without creating or changing anything. A caller that expects a certain store asks before it
 //! opens one, because opening makes a store where there is none, and takes over that of a Go kine.
 
-use super::connection::{Columns, Connection, Value, quick};
+use super::connection::{Columns, Connection, Value, now, quick};
 use super::failure::{Failure, Kind};
-use super::{Address, Background, Options, REPORT_INTERVAL, RETRY_AFTER, START_MAX, takeover};
+use super::{Address, Background, Options, REPORT_INTERVAL, RETRY_AFTER, START_MAX, takeover, tend};
 use std::time::Instant;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +56,26 @@ impl Options {
         match read.await {
             Err(failure) if !matches!(failure.kind, Kind::NoDatabase | Kind::NoTable) => Err(failure),
             _ => Ok(value),
+        }
+    }
+
+    /// The last report of each process that counts as a user of the store, in milliseconds of the database's clock. A process reports
+    /// every 10 s, and one that has ended may count for 30 s more.
+    #[doc(hidden)]
+    pub async fn reports_of_users(&self) -> Result<Vec<i64>, Failure> {
+        let mut reports = Vec::new();
+        let read = async {
+            let mut connection = Connection::open(&self.address).await?;
+            let recent = match connection.is_postgres() {
+                true => concat!("SELECT seen FROM kine_peers WHERE seen + ? >= ", now!(postgres)),
+                false => concat!("SELECT seen FROM kine_peers WHERE seen + ? >= ", now!(mysql)),
+            };
+            let found = |row: &dyn Columns| row.number(0).map(|seen| reports.push(seen));
+            quick(&self.address, connection.query(recent, &[Value::Number(tend::SILENT_MAX)], found)).await
+        };
+        match read.await {
+            Err(failure) if !matches!(failure.kind, Kind::NoDatabase | Kind::NoTable) => Err(failure),
+            _ => Ok(reports),
         }
     }
 

@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// takes writes.
 const CONNECTION_KEPT: Duration = Duration::from_secs(60);
 /// A process that was silent for so long is gone. In milliseconds, as the database's clock.
-const SILENT_MAX: i64 = 30_000;
+pub(super) const SILENT_MAX: i64 = 30_000;
 /// Time for which batches are kept. A process that was paused for longer reads the whole store anew.
 const KEPT: Duration = Duration::from_secs(600);
 /// Time for which rows stay after the compaction that made them invisible, so that the other processes can take in what precedes it.

@@ -1,0 +1,262 @@
+//! Puts a backup in the place of a stopped cluster, and prepares that cluster's other controllers to join it.
+//!
+//! ```text
+//! check, copy a database server's store ─► `restoring` ─► set the cluster aside ─► move the backup in ─► remove `restoring`
+//! ```
+//! Invariant: nothing of the cluster changes until the restored database is complete and on its final disk. From then on no k0s starts
+//! until the command has finished, and it can be repeated. The result is what a restore into an empty directory leaves, so an older
+//! release opens it. `k0s restore` calls this. The service, the pods and the record of the last upgrade are not touched.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use kine_rs::backend::{Endpoint, SqlContents, SqlFailure, SqlOptions, sqlite_has_data};
+use kine_rs::conversion::{self, ConversionError};
+use tokio::runtime::Runtime;
+use worker::host::files::FileError;
+use worker::host::paths::Paths;
+
+use super::replaced::{self, Replaced};
+use super::restore::{self, Restore, RestoreError, check_complete, move_into};
+use super::{CHANGING, KEYS};
+use crate::config::{self, Datastore, HostAddresses, Overrides, StorageType};
+use crate::datastore::existing::{self, Remembered};
+use crate::pki::{authorities, journal};
+
+/// Longer than the 30 s after which a process that was killed no longer counts as a user of a database.
+const UNUSED_WITHIN: Duration = Duration::from_secs(45);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReplaceError {
+    #[error(
+        "the archive is a backup of another cluster, whose CA is not the one in {0}, so nothing was replaced: check the archive and \
+         --data-dir; to replace this cluster all the same, move {0} away and repeat the command"
+    )]
+    OtherCluster(PathBuf),
+    #[error(
+        "this controller keeps its data in {0}, which the archive's configuration does not name, so nothing was replaced: name the \
+         configuration of the next start with --config"
+    )]
+    UnknownStorage(String),
+    #[error(
+        "k0s cannot restore into an external etcd (spec.storage.etcd.externalCluster), so nothing was replaced: restore etcd's own \
+         snapshot with etcdutl, or configure another storage and repeat the command"
+    )]
+    ExternalEtcd,
+    #[error(
+        "{0} contains data that this controller has not used, so nothing was replaced: name a new or empty database in \
+         spec.storage.kine.dataSource"
+    )]
+    ForeignStore(String),
+    #[error(
+        "another controller still uses the {0}, so nothing was replaced: run `k0s stop` on all controllers"
+    )]
+    InUse(String),
+    #[error(
+        "cannot save the content of the {database}, so nothing was replaced: remove the cause, or name a new or empty database in \
+         spec.storage.kine.dataSource"
+    )]
+    Unsaved { database: String, source: Box<ConversionError> },
+    #[error("{0} contains no data of a controller: check --data-dir")]
+    NoController(PathBuf),
+    #[error(transparent)]
+    Database(#[from] SqlFailure),
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
+    #[error(transparent)]
+    File(#[from] FileError),
+}
+
+/// Replaces the cluster by a backup that was prepared for [`Destination::Occupied`](super::Destination). `configured` is the datastore
+/// of the next start; without it, that of the archive counts. Blocks.
+pub(crate) fn replace(
+    restore: Restore<'_>,
+    configured: Option<Datastore>,
+    runtime: &Runtime,
+) -> Result<(), ReplaceError> {
+    let paths = restore.paths();
+    check_same_cluster(&restore)?;
+    let known = replaced::known_stores(paths)?;
+    let datastore = next_datastore(&restore, configured, &known)?;
+    let outside = match &datastore {
+        Datastore::ExternalEtcd(_) => return Err(ReplaceError::ExternalEtcd),
+        Datastore::Sqlite { file } if *file != paths.database() => Outside::of_file(file, &restore, &known)?,
+        Datastore::Postgres(address) | Datastore::Mysql(address) => {
+            Outside::of_server(address.clone().into(), &restore, &known, runtime)?
+        }
+        Datastore::Sqlite { .. } | Datastore::Raft { .. } => Outside::Nothing,
+    };
+
+    restore::claim(paths)?;
+    let replaced = Replaced::begin(paths)?;
+    match &outside {
+        Outside::Nothing => {}
+        Outside::File { file, .. } => replaced.take_database(file)?,
+        Outside::Server { server, copy } => {
+            replaced.take_database(copy)?;
+            // The next start fills the empty database from `db/state.db`.
+            runtime.block_on(server.drop_store())?;
+        }
+    }
+    let in_archive = |name: &&str| restore.directory().join(name).is_dir();
+    replaced.take_cluster(&Vec::from_iter(CHANGING.into_iter().filter(in_archive)))?;
+    if let Outside::File { file, restored } = &outside {
+        move_into(restored, file)?;
+        restore::sync(file)?;
+        // Otherwise a start with another storage would find no data, and begin an empty cluster.
+        existing::remember(&datastore, paths)?;
+    }
+    restore.move_to_place()?;
+    Ok(replaced.end()?)
+}
+
+/// Sets this controller's data aside, so that its next start can only join a cluster. A database server is not touched.
+pub(crate) fn prepare_to_rejoin(paths: &Paths) -> Result<(), ReplaceError> {
+    let is_repeated = check_complete(paths).is_err() || authorities::are_imported(&paths.pki_dir());
+    if !is_repeated && !existing::is_remembered(paths) && !paths.pki("admin.conf").exists() {
+        return Err(ReplaceError::NoController(paths.data_dir.clone()));
+    }
+    let _lock = restore::lock(paths)?;
+    restore::claim(paths)?;
+    restore::make_database_dir(paths)?;
+    let replaced = Replaced::begin(paths)?;
+    replaced.take_cluster(&[])?;
+    authorities::mark_imported(&paths.pki_dir())?;
+    Ok(replaced.end()?)
+}
+
+/// The part of the store that is not in `<data>/db`.
+enum Outside {
+    Nothing,
+    /// A SQLite database at a path of the user's choice, with the restored one beside it.
+    File {
+        file: PathBuf,
+        restored: PathBuf,
+    },
+    /// PostgreSQL or MySQL. The SQLite database `copy` has its content, unless it had none.
+    Server {
+        server: SqlOptions,
+        copy: PathBuf,
+    },
+}
+
+impl Outside {
+    fn of_file(file: &Path, restore: &Restore<'_>, known: &[Remembered]) -> Result<Outside, ReplaceError> {
+        // Upstream's k0s records no store.
+        let is_own = known.is_empty() || known.iter().any(|store| Path::new(&store.place) == file);
+        if file.is_dir() || sqlite_has_data(file) && !is_own {
+            return Err(ReplaceError::ForeignStore(file.display().to_string()));
+        }
+        // SQLite follows a link, and keeps its other files beside the real one.
+        let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
+        let directory = atomic_file::directory_of(&file);
+        fs::create_dir_all(directory).map_err(FileError::on("create directory", directory))?;
+        let restored = file.with_added_extension("restoring");
+        move_into(&restore.database(), &restored)?;
+        Ok(Outside::File { file, restored })
+    }
+
+    fn of_server(
+        server: SqlOptions,
+        restore: &Restore<'_>,
+        known: &[Remembered],
+        runtime: &Runtime,
+    ) -> Result<Outside, ReplaceError> {
+        let name = server.address.to_string();
+        let copy = restore.directory().join("replaced.db");
+        // Unlike the survey, this does not wait for a server that is down.
+        let is_empty = runtime.block_on(server.is_empty())?;
+        if is_empty {
+            wait_until_unused(&server, runtime)?;
+            return Ok(Outside::Server { server, copy });
+        }
+        let place = format!("the {name}");
+        let is_own = match server.survey()? {
+            // Release 100 records no id.
+            SqlContents::Store { cluster_id } => known
+                .iter()
+                .any(|store| store.cluster_id.map_or(store.place == place, |own| own == cluster_id)),
+            SqlContents::Nothing | SqlContents::GoKine => false,
+        };
+        if !is_own {
+            return Err(ReplaceError::ForeignStore(place));
+        }
+        wait_until_unused(&server, runtime)?;
+        tracing::info!("saving the content of {place}");
+        conversion::copy(&Endpoint::Sql(server.clone()), &Endpoint::sqlite(&copy), 0)
+            .map_err(|error| ReplaceError::Unsaved { database: name.clone(), source: Box::new(error) })?;
+        // A controller may have started meanwhile. The copy has counted as one user itself.
+        if runtime.block_on(server.reports_of_users())?.len() > 1 {
+            return Err(ReplaceError::InUse(name));
+        }
+        Ok(Outside::Server { server, copy })
+    }
+}
+
+/// Waits until the processes that have reported to the database recently are taken for gone. Fails if one of them reports again.
+fn wait_until_unused(server: &SqlOptions, runtime: &Runtime) -> Result<(), ReplaceError> {
+    let newest_report = || runtime.block_on(server.reports_of_users()).map(|times| times.into_iter().max());
+    let Some(first) = newest_report()? else { return Ok(()) };
+    tracing::info!(
+        "a controller has used the {} in the last 30 s: waiting to see if it still runs",
+        server.address
+    );
+    let deadline = Instant::now() + UNUSED_WITHIN;
+    while let Some(newest) = newest_report()? {
+        if newest > first || Instant::now() > deadline {
+            return Err(ReplaceError::InUse(server.address.to_string()));
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+    Ok(())
+}
+
+/// Refuses an archive whose CA this cluster never had. One of the two may be from before a rotation.
+fn check_same_cluster(restore: &Restore<'_>) -> Result<(), ReplaceError> {
+    let own = restore.paths().pki_dir();
+    let saved = restore.directory().join(KEYS);
+    let knows = |keys: &Path, other: &Path| {
+        fs::read_to_string(other.join("ca.crt")).is_ok_and(|ca| journal::is_own_ca(keys, &ca))
+    };
+    // An interrupted attempt has moved a part of the keys.
+    let has_keys = own.join("ca.crt").exists() && check_complete(restore.paths()).is_ok();
+    match has_keys && !knows(&own, &saved) && !knows(&saved, &own) {
+        true => Err(ReplaceError::OtherCluster(own)),
+        false => Ok(()),
+    }
+}
+
+/// The datastore that the next start opens. A store elsewhere is left as it is, but only on the word of this machine's configuration:
+/// a start that still named it would go on with the old data.
+fn next_datastore(
+    restore: &Restore<'_>,
+    configured: Option<Datastore>,
+    known: &[Remembered],
+) -> Result<Datastore, ReplaceError> {
+    let paths = restore.paths();
+    let is_guessed = configured.is_none();
+    let datastore = configured
+        .or_else(|| datastore_of_archive(restore))
+        .unwrap_or_else(|| Datastore::Sqlite { file: paths.database() });
+    let replaced = [existing::place(&datastore, paths).into(), paths.database_dir(), paths.database()];
+    match known.first().filter(|store| !replaced.contains(&PathBuf::from(&store.place))) {
+        Some(store) if is_guessed => return Err(ReplaceError::UnknownStorage(store.place.clone())),
+        Some(store) => tracing::warn!(
+            "this controller kept its data in {}, and the restored cluster uses {}",
+            store.place,
+            existing::place(&datastore, paths)
+        ),
+        None => {}
+    }
+    Ok(datastore)
+}
+
+/// `None` if the archive has no valid configuration, which the restore has reported.
+fn datastore_of_archive(restore: &Restore<'_>) -> Option<Datastore> {
+    let data_dir = &restore.paths().data_dir;
+    let overrides = Overrides { storage: None, default_storage: StorageType::Etcd, data_dir };
+    let loaded = config::parse(restore.configuration.as_ref()?, &overrides, &HostAddresses::detect().ok()?);
+    loaded.ok()?.config.spec.datastore(data_dir).ok()
+}
