@@ -39,6 +39,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::process::Pid;
+use sha2::{Digest, Sha256};
 use worker::host::causes::with_causes;
 use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
@@ -126,6 +127,18 @@ fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
     files::sync(to)
 }
 
+fn has_same_content(first: &Path, second: &Path) -> Result<bool, FileError> {
+    let size = |file: &Path| fs::metadata(file).map(|found| found.len()).map_err(FileError::on("read", file));
+    let checksum = |file: &Path| {
+        let mut hash = Sha256::new();
+        File::open(file)
+            .and_then(|mut opened| io::copy(&mut opened, &mut hash))
+            .map(|_| hash.finalize())
+            .map_err(FileError::on("read", file))
+    };
+    Ok(size(first)? == size(second)? && checksum(first)? == checksum(second)?)
+}
+
 /// A new file, and what is expected of it.
 #[derive(Debug, Clone)]
 pub struct Wanted {
@@ -141,6 +154,7 @@ pub struct Upgrade {
     installed: Installed,
     /// Release of the new file.
     pub version: String,
+    is_installed: bool,
     _lock: File,
 }
 
@@ -174,7 +188,13 @@ impl Upgrade {
                     .to_owned(),
             ));
         }
-        let mut upgrade = Upgrade { paths: paths.clone(), installed, version: String::new(), _lock: lock };
+        let mut upgrade = Upgrade {
+            paths: paths.clone(),
+            installed,
+            version: String::new(),
+            is_installed: false,
+            _lock: lock,
+        };
         let (file, old) = (upgrade.installed.downloaded(), &upgrade.installed.0);
         fetcher.get(&wanted.source, wanted.sha256.as_deref(), &file).await?;
         let mode = fs::metadata(old).map_err(FileError::on("read", old))?.permissions();
@@ -188,7 +208,15 @@ impl Upgrade {
         let examined = examine::new_file(&file, &Expected { releases, older }, paths).await;
         upgrade.version =
             examined.map_err(|reason| UpgradeError::Refused(format!("{} {reason}", wanted.source)))?;
+        let old = old.clone();
+        upgrade.is_installed = blocking(move || has_same_content(&file, &old)).await?;
         Ok(upgrade)
+    }
+
+    /// True if the installed binary already has the new file's content. A trial would then replace the previous binary and its backup,
+    /// which a rollback needs, by copies of the current release.
+    pub(crate) fn is_installed(&self) -> bool {
+        self.is_installed
     }
 
     /// The images that come with the new file from `source`, if this node needs them.

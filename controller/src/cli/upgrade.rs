@@ -127,6 +127,9 @@ impl Upgrade {
             }
             None => upgrade.images(&fetcher, &new.source).await?,
         };
+        if upgrade.is_installed() {
+            return self.repeat(&installed, &version, bundle, paths, running).await;
+        }
         let is_checked = running.is_some() && !self.no_trial;
         let is_controller = running.as_ref().is_some_and(|status| status.role == "controller");
         let prober = (is_checked && is_controller).then(|| checks::prober(located)).transpose()?;
@@ -207,6 +210,33 @@ impl Upgrade {
                 }
             }
         }
+    }
+
+    /// Does what may be left to do for a binary that is already installed: its images, and the restart of a k0s of another release.
+    async fn repeat(
+        &self,
+        installed: &Installed,
+        version: &str,
+        bundle: Option<Bundle>,
+        paths: &Paths,
+        running: Option<Status>,
+    ) -> anyhow::Result<()> {
+        eprintln!(
+            "{version} is already installed as {}, with the same checksum. The previous binary and its backup are unchanged",
+            installed.0.display()
+        );
+        if self.dry_run {
+            return Ok(());
+        }
+        if let Some(bundle) = bundle {
+            bundle.install().await?;
+            eprintln!("installed the images");
+        }
+        let outdated = running.filter(|running| running.version != version);
+        if let Some(running) = &outdated {
+            eprintln!("restarting k0s, which still runs {}", running.version);
+        }
+        restart(paths, outdated).await
     }
 }
 

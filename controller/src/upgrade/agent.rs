@@ -63,6 +63,8 @@ struct Follower {
 struct Facts {
     signal: Option<Signal>,
     record: Result<Option<Record>, String>,
+    /// True if this process has examined the signal's file, and has not begun a trial of it.
+    is_prepared: bool,
 }
 
 #[derive(Debug)]
@@ -101,10 +103,12 @@ impl Part for Follower {
             }
             None => None,
         };
-        Ok(Facts { signal, record: Record::read(&self.agent.paths).map_err(|error| with_causes(&error)) })
+        let record = Record::read(&self.agent.paths).map_err(|error| with_causes(&error));
+        let is_prepared = signal.as_ref().is_some_and(|signal| self.agent.has_prepared(signal));
+        Ok(Facts { signal, record, is_prepared })
     }
 
-    fn decide(Facts { signal, record }: Facts, decision: &mut Decision<Step>) {
+    fn decide(Facts { signal, record, is_prepared }: Facts, decision: &mut Decision<Step>) {
         let subject = Subject::warning(SUBJECT);
         let Some(signal) = signal else {
             decision.step(subject, Step::Forget);
@@ -118,6 +122,8 @@ impl Part for Follower {
                 Step::Forget
             }
             (_, Err(reason)) => Step::Report(Err(failed(reason)), signal),
+            // The file is the installed one, so there is nothing to try.
+            (Some(Phase::Restart), Ok(None)) if is_prepared => Step::Restart(signal.message().to_owned()),
             (Some(Phase::Restart), Ok(record)) => {
                 // The guard writes the record, and no watch tells of that.
                 decision.again_after = Some(LOOK_EVERY);
@@ -172,6 +178,7 @@ fn follow_trial(signal: Signal, record: Option<Record>) -> Option<Step> {
         }
         Some(Record { state: State::Installed, .. }) => Ok(Some(Phase::UnCordoning)),
         Some(Record { from, reason, .. }) => Err(failed(format!("went back to {from}: {reason}"))),
+        None if Release::parse(signal.message()) == Some(Release::own()) => Ok(Some(Phase::UnCordoning)),
         None if Release::parse(&file.version) == Some(Release::own())
             || file.forceupdate && signal.attempt.is_empty() =>
         {
@@ -278,10 +285,8 @@ impl Agent {
     async fn report(&self, signal: &Signal, outcome: &Outcome) -> Result<(), Failure> {
         let next = match outcome {
             Ok(None) => return Ok(()),
-            Ok(Some(Phase::Cordoning)) => signal.in_phase(
-                Phase::Cordoning,
-                self.prepared.get().as_ref().map_or("", |(_, upgrade)| &upgrade.version),
-            ),
+            Ok(Some(phase @ (Phase::Cordoning | Phase::Restart))) => signal
+                .in_phase(*phase, self.prepared.get().as_ref().map_or("", |(_, upgrade)| &upgrade.version)),
             Ok(Some(phase)) => signal.in_phase(*phase, ""),
             Err((phase, reason)) => {
                 tracing::error!("the Plan {} has failed on this machine: {reason}", signal.plan_id);
@@ -345,8 +350,12 @@ impl Agent {
         Ok(Wanted { source, sha256, version: (!file.forceupdate).then(|| file.version.clone()) })
     }
 
+    fn has_prepared(&self, signal: &Signal) -> bool {
+        self.prepared.get().as_ref().is_some_and(|(id, _)| *id == signal.id())
+    }
+
     async fn prepare(&self, signal: &Signal, file: &File) -> Result<(), (Phase, String)> {
-        if self.prepared.get().as_ref().is_some_and(|(id, _)| *id == signal.id()) {
+        if self.has_prepared(signal) {
             return Ok(());
         }
         *self.prepared.get() = None;
@@ -375,6 +384,10 @@ impl Agent {
 
     async fn apply(&self, signal: &Signal, file: &File) -> Outcome {
         self.prepare(signal, file).await?;
+        // With `forceupdate`, k0s only restarts, so that the last real upgrade can still be rolled back.
+        if self.prepared.get().as_ref().is_some_and(|(_, upgrade)| upgrade.is_installed()) {
+            return Ok(Some(Phase::Restart));
+        }
         let (id, upgrade) = self.prepared.get().take().expect("it was just prepared");
         if let Some(client) = (self.connect)().await.filter(|_| self.role == Role::Worker) {
             skew::of_worker(&client, &upgrade.version).await.map_or(Ok(()), |reason| Err(failed(reason)))?;
@@ -429,6 +442,7 @@ mod tests {
             Decision::of::<Follower>(Facts {
                 signal: Some(signal.in_phase(phase, "")),
                 record: Ok(recorded.map(record)),
+                is_prepared: false,
             })
             .assert(expected);
         }
@@ -436,8 +450,23 @@ mod tests {
         Decision::of::<Follower>(Facts {
             signal: Some(signal.in_phase(Phase::Restart, "")),
             record: Ok(None),
+            is_prepared: false,
         })
         .assert(&["Succeed("]);
+    }
+
+    #[test]
+    fn the_installed_file_causes_one_restart_and_no_trial() {
+        let mut signal = Signal { attempt: "a".to_owned(), ..Signal::default() };
+        signal.command.k0supdate = Some(File { forceupdate: true, ..File::default() });
+        for (told, is_prepared, expected) in [
+            (crate::release::K0S, true, "Restart(\"v"),
+            (crate::release::K0S, false, "Report(Ok(Some(UnCordoning))"),
+            ("", false, "it has no record"),
+        ] {
+            let signal = Some(signal.in_phase(Phase::Restart, told));
+            Decision::of::<Follower>(Facts { signal, record: Ok(None), is_prepared }).assert(&[expected]);
+        }
     }
 
     #[test]

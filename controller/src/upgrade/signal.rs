@@ -94,7 +94,7 @@ pub struct Progress {
     pub status: Phase,
     #[serde(default)]
     pub timestamp: String,
-    /// Not in upstream: the reason of a failure, or in `Cordoning` the release of the file.
+    /// Not in upstream: the reason of a failure, or the release of the file in `Cordoning` and in a `Restart` without a trial.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
@@ -122,6 +122,10 @@ impl Signal {
 
     pub fn phase(&self) -> Option<Phase> {
         self.status.as_ref().map(|progress| progress.status)
+    }
+
+    pub(crate) fn message(&self) -> &str {
+        self.status.as_ref().map_or("", |progress| &progress.message)
     }
 
     pub fn in_phase(&self, status: Phase, message: &str) -> Signal {

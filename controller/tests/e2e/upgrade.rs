@@ -149,6 +149,27 @@ fn outcome_of(cluster: &Cluster, id: &str, command: Value) -> (String, String) {
     (text(&status["state"]), text(&status["commands"][0]["description"]))
 }
 
+/// `forced` is a command of a Plan with `forceupdate` for the same file.
+fn the_installed_file_leaves_the_rollback_alone(cluster: &Cluster, file: &Path, forced: Value) {
+    let rescue = || {
+        let upgrade = cluster.data_dir().join("upgrade");
+        [cluster.dir().join("k0s.previous"), upgrade.join("backup.tar.gz"), upgrade.join("record.json")]
+            .map(|file| sha256(&file))
+    };
+    let before = rescue();
+    let api_server = cluster.component("kube-apiserver").unwrap().0;
+    for flags in [&[][..], &["--no-trial"], &["--dry-run"]] {
+        let output =
+            cluster.command(&[&["upgrade", file.to_str().unwrap()], flags].concat()).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && said.contains("is already installed"), "{said}");
+    }
+    assert_eq!(cluster.component("kube-apiserver").unwrap().0, api_server);
+    assert_eq!(outcome_of(cluster, "again", forced).0, "Completed");
+    assert_ne!(cluster.component("kube-apiserver").unwrap().0, api_server);
+    assert_eq!(rescue(), before);
+}
+
 #[test]
 fn a_trial_goes_back_through_a_power_cut_and_on_a_full_disk() {
     if !disk::is_possible("a_trial_goes_back_through_a_power_cut_and_on_a_full_disk") {
@@ -240,9 +261,10 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
 
     let mut forced = plan(&sound, &sha256(&sound));
     forced["forceupdate"] = true.into();
-    assert_eq!(outcome_of(&cluster, "sound", forced).0, "Completed");
+    assert_eq!(outcome_of(&cluster, "sound", forced.clone()).0, "Completed");
     assert_eq!((size(&installed), size(&dir.join("k0s.previous"))), (new, old));
     assert!(!cluster.k0s(&["status"]).contains("Problem"));
+    the_installed_file_leaves_the_rollback_alone(&cluster, &sound, forced);
 
     cluster.k0s(&["upgrade", "--rollback"]);
     assert_eq!(size(&installed), old);
