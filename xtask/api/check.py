@@ -32,7 +32,7 @@ def main():
     gc.disable()
     rows = [line.split("\t") for file in PROMISED.glob("*.txt") for line in file.read_text().splitlines()]
     promised = {path: set(facts) for path, *facts in rows}
-    current = Api(Build(list(map(json.loads, sys.stdin))).documents(), promised).facts()
+    current = Build(list(map(json.loads, sys.stdin))).facts(promised)
     if lost := broken(promised, current):
         for path, facts in sorted(lost.items()):
             now = current[path] - promised[path] if path in current else ["removed"]
@@ -58,6 +58,8 @@ def rustdoc(arguments, variables):
     options = ["-Zunstable-options", "--output-format=json", "--output=-", "--crate-type=lib", "--cap-lints=allow"]
     # Without this, a public type in a private module would have no methods.
     options.append("--document-private-items")
+    # Programs can use an item that is marked #[doc(hidden)] like any other.
+    options.append("--document-hidden-items")
     return subprocess.check_output(["rustdoc", *options, *arguments], env=environment)
 
 
@@ -69,19 +71,25 @@ class Build:
             sys.exit("the API cannot be compared, because cargo has failed")
         command = ["cargo", "metadata", "--locked", "--format-version=1", "--filter-platform=host-tuple"]
         metadata = json.loads(subprocess.check_output(command))
-        members = (package for package in metadata["packages"] if package["id"] in metadata["workspace_members"])
-        # The crates in internal/ promise nothing.
-        internal = Path(metadata["workspace_root"]) / "internal"
-        self.members = [package for package in members if internal not in Path(package["manifest_path"]).parents]
         self.dependencies = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
         self.cache = Path(metadata["target_directory"]) / "api"
         self.scripts = {each["package_id"]: each for each in messages if each["reason"] == "build-script-executed"}
         self.libraries = {each["package_id"]: each for each in messages if is_checked_library(each)}
+        with_library = self.libraries.keys() & metadata["workspace_members"]
+        self.members = [package for package in metadata["packages"] if package["id"] in with_library]
+
+    def facts(self, promised):
+        libraries = [self.libraries[package["id"]] for package in self.members]
+        compiled = {library["target"]["name"]: Path(library["filenames"][0]) for library in libraries}
+        facts = Api(self.documents(), promised).all_facts(compiled)
+        for crate, package in zip(compiled, self.members):
+            facts[crate] |= {f"feature {name}" for name in package["features"]}
+        return facts
 
     def documents(self):
         self.cache.mkdir(exist_ok=True)
         with ThreadPoolExecutor(os.cpu_count()) as pool:
-            return list(pool.map(self.document, (each for each in self.members if each["id"] in self.libraries)))
+            return list(pool.map(self.document, self.members))
 
     def document(self, package):
         library, script = self.libraries[package["id"]], self.scripts.get(package["id"], {})

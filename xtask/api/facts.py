@@ -6,6 +6,8 @@ Facts name our types by a public path, never by the place of their definition, s
 
 from collections import defaultdict
 
+import probes
+
 # Stable Rust cannot name these traits, and compilers differ in them.
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 STANDARD_CRATES = {"std", "core", "alloc"}
@@ -57,6 +59,8 @@ class Api:
 
         self.names = {key: min(paths, key=lambda path: preference(key, path)) for key, paths in self.paths.items()}
         self.pending = list(self.paths)
+        # Questions for the compiler, by path and fact.
+        self.probes = {}
 
     def add_path(self, path, key):
         # A function may have the name of a module.
@@ -90,6 +94,13 @@ class Api:
             self.names[key] = crate + UNNAMED + path[-1]
             self.pending.append(key)
         return self.names[key]
+
+    def all_facts(self, libraries):
+        """The facts that rustdoc shows, and those that the compiler confirms for the compiled `libraries`."""
+        facts = self.facts()
+        for path, fact in probes.compiling(self.probes, libraries):
+            facts[path].add(fact)
+        return facts
 
     def facts(self):
         facts = defaultdict(set)
@@ -134,9 +145,14 @@ class Crate:
     def describe(self, path, item):
         """Yields the facts of an item and its members, each with its path."""
         kind, inner = tagged(item["inner"])
+        # rustdoc leaves out the auto traits of a hidden type.
+        if kind in ("struct", "enum") and {"other": "#[doc(hidden)]"} in item["attrs"]:
+            self.api.probes |= {(path, f"impl {name}"): probes.implements(path, name) for name in probes.AUTO_TRAITS}
         match kind:
             case "function":
                 yield path, self.function(inner, self.generics(inner["generics"]))
+                if inner["header"]["is_async"] or "impl " in self.type(inner["sig"]["output"]):
+                    self.api.probes[path, "result is Send"] = probes.result_is_send(path, len(inner["sig"]["inputs"]))
                 if inner["header"]["is_const"]:
                     yield path, "const"
             case "constant" | "assoc_const":
