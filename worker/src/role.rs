@@ -208,7 +208,8 @@ impl Worker {
         ready: impl AsyncFnOnce(),
     ) -> Result<Infallible, WorkerError> {
         self.report_start();
-        let (paths, name) = (&options.paths, options.kubelet.node_name());
+        let paths = &options.paths;
+        let name = options.kubelet.node_name();
         identity::check_name(&name)?;
         self.runtime = Some(runtime_client(options));
         let search = SearchPath::of(paths);
@@ -320,7 +321,8 @@ impl Worker {
                 )
                 .collect(),
         };
-        let ((restarts, asked), renewed) = (mpsc::channel(1), Notify::new());
+        let (restarts, asked) = mpsc::channel(1);
+        let renewed = Notify::new();
         let trust = Trust { options, connection: &connection, claim: &claim, name: &name, restarts };
         tokio::select! {
             ended = joined => ended,

@@ -29,7 +29,8 @@ async fn images_are_pinned_as_long_as_a_file_has_them() {
     let containerd = Containerd::start(dir.path()).await;
     let directory = dir.path().join("images");
     fs::create_dir(&directory).unwrap();
-    let (ctr, socket) = (bin_dir().join("ctr"), containerd.socket.clone());
+    let ctr = bin_dir().join("ctr");
+    let socket = containerd.socket.clone();
     let mut bundles = Bundles { directory, ctr, socket, progress: Progress::default() };
     let write =
         |file: &str, content: Vec<u8>| fs::write(dir.path().join("images").join(file), content).unwrap();
@@ -68,7 +69,8 @@ async fn images_are_pinned_as_long_as_a_file_has_them() {
     let client = Client::new(&containerd.socket);
     let by_digest = format!("example.com/d@{}", manifest("example.com/d:1"));
     assert!(client.image(&by_digest).await.unwrap().is_some());
-    let (tagged, by_digest) = ("example.com/e:1", format!("example.com/e@{}", manifest("e")));
+    let tagged = "example.com/e:1";
+    let by_digest = format!("example.com/e@{}", manifest("e"));
     let both = format!("{tagged}@{}", manifest("e"));
     let mut bzip2 = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());
     bzip2.write_all(&archive_of(Image::new("e"), name, &both)).unwrap();
@@ -113,7 +115,8 @@ async fn files_of_an_imported_image_survive_a_power_cut() {
     let directory = dir.path().join("images");
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("a.tar"), archive("io.containerd.image.name", "example.com/a:1")).unwrap();
-    let (ctr, socket) = (bin_dir().join("ctr"), containerd.socket.clone());
+    let ctr = bin_dir().join("ctr");
+    let socket = containerd.socket.clone();
     Bundles { directory, ctr, socket, progress: Progress::default() }.update().await;
     disk.cut_power([containerd.process.id()]).unwrap();
     drop(containerd);

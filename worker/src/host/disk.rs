@@ -37,7 +37,8 @@ pub async fn follow(paths: Paths) {
 
 fn fault(directory: &Path) -> Option<(Severity, &'static str, &'static str)> {
     let disk = statvfs(directory).ok()?;
-    let (size, free) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);
+    let size = disk.f_blocks * disk.f_frsize;
+    let free = disk.f_bavail * disk.f_frsize;
     if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
         Some((
             Severity::NotReady,

@@ -111,7 +111,8 @@ pub fn stage(paths: &Paths, is_repeatable: bool) -> Result<(), StageError> {
 
 /// Gives the system images among the programs in `dir` a link where a worker finds them.
 pub fn link_images(dir: &Path, paths: &Paths) -> Result<(), PayloadError> {
-    let (images, link) = (dir.join(IMAGES), paths.images_dir().join(IMAGES_LINK));
+    let images = dir.join(IMAGES);
+    let link = paths.images_dir().join(IMAGES_LINK);
     let linked = fs::create_dir_all(paths.images_dir()).and_then(|()| payload::replace_link(&images, &link));
     linked.map_err(|source| PayloadError::Link { path: link, source })
 }

@@ -68,7 +68,8 @@ impl Firewall {
             let output = places.iter().find_map(|place| run(place).ok());
             output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
         };
-        let (mut tables, of_nft) = (BTreeMap::new(), nft_tables());
+        let mut tables = BTreeMap::new();
+        let of_nft = nft_tables();
         // Asking for a table that does not exist would create it.
         let has_legacy =
             std::fs::read_to_string("/proc/net/ip_tables_names").is_ok_and(|names| names.contains("filter"));

@@ -130,7 +130,8 @@ pub enum Instance {
 /// The paths in a file that another user wrote are replaced by the usual ones: otherwise `sudo k0s kubectl --data-dir ...`
 /// would execute that user's programs as root.
 pub fn of_running_instance(paths: &Paths) -> Result<Instance, RuntimeConfigError> {
-    let (config, lock) = (&paths.runtime_config(), &paths.runtime_lock());
+    let config = &paths.runtime_config();
+    let lock = &paths.runtime_lock();
     match is_locked(lock) {
         Ok(true) => {}
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {

@@ -211,8 +211,9 @@ impl JoinToken {
         };
         let context_name = document["current-context"].as_str().unwrap_or_default();
         let context = named("contexts", context_name).ok_or_else(|| unusable("no current context"))?;
-        let [cluster_name, user_name] =
-            ["cluster", "user"].map(|key| context["context"][key].as_str().unwrap_or_default().to_owned());
+        let in_context = |key: &str| context["context"][key].as_str().unwrap_or_default().to_owned();
+        let cluster_name = in_context("cluster");
+        let user_name = in_context("user");
         if user_name != role.user() {
             return Err(TokenError::WrongRole { found: user_name, expected: role.user(), role });
         }

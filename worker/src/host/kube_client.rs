@@ -86,7 +86,8 @@ where
 
     fn call(&mut self, request: Request<Sent>) -> Self::Future {
         let is_watch = request.uri().query().unwrap_or_default().split('&').any(|pair| pair == "watch=true");
-        let (begun, limit) = (Instant::now(), if is_watch { self.watch } else { self.request });
+        let begun = Instant::now();
+        let limit = if is_watch { self.watch } else { self.request };
         let head_limit = self.request;
         let late =
             |limit: Duration| BoxError::from(format!("the API server has not answered within {limit:?}"));
@@ -112,7 +113,8 @@ mod tests {
 
     #[tokio::test]
     async fn replies_that_stall_end_in_time() {
-        let [request, watch] = [10, 20].map(Duration::from_millis);
+        let request = Duration::from_millis(10);
+        let watch = Duration::from_millis(20);
         for (uri, limit) in [("/silent", "10ms"), ("/a", "10ms"), ("/a?&watch=true", "20ms")] {
             let server = service_fn(|request: Request<()>| async move {
                 if request.uri() == "/silent" {

@@ -48,7 +48,9 @@ pub fn yaml(value: &impl Serialize) -> String {
 impl fmt::Display for Kubeconfig<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scalar = |text: &str| yaml(&text).trim_end().to_owned();
-        let (cluster, context, user) = (scalar(self.cluster), scalar(self.context), scalar(self.user));
+        let cluster = scalar(self.cluster);
+        let context = scalar(self.context);
+        let user = scalar(self.user);
         write!(
             f,
             "apiVersion: v1\n\

@@ -46,7 +46,8 @@ fn cgroup_files(proc_cgroup: &str) -> Vec<String> {
     let mut files = Vec::new();
     for line in proc_cgroup.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
+        let Some(controllers) = fields.next() else { continue };
+        let Some(path) = fields.next() else { continue };
         let (root, file) = match controllers {
             "" => ("/sys/fs/cgroup", "memory.max"),
             memory if memory.split(',').any(|name| name == "memory") => {

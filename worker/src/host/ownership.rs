@@ -160,7 +160,8 @@ impl Directory<'_> {
 
     /// The share that the marker records. A marker that another user could have put there does not count.
     pub fn marked(self) -> Option<Share> {
-        let (marker, directory) = (self.marker().symlink_metadata().ok()?, self.path.metadata().ok()?);
+        let marker = self.marker().symlink_metadata().ok()?;
+        let directory = self.path.metadata().ok()?;
         if !marker.is_file() || !(files::is_trusted(&marker) || marker.uid() == directory.uid()) {
             return None;
         }

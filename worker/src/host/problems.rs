@@ -66,7 +66,8 @@ impl Reporter {
     /// Sets the subject's problem, and logs it as `subject: message; remedy` unless it is the same as before. Neither text may contain a
     /// secret, or a number that changes at each call.
     pub fn report(&self, severity: Severity, message: impl Into<String>, remedy: impl Into<String>) {
-        let (mut message, remedy) = (message.into(), remedy.into());
+        let mut message = message.into();
+        let remedy = remedy.into();
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         let since = rfc3339(OffsetDateTime::now_utc().truncate_to_second());
         let mut problem = Problem { subject: self.subject.clone(), severity, message, remedy, since };
@@ -152,7 +153,8 @@ mod tests {
     fn a_problem_lasts_until_it_is_resolved_or_its_reporter_is_gone() {
         let of_test = || current().into_iter().filter(|problem| problem.subject.starts_with("test "));
         let listed = || of_test().map(|problem| problem.to_string()).collect::<Vec<_>>();
-        let (disk, stack) = (Reporter::new("test disk"), Reporter::new("test stack"));
+        let disk = Reporter::new("test disk");
+        let stack = Reporter::new("test stack");
         disk.report(Severity::Warning, "is nearly full", "free some space");
         stack.report(Severity::Error, "a is refused", "");
         stack.report(Severity::Error, "b is refused", "");

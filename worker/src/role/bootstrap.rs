@@ -180,7 +180,8 @@ impl ApiAccess {
 
     /// True if both trust a common CA. While a CA is replaced, a file has the old one and the new one.
     pub(super) fn shares_a_ca_with(&self, other: &ApiAccess) -> bool {
-        let (own, others) = (self.ca_certificate(), other.ca_certificate());
+        let own = self.ca_certificate();
+        let others = other.ca_certificate();
         own == others || !certificates::all_in(&own).is_disjoint(&certificates::all_in(&others))
     }
 

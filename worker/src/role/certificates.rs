@@ -36,7 +36,8 @@ pub fn client_file(kubelet_dir: &Path) -> PathBuf {
 
 /// Gives the kubelet its first certificate for the API server. Certificate and key are PEM.
 pub fn store_first_certificate(kubelet_dir: &Path, certificate: &[u8], key: &str) -> Result<(), FileError> {
-    let (directory, current) = (certificate_dir(kubelet_dir), client_file(kubelet_dir));
+    let directory = certificate_dir(kubelet_dir);
+    let current = client_file(kubelet_dir);
     let pair = [certificate.trim_ascii_end(), b"\n", key.as_bytes()].concat();
     files::ensure_directory(&directory, Access::new(0o755))?;
     files::replace(&directory.join(FIRST), &pair, Access::new(0o600))?;

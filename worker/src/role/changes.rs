@@ -38,7 +38,9 @@ pub(super) async fn follow_profile(
     source: &Source,
     controllers: &mut ControllerPorts,
 ) -> Infallible {
-    let (connection, mut profile, started) = (plan.connection, plan.profile.clone(), Instant::now());
+    let connection = plan.connection;
+    let mut profile = plan.profile.clone();
+    let started = Instant::now();
     let reporter = Reporter::new("load balancer");
     let mut retry = PORTS_AGAIN;
     loop {
@@ -78,7 +80,8 @@ pub(super) async fn follow_machine(
     (mut asked, renewed): (mpsc::Receiver<Restart>, &Notify),
 ) -> Infallible {
     let mut settings = plan.settings.subscribe();
-    let (client, mut of_runtime) = (runtime_client(plan.options), None);
+    let client = runtime_client(plan.options);
+    let mut of_runtime = None;
     let mut looks = tokio::time::interval(MACHINE_LOOK_EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

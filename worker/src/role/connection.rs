@@ -34,7 +34,8 @@ impl Connection {
         source: &Source,
         controllers: &mut ControllerPorts,
     ) -> Result<Connection, WorkerError> {
-        let (paths, kubelet_dir) = (&options.paths, &options.kubelet.root_dir);
+        let paths = &options.paths;
+        let kubelet_dir = &options.kubelet.root_dir;
         let access = ApiAccess::find(paths, kubelet_dir, &options.join)?;
         let stale = Stale::of(kubelet_dir, &options.kubelet.node_name());
         let Join::Cluster(token) = &options.join else {
@@ -125,7 +126,8 @@ impl Connection {
 
     /// A new worker waits for the cluster to know its token.
     async fn load(&self, source: &Source, client: &Client) -> Result<Profile, ProfileError> {
-        let (problem, mut first_refusal) = (Reporter::new("node"), None);
+        let problem = Reporter::new("node");
+        let mut first_refusal = None;
         loop {
             match source.load(client).await {
                 Err(error @ ProfileError::Unauthorized { .. })

@@ -170,7 +170,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_controller_that_hangs_or_fails_is_avoided_while_another_one_is_healthy() {
-        let [a, b] = [Answer::Ready; 2].map(watch::Sender::new);
+        let a = watch::Sender::new(Answer::Ready);
+        let b = watch::Sender::new(Answer::Ready);
         let (list, servers) = watch::channel(vec!["a:1".to_owned(), "b:1".to_owned()]);
         let avoided = watch::Sender::new(BTreeSet::new());
         let until =

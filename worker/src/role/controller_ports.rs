@@ -75,8 +75,9 @@ impl ControllerPorts {
 
     /// Keeps the ports away from unhealthy controllers.
     pub fn follow_health<'a>(&self, access: &'a ApiAccess) -> impl Future<Output = Infallible> + use<'a> {
-        let (servers, listed, avoided) =
-            (self.api_servers.subscribe(), self.listed.clone(), self.avoided.clone());
+        let servers = self.api_servers.subscribe();
+        let listed = self.listed.clone();
+        let avoided = self.avoided.clone();
         async move {
             controller_health::follow(servers, &listed, &avoided, OF_NODE, |server| {
                 Readyz::of_node(access, server)

@@ -288,7 +288,8 @@ impl Bundles {
         for (name, mut image) in pinned(&client).await? {
             let before = image.sources.len();
             image.sources.retain(|path, modified| {
-                let (path, imported) = (Path::new(path), &self.progress.imported);
+                let path = Path::new(path);
+                let imported = &self.progress.imported;
                 files.contains_key(path) && imported.get(path).is_none_or(|imported| imported == modified)
             });
             if image.sources.len() < before {

@@ -69,7 +69,8 @@ pub fn provide(choice: ModeChoice, search: &SearchPath, bin_dir: &Path) -> Resul
     let target = match choice {
         ModeChoice::Fixed(mode) => program(mode),
         ModeChoice::Auto => {
-            let (nft, legacy) = (program(Mode::Nft), program(Mode::Legacy));
+            let nft = program(Mode::Nft);
+            let legacy = program(Mode::Legacy);
             let in_use = nft
                 .as_ref()
                 .zip(legacy.as_ref())
@@ -224,8 +225,10 @@ mod tests {
 
     #[test]
     fn releases_are_compared_by_their_numbers() {
-        let [old, ours, new] =
-            ["1.8.5", "1.8.9", "1.8.11"].map(|number| release(&format!("iptables v{number} (nf_tables)\n")));
+        let release_of = |number: &str| release(&format!("iptables v{number} (nf_tables)\n"));
+        let old = release_of("1.8.5");
+        let ours = release_of("1.8.9");
+        let new = release_of("1.8.11");
         assert!(old < ours && ours < new);
     }
 }

@@ -152,7 +152,8 @@ impl KubeletOptions {
                 "--taints={taint} is ignored because it names no effect, such as {taint}:NoSchedule"
             );
         }
-        let (ca, config) = (run_dir.join("ca.crt"), run_dir.join("config.yaml"));
+        let ca = run_dir.join("ca.crt");
+        let config = run_dir.join("config.yaml");
         files::ensure(&ca, facts.ca_certificate, Access::new(CA_MODE))?;
         let has_own_containerd =
             facts.runtime_endpoint.ends_with(&*paths.containerd_socket().to_string_lossy());
@@ -218,8 +219,8 @@ impl KubeletOptions {
             // Without it the kubelet refuses to start since Kubernetes 1.35.
             set_default("failCgroupV1", json!(false));
         }
-        let (of_pods, of_images) =
-            (DiskReserve::of(machine.pods_disk_bytes), DiskReserve::of(machine.images_disk_bytes));
+        let of_pods = DiskReserve::of(machine.pods_disk_bytes);
+        let of_images = DiskReserve::of(machine.images_disk_bytes);
         let of_memory = (machine.memory_bytes < SMALL_MEMORY_BYTES).then_some(machine.memory_bytes / 10);
         if of_pods.is_some() || of_images.is_some() || of_memory.is_some() {
             set_default("evictionHard", eviction(of_memory, of_pods.as_ref(), of_images.as_ref()));

@@ -79,7 +79,9 @@ impl LoadBalancer {
     pub async fn run(self) {
         let serve = |(client, _)| {
             let servers = self.servers.borrow().clone();
-            let (avoided, first, next) = (self.avoided.clone(), self.first, Arc::clone(&self.next));
+            let avoided = self.avoided.clone();
+            let first = self.first;
+            let next = Arc::clone(&self.next);
             async move { forward(client, &servers, avoided, first, &next).await }
         };
         accept::connections("load balancer", CONNECTIONS_MAX, || self.listener.accept(), serve).await;
@@ -163,7 +165,8 @@ mod tests {
 
     #[tokio::test]
     async fn connections_go_to_a_server_that_answers() {
-        let (mut one, mut two) = (JoinSet::new(), JoinSet::new());
+        let mut one = JoinSet::new();
+        let mut two = JoinSet::new();
         let servers = vec![server(1, &mut one).await, server(2, &mut two).await];
         let (list, watched) = watch::channel(servers.clone());
         let balancer =

@@ -152,7 +152,8 @@ impl<'a> Machine<'a> {
     }
 
     fn compare_name(&self) {
-        let (old, new) = (&self.name, self.options.kubelet.node_name());
+        let old = &self.name;
+        let new = self.options.kubelet.node_name();
         match *old == new {
             true => self.reporters.name.resolve(),
             false => self.reporters.name.report(

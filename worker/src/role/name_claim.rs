@@ -74,7 +74,8 @@ impl<'a> NameClaim<'a> {
     /// Waits until the cluster has issued a certificate for the name, and stores it for the kubelet.
     pub async fn get_certificate(&self, problem: &Reporter) -> Result<(), WorkerError> {
         let requests = Api::all(self.connection.client().await?);
-        let (mut rejections, _mark) = (0, LocalMark::set(&self.fingerprint()));
+        let mut rejections = 0;
+        let _mark = LocalMark::set(&self.fingerprint());
         let certificate = loop {
             let outcome =
                 self.request(&requests, &self.key, problem).await.map_err(|error| Failure::of(&error));
@@ -83,7 +84,8 @@ impl<'a> NameClaim<'a> {
                 Ok(Some(certificate)) => break certificate,
                 Ok(None) => {}
                 Err(failure @ Failure::Unauthorized) if rejections > REJECTIONS_MAX => {
-                    let (reason, remedy) = (failure.message(), failure.remedy().to_owned());
+                    let reason = failure.message();
+                    let remedy = failure.remedy().to_owned();
                     return Err(AccessError::Stale { reason, remedy }.into());
                 }
                 Err(failure) => {
@@ -106,7 +108,8 @@ impl<'a> NameClaim<'a> {
         problem: &Reporter,
     ) -> kube::Result<Option<ByteString>> {
         let name = requests.create(&PostParams::default(), &self.new_request(key)).await?.name_any();
-        let (mut looks, begun) = (LOOK_AFTER, Instant::now());
+        let mut looks = LOOK_AFTER;
+        let begun = Instant::now();
         loop {
             sleep(looks.next_pause()).await;
             let mut request = requests.get(&name).await?;
@@ -176,7 +179,8 @@ impl<'a> NameClaim<'a> {
 
     /// The Lease after [`RENEWED_WITHIN`], and whether the API has answered all the time. Otherwise no kubelet could have renewed it.
     async fn watch(&self) -> (Lease, bool) {
-        let (begun, mut is_unbroken) = (Instant::now(), true);
+        let begun = Instant::now();
+        let mut is_unbroken = true;
         loop {
             sleep(RETRY_AFTER).await;
             match self.lease().await {

@@ -62,7 +62,8 @@ impl PacketFilter {
     /// Returns `None`, and changes nothing, if the runtime or iptables does not answer.
     pub async fn look(&mut self, runtime: &Client) -> Option<()> {
         let containers = runtime.running_containers().await.ok()?;
-        let (signs, ports) = (self.signs().await?, host_ports::lost(self, &containers).await?);
+        let signs = self.signs().await?;
+        let ports = host_ports::lost(self, &containers).await?;
         let mut earlier = std::mem::take(&mut self.missed);
         let mut is_due = |owner: &str| {
             let looks = earlier.remove(owner).unwrap_or(0) + 1;

@@ -44,7 +44,8 @@ impl PodRange {
         match replace_stale(Path::new(KUBE_ROUTER_FILE), ranges) {
             Ok(stale) if stale.is_empty() => {}
             Ok(stale) => {
-                let (old, new) = (stale.join(", "), ranges.join(", "));
+                let old = stale.join(", ");
+                let new = ranges.join(", ");
                 tracing::warn!(
                     "this node's pod range has changed from {old} to {new}: its pods are started again with new addresses"
                 );

@@ -178,7 +178,8 @@ impl Source {
         client: &Client,
         mut last: Option<Profile>,
     ) -> Result<Profile, ProfileError> {
-        let (started, mut rejections) = (Instant::now(), 0);
+        let started = Instant::now();
+        let mut rejections = 0;
         let reporter = Reporter::new("node");
         loop {
             let (failure, remedy) =
@@ -197,7 +198,8 @@ impl Source {
                     kubeconfig: self.paths.kubelet_kubeconfig().display().to_string(),
                 });
             }
-            let (missing, waited) = (failure.message(), started.elapsed());
+            let missing = failure.message();
+            let waited = started.elapsed();
             if let Some(profile) = last.take_if(|_| waited > CACHE_AFTER && rejections == 0) {
                 tracing::warn!("{missing}: starting with the worker profile of the last start");
                 return Ok(profile);

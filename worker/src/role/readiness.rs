@@ -95,8 +95,8 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
         tracing::warn!("`k0s check` will not probe this node's network: {}: {error}", report::LINKS)
     });
     let search_path = std::env::join_paths(&node.search_path).unwrap_or_default();
-    let (mut filter, runtime) =
-        (PacketFilter::new(search_path, network::families(node.profile)), node.runtime.clone());
+    let mut filter = PacketFilter::new(search_path, network::families(node.profile));
+    let runtime = node.runtime.clone();
     let mut examiner = Examiner::new(node);
     let mut was_asked = false;
     let mut asked = refresh.asked.subscribe();
@@ -224,7 +224,8 @@ impl<'a> Examiner<'a> {
     /// Fails if a second attempt at the sandbox of an ordinary pod has failed, and the pod still waits.
     async fn follow_sandboxes(&mut self, client: &Client) -> Result<(), Reason> {
         self.sandboxes.read_log();
-        let (mut of_node, mut of_pod) = (Ok(()), None);
+        let mut of_node = Ok(());
+        let mut of_pod = None;
         for ((namespace, name), (error, attempts)) in self.sandboxes.failed.clone() {
             // A node may not read a pod that is gone.
             let pod =

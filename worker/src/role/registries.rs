@@ -35,7 +35,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(20);
 type Files = BTreeMap<String, BTreeMap<String, String>>;
 
 pub(super) async fn follow(options: &Options, connection: &Connection) -> Infallible {
-    let (reporter, mut retry) = (Reporter::new("registries"), RETRY);
+    let reporter = Reporter::new("registries");
+    let mut retry = RETRY;
     loop {
         // The node's readiness says why the API is unreachable. Controllers of release 100 refuse the watch.
         let watch = async {
@@ -66,7 +67,8 @@ fn apply(secret: Option<&Secret>, options: &Options, reporter: &Reporter) {
     if let Err(error) = wanted.and_then(|wanted| write(&directory, &wanted)) {
         return reporter.report(Severity::Error, with_causes(&*error), "");
     }
-    let (paths, shown) = (&options.paths, directory.display().to_string());
+    let paths = &options.paths;
+    let shown = directory.display().to_string();
     let is_used = || {
         let texts = drop_ins::find(&paths.containerd_drop_ins())
             .into_values()

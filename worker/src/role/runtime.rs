@@ -109,7 +109,8 @@ impl Runtime {
     /// Applies changed files. A further change ends the attempt, so a correction never waits for a containerd that hangs.
     pub async fn follow_change(&mut self, group: &mut Group) {
         tracing::info!("containerd's configuration has changed; pods keep running while it restarts");
-        let (containerd, tried) = (self.containerd.clone(), files(&self.containerd));
+        let containerd = self.containerd.clone();
+        let tried = files(&self.containerd);
         let applied = tokio::select! {
             applied = self.apply(group) => applied,
             () = changed_from(&containerd, &tried) => return,

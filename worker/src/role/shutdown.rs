@@ -38,7 +38,8 @@ pub(super) async fn is_under_way() -> bool {
 }
 
 pub(super) async fn stop_pods(runtime: &Client) -> Result<(), tonic::Status> {
-    let (containers, daemons) = (runtime.running_containers().await?, runtime.daemons().await?);
+    let containers = runtime.running_containers().await?;
+    let daemons = runtime.daemons().await?;
     tracing::info!("the machine shuts down: stopping {} containers", containers.len());
     let (of_system, of_users): (Vec<_>, Vec<_>) = containers
         .iter()
@@ -55,7 +56,8 @@ async fn stop(runtime: &Client, container: &Container, grace_max: Duration) {
         .parse()
         .map_or(grace_max, Duration::from_secs)
         .min(grace_max);
-    let (begun, pod) = (Instant::now(), container.fact("pod.name"));
+    let begun = Instant::now();
+    let pod = container.fact("pod.name");
     if let Err(error) =
         timeout(grace, pre_stop(runtime, container, grace)).await.unwrap_or_else(|late| Err(late.into()))
     {

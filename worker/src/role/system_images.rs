@@ -96,7 +96,8 @@ fn own_build<'a>(wanted: &str, stored: &'a [String]) -> Option<&'a String> {
 
 /// Keeps the annotation true.
 pub(super) async fn report(options: &Options, connection: &Connection, node: &str) -> Infallible {
-    let (mut reported, mut pause) = (None, RETRY_AFTER);
+    let mut reported = None;
+    let mut pause = RETRY_AFTER;
     let mut written = Instant::now();
     loop {
         let round = async {
@@ -136,9 +137,8 @@ mod tests {
 
     #[test]
     fn the_pause_image_changes_neither_before_its_release_nor_before_its_bundle() {
-        let (stored, published) = ([8, 7].map(|release| format!("{OWN}pause:3.10-k0s.{release}-a")), |tag| {
-            format!("{PUBLISHED}pause:{tag}")
-        });
+        let stored = [8, 7].map(|release| format!("{OWN}pause:3.10-k0s.{release}-a"));
+        let published = |tag| format!("{PUBLISHED}pause:{tag}");
         let chosen = |tag, release| choose(published(tag), &published("3.10-0"), release, &stored);
         assert_eq!([chosen("3.10-0", 8), chosen("3.10-0", 7)], stored);
         assert_eq!([chosen("3.11-0", 7), chosen("3.9", 7)], [stored[1].clone(), published("3.9")]);

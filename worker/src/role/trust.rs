@@ -67,8 +67,10 @@ impl Trust<'_> {
     }
 
     async fn follow_cluster(&self) -> Infallible {
-        let (problem, mut retry) = (Reporter::new("certificates of this node"), RETRY);
-        let (mut followed, mut of_kubelet) = (None, self.connection.access.ca_certificate());
+        let problem = Reporter::new("certificates of this node");
+        let mut retry = RETRY;
+        let mut followed = None;
+        let mut of_kubelet = self.connection.access.ca_certificate();
         loop {
             // The node's readiness says why the API is unreachable. Controllers of release 100 have no such object.
             if let Ok(Some(wanted)) = timeout(RECONNECT_EVERY, self.next(followed.as_ref(), &mut retry)).await
@@ -124,16 +126,18 @@ impl Trust<'_> {
 
     /// `of_kubelet` has the CAs that the kubelet was started with.
     async fn take(&self, wanted: &Wanted, of_kubelet: &mut Vec<u8>) -> Result<(), BoxError> {
-        let (Connection { access, server, .. }, kubelet_dir) =
-            (self.connection, &self.options.kubelet.root_dir);
+        let Connection { access, server, .. } = self.connection;
+        let kubelet_dir = &self.options.kubelet.root_dir;
         access.trust(wanted.cas.as_bytes(), server, &self.options.paths).await?;
         let nodes = Api::<Node>::all(self.connection.client().await?);
         let is_asked = wanted.has_turn
             && nodes.get_metadata(self.name).await?.annotations().get(ANNOTATION) != Some(&wanted.step);
         let renews = is_asked && wanted.needs_new_keys;
-        let (serving, mut awaits_serving) = (certificates::serving_file(kubelet_dir), false);
+        let serving = certificates::serving_file(kubelet_dir);
+        let mut awaits_serving = false;
         if renews {
-            let (key, requests) = (KeyPair::generate()?, Api::all(self.connection.client().await?));
+            let key = KeyPair::generate()?;
+            let requests = Api::all(self.connection.client().await?);
             let progress = Reporter::new("kubelet's new certificate");
             let certificate =
                 self.claim.request(&requests, &key, &progress).await?.ok_or("its request was denied")?;

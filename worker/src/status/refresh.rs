@@ -22,7 +22,8 @@ impl Refresh {
     pub async fn now(&self) {
         if self.asked.receiver_count() > 0 {
             self.asked.send_modify(|asked| *asked += 1);
-            let (number, mut answered) = (*self.asked.borrow(), self.answered.subscribe());
+            let number = *self.asked.borrow();
+            let mut answered = self.answered.subscribe();
             timeout(REFRESH_WITHIN, answered.wait_for(|answered| *answered >= number)).await.ok();
         }
     }

@@ -177,7 +177,8 @@ fn send(name: &str, pidfd: &PidFd, signal: Signal) {
 
 /// Ends the processes in the cgroup of the earlier process, which only contained that process and its descendants.
 async fn clear_cgroup(name: &str, identity: &Identity, descendants: Descendants) -> Result<(), OrphanError> {
-    let (Some(dir), Descendants::Kill) = (&identity.cgroup, descendants) else { return Ok(()) };
+    let Descendants::Kill = descendants else { return Ok(()) };
+    let Some(dir) = &identity.cgroup else { return Ok(()) };
     let inspect =
         |source| OrphanError::Inspect { name: name.to_owned(), pid: identity.pid, file: dir.clone(), source };
     let cgroup = Cgroup::at(dir.clone());

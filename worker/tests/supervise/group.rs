@@ -16,7 +16,8 @@ fn journaling(name: &str, journal: &Path) -> ComponentSpec {
         "trap 'echo {name} stops >> {file}; exit 0' TERM; echo {name} starts >> {file}; while :; do sleep 0.01; done"
     );
     let mut spec = sh(name, &script);
-    let (journal, line) = (journal.to_owned(), format!("{name} starts"));
+    let journal = journal.to_owned();
+    let line = format!("{name} starts");
     spec.readiness = Readiness::probe(move || {
         let started = fs::read_to_string(&journal).unwrap_or_default().contains(&line);
         async move { started.then_some(()).ok_or("not in the journal".to_owned()) }

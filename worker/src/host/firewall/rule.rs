@@ -59,7 +59,9 @@ impl Rule {
     pub fn parse(line: &str) -> Option<Rule> {
         let words = shlex::split(&line.replace("{ ", "").replace(" }", "").replace(", ", ","))?;
         let is_negated = words.iter().any(|word| word.starts_with('!'));
-        let (mut words, mut ports, mut is_certain) = (words.into_iter(), None, !is_negated);
+        let mut words = words.into_iter();
+        let mut ports = None;
+        let mut is_certain = !is_negated;
         let verdict = loop {
             match words.next()?.to_lowercase().as_str() {
                 "accept" => break Verdict::Accept,

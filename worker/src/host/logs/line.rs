@@ -38,7 +38,9 @@ impl Line {
     }
 
     pub fn full(&self, colours: Colours) -> String {
-        let (level, tag, Fields { message, others, .. }) = (self.level, self.tag(), &self.fields);
+        let level = self.level;
+        let tag = self.tag();
+        let Fields { message, others, .. } = &self.fields;
         let (level_colour, tag_colour, reset) = match colours {
             Colours::On => (colour_of(level), TAG_COLOURS[tag_number(tag) % TAG_COLOURS.len()], RESET),
             Colours::Off => ("", "", ""),
@@ -142,7 +144,9 @@ fn local_time(now: SystemTime) -> LocalTime {
 impl fmt::Display for LocalTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let t = &self.0;
-        let (year, month, day) = (t.tm_year + 1900, t.tm_mon + 1, t.tm_mday);
+        let year = t.tm_year + 1900;
+        let month = t.tm_mon + 1;
+        let day = t.tm_mday;
         write!(f, "{year}-{month:02}-{day:02} {:02}:{:02}:{:02}", t.tm_hour, t.tm_min, t.tm_sec)
     }
 }

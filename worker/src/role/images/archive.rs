@@ -75,7 +75,8 @@ impl Format {
             // Reads only the headers of large files.
             return lists(tar::Archive::new(file).entries_with_seek()?);
         }
-        let (mut content, mut head) = (self.decompress(file)?, Vec::new());
+        let mut content = self.decompress(file)?;
+        let mut head = Vec::new();
         content.by_ref().take(HEADER_BYTES as u64).read_to_end(&mut head)?;
         if !is_tar(&head) {
             return Err(io::Error::other("its compressed content is no tar archive"));
@@ -93,7 +94,8 @@ fn is_tar(head: &[u8]) -> bool {
 
 /// Reads `index.json` of an OCI layout, else `manifest.json` of `docker save`.
 fn lists<R: Read>(entries: tar::Entries<'_, R>) -> io::Result<Contents> {
-    let (mut of_index, mut of_manifest) = (None, None);
+    let mut of_index = None;
+    let mut of_manifest = None;
     for entry in entries {
         // The message about a damaged header quotes its bytes.
         let entry = entry.map_err(|error| match error.to_string().contains("when getting") {

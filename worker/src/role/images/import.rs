@@ -35,7 +35,8 @@ pub(super) struct Import<'a> {
 impl Import<'_> {
     /// Imports the file unless containerd has its images already. Returns a description of each thing in it that pods cannot use.
     pub async fn run(&self) -> Result<Vec<String>, ImportError> {
-        let (_turn, started) = (IMPORTING.lock().await, Instant::now());
+        let _turn = IMPORTING.lock().await;
+        let started = Instant::now();
         let format = Format::of(self.path).map_err(|source| self.unreadable(source))?;
         let format = format.ok_or_else(|| ImportError::NoArchive { path: self.path.to_owned() })?;
         let (file, bar) = self.open("reading")?;

@@ -350,7 +350,8 @@ mod tests {
 
     #[test]
     fn dns_that_runs_is_told_from_dns_that_does_not() {
-        let (node, pods) = (node("True", ""), [pod("kube-dns", "CrashLoopBackOff")]);
+        let node = node("True", "");
+        let pods = [pod("kube-dns", "CrashLoopBackOff")];
         let running = json!({"subsets": [{"addresses": [{"ip": "10.244.1.2"}]}]});
         assert!(seen(&node, &pods).reason_of_dns(&running).remedy.contains("firewall"));
         assert!(seen(&node, &pods).reason_of_dns(&Value::Null).message.contains("kube-dns-x keeps exiting"));

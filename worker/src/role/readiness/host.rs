@@ -31,8 +31,14 @@ pub(super) struct Host<'a> {
 
 impl<'a> Host<'a> {
     pub fn new(options: &'a Options) -> Host<'a> {
-        let [firewall, networks, programs] = ["firewall", "networks", "programs"].map(Reporter::new);
-        Host { options, ports: Vec::new(), last: None, firewall, networks, programs }
+        Host {
+            options,
+            ports: Vec::new(),
+            last: None,
+            firewall: Reporter::new("firewall"),
+            networks: Reporter::new("networks"),
+            programs: Reporter::new("programs"),
+        }
     }
 
     pub fn compare_routes(&self, pods: &[String], services: &[String]) {

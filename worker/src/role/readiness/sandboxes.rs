@@ -40,7 +40,8 @@ impl Sandboxes {
     }
 
     fn new_lines(&mut self) -> io::Result<String> {
-        let (mut file, mut bytes) = (File::open(&self.log)?, Vec::new());
+        let mut file = File::open(&self.log)?;
+        let mut bytes = Vec::new();
         let length = file.metadata()?.len();
         // A shorter file is a new one.
         let start =
