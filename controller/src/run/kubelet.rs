@@ -14,6 +14,7 @@ use worker::host::paths::same_file;
 use worker::role;
 use worker::status::problems::{Reporter, Severity};
 
+use crate::cluster::Setup;
 use crate::programs::{self, DEFAULT_CONTAINERD_SOCKET, KUBELET, Program};
 use crate::release::Kubernetes;
 
@@ -21,16 +22,18 @@ const FLAG_UNTIL_MINOR: u32 = 36;
 const ASK_EVERY: Duration = Duration::from_secs(10);
 
 pub(super) struct Fitted {
-    pub options: role::Options,
+    pub config: role::Config,
     program: Option<Program>,
     _link: Option<SocketLink>,
 }
 
 impl Fitted {
-    pub async fn new(given: &role::Options) -> Fitted {
-        role::OWN_RELEASE.get_or_init(|| crate::release::NUMBER.parse().expect("it is a number"));
-        let (mut options, program, mut link) =
-            (given.clone(), Program::ask(&given.paths, KUBELET).await, None);
+    pub async fn new(given: &role::Options, setup: &Setup) -> Fitted {
+        let mut config = role::Config::from(given.clone());
+        config.k0s_number = Some(crate::release::NUMBER.parse().expect("it is a number"));
+        config.has_selinux = setup.has_selinux;
+        let program = Program::ask(&given.paths, KUBELET).await;
+        let mut link = None;
         if let Some(kubelet @ Program { file, release }) = &program {
             for warning in programs::absence(&given.paths, KUBELET, file).into_iter().chain(kubelet.doubt()) {
                 tracing::warn!("{warning}");
@@ -40,7 +43,7 @@ impl Fitted {
             match release.unwrap_or_default().minor {
                 _ if is_ours || given.own_runtime.is_some() => {}
                 ..=FLAG_UNTIL_MINOR => drop(
-                    options
+                    config
                         .kubelet
                         .extra_args
                         .entry("containerd".to_owned())
@@ -49,7 +52,7 @@ impl Fitted {
                 _ => link = Some(SocketLink::new(socket, file)),
             }
         }
-        Fitted { options, program, _link: link }
+        Fitted { config, program, _link: link }
     }
 
     /// Reports a kubelet that does not fit the cluster's API server, until it does.
@@ -57,7 +60,7 @@ impl Fitted {
         let problem = Reporter::new("version skew");
         let server = async || {
             let client =
-                role::api_client::of_file(&self.options.paths.kubelet_kubeconfig_in_use()).await.ok()?;
+                role::api_client::of_file(&self.config.paths.kubelet_kubeconfig_in_use()).await.ok()?;
             Kubernetes::parse(&client.apiserver_version().await.ok()?.git_version)
         };
         while let Some(kubelet) = &self.program {

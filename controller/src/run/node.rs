@@ -150,7 +150,6 @@ impl Node {
 
     /// Starts everything and keeps it running. When this is dropped, the next start completes what it has left.
     pub(super) async fn run(&mut self, options: &Options, setup: Setup) -> Result<Infallible, RunError> {
-        self.worker.set_selinux(setup.has_selinux);
         let (are_ready, ready) = oneshot::channel();
         self.tasks.spawn("announcement", announcement(options).run(ready));
         if setup.is_witness {
@@ -158,7 +157,7 @@ impl Node {
         }
         let (server, kubelet) = tokio::join!(
             Program::ask(&options.paths, plan::KUBE_APISERVER),
-            OptionFuture::from(options.worker.as_ref().map(Fitted::new))
+            OptionFuture::from(options.worker.as_ref().map(|role| Fitted::new(role, &setup)))
         );
         let given = setup.clone();
         let is_sole = setup.is_sole || !options.datastore.kind().is_shared();
@@ -412,7 +411,7 @@ async fn beside(
     let pods = async {
         let Some(kubelet) = kubelet else { return std::future::pending().await };
         futures::future::join(
-            run_pods(worker, &kubelet.options, options.started),
+            run_pods(worker, &kubelet.config, options.started),
             kubelet.compare_with_server(),
         )
         .await
@@ -497,7 +496,7 @@ async fn join_api(options: &Options, elections: Elections) -> Result<JoinApi, Ru
 }
 
 /// Runs the worker role beside the control plane, which stays when this fails: a mistake in a worker profile is corrected through its API.
-async fn run_pods(worker: &mut Worker, role: &role::Options, started: Instant) -> Infallible {
+async fn run_pods(worker: &mut Worker, role: &role::Config, started: Instant) -> Infallible {
     let reporter = Reporter::new("node");
     loop {
         let ready = async || {
@@ -507,7 +506,7 @@ async fn run_pods(worker: &mut Worker, role: &role::Options, started: Instant) -
                 "the kubelet runs after {seconds:.1} s; this machine takes pods as soon as the node is ready"
             );
         };
-        let Err(error) = worker.run(role, ready).await;
+        let Err(error) = worker.run_with(role, ready).await;
         let pause = PODS_AGAIN_AFTER.as_secs();
         let message =
             format!("this machine takes no pods, next attempt in {pause} s: {}", with_causes(&error));

@@ -40,6 +40,7 @@ struct Alone<'a> {
     worker: Worker,
     tasks: Tasks,
     options: &'a Options,
+    setup: Setup,
 }
 
 /// Runs a worker until a signal asks it to stop. That is the only way to return without an error.
@@ -60,8 +61,7 @@ pub(crate) async fn with_setup(options: &Options, setup: Setup) -> Result<(), Ru
     lock.publish(RuntimeConfigSpec { node_config, k0s_vars: k0s_vars.clone() })?;
     let state_dir = paths.processes_dir();
     let launcher = Launcher::open(LauncherConfig { state_dir, cgroups: CgroupUse::WherePossible })?;
-    let mut worker = Worker::new(launcher);
-    worker.set_selinux(setup.has_selinux);
+    let worker = Worker::new(launcher);
     worker.report_start();
     let mut tasks = Tasks::default();
     let status = StatusServer::bind(&paths.status_socket)?;
@@ -78,13 +78,13 @@ pub(crate) async fn with_setup(options: &Options, setup: Setup) -> Result<(), Ru
     if let Some(timeout) = sd_notify::watchdog_enabled() {
         tasks.spawn("watchdog", feed_watchdog(timeout));
     }
-    let ended = super::serve(Alone { worker, tasks, options }, &mut signals).await;
+    let ended = super::serve(Alone { worker, tasks, options, setup }, &mut signals).await;
     super::finish(ended, lock, paths)
 }
 
 impl Serves for Alone<'_> {
     async fn run(&mut self) -> Result<Infallible, RunError> {
-        let Alone { worker, tasks, options } = self;
+        let Alone { worker, tasks, options, setup } = self;
         let (are_ready, components) = oneshot::channel();
         let announcement = Announcement {
             subject: "node",
@@ -100,9 +100,9 @@ impl Serves for Alone<'_> {
             are_ready.send(()).ok();
             tracing::info!("all components are ready after {:.1} s", options.started.elapsed().as_secs_f64());
         };
-        let kubelet = Fitted::new(&options.role).await;
+        let kubelet = Fitted::new(&options.role, setup).await;
         tokio::select! {
-            ended = worker.run(&kubelet.options, ready) => Ok(ended?),
+            ended = worker.run_with(&kubelet.config, ready) => Ok(ended?),
             never = kubelet.compare_with_server() => match never {},
             name = tasks.next_end() => Err(RunError::TaskEnded(name)),
         }

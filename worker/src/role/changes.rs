@@ -7,16 +7,15 @@ use backoff::Backoff;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, sleep};
 
+use super::assembly::Assembled;
 use super::bootstrap::Join;
 use super::controller_ports::ControllerPorts;
 use super::kubelet::Kubelet;
 use super::machine::Machine;
-use super::profile::Source;
 use super::runtime::Runtime;
+use super::system_images::choose_pause_image;
 use super::trust::Restart;
-use super::{
-    KUBELET_STAGE, KubeletPlan, START_USUALLY_WITHIN, WorkerError, choose_pause_image, runtime_client,
-};
+use super::{KUBELET_STAGE, START_USUALLY_WITHIN, WorkerError};
 use crate::host::causes::with_causes;
 use crate::status::problems::{Reporter, Severity};
 use crate::supervise::Group;
@@ -33,21 +32,21 @@ const MACHINE_LOOK_EVERY: Duration = Duration::from_secs(10);
 ///
 /// A controller's own node may read its profile before the controller has written it anew, so its kubelet follows an early change.
 pub(super) async fn follow_profile(
-    plan: &KubeletPlan<'_>,
+    node: &Assembled<'_>,
     renewed: &Notify,
-    source: &Source,
     controllers: &mut ControllerPorts,
 ) -> Infallible {
-    let connection = plan.connection;
-    let mut profile = plan.profile.clone();
+    let connection = &node.connection;
+    let source = &node.resolved.source;
+    let mut profile = node.profile.clone();
     let started = Instant::now();
     let reporter = Reporter::new("load balancer");
     let mut retry = PORTS_AGAIN;
     loop {
-        let is_early =
-            matches!(plan.options.join, Join::Controller { .. }) && started.elapsed() < START_USUALLY_WITHIN;
-        if is_early && *plan.settings.borrow() != profile.kubelet_configuration {
-            plan.settings.send_replace(profile.kubelet_configuration.clone());
+        let is_early = matches!(node.resolved.config.join, Join::Controller { .. })
+            && started.elapsed() < START_USUALLY_WITHIN;
+        if is_early && *node.settings.borrow() != profile.kubelet_configuration {
+            node.settings.send_replace(profile.kubelet_configuration.clone());
         }
         let mut pause = PROFILE_EVERY;
         match controllers.follow(&profile).await {
@@ -76,11 +75,11 @@ pub(super) async fn follow_machine(
     group: &mut Group,
     mut runtime: Option<Runtime>,
     mut machine: Machine<'_>,
-    plan: &KubeletPlan<'_>,
+    node: &Assembled<'_>,
     (mut asked, renewed): (mpsc::Receiver<Restart>, &Notify),
 ) -> Infallible {
-    let mut settings = plan.settings.subscribe();
-    let client = runtime_client(plan.options);
+    let mut settings = node.settings.subscribe();
+    let client = node.resolved.config.runtime_client();
     let mut of_runtime = None;
     let mut looks = tokio::time::interval(MACHINE_LOOK_EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -90,22 +89,22 @@ pub(super) async fn follow_machine(
             Some(answer) = asked.recv() => {
                 tracing::info!("restarting the kubelet, because its certificates or the cluster's CAs have changed; pods keep running");
                 renewed.notify_one();
-                answer.send(restart_kubelet(group, plan.on(&machine)).await.map_err(|error| with_causes(&error))).ok();
+                answer.send(restart_kubelet(group, node.kubelet(&machine)).await.map_err(|error| with_causes(&error))).ok();
             }
-            _ = settings.changed() => restart_because(group, plan.on(&machine), "its profile has changed").await,
+            _ = settings.changed() => restart_because(group, node.kubelet(&machine), "its profile has changed").await,
             _ = looks.tick() => {
                 if let Some(runtime) = &mut runtime
-                    && choose_pause_image(runtime, Some(plan.profile), plan.options).await
+                    && choose_pause_image(runtime, Some(&node.profile), node.resolved.config).await
                 {
                     runtime.follow_change(group).await;
                 }
                 if let Some(now) = client.settings_for_kubelet().await
                     && of_runtime.replace(now.clone()).is_some_and(|before| before != now)
                 {
-                    restart_because(group, plan.on(&machine), "the runtime has another cgroup driver").await;
+                    restart_because(group, node.kubelet(&machine), "the runtime has another cgroup driver").await;
                 }
                 if let Some(reason) = machine.look() {
-                    restart_because(group, plan.on(&machine), reason).await;
+                    restart_because(group, node.kubelet(&machine), reason).await;
                 }
             }
         }

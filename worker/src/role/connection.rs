@@ -12,7 +12,7 @@ use super::bootstrap::{AccessError, ApiAccess, Join};
 use super::controller_ports::ControllerPorts;
 use super::identity::Stale;
 use super::profile::{Profile, ProfileError, Source};
-use super::{Options, WorkerError, server_name};
+use super::{Config, WorkerError, server_name};
 use crate::host::join_token::KNOWN_WITHIN;
 use crate::status::problems::{Reporter, Severity};
 
@@ -30,15 +30,15 @@ pub(super) struct Connection {
 
 impl Connection {
     pub async fn open(
-        options: &Options,
+        config: &Config,
         source: &Source,
         controllers: &mut ControllerPorts,
     ) -> Result<Connection, WorkerError> {
-        let paths = &options.paths;
-        let kubelet_dir = &options.kubelet.root_dir;
-        let access = ApiAccess::find(paths, kubelet_dir, &options.join)?;
-        let stale = Stale::of(kubelet_dir, &options.kubelet.node_name());
-        let Join::Cluster(token) = &options.join else {
+        let paths = &config.paths;
+        let kubelet_dir = &config.kubelet.root_dir;
+        let access = ApiAccess::find(paths, kubelet_dir, &config.join)?;
+        let stale = Stale::of(kubelet_dir, &config.kubelet.node_name());
+        let Join::Cluster(token) = &config.join else {
             if let Some(stale) = stale {
                 if paths.kubelet_kubeconfig().exists() {
                     stale.log_new_certificate();
@@ -166,7 +166,7 @@ mod tests {
 
     /// A worker that has joined through a controller that is gone, and the controller that is left.
     struct Joined {
-        options: Options,
+        config: Config,
         source: Source,
         other: TcpListener,
         _dir: tempfile::TempDir,
@@ -181,12 +181,13 @@ mod tests {
             fs::write(paths.kubelet_kubeconfig(), kubeconfig).unwrap();
             let kubelet = KubeletOptions { root_dir: paths.kubelet_dir(), ..Default::default() };
             certificates::tests::write(&certificates::client_file(&kubelet.root_dir), &kubelet.node_name());
-            let source = Source { profile: "default".into(), release: "1.37".into(), paths: paths.clone() };
-            let options = Options {
+            let config = Config {
                 join: Join::Cluster(None),
                 kubelet,
-                profile: source.profile.clone(),
-                release: source.release.clone(),
+                profile: "default".into(),
+                kubernetes_minor: "1.37".into(),
+                k0s_number: None,
+                has_selinux: false,
                 own_runtime: None,
                 pause_image: String::new(),
                 iptables_mode: ModeChoice::Auto,
@@ -195,15 +196,15 @@ mod tests {
                 paths,
             };
             Joined {
-                options,
-                source,
+                source: config.profile_source(),
+                config,
                 other: TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap(),
                 _dir: dir,
             }
         }
 
         fn give_token(&mut self) {
-            self.options.join = Join::Cluster(Some(JoinToken {
+            self.config.join = Join::Cluster(Some(JoinToken {
                 role: Role::Worker,
                 server: format!("https://{}", self.other.local_addr().unwrap()),
                 ca_certificate: "CA".to_owned(),
@@ -213,7 +214,7 @@ mod tests {
 
         async fn reaches_the_other_controller(&self) -> Connection {
             let mut ports = ControllerPorts::default();
-            let connection = Connection::open(&self.options, &self.source, &mut ports).await.unwrap();
+            let connection = Connection::open(&self.config, &self.source, &mut ports).await.unwrap();
             let _client = TcpStream::connect(connection.server.trim_start_matches("https://")).await.unwrap();
             self.other.accept().await.unwrap();
             connection
@@ -226,7 +227,7 @@ mod tests {
         let known = joined.other.local_addr().unwrap();
         let profile =
             format!("name: worker-config-default-1.37\nprofile: {{apiServerAddresses: ['{known}']}}\n");
-        fs::write(joined.options.paths.profile_cache(), profile).unwrap();
+        fs::write(joined.config.paths.profile_cache(), profile).unwrap();
         joined.reaches_the_other_controller().await;
     }
 
@@ -240,13 +241,12 @@ mod tests {
     #[tokio::test]
     async fn a_renamed_worker_needs_a_token_and_keeps_its_certificate_until_that_is_accepted() {
         let mut joined = Joined::new().await;
-        joined.options.kubelet.extra_args.insert("hostname-override".into(), "renamed".into());
-        let refused =
-            Connection::open(&joined.options, &joined.source, &mut ControllerPorts::default()).await;
+        joined.config.kubelet.extra_args.insert("hostname-override".into(), "renamed".into());
+        let refused = Connection::open(&joined.config, &joined.source, &mut ControllerPorts::default()).await;
         let error = refused.err().unwrap().to_string();
         assert!(error.contains("host name has changed") && error.contains("to become renamed"), "{error}");
         joined.give_token();
         assert!(!joined.reaches_the_other_controller().await.access.has_joined());
-        assert!(certificates::client_file(&joined.options.kubelet.root_dir).exists());
+        assert!(certificates::client_file(&joined.config.kubelet.root_dir).exists());
     }
 }

@@ -1,7 +1,7 @@
 //! Facts of the machine that the kubelet is started with, and their changes while it runs: addresses, name servers, the host name, and
 //! the time that its certificates have left.
 //!
-//! `role` restarts the kubelet when [`Machine::look`] says so. Pods keep running meanwhile.
+//! `changes` restarts the kubelet when [`Machine::look`] says so. Pods keep running meanwhile.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -13,14 +13,14 @@ use super::START_USUALLY_WITHIN;
 use super::certificates::{self, Certificate};
 use super::network::{self, MissingFamily};
 use super::profile::Profile;
-use super::{Options, WorkerError, kernel, resolv_conf};
+use super::{Config, WorkerError, kernel, resolv_conf};
 use crate::host::addresses::HostAddresses;
 use crate::host::causes::with_causes;
 use crate::host::files::FileError;
 use crate::status::problems::{Reporter, Severity};
 
 pub(super) struct Machine<'a> {
-    options: &'a Options,
+    config: &'a Config,
     profile: &'a Profile,
     /// Name of the node since the start.
     pub name: String,
@@ -41,11 +41,7 @@ struct Reporters {
 }
 
 impl<'a> Machine<'a> {
-    pub fn detect(
-        options: &'a Options,
-        profile: &'a Profile,
-        name: &str,
-    ) -> Result<Machine<'a>, WorkerError> {
+    pub fn detect(config: &'a Config, profile: &'a Profile, name: &str) -> Result<Machine<'a>, WorkerError> {
         let reporters = Reporters {
             name: Reporter::new("host name"),
             name_servers: Reporter::new("name servers"),
@@ -53,7 +49,7 @@ impl<'a> Machine<'a> {
             certificates: Reporter::new("kubelet's certificates"),
         };
         let mut machine = Machine {
-            options,
+            config,
             profile,
             name: name.to_owned(),
             addresses: Vec::new(),
@@ -84,11 +80,11 @@ impl<'a> Machine<'a> {
     }
 
     fn wanted_addresses(&self) -> Result<Vec<IpAddr>, MissingFamily> {
-        let kubelet = &self.options.kubelet;
+        let kubelet = &self.config.kubelet;
         match kubelet.has_cloud_provider && !self.profile.dual_stack_enabled {
             _ if kubelet.names_addresses() => Ok(Vec::new()),
             // Other cloud providers find a node's address by themselves.
-            true if super::profile::has_own_cloud_provider(&self.options.paths) => {
+            true if super::profile::has_own_cloud_provider(&self.config.paths) => {
                 Ok(Vec::from_iter(network::own_address(network::families(self.profile)[0], self.profile)))
             }
             true => Ok(Vec::new()),
@@ -121,7 +117,7 @@ impl<'a> Machine<'a> {
     }
 
     fn choose_resolv_conf(&self) -> Result<Option<PathBuf>, FileError> {
-        if self.options.kubelet.names_resolv_conf(&self.profile.kubelet_configuration) {
+        if self.config.kubelet.names_resolv_conf(&self.profile.kubelet_configuration) {
             return Ok(None);
         }
         let pods = resolv_conf::Pods {
@@ -129,7 +125,7 @@ impl<'a> Machine<'a> {
             cluster_dns: self.profile.cluster_dns(),
         };
         let chosen =
-            resolv_conf::for_pods(&resolv_conf::OF_HOST, &pods, &self.options.paths.kubelet_run_dir())?;
+            resolv_conf::for_pods(&resolv_conf::OF_HOST, &pods, &self.config.paths.kubelet_run_dir())?;
         match chosen.has_servers {
             true => self.reporters.name_servers.resolve(),
             false => self.reporters.name_servers.report(
@@ -153,7 +149,7 @@ impl<'a> Machine<'a> {
 
     fn compare_name(&self) {
         let old = &self.name;
-        let new = self.options.kubelet.node_name();
+        let new = self.config.kubelet.node_name();
         match *old == new {
             true => self.reporters.name.resolve(),
             false => self.reporters.name.report(
@@ -165,7 +161,7 @@ impl<'a> Machine<'a> {
     }
 
     fn overdue_certificate(&self) -> Option<Certificate> {
-        let dir = &self.options.kubelet.root_dir;
+        let dir = &self.config.kubelet.root_dir;
         let files = [certificates::client_file(dir), certificates::serving_file(dir)];
         files
             .iter()
@@ -180,7 +176,7 @@ impl<'a> Machine<'a> {
         let requests_serving =
             self.profile.kubelet_configuration.get("serverTLSBootstrap").is_some_and(|value| value == true);
         let lacks_serving =
-            requests_serving && !certificates::serving_file(&self.options.kubelet.root_dir).exists();
+            requests_serving && !certificates::serving_file(&self.config.kubelet.root_dir).exists();
         let reporter = &self.reporters.certificates;
         let remedy = "check the clocks, and look for a pending request with `k0s kubectl get csr`";
         match overdue {

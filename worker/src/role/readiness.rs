@@ -32,7 +32,7 @@ use super::containerd::client;
 use super::packet_filter::PacketFilter;
 use super::pod_range::PodRange;
 use super::profile::{Profile, Source};
-use super::{Options, START_USUALLY_WITHIN, kubelet, network};
+use super::{Config, START_USUALLY_WITHIN, kubelet, network};
 use crate::host::causes::with_causes;
 use crate::host::dns;
 use crate::status::problems::{Reporter, Severity};
@@ -63,7 +63,7 @@ pub(super) struct Node<'a> {
     pub profile: &'a Profile,
     pub components: StatusBoard,
     pub runtime: client::Client,
-    pub options: &'a Options,
+    pub config: &'a Config,
     pub source: &'a Source,
     /// PATH of the components.
     pub search_path: Vec<PathBuf>,
@@ -91,7 +91,7 @@ struct Examiner<'a> {
 }
 
 pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refresh) -> Infallible {
-    let links = CheckLinks::make(&node.options.paths).inspect_err(|error| {
+    let links = CheckLinks::make(&node.config.paths).inspect_err(|error| {
         tracing::warn!("`k0s check` will not probe this node's network: {}: {error}", report::LINKS)
     });
     let search_path = std::env::join_paths(&node.search_path).unwrap_or_default();
@@ -143,10 +143,10 @@ impl<'a> Examiner<'a> {
     fn new(node: Node<'a>) -> Examiner<'a> {
         let kubelet = node.components.snapshot().into_iter().find(|found| found.name == kubelet::NAME);
         Examiner {
-            host: Host::new(node.options),
+            host: Host::new(node.config),
             pod_range: PodRange::new(),
             bridge: Bridge::default(),
-            sandboxes: Sandboxes::new(node.options.paths.logs_dir().join("kubelet.log")),
+            sandboxes: Sandboxes::new(node.config.paths.logs_dir().join("kubelet.log")),
             started: kubelet.and_then(|kubelet| kubelet.started_at_unix_seconds).unwrap_or(0) as i64,
             ranges: None,
             found: None,

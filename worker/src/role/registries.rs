@@ -17,7 +17,7 @@ use kube::runtime::watcher::watch_object;
 use tokio::time::{sleep, timeout};
 use tower::BoxError;
 
-use super::Options;
+use super::Config;
 use super::connection::Connection;
 use super::containerd::{self, drop_ins};
 use crate::host::causes::with_causes;
@@ -34,7 +34,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(20);
 /// By directory and by name.
 type Files = BTreeMap<String, BTreeMap<String, String>>;
 
-pub(super) async fn follow(options: &Options, connection: &Connection) -> Infallible {
+pub(super) async fn follow(config: &Config, connection: &Connection) -> Infallible {
     let reporter = Reporter::new("registries");
     let mut retry = RETRY;
     loop {
@@ -47,7 +47,7 @@ pub(super) async fn follow(options: &Options, connection: &Connection) -> Infall
             let mut secret = secrets.next().await?.ok()?;
             retry.reset();
             loop {
-                apply(secret.as_ref(), options, &reporter);
+                apply(secret.as_ref(), config, &reporter);
                 if let Ok(changed) = timeout(LOOK_EVERY, secrets.next()).await {
                     secret = changed?.ok()?;
                 }
@@ -58,8 +58,8 @@ pub(super) async fn follow(options: &Options, connection: &Connection) -> Infall
     }
 }
 
-fn apply(secret: Option<&Secret>, options: &Options, reporter: &Reporter) {
-    let directory = containerd::registries_dir(&options.paths);
+fn apply(secret: Option<&Secret>, config: &Config, reporter: &Reporter) {
+    let directory = containerd::registries_dir(&config.paths);
     let json =
         secret.and_then(|secret| secret.data.as_ref()?.get("files")).map_or(&b"{}"[..], |files| &files.0);
     // The parser's error could quote a login.
@@ -67,13 +67,13 @@ fn apply(secret: Option<&Secret>, options: &Options, reporter: &Reporter) {
     if let Err(error) = wanted.and_then(|wanted| write(&directory, &wanted)) {
         return reporter.report(Severity::Error, with_causes(&*error), "");
     }
-    let paths = &options.paths;
+    let paths = &config.paths;
     let shown = directory.display().to_string();
     let is_used = || {
         let texts = drop_ins::find(&paths.containerd_drop_ins())
             .into_values()
             .chain([drop_ins::read(&paths.containerd_config())]);
-        options.own_runtime.is_none() && texts.flatten().any(|text| text.contains(&shown))
+        config.own_runtime.is_none() && texts.flatten().any(|text| text.contains(&shown))
     };
     let unused = (secret.is_some() && !is_used()).then(|| {
         "this node's runtime has settings of its own for registries, in place of spec.registries".to_owned()

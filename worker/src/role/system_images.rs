@@ -5,7 +5,6 @@
 
 use std::convert::Infallible;
 use std::fs;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
@@ -14,11 +13,11 @@ use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::Options;
+use super::Config;
 use super::connection::Connection;
-use super::containerd::client::Client;
 use super::images::{IMPORTING, PINNED};
 use super::profile::Profile;
+use super::runtime::Runtime;
 
 /// Annotation of the Node: its system images, separated by commas. Those that are in a bundle come first.
 const ANNOTATION: &str = "k0s.k0sproject.io/system-images";
@@ -31,12 +30,20 @@ const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(600);
 /// First pause after a failed report; it grows by a quarter. The system pods of a new cluster wait for the report, and that for the Node.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The number of the release of k0s. [`Options`] is public, so it cannot gain a field.
-pub static OWN_RELEASE: OnceLock<u32> = OnceLock::new();
+/// Chooses the pause image among the images that containerd has now. Returns true if the choice has changed.
+pub(super) async fn choose_pause_image(
+    runtime: &mut Runtime,
+    profile: Option<&Profile>,
+    config: &Config,
+) -> bool {
+    let Some(stored) = stored(config).await else { return false };
+    let chosen = pause(profile, config, &stored);
+    std::mem::replace(&mut runtime.containerd.pause_image, chosen.clone()) != chosen
+}
 
 /// `None` while containerd does not answer.
-pub(super) async fn stored(options: &Options) -> Option<Vec<String>> {
-    let client = Client::new(super::runtime_endpoint(options).trim_start_matches("unix://").as_ref());
+async fn stored(config: &Config) -> Option<Vec<String>> {
+    let client = config.runtime_client();
     let mut images = match client.images(format!("name~=\"^({OWN}|{PUBLISHED})[^@]*$\"")).await {
         // The user's own runtime is not containerd.
         Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
@@ -47,16 +54,16 @@ pub(super) async fn stored(options: &Options) -> Option<Vec<String>> {
 }
 
 /// Our images that containerd's configuration of the last start names. Beginning with them spares containerd a restart.
-pub(super) fn configured(options: &Options) -> Vec<String> {
-    let text = fs::read_to_string(options.paths.containerd_config()).unwrap_or_default();
+pub(super) fn configured(config: &Config) -> Vec<String> {
+    let text = fs::read_to_string(config.paths.containerd_config()).unwrap_or_default();
     text.split('"').filter(|word| word.starts_with(OWN)).map(str::to_owned).collect()
 }
 
 /// The profile's pause image, or our build of it if that is among `stored`.
-pub(super) fn pause(profile: Option<&Profile>, options: &Options, stored: &[String]) -> String {
+pub(super) fn pause(profile: Option<&Profile>, config: &Config, stored: &[String]) -> String {
     let of_profile = profile.and_then(|profile| profile.pause_image.as_ref());
-    let wanted = of_profile.map_or_else(|| options.pause_image.clone(), |image| image.reference());
-    choose(wanted, &options.pause_image, OWN_RELEASE.get().copied().unwrap_or(u32::MAX), stored)
+    let wanted = of_profile.map_or_else(|| config.pause_image.clone(), |image| image.reference());
+    choose(wanted, &config.pause_image, config.k0s_number.unwrap_or(u32::MAX), stored)
 }
 
 fn choose(wanted: String, default: &str, release: u32, stored: &[String]) -> String {
@@ -95,14 +102,14 @@ fn own_build<'a>(wanted: &str, stored: &'a [String]) -> Option<&'a String> {
 }
 
 /// Keeps the annotation true.
-pub(super) async fn report(options: &Options, connection: &Connection, node: &str) -> Infallible {
+pub(super) async fn report(config: &Config, connection: &Connection, node: &str) -> Infallible {
     let mut reported = None;
     let mut pause = RETRY_AFTER;
     let mut written = Instant::now();
     loop {
         let round = async {
             let no_import = IMPORTING.lock().await;
-            let images = stored(options).await?.join(",");
+            let images = stored(config).await?.join(",");
             drop(no_import);
             if reported.as_ref() != Some(&images) || written.elapsed() > WRITE_AGAIN_AFTER {
                 written = Instant::now();

@@ -25,7 +25,7 @@ use tower::BoxError;
 use super::bootstrap::Join;
 use super::connection::Connection;
 use super::name_claim::NameClaim;
-use super::{Options, certificates};
+use super::{Config, certificates};
 use crate::host::causes::with_causes;
 use crate::status::problems::{Reporter, Severity};
 
@@ -44,7 +44,7 @@ const CA_ENDS_SOON: time::Duration = time::Duration::days(180);
 pub(super) type Restart = oneshot::Sender<Result<(), String>>;
 
 pub(super) struct Trust<'a> {
-    pub options: &'a Options,
+    pub config: &'a Config,
     pub connection: &'a Connection,
     pub claim: &'a NameClaim<'a>,
     pub name: &'a str,
@@ -127,8 +127,8 @@ impl Trust<'_> {
     /// `of_kubelet` has the CAs that the kubelet was started with.
     async fn take(&self, wanted: &Wanted, of_kubelet: &mut Vec<u8>) -> Result<(), BoxError> {
         let Connection { access, server, .. } = self.connection;
-        let kubelet_dir = &self.options.kubelet.root_dir;
-        access.trust(wanted.cas.as_bytes(), server, &self.options.paths).await?;
+        let kubelet_dir = &self.config.kubelet.root_dir;
+        access.trust(wanted.cas.as_bytes(), server, &self.config.paths).await?;
         let nodes = Api::<Node>::all(self.connection.client().await?);
         let is_asked = wanted.has_turn
             && nodes.get_metadata(self.name).await?.annotations().get(ANNOTATION) != Some(&wanted.step);
@@ -163,7 +163,7 @@ impl Trust<'_> {
 
     /// A controller reports the end of its CAs itself.
     async fn report_end(&self) {
-        let Join::Cluster(_) = self.options.join else { return };
+        let Join::Cluster(_) = self.config.join else { return };
         let problem = Reporter::new("CA");
         loop {
             let now = OffsetDateTime::now_utc();

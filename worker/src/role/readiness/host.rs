@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 use super::diagnosis::{Reason, failed, waiting};
 use crate::host::firewall::{self, Firewall};
 use crate::host::routes;
-use crate::role::Options;
+use crate::role::Config;
 use crate::role::containerd::named_programs::Settings;
 use crate::status::problems::{Reporter, Severity};
 
@@ -19,7 +19,7 @@ const FIREWALL_GAP: Duration = Duration::from_secs(8);
 const FIREWALL_WITHIN: Duration = Duration::from_secs(10);
 
 pub(super) struct Host<'a> {
-    options: &'a Options,
+    config: &'a Config,
     /// The TCP ports that other machines and pods connect to.
     pub ports: Vec<u16>,
     /// When the firewall was read, and whether it dropped anything.
@@ -30,9 +30,9 @@ pub(super) struct Host<'a> {
 }
 
 impl<'a> Host<'a> {
-    pub fn new(options: &'a Options) -> Host<'a> {
+    pub fn new(config: &'a Config) -> Host<'a> {
         Host {
-            options,
+            config,
             ports: Vec::new(),
             last: None,
             firewall: Reporter::new("firewall"),
@@ -51,7 +51,7 @@ impl<'a> Host<'a> {
         }) {
             return;
         }
-        let data_dir = self.options.paths.data_dir.clone();
+        let data_dir = self.config.paths.data_dir.clone();
         let Ok(Ok(rules)) = timeout(FIREWALL_WITHIN, spawn_blocking(move || Firewall::read(&data_dir))).await
         else {
             return;
@@ -64,7 +64,7 @@ impl<'a> Host<'a> {
     /// Fails if every pod needs the program. `search_path` is that of containerd.
     pub fn find_programs(&self, search_path: &[PathBuf]) -> Result<(), Reason> {
         const REMEDY: &str = "install it, or correct that file";
-        if self.options.own_runtime.is_some() {
+        if self.config.own_runtime.is_some() {
             return Ok(());
         }
         let settings = Settings::read();
