@@ -1,5 +1,7 @@
 //! Released items of `role` that have a successor. They convert their arguments, and call the successor.
 
+pub(crate) mod profile;
+
 use std::convert::Infallible;
 use std::sync::OnceLock;
 

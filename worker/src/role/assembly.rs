@@ -12,7 +12,7 @@ use super::images::{Bundles, Progress};
 use super::kubelet::{self, Kubelet};
 use super::machine::Machine;
 use super::network::{self, Family};
-use super::profile::Profile;
+use super::profile::NodeProfile;
 use super::resolved::Resolved;
 use super::runtime::Runtime;
 use super::system_images::choose_pause_image;
@@ -24,9 +24,11 @@ pub(super) struct Assembled<'a> {
     pub resolved: &'a Resolved<'a>,
     pub connection: Connection,
     /// The worker profile at the start.
-    pub profile: Profile,
+    pub profile: NodeProfile,
     /// The profile's KubeletConfiguration. Only `follow_profile` changes it.
     pub settings: watch::Sender<Map<String, Value>>,
+    /// True if the newest profile says that the controllers run k0s's cloud provider. Only `follow_profile` changes it.
+    pub has_own_cloud_provider: watch::Sender<bool>,
 }
 
 /// The containerd that k0s runs, unless the user runs a container runtime.
@@ -76,7 +78,8 @@ impl Worker {
         self.controllers.follow(&profile).await.ok();
         files::ensure_directory(&resolved.config.paths.kubelet_run_dir(), Access::new(DIRECTORY_MODE))?;
         let settings = watch::Sender::new(profile.kubelet_configuration.clone());
-        Ok((Assembled { resolved, connection, profile, settings }, managed))
+        let has_own_cloud_provider = watch::Sender::new(profile.has_own_cloud_provider);
+        Ok((Assembled { resolved, connection, profile, settings, has_own_cloud_provider }, managed))
     }
 
     /// Starts containerd and imports the image bundles.
@@ -95,7 +98,7 @@ impl Worker {
             progress: Progress::default(),
         };
         bundles.update().await;
-        if choose_pause_image(&mut runtime, resolved.source.cached().as_ref(), resolved.config).await {
+        if choose_pause_image(&mut runtime, resolved.source.read_cache().as_ref(), resolved.config).await {
             runtime.apply(&mut self.group).await?;
         }
         Ok(Some(ManagedRuntime { runtime, bundles }))

@@ -48,6 +48,7 @@ pub(super) async fn follow_profile(
         if is_early && *node.settings.borrow() != profile.kubelet_configuration {
             node.settings.send_replace(profile.kubelet_configuration.clone());
         }
+        node.has_own_cloud_provider.send_replace(profile.has_own_cloud_provider);
         let mut pause = PROFILE_EVERY;
         match controllers.follow(&profile).await {
             Ok(()) => reporter.resolve(),
@@ -63,7 +64,7 @@ pub(super) async fn follow_profile(
             pause = pause.min(RETRY_AFTER_MAX);
         }
         tokio::select! {
-            Some(new) = async { source.changed(client?, &profile).await } => profile = new,
+            Some(new) = async { source.wait_for(client?, |new| *new != profile).await } => profile = new,
             () = sleep(pause) => {}
             () = renewed.notified() => {}
         }

@@ -11,7 +11,7 @@ use super::api_client::Failure;
 use super::bootstrap::{AccessError, ApiAccess, Join};
 use super::controller_ports::ControllerPorts;
 use super::identity::Stale;
-use super::profile::{Profile, ProfileError, Source};
+use super::profile::{NodeProfile, ProfileError, Source};
 use super::{Config, WorkerError, server_name};
 use crate::host::join_token::KNOWN_WITHIN;
 use crate::status::problems::{Reporter, Severity};
@@ -56,7 +56,7 @@ impl Connection {
         let is_same_cluster = offered.as_ref().is_some_and(|offered| offered.shares_a_ca_with(&access));
         // The controller that this node joined through may be gone, and a new token names one that is not.
         let named = offered.as_ref().filter(|_| is_same_cluster).map(ApiAccess::server_address);
-        let known = source.cached().unwrap_or_default().api_server_addresses;
+        let known = source.read_cache().unwrap_or_default().api_server_addresses;
         let stale = match stale {
             Some(stale) => stale,
             None => {
@@ -103,7 +103,7 @@ impl Connection {
     }
 
     /// Gets the worker profile. That proves the token of a worker that joins again, which then gives up its old certificates.
-    pub async fn profile(&mut self, source: &Source) -> Result<Profile, WorkerError> {
+    pub async fn profile(&mut self, source: &Source) -> Result<NodeProfile, WorkerError> {
         loop {
             tokio::select! {
                 named = server_name::until_needed(&self.access) => self.access.take_server_name(&named),
@@ -112,7 +112,7 @@ impl Connection {
         }
     }
 
-    async fn prove(&self, source: &Source) -> Result<Profile, WorkerError> {
+    async fn prove(&self, source: &Source) -> Result<NodeProfile, WorkerError> {
         let client = self.client().await?;
         let Some(stale) = &self.stale else { return Ok(self.load(source, &client).await?) };
         let profile = match source.load_or(&client, None).await {
@@ -125,11 +125,11 @@ impl Connection {
     }
 
     /// A new worker waits for the cluster to know its token.
-    async fn load(&self, source: &Source, client: &Client) -> Result<Profile, ProfileError> {
+    async fn load(&self, source: &Source, client: &Client) -> Result<NodeProfile, ProfileError> {
         let problem = Reporter::new("node");
         let mut first_refusal = None;
         loop {
-            match source.load(client).await {
+            match source.load_or(client, source.read_cache()).await {
                 Err(error @ ProfileError::Unauthorized { .. })
                     if !self.access.has_joined()
                         && first_refusal.get_or_insert_with(Instant::now).elapsed() < KNOWN_WITHIN =>

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use crate::role::bootstrap::ApiAccess;
 use crate::role::controller_health::{self, OF_NODE, Readyz};
 use crate::role::load_balancer::{First, LoadBalancer, Servers};
-use crate::role::profile::Profile;
+use crate::role::profile::NodeProfile;
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on port {port} of loopback for connections to the controllers")]
@@ -58,7 +58,7 @@ impl ControllerPorts {
     ///
     /// # Errors
     /// If a port cannot be opened. The next call tries again.
-    pub async fn follow(&mut self, profile: &Profile) -> Result<(), ListenError> {
+    pub async fn follow(&mut self, profile: &NodeProfile) -> Result<(), ListenError> {
         self.listed.send_replace(profile.api_server_addresses.clone());
         let servers = self.servers(&profile.api_server_addresses);
         self.konnectivity_servers.send_replace(with_port(&servers, profile.konnectivity.agent_port));
@@ -155,7 +155,7 @@ mod tests {
             envoy_proxy: Some(LoadBalancerPorts { api_server_bind_port, konnectivity_server_bind_port }),
             ..Default::default()
         };
-        let mut profile = Profile {
+        let mut profile = NodeProfile {
             api_server_addresses: vec![address.to_string()],
             konnectivity: Konnectivity { enabled: true, agent_port: address.port() },
             ..Default::default()

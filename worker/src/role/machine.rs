@@ -7,12 +7,13 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use time::OffsetDateTime;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::START_USUALLY_WITHIN;
 use super::certificates::{self, Certificate};
 use super::network::{self, MissingFamily};
-use super::profile::Profile;
+use super::profile::NodeProfile;
 use super::{Config, WorkerError, kernel, resolv_conf};
 use crate::host::addresses::HostAddresses;
 use crate::host::causes::with_causes;
@@ -21,7 +22,8 @@ use crate::status::problems::{Reporter, Severity};
 
 pub(super) struct Machine<'a> {
     config: &'a Config,
-    profile: &'a Profile,
+    profile: &'a NodeProfile,
+    has_own_cloud_provider: watch::Receiver<bool>,
     /// Name of the node since the start.
     pub name: String,
     /// The node's addresses, if the kubelet does not find them by itself.
@@ -41,7 +43,12 @@ struct Reporters {
 }
 
 impl<'a> Machine<'a> {
-    pub fn detect(config: &'a Config, profile: &'a Profile, name: &str) -> Result<Machine<'a>, WorkerError> {
+    pub fn detect(
+        config: &'a Config,
+        profile: &'a NodeProfile,
+        has_own_cloud_provider: watch::Receiver<bool>,
+        name: &str,
+    ) -> Result<Machine<'a>, WorkerError> {
         let reporters = Reporters {
             name: Reporter::new("host name"),
             name_servers: Reporter::new("name servers"),
@@ -51,6 +58,7 @@ impl<'a> Machine<'a> {
         let mut machine = Machine {
             config,
             profile,
+            has_own_cloud_provider,
             name: name.to_owned(),
             addresses: Vec::new(),
             resolv_conf: None,
@@ -84,7 +92,7 @@ impl<'a> Machine<'a> {
         match kubelet.has_cloud_provider && !self.profile.dual_stack_enabled {
             _ if kubelet.names_addresses() => Ok(Vec::new()),
             // Other cloud providers find a node's address by themselves.
-            true if super::profile::has_own_cloud_provider(&self.config.paths) => {
+            true if *self.has_own_cloud_provider.borrow() => {
                 Ok(Vec::from_iter(network::own_address(network::families(self.profile)[0], self.profile)))
             }
             true => Ok(Vec::new()),

@@ -7,7 +7,7 @@ use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use super::profile::Profile;
+use super::profile::NodeProfile;
 use crate::host::addresses::{self, HostAddresses, any_address};
 use crate::host::netlink::{self, ROUTE, attribute};
 
@@ -48,7 +48,7 @@ impl Family {
 }
 
 /// The families of the pods' addresses, the primary one first.
-pub(super) fn families(profile: &Profile) -> Vec<Family> {
+pub(super) fn families(profile: &NodeProfile) -> Vec<Family> {
     match (profile.dual_stack_enabled, profile.primary_address_family == "IPv6") {
         (true, true) => vec![Family::Ipv6, Family::Ipv4],
         (true, false) => vec![Family::Ipv4, Family::Ipv6],
@@ -57,7 +57,7 @@ pub(super) fn families(profile: &Profile) -> Vec<Family> {
 }
 
 /// The addresses that the kubelet must be given. Empty if it is to choose one by itself, or if there is none yet.
-pub(super) fn node_addresses(profile: &Profile) -> Result<Vec<IpAddr>, MissingFamily> {
+pub(super) fn node_addresses(profile: &NodeProfile) -> Result<Vec<IpAddr>, MissingFamily> {
     let address = |family: Family| own_address(family, profile);
     let required = |family| {
         address(family).ok_or(MissingFamily { family: if family == Family::Ipv6 { "IPv6" } else { "IPv4" } })
@@ -72,7 +72,7 @@ pub(super) fn node_addresses(profile: &Profile) -> Result<Vec<IpAddr>, MissingFa
     }
 }
 
-pub(super) fn own_address(family: Family, profile: &Profile) -> Option<IpAddr> {
+pub(super) fn own_address(family: Family, profile: &NodeProfile) -> Option<IpAddr> {
     family.default_source().or_else(|| without_default_route(family, profile))
 }
 
@@ -82,7 +82,7 @@ fn has_several_ipv4_addresses() -> bool {
 }
 
 /// The address that `/etc/hosts` gives this machine, else the one that leads to a controller, else its first one.
-fn without_default_route(family: Family, profile: &Profile) -> Option<IpAddr> {
+fn without_default_route(family: Family, profile: &NodeProfile) -> Option<IpAddr> {
     let own = HostAddresses::detect().ok()?.addresses;
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let named = in_hosts(&fs::read_to_string("/etc/hosts").unwrap_or_default(), &name);
@@ -112,7 +112,7 @@ fn source_address(destination: IpAddr) -> Option<IpAddr> {
 }
 
 /// Adds a route for each range of services that has none. No packet takes it: kube-proxy's rules change the destination first.
-pub(super) fn route_services(profile: &Profile) -> io::Result<()> {
+pub(super) fn route_services(profile: &NodeProfile) -> io::Result<()> {
     for range in &profile.service_cidrs {
         let Some((Ok(network), Ok(prefix))) = range.split_once('/').map(|(a, p)| (a.parse(), p.parse()))
         else {
@@ -190,8 +190,9 @@ mod tests {
         // SAFETY: only this thread, and the programs that it starts, get a network of their own.
         assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0);
         let ip = |arguments: &str| testkit::process::run(Command::new("ip").args(arguments.split(' ')));
-        let mut profile = Profile { service_cidrs: vec!["10.96.0.1/12".into()], ..Profile::default() };
-        let addresses = |profile: &Profile| node_addresses(profile).map(|found| format!("{found:?}"));
+        let mut profile =
+            NodeProfile { service_cidrs: vec!["10.96.0.1/12".into()], ..NodeProfile::default() };
+        let addresses = |profile: &NodeProfile| node_addresses(profile).map(|found| format!("{found:?}"));
         assert_eq!(addresses(&profile).unwrap(), "[]");
 
         ip("link add office type veth peer name plant");

@@ -19,6 +19,7 @@ use serde_json::{Map, Value};
 
 use super::START_USUALLY_WITHIN;
 use super::api_client::Failure;
+pub use crate::compat::role::profile::Profile;
 use crate::host::files::{self, Access};
 use crate::host::paths::Paths;
 use crate::status::problems::{Reporter, Severity};
@@ -35,7 +36,7 @@ const CACHE_AFTER: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Profile {
+pub(crate) struct NodeProfile {
     /// `host:port` of every controller's API server.
     pub api_server_addresses: Vec<String>,
     /// A KubeletConfiguration.
@@ -50,6 +51,9 @@ pub struct Profile {
     pub service_cidrs: Vec<String>,
     /// Not in upstream: true if the node follows Plans.
     pub accepts_upgrades: bool,
+    /// Not in upstream: true if the controllers run k0s's cloud provider. The cache file has it outside of the profile.
+    #[serde(skip)]
+    pub has_own_cloud_provider: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,7 +106,7 @@ impl Default for LoadBalancerPorts {
     }
 }
 
-impl Profile {
+impl NodeProfile {
     pub(super) fn cluster_dns(&self) -> Option<IpAddr> {
         self.kubelet_configuration.get("clusterDNS")?[0].as_str()?.parse().ok()
     }
@@ -136,24 +140,13 @@ pub struct Source {
     pub paths: Paths,
 }
 
+/// The content of the cache file.
 #[derive(Serialize, Deserialize)]
 struct Cached {
     name: String,
-    profile: Profile,
-    /// [`Profile`] is public, so it cannot gain this field.
+    profile: NodeProfile,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_own_cloud_provider: bool,
-}
-
-impl Cached {
-    fn read(paths: &Paths) -> Option<Cached> {
-        serde_saphyr::from_str(&fs::read_to_string(paths.profile_cache()).ok()?).ok()
-    }
-}
-
-/// True if the last profile came from a controller that runs k0s's cloud provider.
-pub(super) fn has_own_cloud_provider(paths: &Paths) -> bool {
-    Cached::read(paths).is_some_and(|cached| cached.has_own_cloud_provider)
 }
 
 impl Source {
@@ -163,21 +156,19 @@ impl Source {
     }
 
     /// The profile that this node used last, if it was of this name.
-    pub fn cached(&self) -> Option<Profile> {
-        let cached = Cached::read(&self.paths)?;
-        (cached.name == self.name()).then_some(cached.profile)
+    pub(crate) fn read_cache(&self) -> Option<NodeProfile> {
+        let cached: Cached =
+            serde_saphyr::from_str(&fs::read_to_string(self.paths.profile_cache()).ok()?).ok()?;
+        let profile = NodeProfile { has_own_cloud_provider: cached.has_own_cloud_provider, ..cached.profile };
+        (cached.name == self.name()).then_some(profile)
     }
 
-    /// Asks until there is an answer. A node that has joined earlier goes on with its last profile after a while.
-    pub async fn load(&self, client: &Client) -> Result<Profile, ProfileError> {
-        self.load_or(client, self.cached()).await
-    }
-
-    pub(super) async fn load_or(
+    /// Asks until there is an answer, or goes on with the `last` profile after a while.
+    pub(crate) async fn load_or(
         &self,
         client: &Client,
-        mut last: Option<Profile>,
-    ) -> Result<Profile, ProfileError> {
+        mut last: Option<NodeProfile>,
+    ) -> Result<NodeProfile, ProfileError> {
         let started = Instant::now();
         let mut rejections = 0;
         let reporter = Reporter::new("node");
@@ -214,28 +205,28 @@ impl Source {
         }
     }
 
-    /// Waits until the cluster has another profile than `known`, and remembers it for the next start.
-    pub async fn changed(&self, client: Client, known: &Profile) -> Option<Profile> {
+    /// Waits until the cluster has a profile that `is_wanted`. Each profile on the way is remembered for the next start.
+    pub(crate) async fn wait_for(
+        &self,
+        client: Client,
+        is_wanted: impl Fn(&NodeProfile) -> bool,
+    ) -> Option<NodeProfile> {
         let maps = Api::<ConfigMap>::namespaced(client, NAMESPACE);
         let mut maps = pin!(watcher::watch_object(maps, &self.name()).default_backoff());
         loop {
             if let Ok(Some(map)) = maps.next().await?
                 && let Ok(profile) = self.remember(map)
-                && profile != *known
+                && is_wanted(&profile)
             {
                 return Some(profile);
             }
         }
     }
 
-    fn remember(&self, map: ConfigMap) -> Result<Profile, ProfileError> {
+    fn remember(&self, map: ConfigMap) -> Result<NodeProfile, ProfileError> {
         let name = self.name();
-        let data = map.data.unwrap_or_default();
-        let cached = Cached {
-            profile: parse(&name, &data)?,
-            has_own_cloud_provider: field(&name, &data, "k0sCloudProvider")?,
-            name,
-        };
+        let profile = parse(&name, &map.data.unwrap_or_default())?;
+        let cached = Cached { name, has_own_cloud_provider: profile.has_own_cloud_provider, profile };
         let text = serde_saphyr::to_string(&cached).expect("a profile has string keys and plain values only");
         if let Err(error) =
             files::ensure(&self.paths.profile_cache(), text.as_bytes(), Access::new(CACHE_MODE))
@@ -246,8 +237,8 @@ impl Source {
     }
 }
 
-fn parse(name: &str, data: &BTreeMap<String, String>) -> Result<Profile, ProfileError> {
-    Ok(Profile {
+fn parse(name: &str, data: &BTreeMap<String, String>) -> Result<NodeProfile, ProfileError> {
+    Ok(NodeProfile {
         api_server_addresses: field(name, data, "apiServerAddresses")?,
         kubelet_configuration: field(name, data, "kubeletConfiguration")?,
         node_local_load_balancing: field(name, data, "nodeLocalLoadBalancing")?,
@@ -257,6 +248,7 @@ fn parse(name: &str, data: &BTreeMap<String, String>) -> Result<Profile, Profile
         primary_address_family: field(name, data, "primaryAddressFamily")?,
         service_cidrs: field(name, data, "serviceCIDRs")?,
         accepts_upgrades: field(name, data, "acceptsUpgrades")?,
+        has_own_cloud_provider: field(name, data, "k0sCloudProvider")?,
     })
 }
 
@@ -272,6 +264,28 @@ fn field<T: DeserializeOwned + Default>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::paths::PathChoices;
+
+    #[test]
+    fn the_cache_keeps_the_cloud_provider_where_earlier_releases_have_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let choices = PathChoices { data_dir: Some(dir.path().to_owned()), ..Default::default() };
+        let paths = Paths::resolve(choices, false).unwrap();
+        let source = Source { profile: "default".into(), release: "1.37".into(), paths };
+        let data = ["k0sCloudProvider", "acceptsUpgrades"].map(|key| (key.to_owned(), "true".to_owned()));
+        let profile = source.remember(ConfigMap { data: Some(data.into()), ..ConfigMap::default() }).unwrap();
+        assert!(profile.has_own_cloud_provider);
+        assert_eq!(source.read_cache(), Some(profile));
+
+        let released = Profile { accepts_upgrades: true, ..Profile::default() };
+        let file: Value =
+            serde_saphyr::from_str(&fs::read_to_string(source.paths.profile_cache()).unwrap()).unwrap();
+        assert_eq!(
+            file,
+            serde_json::json!({"name": "worker-config-default-1.37", "profile": released, "has_own_cloud_provider": true})
+        );
+        assert_eq!(source.cached(), Some(released));
+    }
 
     #[test]
     fn fields_are_json_and_missing_ones_have_their_zero_value() {

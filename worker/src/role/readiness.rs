@@ -31,7 +31,7 @@ use super::connection::Connection;
 use super::containerd::client;
 use super::packet_filter::PacketFilter;
 use super::pod_range::PodRange;
-use super::profile::{Profile, Source};
+use super::profile::{NodeProfile, Source};
 use super::{Config, START_USUALLY_WITHIN, kubelet, network};
 use crate::host::causes::with_causes;
 use crate::host::dns;
@@ -60,7 +60,7 @@ const DNS_PORT: u16 = 53;
 pub(super) struct Node<'a> {
     pub name: &'a str,
     pub connection: &'a Connection,
-    pub profile: &'a Profile,
+    pub profile: &'a NodeProfile,
     pub components: StatusBoard,
     pub runtime: client::Client,
     pub config: &'a Config,
@@ -187,7 +187,7 @@ impl<'a> Examiner<'a> {
             );
             self.found = Some((client.clone(), node.clone()));
         }
-        // `Profile` is public, so it cannot have this field.
+        // The cached profile lacks these ranges, so they are read from the cluster.
         if self.ranges.is_none()
             && let Ok(Some(map)) = self.get(&client, &format!("{SYSTEM}/configmaps/{}", source.name())).await
         {

@@ -50,7 +50,7 @@ impl<'a> Resolved<'a> {
             log_level: config.containerd_log_level.clone(),
             environment: self.environment.clone(),
             pause_image: system_images::pause(
-                self.source.cached().as_ref(),
+                self.source.read_cache().as_ref(),
                 config,
                 &system_images::configured(config),
             ),

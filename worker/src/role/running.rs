@@ -27,7 +27,7 @@ impl Worker {
         ready: impl AsyncFnOnce(),
     ) -> Result<Infallible, WorkerError> {
         let Resolved { config, name, .. } = node.resolved;
-        let machine = Machine::detect(config, &node.profile, name)?;
+        let machine = Machine::detect(config, &node.profile, node.has_own_cloud_provider.subscribe(), name)?;
         let claim = NameClaim::new(&node.connection, &config.kubelet.root_dir, name)?;
         let access = &node.connection.access;
         if matches!(config.join, Join::Cluster(_)) && !access.has_certificate() {

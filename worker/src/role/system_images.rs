@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::Config;
 use super::connection::Connection;
 use super::images::{IMPORTING, PINNED};
-use super::profile::Profile;
+use super::profile::NodeProfile;
 use super::runtime::Runtime;
 
 /// Annotation of the Node: its system images, separated by commas. Those that are in a bundle come first.
@@ -33,7 +33,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Chooses the pause image among the images that containerd has now. Returns true if the choice has changed.
 pub(super) async fn choose_pause_image(
     runtime: &mut Runtime,
-    profile: Option<&Profile>,
+    profile: Option<&NodeProfile>,
     config: &Config,
 ) -> bool {
     let Some(stored) = stored(config).await else { return false };
@@ -60,7 +60,7 @@ pub(super) fn configured(config: &Config) -> Vec<String> {
 }
 
 /// The profile's pause image, or our build of it if that is among `stored`.
-pub(super) fn pause(profile: Option<&Profile>, config: &Config, stored: &[String]) -> String {
+pub(super) fn pause(profile: Option<&NodeProfile>, config: &Config, stored: &[String]) -> String {
     let of_profile = profile.and_then(|profile| profile.pause_image.as_ref());
     let wanted = of_profile.map_or_else(|| config.pause_image.clone(), |image| image.reference());
     choose(wanted, &config.pause_image, config.k0s_number.unwrap_or(u32::MAX), stored)
