@@ -10,6 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior, sleep};
 use super::assembly::Assembled;
 use super::bootstrap::Join;
 use super::controller_ports::ControllerPorts;
+use super::failures::Failures;
 use super::kubelet::Kubelet;
 use super::machine::Machine;
 use super::runtime::Runtime;
@@ -41,6 +42,7 @@ pub(super) async fn follow_profile(
     let mut profile = node.profile.clone();
     let started = Instant::now();
     let reporter = Reporter::new("load balancer");
+    let failures = Failures::new("connect to the API to watch the worker profile");
     let mut retry = PORTS_AGAIN;
     loop {
         let is_early = matches!(node.resolved.config.join, Join::Controller { .. })
@@ -58,7 +60,7 @@ pub(super) async fn follow_profile(
                 pause = retry.next_pause();
             }
         }
-        let client = connection.client().await.ok();
+        let client = failures.note(connection.client().await);
         // A token expires, and a client keeps the credentials that it was made with.
         if client.is_none() || !source.paths.kubelet_kubeconfig().exists() {
             pause = pause.min(RETRY_AFTER_MAX);

@@ -11,8 +11,10 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::json;
+use tower::BoxError;
 
-use crate::host::causes::with_causes;
+use crate::role::failures::Failures;
+
 use crate::role::bootstrap::ApiAccess;
 use crate::role::containerd::client::{self, Deprecation};
 
@@ -26,19 +28,14 @@ const AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// `server` is the URL at which this node reaches the API, `socket` is containerd's.
 pub async fn follow(access: &ApiAccess, server: &str, node: &str, socket: &Path) -> Infallible {
     let containerd = client::Client::new(socket);
+    let failures = Failures::new("report the deprecations of containerd");
     loop {
         let reported = async {
             let deprecations = containerd.deprecations().await.map_err(|error| error.message().to_owned())?;
-            let api = access.client(server).await.map_err(|error| with_causes(&error))?;
-            report(&api, node, &deprecations).await.map_err(|error| with_causes(&error))
+            let api = access.client(server).await?;
+            report(&api, node, &deprecations).await.map_err(BoxError::from)
         };
-        let pause = match reported.await {
-            Ok(()) => REPORT_EVERY,
-            Err(reason) => {
-                tracing::debug!("cannot report deprecations of containerd: {reason}");
-                AGAIN_AFTER
-            }
-        };
+        let pause = if failures.note(reported.await).is_some() { REPORT_EVERY } else { AGAIN_AFTER };
         tokio::time::sleep(pause).await;
     }
 }

@@ -224,7 +224,9 @@ impl Bundles {
                 Ok(_) => "it is no file, and directories are not searched".to_owned(),
                 // Its images are unpinned like those of a file that is gone.
                 Err(error) if path.is_symlink() => format!("it is a link that cannot be followed: {error}"),
-                Err(_) => continue,
+                // The file was removed after the directory was listed.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) => format!("it cannot be read: {error}"),
             };
             self.reporter(&path).report(
                 Severity::Warning,

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::START_USUALLY_WITHIN;
 use super::certificates::{self, Certificate};
+use super::failures::Failures;
 use super::network::{self, MissingFamily};
 use super::profile::NodeProfile;
 use super::{Config, WorkerError, kernel, resolv_conf};
@@ -33,6 +34,7 @@ pub(super) struct Machine<'a> {
     has_overdue_certificate: bool,
     started: Instant,
     reporters: Reporters,
+    address_failures: Failures,
 }
 
 struct Reporters {
@@ -65,6 +67,7 @@ impl<'a> Machine<'a> {
             has_overdue_certificate: false,
             started: Instant::now(),
             reporters,
+            address_failures: Failures::new("find this machine's addresses"),
         };
         machine.addresses = machine.wanted_addresses()?;
         machine.resolv_conf = machine.choose_resolv_conf()?;
@@ -104,7 +107,7 @@ impl<'a> Machine<'a> {
     fn follow_addresses(&mut self) -> bool {
         let is_gone = |address| HostAddresses::detect().is_ok_and(|host| !host.addresses.contains(address));
         let may_change = self.addresses.is_empty() || self.addresses.iter().any(is_gone);
-        let wanted = may_change.then(|| self.wanted_addresses().ok()).flatten();
+        let wanted = may_change.then(|| self.address_failures.note(self.wanted_addresses())).flatten();
         wanted.is_some_and(|wanted| std::mem::replace(&mut self.addresses, wanted.clone()) != wanted)
     }
 

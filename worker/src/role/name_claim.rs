@@ -21,12 +21,14 @@ use rcgen::{CertificateParams, DnType, KeyPair, PublicKeyData};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep, timeout};
+use tower::BoxError;
 
 use super::START_USUALLY_WITHIN;
 use super::WorkerError;
 use super::api_client::Failure;
 use super::bootstrap::{AccessError, certificate_dir, store_first_certificate};
 use super::connection::Connection;
+use super::failures::Failures;
 use super::local_mark::LocalMark;
 use crate::host::files::{self, Access, FileError};
 use crate::status::problems::{Reporter, Severity};
@@ -53,6 +55,8 @@ pub(super) struct NameClaim<'a> {
     kubelet_dir: &'a Path,
     name: &'a str,
     key: KeyPair,
+    reads: Failures,
+    writes: Failures,
 }
 
 impl<'a> NameClaim<'a> {
@@ -64,7 +68,14 @@ impl<'a> NameClaim<'a> {
         let key = key.map_err(|error| FileError::on("create", &file)(io::Error::other(error)))?;
         files::ensure_directory(&certificate_dir(kubelet_dir), Access::new(0o755))?;
         files::ensure(&file, key.serialize_pem().as_bytes(), SECRET)?;
-        Ok(NameClaim { connection, kubelet_dir, name, key })
+        Ok(NameClaim {
+            connection,
+            kubelet_dir,
+            name,
+            key,
+            reads: Failures::new("read this node's Lease"),
+            writes: Failures::new("record this machine in its node's Lease"),
+        })
     }
 
     fn fingerprint(&self) -> String {
@@ -204,25 +215,22 @@ impl<'a> NameClaim<'a> {
     /// Writes this machine's fingerprint, unless the Lease has changed.
     async fn sign(&self, lease: &Lease) -> Option<Lease> {
         let metadata = json!({"annotations": {MACHINE: self.fingerprint()}, "resourceVersion": lease.resource_version()?});
-        self.leases()
-            .await?
-            .patch(self.name, &PatchParams::default(), &Patch::Merge(json!({"metadata": metadata})))
-            .await
-            .ok()
+        let patch = Patch::Merge(json!({"metadata": metadata}));
+        let written = async {
+            Ok::<_, BoxError>(self.leases().await?.patch(self.name, &PatchParams::default(), &patch).await?)
+        };
+        self.writes.note(written.await)
     }
 
     /// `None` without an answer, and empty if it does not exist.
     async fn lease(&self) -> Option<Lease> {
-        Some(
-            timeout(ANSWER_WITHIN, self.leases().await?.get_opt(self.name))
-                .await
-                .ok()?
-                .ok()?
-                .unwrap_or_default(),
-        )
+        let read = async {
+            Ok::<_, BoxError>(timeout(ANSWER_WITHIN, self.leases().await?.get_opt(self.name)).await??)
+        };
+        self.reads.note(read.await).map(Option::unwrap_or_default)
     }
 
-    async fn leases(&self) -> Option<Api<Lease>> {
-        Some(Api::namespaced(self.connection.client().await.ok()?, "kube-node-lease"))
+    async fn leases(&self) -> Result<Api<Lease>, AccessError> {
+        Ok(Api::namespaced(self.connection.client().await?, "kube-node-lease"))
     }
 }

@@ -7,11 +7,13 @@ mod host_ports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::process::Command;
 use tokio::time::timeout;
+use tower::BoxError;
 
 use super::containerd::client::{Client, Container};
 use super::network::Family;
@@ -59,9 +61,9 @@ impl PacketFilter {
         self.missed.values().any(|looks| *looks < REPEAT_AFTER_LOOKS)
     }
 
-    /// Returns `None`, and changes nothing, if the runtime or iptables does not answer.
-    pub async fn look(&mut self, runtime: &Client) -> Option<()> {
-        let containers = runtime.running_containers().await.ok()?;
+    /// Fails, and changes nothing, if the runtime or iptables does not answer.
+    pub async fn look(&mut self, runtime: &Client) -> Result<(), BoxError> {
+        let containers = runtime.running_containers().await?;
         let signs = self.signs().await?;
         let ports = host_ports::lost(self, &containers).await?;
         let mut earlier = std::mem::take(&mut self.missed);
@@ -83,7 +85,9 @@ impl PacketFilter {
                 tracing::warn!("the packet filter has lost the rules of {owner}: restarting its container");
                 // The next container begins without them.
                 seen.clear();
-                runtime.stop_container(container, GRACE).await.ok();
+                if let Err(error) = runtime.stop_container(container, GRACE).await {
+                    tracing::warn!("cannot stop the container of {owner}: {}", error.message());
+                }
             }
         }
         for pod in ports.iter().filter(|pod| is_due(&format!("the host ports of {}", pod.name()))) {
@@ -96,7 +100,7 @@ impl PacketFilter {
             }
         }
         self.report();
-        Some(())
+        Ok(())
     }
 
     fn report(&self) {
@@ -113,7 +117,7 @@ impl PacketFilter {
     }
 
     /// The signs that are present, by their owner.
-    async fn signs(&self) -> Option<BTreeMap<&'static str, BTreeSet<String>>> {
+    async fn signs(&self) -> Result<BTreeMap<&'static str, BTreeSet<String>>, BoxError> {
         let tables = nft_tables().into_iter().filter(|(_, name)| name == "kube-proxy");
         let mut present = BTreeMap::from([(
             "kube-proxy",
@@ -130,13 +134,19 @@ impl PacketFilter {
                 }
             }
         }
-        Some(present)
+        Ok(present)
     }
 
-    async fn rules(&self, family: Family, table: &str, chain: &str) -> Option<String> {
-        let mut command = Command::new(if family == Family::Ipv6 { "ip6tables" } else { "iptables" });
+    async fn rules(&self, family: Family, table: &str, chain: &str) -> Result<String, BoxError> {
+        let program = if family == Family::Ipv6 { "ip6tables" } else { "iptables" };
+        let mut command = Command::new(program);
         command.env("PATH", &self.search_path).args(["-w", "-t", table, "-S", chain]).stdin(Stdio::null());
-        let output = timeout(ANSWER_WITHIN, command.kill_on_drop(true).output()).await.ok()?.ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+        let failed = |reason: &dyn Display| format!("`{program} -t {table} -S {chain}` failed: {reason}");
+        let answer = timeout(ANSWER_WITHIN, command.kill_on_drop(true).output()).await;
+        let output = answer.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+        if !output.status.success() {
+            return Err(failed(&String::from_utf8_lossy(&output.stderr).trim()).into());
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }

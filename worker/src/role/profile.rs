@@ -19,7 +19,9 @@ use serde_json::{Map, Value};
 
 use super::START_USUALLY_WITHIN;
 use super::api_client::Failure;
+use super::failures::Failures;
 pub use crate::compat::role::profile::Profile;
+use crate::host::causes::with_causes;
 use crate::host::files::{self, Access};
 use crate::host::paths::Paths;
 use crate::status::problems::{Reporter, Severity};
@@ -213,12 +215,15 @@ impl Source {
     ) -> Option<NodeProfile> {
         let maps = Api::<ConfigMap>::namespaced(client, NAMESPACE);
         let mut maps = pin!(watcher::watch_object(maps, &self.name()).default_backoff());
+        let failures = Failures::new("watch the worker profile");
         loop {
-            if let Ok(Some(map)) = maps.next().await?
-                && let Ok(profile) = self.remember(map)
-                && is_wanted(&profile)
-            {
-                return Some(profile);
+            let Some(Some(map)) = failures.note(maps.next().await?) else { continue };
+            match self.remember(map) {
+                Ok(profile) if is_wanted(&profile) => return Some(profile),
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!("the changed worker profile is ignored: {}", with_causes(&error))
+                }
             }
         }
     }

@@ -29,6 +29,7 @@ use super::api_client::Failure;
 use super::check_links::CheckLinks;
 use super::connection::Connection;
 use super::containerd::client;
+use super::failures::Failures;
 use super::packet_filter::PacketFilter;
 use super::pod_range::PodRange;
 use super::profile::{NodeProfile, Source};
@@ -88,6 +89,7 @@ struct Examiner<'a> {
     system_pods: Reporter,
     other_pods: Reporter,
     pod_network: Reporter,
+    publish_failures: Failures,
 }
 
 pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refresh) -> Infallible {
@@ -97,13 +99,15 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
     let search_path = std::env::join_paths(&node.search_path).unwrap_or_default();
     let mut filter = PacketFilter::new(search_path, network::families(node.profile));
     let runtime = node.runtime.clone();
+    let filter_failures = Failures::new("check the rules of the packet filter");
     let mut examiner = Examiner::new(node);
     let mut was_asked = false;
     let mut asked = refresh.asked.subscribe();
     let mut start_ends = Instant::now() + START_USUALLY_WITHIN;
     loop {
         let number = *asked.borrow_and_update();
-        let (looked, _) = join(examiner.look(), filter.look(&runtime)).await;
+        let (looked, filtered) = join(examiner.look(), filter.look(&runtime)).await;
+        filter_failures.note(filtered);
         examiner.host.read_firewall(was_asked || looked.is_err() || !examiner.silent.is_empty()).await;
         let pause = match looked {
             Ok(()) => {
@@ -145,7 +149,7 @@ impl<'a> Examiner<'a> {
         Examiner {
             host: Host::new(node.config),
             pod_range: PodRange::new(),
-            bridge: Bridge::default(),
+            bridge: Bridge::new(),
             sandboxes: Sandboxes::new(node.config.paths.logs_dir().join("kubelet.log")),
             started: kubelet.and_then(|kubelet| kubelet.started_at_unix_seconds).unwrap_or(0) as i64,
             ranges: None,
@@ -156,6 +160,7 @@ impl<'a> Examiner<'a> {
             system_pods: Reporter::new("system pods"),
             other_pods: Reporter::new("sandboxes"),
             pod_network: Reporter::new("pod network"),
+            publish_failures: Failures::new("write this machine's problems to its Node"),
             node,
         }
     }
@@ -301,10 +306,9 @@ impl<'a> Examiner<'a> {
             let patch = Patch::Merge(
                 json!({"metadata": {"annotations": {report::ANNOTATION: report.to_annotation()}}}),
             );
-            Api::<core::Node>::all(client)
-                .patch_metadata(self.node.name, &PatchParams::default(), &patch)
-                .await
-                .ok();
+            let nodes = Api::<core::Node>::all(client);
+            self.publish_failures
+                .note(nodes.patch_metadata(self.node.name, &PatchParams::default(), &patch).await);
         }
     }
 

@@ -20,6 +20,7 @@ use tower::BoxError;
 use super::Config;
 use super::connection::Connection;
 use super::containerd::{self, drop_ins};
+use super::failures::Failures;
 use crate::host::causes::with_causes;
 use crate::host::files::{self, Access};
 use crate::status::problems::{Reporter, Severity};
@@ -36,20 +37,19 @@ type Files = BTreeMap<String, BTreeMap<String, String>>;
 
 pub(super) async fn follow(config: &Config, connection: &Connection) -> Infallible {
     let reporter = Reporter::new("registries");
+    let failures = Failures::new("watch the settings of registries");
     let mut retry = RETRY;
     loop {
-        // The node's readiness says why the API is unreachable. Controllers of release 100 refuse the watch.
+        // Controllers of `+k0s.100` refuse the watch.
         let watch = async {
-            let mut secrets = pin!(watch_object(
-                Api::<Secret>::namespaced(connection.client().await.ok()?, "kube-system"),
-                SECRET
-            ));
-            let mut secret = secrets.next().await?.ok()?;
+            let client = connection.client().await.map_err(|error| failures.log(error)).ok()?;
+            let mut secrets = pin!(watch_object(Api::<Secret>::namespaced(client, "kube-system"), SECRET));
+            let mut secret = failures.note(secrets.next().await?)?;
             retry.reset();
             loop {
                 apply(secret.as_ref(), config, &reporter);
                 if let Ok(changed) = timeout(LOOK_EVERY, secrets.next()).await {
-                    secret = changed?.ok()?;
+                    secret = failures.note(changed?)?;
                 }
             }
         };

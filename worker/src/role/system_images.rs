@@ -12,9 +12,11 @@ use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
+use tower::BoxError;
 
 use super::Config;
 use super::connection::Connection;
+use super::failures::Failures;
 use super::images::{IMPORTING, PINNED};
 use super::profile::NodeProfile;
 use super::runtime::Runtime;
@@ -36,21 +38,22 @@ pub(super) async fn choose_pause_image(
     profile: Option<&NodeProfile>,
     config: &Config,
 ) -> bool {
-    let Some(stored) = stored(config).await else { return false };
+    // `report` makes the same call, and logs its errors.
+    let Ok(stored) = stored(config).await else { return false };
     let chosen = pause(profile, config, &stored);
     std::mem::replace(&mut runtime.containerd.pause_image, chosen.clone()) != chosen
 }
 
-/// `None` while containerd does not answer.
-async fn stored(config: &Config) -> Option<Vec<String>> {
+/// The system images that containerd has.
+async fn stored(config: &Config) -> Result<Vec<String>, tonic::Status> {
     let client = config.runtime_client();
     let mut images = match client.images(format!("name~=\"^({OWN}|{PUBLISHED})[^@]*$\"")).await {
         // The user's own runtime is not containerd.
         Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
-        listed => listed.ok()?,
+        listed => listed?,
     };
     images.sort_by_key(|image| std::cmp::Reverse((image.labels.contains_key(PINNED), image.name.clone())));
-    Some(images.into_iter().map(|image| image.name).take(REPORTED_MAX).collect())
+    Ok(images.into_iter().map(|image| image.name).take(REPORTED_MAX).collect())
 }
 
 /// Our images that containerd's configuration of the last start names. Beginning with them spares containerd a restart.
@@ -103,6 +106,7 @@ fn own_build<'a>(wanted: &str, stored: &'a [String]) -> Option<&'a String> {
 
 /// Keeps the annotation true.
 pub(super) async fn report(config: &Config, connection: &Connection, node: &str) -> Infallible {
+    let failures = Failures::new("report this node's system images");
     let mut reported = None;
     let mut pause = RETRY_AFTER;
     let mut written = Instant::now();
@@ -113,13 +117,13 @@ pub(super) async fn report(config: &Config, connection: &Connection, node: &str)
             drop(no_import);
             if reported.as_ref() != Some(&images) || written.elapsed() > WRITE_AGAIN_AFTER {
                 written = Instant::now();
-                let nodes = Api::<Node>::all(connection.client().await.ok()?);
+                let nodes = Api::<Node>::all(connection.client().await?);
                 let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: images}}}));
-                nodes.patch_metadata(node, &PatchParams::default(), &patch).await.ok()?;
+                nodes.patch_metadata(node, &PatchParams::default(), &patch).await?;
             }
-            Some(images)
+            Ok::<_, BoxError>(images)
         };
-        reported = round.await;
+        reported = failures.note(round.await);
         pause = if reported.is_some() { LOOK_EVERY } else { LOOK_EVERY.min(pause + pause / 4) };
         sleep(pause).await;
     }

@@ -24,6 +24,7 @@ use tower::BoxError;
 
 use super::bootstrap::Join;
 use super::connection::Connection;
+use super::failures::Failures;
 use super::name_claim::NameClaim;
 use super::{Config, certificates};
 use crate::host::causes::with_causes;
@@ -69,11 +70,13 @@ impl Trust<'_> {
     async fn follow_cluster(&self) -> Infallible {
         let problem = Reporter::new("certificates of this node");
         let mut retry = RETRY;
+        let failures = Failures::new("watch the cluster's CAs");
         let mut followed = None;
         let mut of_kubelet = self.connection.access.ca_certificate();
         loop {
-            // The node's readiness says why the API is unreachable. Controllers of release 100 have no such object.
-            if let Ok(Some(wanted)) = timeout(RECONNECT_EVERY, self.next(followed.as_ref(), &mut retry)).await
+            // Controllers of `+k0s.100` have no such object.
+            if let Ok(Some(wanted)) =
+                timeout(RECONNECT_EVERY, self.next(followed.as_ref(), &mut retry, &failures)).await
             {
                 // A node that was off may need the CAs to become ready, and so to get its turn.
                 let is_due = wanted.step.is_empty() || wanted.has_turn || followed.is_none();
@@ -104,11 +107,14 @@ impl Trust<'_> {
     }
 
     /// Waits until the ConfigMap differs from `known`. `None` after any failure.
-    async fn next(&self, known: Option<&Wanted>, retry: &mut Backoff) -> Option<Wanted> {
-        let maps = Api::<ConfigMap>::namespaced(self.connection.client().await.ok()?, "kube-system");
+    async fn next(&self, known: Option<&Wanted>, retry: &mut Backoff, failures: &Failures) -> Option<Wanted> {
+        let client = self.connection.client().await.map_err(|error| failures.log(error)).ok()?;
+        let maps = Api::<ConfigMap>::namespaced(client, "kube-system");
         let mut maps = pin!(watch_object(maps, CONFIG_MAP));
         loop {
-            let Some(mut data) = maps.next().await?.ok()?.and_then(|map| map.data) else { continue };
+            let Some(mut data) = failures.note(maps.next().await?)?.and_then(|map| map.data) else {
+                continue;
+            };
             retry.reset();
             let mut field = |name: &str| data.remove(name).unwrap_or_default();
             let has_turn = field("nodes").split(',').any(|node| node == self.name);

@@ -30,7 +30,10 @@ pub(super) struct Pod<'a> {
     settings: Value,
 }
 
-pub(super) async fn lost<'a>(filter: &PacketFilter, containers: &'a [Container]) -> Option<Vec<Pod<'a>>> {
+pub(super) async fn lost<'a>(
+    filter: &PacketFilter,
+    containers: &'a [Container],
+) -> Result<Vec<Pod<'a>>, BoxError> {
     let with_ports: Vec<_> = containers
         .iter()
         .filter(|container| container.fact("container.ports").contains("hostPort"))
@@ -52,7 +55,7 @@ pub(super) async fn lost<'a>(filter: &PacketFilter, containers: &'a [Container])
             );
         }
     }
-    Some(lost)
+    Ok(lost)
 }
 
 impl<'a> Pod<'a> {

@@ -7,22 +7,29 @@ use rustix::net::netdevice::name_to_index;
 
 use crate::host::routes::contains;
 use crate::role::containerd::client::Client;
+use crate::role::failures::Failures;
 
 const NAME: &str = "kube-bridge";
 
-/// The index that the bridge had at the last look.
-#[derive(Default)]
-pub(super) struct Bridge(Option<u32>);
+pub(super) struct Bridge {
+    /// The index that the bridge had at the last look.
+    index: Option<u32>,
+    failures: Failures,
+}
 
 impl Bridge {
+    pub fn new() -> Bridge {
+        Bridge { index: None, failures: Failures::new("look for the bridge of the pod network") }
+    }
+
     /// `ranges` are those of the Node object.
     pub async fn follow(&mut self, ranges: &[&str], runtime: &Client) {
-        let index = match UnixDatagram::unbound().map(|socket| name_to_index(&socket, NAME)) {
-            Ok(Ok(index)) => Some(index),
-            Ok(Err(Errno::NODEV)) => None,
-            _ => return,
-        };
-        if std::mem::replace(&mut self.0, index).is_some_and(|last| Some(last) != index) {
+        let found = UnixDatagram::unbound().and_then(|socket| match name_to_index(&socket, NAME) {
+            Err(Errno::NODEV) => Ok(None),
+            index => Ok(Some(index?)),
+        });
+        let Some(index) = self.failures.note(found) else { return };
+        if std::mem::replace(&mut self.index, index).is_some_and(|last| Some(last) != index) {
             tracing::warn!("{NAME} was deleted: this node's pods are started again");
             let is_cut_off = |address| ranges.iter().any(|range| contains(range, address).unwrap_or(false));
             if let Err(error) = runtime.stop_pods_with(is_cut_off).await {

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
+use tower::BoxError;
 
 use super::diagnosis::{Reason, failed, waiting};
 use crate::host::firewall::{self, Firewall};
 use crate::host::routes;
 use crate::role::Config;
 use crate::role::containerd::named_programs::Settings;
+use crate::role::failures::Failures;
 use crate::status::problems::{Reporter, Severity};
 
 /// Listing the rules costs much where there are many, so it is rare unless there is a reason.
@@ -27,6 +29,7 @@ pub(super) struct Host<'a> {
     firewall: Reporter,
     networks: Reporter,
     programs: Reporter,
+    firewall_failures: Failures,
 }
 
 impl<'a> Host<'a> {
@@ -38,6 +41,7 @@ impl<'a> Host<'a> {
             firewall: Reporter::new("firewall"),
             networks: Reporter::new("networks"),
             programs: Reporter::new("programs"),
+            firewall_failures: Failures::new("read the rules of the firewall"),
         }
     }
 
@@ -52,10 +56,12 @@ impl<'a> Host<'a> {
             return;
         }
         let data_dir = self.config.paths.data_dir.clone();
-        let Ok(Ok(rules)) = timeout(FIREWALL_WITHIN, spawn_blocking(move || Firewall::read(&data_dir))).await
-        else {
-            return;
+        let read = async {
+            Ok::<_, BoxError>(
+                timeout(FIREWALL_WITHIN, spawn_blocking(move || Firewall::read(&data_dir))).await??,
+            )
         };
+        let Some(rules) = self.firewall_failures.note(read.await) else { return };
         let dropped = rules.drops(&self.ports, true);
         self.last = Some((Instant::now(), dropped.is_some()));
         self.firewall.show(Severity::Warning, dropped, firewall::REMEDY);

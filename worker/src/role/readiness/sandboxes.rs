@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use super::diagnosis::{items, sandbox_error};
+use crate::role::failures::Failures;
 
 /// Of the lines since the last look, only the newest are read.
 const READ_BYTES_MAX: u64 = 256 * 1024;
@@ -18,17 +19,24 @@ const PODS_MAX: usize = 8;
 pub(super) struct Sandboxes {
     log: PathBuf,
     offset: u64,
+    read_failures: Failures,
     /// By namespace and name: the last error, and the number of attempts.
     pub failed: BTreeMap<(String, String), (String, u32)>,
 }
 
 impl Sandboxes {
     pub fn new(log: PathBuf) -> Sandboxes {
-        Sandboxes { offset: log.metadata().map_or(0, |file| file.len()), log, failed: BTreeMap::new() }
+        Sandboxes {
+            offset: log.metadata().map_or(0, |file| file.len()),
+            log,
+            failed: BTreeMap::new(),
+            read_failures: Failures::new("read the kubelet's log"),
+        }
     }
 
     pub fn read_log(&mut self) {
-        for line in self.new_lines().unwrap_or_default().lines() {
+        let lines = self.new_lines();
+        for line in self.read_failures.note(lines).unwrap_or_default().lines() {
             let pod = || line.rsplit_once(" pod=\"")?.1.strip_suffix('"')?.split_once('/');
             let Some((error, (namespace, name))) = sandbox_error(line).zip(pod()) else { continue };
             let key = (namespace.to_owned(), name.to_owned());
@@ -40,7 +48,11 @@ impl Sandboxes {
     }
 
     fn new_lines(&mut self) -> io::Result<String> {
-        let mut file = File::open(&self.log)?;
+        let mut file = match File::open(&self.log) {
+            // An operator may delete the file at any time, and the next line creates it again.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+            opened => opened?,
+        };
         let mut bytes = Vec::new();
         let length = file.metadata()?.len();
         // A shorter file is a new one.
