@@ -1,8 +1,10 @@
 """Fails if a library crate in the current directory breaks the public API that the files in promised/ list.
 
+It also fails for a new public type that could not grow after its release.
+
 Usage: cargo clippy --workspace --all-targets --message-format json | check.py [--record]
 
---record replaces the lists with the current API, for a release. It refuses while a promise is broken.
+--record replaces the lists with the current API, for a release. It refuses while the check fails.
 A line of a list has an item's path and its facts, with tabs between them.
 
 This runs rustdoc on the files that clippy has compiled. `cargo doc` would select other features of the dependencies,
@@ -18,11 +20,13 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from facts import Api, broken
+from facts import Api, broken, newly_frozen
 
 PROMISED = Path(__file__).parent / "promised"
 ADVICE = """Public items have changed in a way that breaks their users. Keep the old item in the crate's `compat` module.
 A type that must grow gets a #[non_exhaustive] successor."""
+ADVICE_FOR_NEW_TYPES = """These new public types and variants could never gain a field or a variant after a release.
+Make them private, give a struct a private field, or mark them #[non_exhaustive]."""
 
 
 def main():
@@ -32,6 +36,8 @@ def main():
     gc.disable()
     rows = [line.split("\t") for file in PROMISED.glob("*.txt") for line in file.read_text().splitlines()]
     promised = {path: set(facts) for path, *facts in rows}
+    if not promised:
+        sys.exit(f"{PROMISED} has no lists")
     current = Build(list(map(json.loads, sys.stdin))).facts(promised)
     if lost := broken(promised, current):
         for path, facts in sorted(lost.items()):
@@ -39,10 +45,11 @@ def main():
             lines = [f"was: {fact}" for fact in sorted(facts)] + [f"now: {fact}" for fact in sorted(now)]
             print(path, *lines, sep="\n    ")
         sys.exit(ADVICE)
+    if frozen := newly_frozen(promised, current):
+        print(*frozen, sep="\n")
+        sys.exit(ADVICE_FOR_NEW_TYPES)
     if sys.argv[1:]:
         record(current)
-    elif not promised:
-        sys.exit(f"{PROMISED} has no lists")
     print(f"{len(promised)} promised paths are intact; {len(current.keys() - promised.keys())} are new")
 
 

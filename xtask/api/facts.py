@@ -17,6 +17,7 @@ QUALIFIED_MODULES = {"io", "fmt", "os", "slice", "str"}
 UNNAMED = "::_::"
 ALIAS = "is "
 REQUIRES = "requires only: "
+HAS_ONLY = "has only:"
 
 
 def broken(promised, current):
@@ -31,6 +32,16 @@ def holds(fact, current):
     if fact.startswith(REQUIRES):
         return any(now.startswith(REQUIRES) and set(now.split()) <= set(fact.split()) for now in current)
     return fact in current
+
+
+def newly_frozen(promised, current):
+    """The paths of the new types and variants that could never gain a field or a variant once they are released."""
+    return sorted(path for path, facts in current.items() if is_frozen(facts) and not is_frozen(promised.get(path, ())))
+
+
+def is_frozen(facts):
+    is_unit_struct = "unit" in facts and any(fact.startswith("struct") for fact in facts)
+    return is_unit_struct or any(fact.startswith(HAS_ONLY) for fact in facts)
 
 
 def tagged(value):
@@ -185,7 +196,7 @@ class Crate:
         for name, field in fields.items():
             yield path, f".{name}: {self.type(field)}"
         if len(fields) == len(ids) and "non_exhaustive" not in item["attrs"] and UNNAMED not in path:
-            yield path, "unit" if inner is None else " ".join(["has only:", *sorted(fields)])
+            yield path, "unit" if inner is None else " ".join([HAS_ONLY, *sorted(fields)])
 
     def enum(self, path, item, inner):
         yield path, f"enum{self.generics(inner['generics'])}"
@@ -193,7 +204,7 @@ class Crate:
             return
         variants = self.items(inner["variants"])
         if not inner["has_stripped_variants"] and "non_exhaustive" not in item["attrs"]:
-            yield path, " ".join(["has only:", *sorted(variant["name"] for variant in variants)])
+            yield path, " ".join([HAS_ONLY, *sorted(variant["name"] for variant in variants)])
         can_be_cast, number = all(variant["inner"]["variant"]["kind"] == "plain" for variant in variants), -1
         for variant in variants:
             name, content = f"{path}::{variant['name']}", variant["inner"]["variant"]

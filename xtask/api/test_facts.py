@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from check import rustdoc
-from facts import Api, broken
+from facts import Api, broken, newly_frozen
 
 UNNAMED_TYPE = "mod m { pub struct S; impl S { pub fn f(&self) {} } } pub fn s() -> m::S {}"
 TWINS = "pub mod a { pub struct S; } pub mod b { pub struct S; }"
@@ -73,6 +73,26 @@ COMPATIBLE = [
     (UNNAMED_TYPE, UNNAMED_TYPE.replace("m ", "n ").replace("m::", "n::")),
 ]
 
+# Released code, its next release, and the paths that are refused because they could never grow.
+NEW_TYPES = [
+    ("", "pub struct S { pub a: u8 }", ["S"]),
+    ("", "pub struct S(pub u8);", ["S"]),
+    ("", "pub struct S;", ["S"]),
+    ("", "#[doc(hidden)] pub struct S<T> { pub a: T }", ["S"]),
+    ("", "mod m { pub struct S { pub a: u8 } } pub use m::S;", ["S"]),
+    ("", "pub enum E { A }", ["E"]),
+    ("", "#[non_exhaustive] pub enum E { A, B(u8), C { a: u8 } }", ["E::B", "E::C"]),
+    ("#[non_exhaustive] pub enum E { A(u8) }", "#[non_exhaustive] pub enum E { A(u8), B(u8) }", ["E::B"]),
+    ("pub struct S { a: u8 }", "pub struct S { pub a: u8 }", ["S"]),
+    ("#[non_exhaustive] pub enum E { A }", "pub enum E { A }", ["E"]),
+    ("", "pub struct S { pub a: u8, b: u8 }", []),
+    ("", "#[non_exhaustive] pub struct S { pub a: u8 }", []),
+    ("", "#[non_exhaustive] pub enum E { A, #[non_exhaustive] B { a: u8 } }", []),
+    ("", "pub(crate) struct S { pub a: u8 } mod m { pub enum E { A(u8) } }", []),
+    ("pub struct S { pub a: u8 }", "pub struct Renamed { pub a: u8 } pub use Renamed as S;", []),
+    ("pub enum E { A(u8) }", "mod m { pub enum E { A(u8) } } pub use m::E;", []),
+]
+
 # Breaks that only the compiler shows. This code must compile.
 KEEPS_RC = "let _rc = std::rc::Rc::new(0); async {}.await"
 COMPILED_BREAKS = [
@@ -128,6 +148,15 @@ class Changes(unittest.TestCase):
             for number, case in enumerate(cases):
                 with self.subTest(case):
                     self.assertIn(case[-1], str([each for path, each in found.items() if f"::case{number}::" in path]))
+
+    def test_a_new_public_type_must_be_able_to_grow(self):
+        before, after, _ = zip(*NEW_TYPES)
+        promised = facts(crate(before), {})
+        found = newly_frozen(promised, facts(crate(after), promised))
+        for number, case in enumerate(NEW_TYPES):
+            with self.subTest(case):
+                module = f"c::case{number}::"
+                self.assertEqual([path.removeprefix(module) for path in found if path.startswith(module)], case[-1])
 
     def test_a_hidden_macro_is_promised(self):
         promised = facts("#[doc(hidden)] #[macro_export] macro_rules! m { () => {} }", {})
