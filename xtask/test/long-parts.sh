@@ -9,7 +9,7 @@
 #   fuzz         every fuzz target with coverage instrumentation, FUZZ_SECONDS each (600)
 #   soak         the soak test on every storage and on three members, SOAK_DURATION each (10m)
 #   upgrade      a group of three under load, from each earlier release to this one, or from the kine in K0S_TEST_OLD_KINE
-#   plan         five machines under load, by Plans from the last release and from the last minor release of Kubernetes
+#   plan         five machines under load, by Plans from the last release, from +k0s.100 and from the last minor release of Kubernetes
 #   addons       MetalLB, cert-manager and a storage class; with K0S_TEST_PULLS=1 also Calico, whose images this machine must pull
 #   suites       the test suites of etcd and of Kubernetes' storage
 #   scale        a control plane with 500 simulated nodes and 5,000 pods
@@ -21,7 +21,7 @@ shopt -s inherit_errexit
 cd "$(dirname "$0")/../.."
 
 # Commits of the releases, the last one first. Only df62ae4 forwards calls to the leader in the earlier way.
-readonly RELEASED=(58b1806 df62ae4)
+readonly RELEASED=(e0b5c2f0 58b1806 df62ae4)
 # The release of Kubernetes that is taken from conda-forge.
 readonly OFFICIAL=1.34.3
 # Two targets run at a time, so these take 40 minutes.
@@ -38,7 +38,7 @@ list_parts() {
     seq -f fuzz-%g $(((${#fuzz_targets[@]} - 1) / FUZZ_TARGETS_PER_PART + 1))
     printf '%s\n' soak-{sqlite,raft,group,postgres,mysql}
     if [ -n "${K0S_TEST_OLD_KINE:-}" ]; then echo upgrade-given; else printf 'upgrade-%s\n' "${RELEASED[@]}"; fi
-    printf '%s\n' plan-{released,minor} addons-charts ${K0S_TEST_PULLS:+addons-calico} suites scale conformance programs-official
+    printf '%s\n' plan-{released,58b1806,minor} addons-charts ${K0S_TEST_PULLS:+addons-calico} suites scale conformance programs-official
     basename -s .mod upstream/kubernetes/1.*.mod | sed 's/^/programs-/'
     printf '%s\n' vm-{systemd,openrc,worker,single}
 }
@@ -70,10 +70,9 @@ run_part() {
             path=${K0S_TEST_OLD_KINE:-$(released "$variant" kine-rs kine)}
             K0S_TEST_LONG=1 K0S_TEST_OLD_KINE=$path tests 'test(upgrade::a_group_under_load) | test(forwarding::)'
             ;;
-        plan-released)
-            path=$(released "${RELEASED[0]}" controller k0s)
-            K0S_TEST_OLD_K0S=$path tests "$OF_PLANS & test(the_last_release)"
-            ;;
+        plan-released) plans_from "${RELEASED[0]}" ;;
+        # +k0s.100, which knows no trial, and whose images have the k0s project's names.
+        plan-58b1806) plans_from "$variant" ;;
         plan-minor)
             path=$(earlier_minor)
             K0S_TEST_EARLIER_MINOR=$path tests "$OF_PLANS & test(the_next_minor)"
@@ -125,6 +124,12 @@ released() {
         rm -rf "$dir/source" "$dir/target"
     fi
     echo "$dir/$3"
+}
+
+plans_from() {
+    local path
+    path=$(released "$1" controller k0s)
+    K0S_TEST_OLD_K0S=$path tests "$OF_PLANS & test(an_earlier_release)"
 }
 
 # Prints a directory with k0s, its programs and its images for the minor release before the newest.

@@ -35,7 +35,7 @@ impl Checkout {
     fn with_real_parts() -> Checkout {
         let checkout = Checkout::new();
         checkout.write("xtask/test/long-parts.sh", include_str!("../test/long-parts.sh"));
-        let note = "#!/bin/sh\necho \"${0##*/} $*\" $K0S_TEST_OLD_KINE >>\"$HOME/ran\"\n";
+        let note = "#!/bin/sh\necho \"${0##*/} $*\" $K0S_TEST_OLD_KINE $K0S_TEST_OLD_K0S >>\"$HOME/ran\"\n";
         for program in
             ["xtask/test.sh", "xtask/vm.sh", "xtask/prerequisites.sh", "fuzz/run.sh", "../bin/micromamba"]
         {
@@ -44,8 +44,10 @@ impl Checkout {
         checkout.write("../bin/cargo", &format!("{note}echo \"$HOME/bin\"; [ -z \"$BROKEN\" ]"));
         for file in [
             "upstream/kubernetes/1.1.mod",
+            "../released/e0b5c2f0/kine",
             "../released/58b1806/kine",
             "../released/df62ae4/kine",
+            "../released/e0b5c2f0/k0s",
             "../released/58b1806/k0s",
             "../testing/k0s",
         ] {
@@ -153,9 +155,13 @@ fn the_list_has_the_result_and_the_seed_of_each_part() {
 fn the_groups_cover_every_part_fuzz_target_and_release() {
     let checkout = Checkout::with_real_parts();
     assert_eq!(checkout.run("test-long.sh fuzz", 0), ["run.sh 600 a b c d e f g h", "run.sh 600 i"]);
-    let upgrades = checkout.run("test-long.sh upgrade", 0);
-    assert!(upgrades[0].ends_with("/58b1806/kine") && upgrades[1].ends_with("/df62ae4/kine"), "{upgrades:?}");
-    checkout.run("test-long.sh build full plan addons programs soak suites scale conformance vm", 0);
+    let released_programs = |group: &str| {
+        let notes = checkout.run(&format!("test-long.sh {group}"), 0);
+        Vec::from_iter(notes.iter().filter_map(|note| Some(note.split_once("/released/")?.1.to_owned())))
+    };
+    assert_eq!(released_programs("upgrade"), ["e0b5c2f0/kine", "58b1806/kine", "df62ae4/kine"]);
+    assert_eq!(released_programs("plan"), ["e0b5c2f0/k0s", "58b1806/k0s"]);
+    checkout.run("test-long.sh build full addons programs soak suites scale conformance vm", 0);
     assert_eq!(checkout.run("test-long.sh", 0), NONE);
 }
 

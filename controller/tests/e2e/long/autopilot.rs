@@ -135,16 +135,30 @@ fn under_load(site: &Site, work: impl FnOnce()) {
     );
 }
 
-/// Our images under the names that release 100 gives its own.
+/// The part of an image's tag that names the release, such as `-k0s.101-`.
+fn in_tags(release: &str) -> String {
+    format!("-{}-", release.split_once('+').unwrap().1)
+}
+
+/// Our images under the names that an earlier release gives its own.
 fn bundle_of_release(old: &Path, file: &Path) {
-    let names = run(Command::new(old).args(["airgap", "list-images"]));
+    let release = version(old);
+    // The images of `+k0s.100` have the k0s project's names. Later releases put their number into the tag.
+    let renames = if release.ends_with("+k0s.100") {
+        let names = run(Command::new(old).args(["airgap", "list-images"]));
+        Vec::from_iter(names.lines().map(|name| {
+            let part = name.rsplit(['/', ':']).nth(1).unwrap();
+            (format!("k0s-rs.invalid/{part}:[^\"]*"), name.to_owned())
+        }))
+    } else {
+        vec![(regex::escape(&in_tags(K0S)), in_tags(&release))]
+    };
     let mut archive = tar::Archive::new(fs::File::open(bin_dir().join(BUNDLE)).unwrap());
     let files = archive.entries().unwrap().flatten().filter(|entry| entry.size() > 0).map(|mut entry| {
         let (path, mut content) = (entry.path().unwrap().display().to_string(), Vec::new());
         entry.read_to_end(&mut content).unwrap();
-        for name in names.lines().filter(|_| path == "index.json") {
-            let part = name.rsplit(['/', ':']).nth(1).unwrap();
-            let ours = regex::bytes::Regex::new(&format!("k0s-rs.invalid/{part}:[^\"]*")).unwrap();
+        for (pattern, name) in renames.iter().filter(|_| path == "index.json") {
+            let ours = regex::bytes::Regex::new(pattern).unwrap();
             content = ours.replace_all(&content, name.as_bytes()).into_owned();
         }
         (path, content)
@@ -164,7 +178,7 @@ fn proxy_image(controller: &Cluster) -> String {
 }
 
 #[test]
-fn the_last_release_takes_this_one_and_comes_back_from_bad_ones() {
+fn an_earlier_release_takes_this_one_and_comes_back_from_bad_ones() {
     let (Some(old), dir) = (given("K0S_TEST_OLD_K0S"), Dir::new()) else { return };
     bundle_of_release(&old, &dir.path().join(BUNDLE));
     let site = site(&old, &dir.path().join(BUNDLE), |_| {});
@@ -186,7 +200,8 @@ fn the_last_release_takes_this_one_and_comes_back_from_bad_ones() {
         annotate(first, "timeout-");
         assert_eq!(run_plan(first, "sound", json!([update(&k0s())]))["state"], "Completed");
         site.ends_on(K0S);
-        assert!(proxy_image(first).starts_with("k0s-rs.invalid/"));
+        let new_image = proxy_image(first);
+        assert!(new_image.starts_with("k0s-rs.invalid/") && new_image.contains(&in_tags(K0S)), "{new_image}");
 
         first.k0s(&["upgrade", "--rollback", "--cluster"]);
         site.ends_on(&version(&old));
