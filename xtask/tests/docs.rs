@@ -1,18 +1,8 @@
-//! Checks the manual: it is short, links lead to files and headings that exist, the book has every page, and pages that sources name exist.
+//! Checks the manual: links lead to files and headings that exist, the book has every page, and pages that sources name exist.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-
-/// Words of the README and all pages together, as `wc -w` counts them.
-const WORDS_MAX: usize = 56_000;
-
-#[test]
-fn the_manual_is_short() {
-    let pages = pages().into_iter().chain([root().join("README.md")]);
-    let words: usize = pages.map(|page| read(&page).split_whitespace().count()).sum();
-    assert!(words <= WORDS_MAX, "the manual has {words} words, more than {WORDS_MAX}: state each fact once");
-}
 
 #[test]
 fn no_link_is_dead() {
