@@ -20,11 +20,12 @@ pub(crate) mod catalog;
 mod changes;
 pub(crate) mod condition;
 pub(crate) mod encryption;
-mod fetch;
+pub(crate) mod fetch;
 mod files;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gzip;
+pub(crate) mod history;
 pub(crate) mod lineage;
 #[cfg(test)]
 mod model;
@@ -36,7 +37,7 @@ mod prune;
 pub(crate) mod reader;
 pub(crate) mod record;
 mod recorder;
-mod replace;
+pub(crate) mod replace;
 pub(crate) mod replaced;
 mod restore;
 mod retention;

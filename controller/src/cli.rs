@@ -127,7 +127,7 @@ enum Command {
     /// Do the cluster's work once, with a pod on each node, and name what fails
     Check(check::Check),
     /// The program of the pods of `check`
-    #[command(hide = true, name = crate::check::in_pod::COMMAND)]
+    #[command(hide = true, name = crate::health::check::in_pod::COMMAND)]
     CheckPod(check::InPod),
     /// Write this machine's state and logs to one archive, without secrets
     SupportBundle(support_bundle::SupportBundle),

@@ -1,57 +1,27 @@
 //! Objects that k0s keeps up to date in the Kubernetes API while it runs.
 //!
-//! `parts` lists them, `reconcile` drives them, and `context` has what they share.
+//! `run::parts` lists the parts, `kubernetes::reconcile` drives them, and `context` has what they share.
 //!
 //! Invariant: every part can be interrupted at any point and started again, on this controller or another one; what it finds in the
 //! API is all it needs. `run` starts this as one task and tells it when the API server is ready. Failures are shown and tried again:
 //! nothing here ends the node.
 
-mod addons;
-mod applier;
-mod approvals;
-mod autopilot;
-mod backlog;
-mod bootstrap_rbac;
-mod certificates;
-mod cloud_provider;
-mod configuration;
-mod context;
-mod control_node;
-mod controllers;
-mod definitions;
+pub(crate) mod addons;
+pub(crate) mod configuration;
+pub(crate) mod context;
+pub(crate) mod controllers;
+pub(crate) mod definitions;
 mod desired;
-mod dns_address;
-mod emulation_end;
-mod endpoints;
-mod events;
-mod helm;
-mod image_choice;
-mod image_names;
-mod image_pulls;
-mod image_trials;
-mod leases;
-mod manifests;
-mod members;
-mod metrics_service;
-mod node_checks;
-mod node_names;
-mod node_roles;
-mod nodes;
-mod objects;
-mod parts;
-mod patches;
-mod pod_network;
-mod ranges;
-mod recorded_release;
-mod registries;
-mod releases;
-mod rotation;
-mod schemas;
+pub(crate) mod events;
+pub(crate) mod helm;
+pub(crate) mod images;
+pub(crate) mod leases;
+pub(crate) mod manifests;
+pub(crate) mod nodes;
+pub(crate) mod objects;
+pub(crate) mod runner;
 mod settings;
-mod sole_leader;
-mod stacks;
-mod unconfirmed;
-mod worker_config;
+pub(crate) mod stacks;
 
 use std::future::pending;
 use std::sync::Arc;
@@ -61,16 +31,15 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 use worker::host::causes::with_causes;
 
-use crate::api_client;
+pub use crate::compat::cluster::*;
 use crate::config::ClusterConfig;
-use crate::monitoring::Activity;
-use crate::reconcile::{self, Memory};
-pub(crate) use certificates::survey;
+use crate::health::monitoring::Activity;
+use crate::kubernetes::api_client;
+use crate::kubernetes::reconcile::{self, Memory};
 use context::{Context, Controller};
 pub use desired::Desired;
 use desired::{Census, ObjectState};
 pub(crate) use leases::{Roster, all_running};
-pub(crate) use rotation::Rotation;
 pub use settings::Settings;
 pub(crate) use settings::Setup;
 
@@ -122,15 +91,12 @@ impl Handle {
 }
 
 /// The task does nothing until [`Handle::use_new_credentials`] is called.
-pub fn new(config: Arc<ClusterConfig>, settings: Settings) -> (Handle, impl Future<Output = ()> + Send) {
-    with_setup(config, settings, Setup::default(), Activity::default())
-}
-
 pub(crate) fn with_setup(
     config: Arc<ClusterConfig>,
     settings: Settings,
     setup: Setup,
     activity: Activity,
+    table: impl runner::Table,
 ) -> (Handle, impl Future<Output = ()> + Send) {
     let (credentials, renewed) = watch::channel(0);
     let object = if settings.has_dynamic_config { ObjectState::Unread } else { ObjectState::Used };
@@ -145,7 +111,6 @@ pub(crate) fn with_setup(
         own: config,
         desired: publisher,
         refusal: watch::Sender::default(),
-        fleet: watch::Sender::default(),
     });
     let handle = Handle { credentials, desired, refusal: controller.refusal.clone(), stop: Some(stop) };
     let task = async move {
@@ -154,14 +119,15 @@ pub(crate) fn with_setup(
             Ok(api_client::admin(&controller.settings.paths, &controller.own.spec.api)
                 .map_err(|error| with_causes(&error))?)
         };
-        let work =
-            |client| parts::run(Option::insert(&mut last.get(), Context::new(&controller, client)).clone());
+        let work = |client| {
+            runner::run(&table, Option::insert(&mut last.get(), Context::new(&controller, client)).clone())
+        };
         tokio::select! {
             never = reconcile::with_newest_client(renewed, connect, work) => match never {},
             _ = stopped => {}
         }
         let Some(context) = last.get().take() else { return };
-        timeout(RELEASE_WITHIN, parts::release_leases(&context)).await.unwrap_or_default();
+        timeout(RELEASE_WITHIN, runner::release_leases(&table, &context)).await.unwrap_or_default();
     };
     (handle, task)
 }

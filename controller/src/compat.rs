@@ -1,10 +1,52 @@
-//! Earlier names of public items, kept for programs that use them.
+//! The paths and types that earlier releases have made public, on top of the living code.
 //!
-//! Each module below has the names of one public module, which re-exports them.
+//! Invariant: the product never uses anything from here. A module that still has its released name re-exports its child of this module,
+//! and `lib.rs` re-exports the others. `xtask/api/promised/controller.txt` lists what must keep working.
 
-pub mod datastore {
-    use crate::datastore::StartOptions;
+pub mod cluster;
+pub mod datastore;
+pub mod upgrade;
 
-    /// Earlier name of [`StartOptions`].
-    pub type Surroundings<'a> = StartOptions<'a>;
+/// The accounts that a controller's processes run as and its files belong to.
+pub mod accounts {
+    pub use crate::os::accounts::{Account, Accounts, ClosedDirectory};
+}
+
+/// Collects images for nodes without a registry.
+pub mod airgap {
+    pub use crate::machine::airgap::{
+        AirgapError, Download, LoginError, Logins, Security, bundle, bundle_with_logins, full_name, images,
+    };
+}
+
+/// Client of this node's own kube-apiserver, as the cluster's administrator.
+pub mod api_client {
+    pub use crate::kubernetes::api_client::{ClientError, admin};
+}
+
+/// Spares the only controller of a raft group its elections.
+pub mod election {
+    pub use crate::kubernetes::election::Elections;
+}
+
+/// The metrics port.
+pub mod monitoring {
+    pub use crate::health::monitoring::{DEFAULT_PORT, ListenError, MetricsPort, Sources};
+}
+
+/// Versions of this program and of what it runs.
+pub mod release {
+    pub use crate::config::release::{
+        K0S, KINE, KUBERNETES, MADE_AFTER, Release, VERSIONS, Versions, architecture, kubernetes_minor,
+    };
+}
+
+/// Removes k0s from this machine.
+pub mod reset {
+    pub use crate::machine::reset::{Options, ResetError, run};
+}
+
+/// k0s as a service of this machine.
+pub mod service {
+    pub use crate::machine::service::{Definition, Manager, Role, Service, ServiceError, users, value};
 }

@@ -19,6 +19,8 @@ mod duration;
 mod extensions;
 mod feature_gates;
 mod field;
+#[cfg(test)]
+pub(crate) mod generated_page;
 mod images;
 mod kube_proxy;
 mod kubelet;
@@ -31,6 +33,7 @@ pub(crate) mod recipients;
 #[cfg(test)]
 mod reference;
 pub(crate) mod registries;
+pub(crate) mod release;
 mod schedule;
 mod secret;
 mod source;

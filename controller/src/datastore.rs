@@ -13,7 +13,9 @@ pub mod members;
 pub(crate) mod moves;
 pub mod reconnect;
 pub(crate) mod relay;
+pub(crate) mod secrets;
 mod shared_database;
+pub(crate) mod skew;
 pub(crate) mod socket;
 pub(crate) mod store;
 #[cfg(test)]
@@ -41,9 +43,9 @@ use self::shared_database::SharedDatabaseError;
 use self::socket::Socket;
 use self::store::Store;
 use self::upstream_etcd::TakeoverError;
-use crate::accounts::Accounts;
 pub use crate::compat::datastore::*;
 use crate::config;
+use crate::os::accounts::Accounts;
 
 const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;

@@ -1,43 +1,26 @@
-//! `k0s` itself: the command line, the cluster's configuration and PKI, the plan of a control plane, and running it.
+//! `k0s` itself: the command line, the control plane, and the operations on a cluster.
 //!
-//! Modules that decide are pure (`plan`, `pki::certificate`, `pki::names`); modules that act (`run`, `pki`, `cli`) decide little.
-//! Everything that any node needs (paths, files, processes, status, log) is in crate `worker`, the datastore in crate `kine-rs`.
+//! `docs/internals/architecture.md` describes each module and its layer. Everything that any node needs (paths, files, processes, status,
+//! log) is in crate `worker`, and the datastore is in crate `kine-rs`. New items are private: `compat` keeps the released ones working.
 
-pub mod accounts;
-pub mod airgap;
-pub mod api_client;
-mod api_servers;
 pub mod backup;
-mod blocking;
-mod check;
 pub mod cli;
 pub mod cluster;
 mod compat;
 pub mod config;
 pub mod datastore;
-pub mod election;
-mod emulation;
-#[cfg(test)]
-mod generated_page;
-mod history;
-mod https;
+mod health;
 pub mod join;
-mod key_rotation;
-mod migration;
-pub mod monitoring;
+mod kubernetes;
+mod machine;
+mod moving;
+mod operation;
+mod os;
 pub mod pki;
 pub mod plan;
-mod programs;
-mod reconcile;
-pub mod release;
-pub mod reset;
-mod resources;
+mod rotation;
 pub mod run;
-mod secrets;
-pub mod service;
-mod signals;
-mod skew;
-mod support_bundle;
-mod systemd;
 pub mod upgrade;
 pub mod virtual_address;
+
+pub use compat::{accounts, airgap, api_client, election, monitoring, release, reset, service};

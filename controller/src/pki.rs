@@ -26,7 +26,7 @@ use std::time::Duration;
 use time::OffsetDateTime;
 use worker::host::files::{self, Access, FileError};
 
-use crate::accounts::{Account, Accounts};
+use crate::os::accounts::{Account, Accounts};
 use certificate::{CertificateError, CertifiedKey};
 use names::Name;
 

@@ -6,12 +6,14 @@
 //! The datastore is not in the plan: it is part of this process and starts before the first stage.
 
 pub mod check;
+pub(crate) mod emulation;
 pub(crate) mod hardening;
 mod konnectivity_server;
 mod kube_apiserver;
 mod kube_controller_manager;
 mod kube_scheduler;
 pub mod log_levels;
+pub(crate) mod programs;
 mod proxy;
 pub(crate) mod sole;
 
@@ -27,8 +29,8 @@ use worker::host::ports::PortClaim;
 use worker::supervise::health::{HealthProbe, Trust};
 use worker::supervise::{ComponentSpec, Readiness, SETTLE, StopPolicy, component_environment};
 
-use crate::accounts::{Account, Accounts};
 use crate::config::{ClusterConfig, HostPort, Spec};
+use crate::os::accounts::{Account, Accounts};
 use log_levels::LogLevels;
 
 pub use konnectivity_server::{NAME as KONNECTIVITY_SERVER, egress_configuration};

@@ -13,7 +13,6 @@
 mod address;
 mod announce;
 mod api_restart;
-mod certificates;
 pub mod check;
 mod components;
 mod error;
@@ -22,7 +21,7 @@ mod kubelet;
 mod kubelet_certificate;
 mod node;
 mod options;
-mod own_keys;
+pub(crate) mod parts;
 mod prepare;
 mod status;
 mod tasks;
@@ -38,8 +37,8 @@ use sd_notify::NotifyState;
 
 use crate::cluster::Setup;
 use crate::join::entry::Wanted;
-use crate::signals::{Request, Signals};
-use crate::systemd::notify;
+use crate::os::signals::{Request, Signals};
+use crate::os::systemd::notify;
 use crate::upgrade::guard;
 pub use error::RunError;
 use node::Node;
@@ -82,7 +81,7 @@ async fn until_stopped(
     lock: &RuntimeLock,
     signals: &mut Signals,
 ) -> Result<(), RunError> {
-    crate::migration::files::complete_switch(&options.paths)
+    crate::moving::files::complete_switch(&options.paths)
         .map_err(crate::datastore::DatastoreError::of_move)?;
     let node = Node::open(options, lock)?;
     serve(Controller { node, options, setup }, signals).await

@@ -8,30 +8,20 @@
 //! that does not even start strands nothing. Every step can be repeated after a power cut. `k0s upgrade` and `agent` call this.
 
 pub mod agent;
-mod authority;
-pub(crate) mod baseline;
-pub(crate) mod before;
-pub(crate) mod bundles;
+pub(crate) mod artifacts;
+pub(crate) mod autopilot;
+pub(crate) mod context;
 pub mod download;
-mod examine;
-pub(crate) mod expected;
-pub(crate) mod fetch;
 pub(crate) mod fleet;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod guard;
-pub(crate) mod node_check;
 pub(crate) mod plan;
 pub(crate) mod preflight;
-pub(crate) mod probes;
-mod record;
-pub(crate) mod relay;
-pub(crate) mod rollout;
+pub(crate) mod releases;
+pub(crate) mod rollback;
 pub mod signal;
-mod signature;
-pub(crate) mod standing;
 pub(crate) mod trial;
-pub(crate) mod way_back;
 
 use std::fs::{self, File};
 use std::io;
@@ -45,15 +35,18 @@ use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 use worker::status::{Status, client};
 
-use crate::blocking::blocking;
-pub use crate::signals::RESTART;
-use crate::{backup, release};
-use bundles::Bundle;
+use self::artifacts::{bundles, examine, expected};
+use crate::backup;
+pub use crate::compat::upgrade::*;
+use crate::config::release;
+use crate::operation::upgrade_record;
+use crate::operation::upgrade_record::{Record as UpgradeRecord, State as UpgradeState};
+use crate::os::blocking::blocking;
+pub use crate::os::signals::RESTART;
+use artifacts::bundles::Bundle;
+use artifacts::expected::{Expected, Older};
+use artifacts::fetch::Fetcher;
 use download::{DownloadError, Source};
-use expected::{Expected, Older};
-use fetch::Fetcher;
-pub(crate) use record::BY_HAND;
-pub use record::{Record, State};
 
 /// Time in which a new release must become healthy, unless the user gives another.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(600);
@@ -182,7 +175,7 @@ impl Upgrade {
     ) -> Result<Upgrade, UpgradeError> {
         let paths = fetcher.paths;
         let lock = lock(&installed, paths)?;
-        if Record::read(paths)?.is_some_and(|record| record.state == State::Trial) {
+        if UpgradeRecord::read(paths)?.is_some_and(|record| record.state == UpgradeState::Trial) {
             return Err(UpgradeError::Refused(
                 "another upgrade is on trial: wait for its end, or end it with `k0s upgrade --rollback`"
                     .to_owned(),
@@ -231,7 +224,7 @@ impl Upgrade {
     /// Saves the cluster as it is before the new release has touched it. `configuration` is the running controller's.
     pub async fn take_backup(&self, configuration: String) -> Result<(), UpgradeError> {
         let paths = self.paths.clone();
-        record::make_directory(&paths)?;
+        upgrade_record::make_directory(&paths)?;
         let file = paths.upgrade_dir().join(BACKUP);
         let write = move || {
             files::replace_with(&file, SECRET, |out| {
@@ -241,17 +234,17 @@ impl Upgrade {
         Ok(blocking(write).await?)
     }
 
-    /// Has the next start try the new file. `id` names this upgrade in the [`Record`].
+    /// Has the next start try the new file. `id` names this upgrade in the [`UpgradeRecord`].
     pub fn begin_trial(self, id: &str, within: Duration) -> Result<(), UpgradeError> {
         rename(&self.installed.downloaded(), &self.installed.on_trial())?;
-        let record = Record {
+        let record = UpgradeRecord {
             id: id.to_owned(),
             installed: self.installed.0.clone(),
             from: release::K0S.to_owned(),
             to: self.version.clone(),
             seconds: within.as_secs(),
             starts: 0,
-            state: State::Trial,
+            state: UpgradeState::Trial,
             reason: String::new(),
         };
         Ok(record.write(&self.paths)?)
@@ -259,7 +252,7 @@ impl Upgrade {
 
     pub fn install_without_trial(self) -> Result<(), UpgradeError> {
         self.installed.replace_by(&self.installed.downloaded())?;
-        Ok(remove(&record::file(&self.paths))?)
+        Ok(remove(&upgrade_record::file(&self.paths))?)
     }
 }
 
@@ -289,16 +282,16 @@ fn lock(installed: &Installed, paths: &Paths) -> Result<File, UpgradeError> {
 
 /// Ends a trial, or else puts the previous file back. A running k0s must be restarted afterwards.
 pub fn roll_back(paths: &Paths, installed: &Installed) -> Result<(), UpgradeError> {
-    roll_back_because(paths, installed, record::BY_HAND.to_owned())
+    roll_back_because(paths, installed, upgrade_record::BY_HAND.to_owned())
 }
 
 fn roll_back_because(paths: &Paths, installed: &Installed, reason: String) -> Result<(), UpgradeError> {
     let _lock = lock(installed, paths)?;
-    let record = Record::read(paths)?;
-    if let Some(Record { state: State::RolledBack, from, to, .. }) = &record {
+    let record = UpgradeRecord::read(paths)?;
+    if let Some(UpgradeRecord { state: UpgradeState::RolledBack, from, to, .. }) = &record {
         return Err(UpgradeError::Refused(format!("this machine has already gone back from {to} to {from}")));
     }
-    if record.as_ref().is_none_or(|record| record.state != State::Trial) {
+    if record.as_ref().is_none_or(|record| record.state != UpgradeState::Trial) {
         let previous = installed.previous();
         if !previous.is_file() {
             return Err(UpgradeError::Refused(format!("there is no {} to go back to", previous.display())));
@@ -308,9 +301,9 @@ fn roll_back_because(paths: &Paths, installed: &Installed, reason: String) -> Re
     Ok(record.map_or(Ok(()), |record| note_rollback(paths, record, reason))?)
 }
 
-fn note_rollback(paths: &Paths, record: Record, reason: String) -> Result<(), FileError> {
+fn note_rollback(paths: &Paths, record: UpgradeRecord, reason: String) -> Result<(), FileError> {
     let withdrawn = release::Release::parse(&record.to).filter(|_| record.to != record.from);
-    Record { state: State::RolledBack, reason, ..record }.write(paths)?;
+    UpgradeRecord { state: UpgradeState::RolledBack, reason, ..record }.write(paths)?;
     bundles::remove_of(paths, |release| Some(release) == withdrawn)
 }
 

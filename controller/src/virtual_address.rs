@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use worker::host::paths::Paths;
 
 use crate::config::{Cidr, Spec};
-use crate::reconcile::Driver;
+use crate::kubernetes::reconcile::Driver;
 
 /// Time for the proxy's connections to close while their address still exists. Afterwards a client would wait for its own time limit.
 const CLOSED_WITHIN: Duration = Duration::from_millis(20);

@@ -44,7 +44,7 @@ fn one_place_replaces_a_file() {
         // These move files or directories that exist already.
         "controller/src/backup/restore.rs",
         "controller/src/cli/fetch.rs",
-        "controller/src/migration/files.rs",
+        "controller/src/moving/files.rs",
         "controller/src/upgrade.rs",
         "kine-rs/src/backend/raft/rowfiles/import.rs",
         "kine-rs/src/cli/logs/rotation.rs",
@@ -72,7 +72,7 @@ fn one_place_downloads() {
     check(&["https::client("], download, &[bucket]);
     check(
         &["reqwest::Client", "reqwest::get", "Client::builder"],
-        "controller/src/https/client.rs",
+        "controller/src/os/https/client.rs",
         &[bucket],
     );
     check(&["client::conn::"], "worker/src/host/http.rs", &[]);

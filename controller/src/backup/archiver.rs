@@ -23,7 +23,7 @@ use super::target::Target;
 use super::term::Term;
 use super::{prune, take};
 use crate::config::Schedule;
-use crate::key_rotation::Store;
+use crate::operation::rotation_record::Store;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// Pause between two looks at the clock, the files and the records.

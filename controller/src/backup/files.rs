@@ -17,7 +17,7 @@ use super::names::{FILES, checksum};
 use super::scheduled::Job;
 use super::term::Term;
 use super::{CHANGING, origin, take};
-use crate::blocking::blocking;
+use crate::os::blocking::blocking;
 use crate::pki::leaves;
 
 /// Written before the files are sent. That gives them a revision, and makes the changes up to it go out.

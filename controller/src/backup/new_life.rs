@@ -12,7 +12,7 @@ use worker::status::problems::{Reporter, Severity};
 
 use super::record::{Record, Restored};
 use crate::datastore::client::Client;
-use crate::resources::plan::{ATTEMPT, Progress, State, Status};
+use crate::kubernetes::resources::plan::{ATTEMPT, Progress, State, Status};
 
 /// In the directory of the database.
 pub const NOTE: &str = "restored";

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 
-use crate::{config, release};
+use crate::config::{self, release};
 
 /// In the run directory, and in archives.
 pub const NAME: &str = "k0s-origin.json";

@@ -24,8 +24,8 @@ use super::condition::{Failure, InCharge};
 use super::names::Changes;
 use super::term::Term;
 use super::{encryption, record};
-use crate::blocking::blocking;
 use crate::datastore::client;
+use crate::os::blocking::blocking;
 
 pub const SEND_AFTER: Duration = Duration::from_secs(3);
 /// For changes of the keys below. The next controller must find the last revision that was sent, and the datastore keeps five minutes.

@@ -28,9 +28,9 @@ use super::unpack::{UnpackError, unpack};
 use super::{CHANGING, CONFIGURATION, ETCD_SNAPSHOT, KEYS, KINE_DATABASE, SHARED, UNCONFIRMED, new_life};
 use crate::config::{self, Datastore, HostAddresses, Overrides, ParseError, StorageType};
 use crate::datastore::existing::{self, Held};
+use crate::machine::reset::directories;
 use crate::pki::authorities;
 use crate::pki::journal::Journal;
-use crate::reset::directories;
 
 pub(super) const RESTORING: &str = "restoring";
 /// In the directory of the database, while `replaced` takes the files of a cluster.

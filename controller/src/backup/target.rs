@@ -20,8 +20,8 @@ use tokio::io::AsyncReadExt;
 use worker::host::causes::with_causes;
 use worker::host::files::{self, Access, FileError};
 
-use crate::blocking::blocking;
 use crate::config::{LaterS3, Location, S3};
+use crate::os::blocking::blocking;
 use bucket::Bucket;
 
 const PIECE_BYTES: usize = 256 << 10;

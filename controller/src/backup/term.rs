@@ -22,8 +22,8 @@ use super::scheduled::Job;
 use super::take::BackupError;
 use super::target::Target;
 use super::{encryption, prune, reader};
-use crate::blocking::blocking;
 use crate::datastore::client::{self, Client};
+use crate::os::blocking::blocking;
 
 /// A clock that has moved further from the monotonic one was set.
 const DRIFT_MAX: Duration = Duration::from_secs(2);

@@ -17,10 +17,10 @@ use super::catalog::{Catalog, Choice, Detail};
 use super::ownership::{Candidate, Refusal};
 use super::route::Point;
 use super::*;
-use crate::blocking::blocking;
 use crate::datastore::client::Client;
 use crate::datastore::members::Members;
 use crate::datastore::tests::{ADDRESS, GROUP, Machine, raft};
+use crate::os::blocking::blocking;
 
 const ARCHIVE: &[u8] = include_bytes!("../../../conformance/fixtures/backup.tar.gz");
 const BLOCK_BYTES: usize = 512;

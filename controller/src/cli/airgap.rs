@@ -10,10 +10,10 @@ use worker::host::executables::SearchPath;
 use worker::host::{paths, text};
 
 use super::{LogFlags, PathFlags, instance};
-use crate::airgap::{self, Download, Logins, Security};
 use crate::config::{self, HostAddresses, Overrides, Source, StorageType};
+use crate::machine::airgap::{self, Download, Logins, Security};
 use crate::plan::KUBE_APISERVER;
-use crate::programs::Program;
+use crate::plan::programs::Program;
 
 /// A list of images has about 100 bytes for each.
 const LIST_BYTES_MAX: u64 = 1024 * 1024;

@@ -16,9 +16,9 @@ use self::report::{Kind, Report};
 use super::instance::{self, Located};
 use super::status::{self, Format};
 use super::{LogFlags, PathFlags, print};
-use crate::config::{Source, Spec};
-use crate::key_rotation::{Phase, Record, Store};
-use crate::{api_client, release};
+use crate::config::{Source, Spec, release};
+use crate::kubernetes::api_client;
+use crate::operation::rotation_record::{Phase, Record, Store};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Time without progress after which the command gives up. The rotation goes on.

@@ -8,9 +8,9 @@ use worker::host::progress;
 
 use super::status::Format;
 use super::{LogFlags, PathFlags, instance};
-use crate::check::{self, in_pod};
 use crate::config::{GoDuration, Source};
-use crate::signals::Signals;
+use crate::health::check::{self, in_pod};
+use crate::os::signals::Signals;
 
 const LIMITS: std::ops::RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(3600);
 

@@ -16,9 +16,9 @@ use super::feature_gates::FeatureGates;
 use super::{LogFlags, PathFlags, kubectl, usage};
 use crate::config::{self, HostAddresses, ShowImages};
 use crate::datastore::existing;
+use crate::machine::service::{self, Role, Service};
 use crate::plan::check::Findings;
 use crate::run::check;
-use crate::service::{self, Role, Service};
 
 /// Flags that every command of this group takes, as in upstream, also where they change nothing.
 #[derive(Debug, Args)]

@@ -10,8 +10,8 @@ use worker::host::paths::Paths;
 use super::{LogFlags, PathFlags, instance, print, status};
 use crate::config::{Source, Spec};
 use crate::datastore::client;
-use crate::migration::prune::{self, Mode, Outcome};
-use crate::migration::record::Board;
+use crate::moving::prune::{self, Mode, Outcome};
+use crate::operation::move_record::Board;
 
 #[derive(Debug, Args)]
 pub struct Datastore {

@@ -13,9 +13,9 @@ use worker::host::ownership::Purpose;
 use worker::host::paths::Paths;
 
 use super::{LogFlags, PathFlags};
-use crate::release;
+use crate::config::release;
+use crate::upgrade::artifacts::expected;
 use crate::upgrade::download::{self, Source};
-use crate::upgrade::expected;
 
 /// The crate that this program was built from. `cargo install --git` keeps it among cargo's own files.
 const SOURCE_DIR: &str = env!("K0S_SOURCE_DIR");

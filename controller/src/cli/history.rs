@@ -14,14 +14,14 @@ use self::printer::Printer;
 use super::instance::{self, Located};
 use super::target::{ChoiceFlags, PointFlags, TargetFlags, past};
 use super::{LogFlags, PathFlags, print, status};
-use crate::api_client;
 use crate::backup::catalog::{Catalog, Choice, Detail};
+use crate::backup::history::undo::{self, Undo};
+use crate::backup::history::{self, Decoder, Name, Selection, Served, State};
 use crate::backup::names::shown;
 use crate::backup::reader::Reader;
 use crate::backup::route::Point;
 use crate::config::Source;
-use crate::history::undo::{self, Undo};
-use crate::history::{self, Decoder, Name, Selection, Served, State};
+use crate::kubernetes::api_client;
 
 #[derive(Debug, Args)]
 pub struct History {

@@ -24,8 +24,8 @@ use super::worker::Worker;
 use super::{LogFlags, usage};
 use crate::config::Datastore;
 use crate::join::entry::TokenSource;
+use crate::machine::service::{self, Definition, Role, Service, users};
 use crate::run::{Options, check};
-use crate::service::{self, Definition, Role, Service, users};
 
 /// Time that the service manager gives k0s to stop. k0s limits its own stop to about 40 s.
 const STOP_WITHIN: Duration = Duration::from_secs(120);

@@ -11,7 +11,7 @@ use worker::status::client::AskError;
 
 use crate::config::{self, ClusterConfig, HostAddresses, Overrides, Source, StorageType};
 use crate::datastore::moves::Moves;
-use crate::service::{self, Service};
+use crate::machine::service::{self, Service};
 
 pub struct Located {
     pub paths: Paths,

@@ -3,7 +3,7 @@
 use clap::{Arg, Command, CommandFactory};
 
 use super::Cli;
-use crate::generated_page::{self, inline};
+use crate::config::generated_page::{self, inline};
 
 const INTRODUCTION: &str = "# Commands
 

@@ -11,8 +11,8 @@ use worker::host::paths::{self, PathChoices, Paths};
 
 use super::{LogFlags, PathFlags};
 use crate::config::{self, HostAddresses, Overrides, Source, StorageType, SystemUsers};
-use crate::reset::{self, Options};
-use crate::service::{self, Service};
+use crate::machine::reset::{self, Options};
+use crate::machine::service::{self, Service};
 
 #[derive(Debug, Args)]
 pub struct Reset {

@@ -17,14 +17,14 @@ use self::in_place::Controller;
 use super::target::{ChoiceFlags, PointFlags, TargetFlags};
 use super::worker::STDIN;
 use super::{LogFlags, PathFlags, instance};
+use crate::backup;
 use crate::backup::Destination;
 use crate::backup::catalog::Detail;
 use crate::backup::names::shown;
-use crate::config::document;
+use crate::config::{document, release};
+use crate::datastore::skew::Evidence;
 use crate::plan::KUBE_APISERVER;
-use crate::programs::Program;
-use crate::skew::Evidence;
-use crate::{backup, release};
+use crate::plan::programs::Program;
 
 /// The configuration may have passwords.
 const MODE: u32 = 0o600;

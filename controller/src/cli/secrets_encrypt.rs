@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use worker::host::paths::Paths;
 
 use super::{LogFlags, PathFlags, instance, print, status};
-use crate::secrets::{Keyring, SUBJECT, Store};
+use crate::datastore::secrets::{Keyring, SUBJECT, Store};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const DONE_WITHIN: Duration = Duration::from_secs(1800);

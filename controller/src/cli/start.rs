@@ -4,7 +4,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 
 use super::LogFlags;
-use crate::service::Service;
+use crate::machine::service::Service;
 
 #[derive(Debug, Args)]
 pub struct Start {

@@ -13,9 +13,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use worker::status::client::{self, AskError};
 
-use super::instance;
-use super::{LogFlags, PathFlags};
-use crate::service::Service;
+use super::{LogFlags, PathFlags, instance};
+use crate::machine::service::Service;
 
 /// Interval of the messages while k0s stops. There is no time limit: k0s kills what does not stop in its time.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);

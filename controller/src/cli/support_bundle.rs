@@ -9,8 +9,8 @@ use clap::Args;
 
 use super::{LogFlags, PathFlags, instance};
 use crate::config::Source;
-use crate::service::{self, Service};
-use crate::support_bundle;
+use crate::health::support_bundle;
+use crate::machine::service::{self, Service};
 
 #[derive(Debug, Args)]
 pub struct SupportBundle {

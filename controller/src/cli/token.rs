@@ -13,9 +13,9 @@ use worker::status::{self, client};
 
 use super::instance::{self, Located};
 use super::{LogFlags, PathFlags};
-use crate::api_client;
 use crate::config::{ClusterConfig, DatastoreKind, GoDuration, Source};
 use crate::join::token;
+use crate::kubernetes::api_client;
 
 /// `--wait`: attempts and the pause between them.
 const WAIT: (u32, Duration) = (120, Duration::from_secs(1));

@@ -14,15 +14,17 @@ use worker::status::Status;
 
 use super::instance::{self, Located};
 use super::{LogFlags, PathFlags};
-use crate::config::{GoDuration, HostAddresses};
-use crate::release::Kubernetes;
-use crate::upgrade::bundles::Bundle;
+use crate::backup;
+use crate::config::release::Kubernetes;
+use crate::config::{GoDuration, HostAddresses, release};
+use crate::operation::upgrade_record::{Record, State};
+use crate::upgrade::artifacts::bundles::Bundle;
+use crate::upgrade::artifacts::expected::Older;
+use crate::upgrade::artifacts::fetch::Fetcher;
 use crate::upgrade::download::Source;
-use crate::upgrade::expected::Older;
-use crate::upgrade::fetch::Fetcher;
 use crate::upgrade::preflight::Kind;
-use crate::upgrade::{self, Installed, Record, State, Wanted, guard, way_back};
-use crate::{backup, release};
+use crate::upgrade::rollback::machine;
+use crate::upgrade::{self, Installed, Wanted, guard};
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Time for k0s to stop and start, which it does twice in an upgrade that fails.
@@ -96,7 +98,7 @@ impl Upgrade {
                     cluster::roll_back(&checks::prober(&located)?, &installed, within).await
                 }
                 None => {
-                    if let Some(reason) = way_back::refusal(&located.paths, &installed).await {
+                    if let Some(reason) = machine::refusal(&located.paths, &installed).await {
                         bail!(reason);
                     }
                     upgrade::roll_back(&located.paths, &installed)?;

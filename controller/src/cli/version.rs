@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::release::{VERSIONS, Versions};
+use crate::config::release::{VERSIONS, Versions};
 
 #[derive(Debug, Args)]
 pub struct Version {
@@ -38,7 +38,7 @@ impl Version {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::release;
+    use crate::config::release;
 
     #[test]
     fn forms_are_upstreams() {

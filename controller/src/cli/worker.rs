@@ -17,10 +17,9 @@ use worker::role::{self, labels};
 
 use super::{LongRunningLogFlags, PathFlags};
 use crate::cluster::Setup;
-use crate::config::{Image, Images};
+use crate::config::{Image, Images, release};
 use crate::join::entry::TokenSource;
 use crate::plan::log_levels::{ComponentLevel, LogLevels};
-use crate::release;
 use crate::run;
 
 /// Upstream's variable for a join token.
@@ -53,7 +52,7 @@ pub struct Worker {
     #[arg(long)]
     enable_metrics_scraper: bool,
     /// Port of --enable-metrics-scraper
-    #[arg(long, value_name = "PORT", default_value_t = crate::monitoring::DEFAULT_PORT, requires = "enable_metrics_scraper",
+    #[arg(long, value_name = "PORT", default_value_t = crate::health::monitoring::DEFAULT_PORT, requires = "enable_metrics_scraper",
         value_parser = clap::value_parser!(u16).range(1..))]
     metrics_port: u16,
     #[command(flatten)]

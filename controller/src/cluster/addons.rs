@@ -3,12 +3,16 @@
 //! Pure: the same inputs give the same objects. `stacks` writes them to `<data>/manifests`, where upstream k0s has them, and applies
 //! them like those of the user. One file per stack below `addons/`.
 
+pub(crate) mod bootstrap_rbac;
 pub mod calico;
 mod coredns;
+pub(crate) mod image_choice;
 mod konnectivity_agent;
 mod kube_proxy;
 mod kube_router;
 mod metrics_server;
+mod patches;
+pub(crate) mod pod_network;
 pub mod takeover;
 
 use std::collections::BTreeSet;
@@ -16,7 +20,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use worker::role::containerd::SHIM_GROUP;
 
-use super::patches::{self, PatchError};
+use self::patches::PatchError;
 use crate::config::{ClusterConfig, Patch, Provider};
 use crate::plan::Disableable;
 

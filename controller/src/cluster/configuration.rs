@@ -4,8 +4,10 @@
 //! alone. Every controller reports the outcome as an event on the
 //! object, where `k0s config status` shows it. Without dynamic configuration the file counts, and is reported once.
 
+pub(crate) mod dns_address;
 mod event;
 mod first;
+pub(crate) mod ranges;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,11 +20,11 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::Value;
 
 pub use self::first::FirstConfiguration;
+use super::addons::pod_network::{refusal, replaced_provider};
 use super::context::Context;
 use super::desired::ObjectState;
-use super::pod_network::{refusal, replaced_provider};
 use crate::config::{ClusterConfig, FieldError, Loaded, Problems, Provider};
-use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
+use crate::kubernetes::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
 
 /// Upstream's name of the stack with the object's definition.
 pub const DEFINITION_STACK: &str = "api-config";

@@ -10,18 +10,16 @@ use kube::{Api, Client, Resource, ResourceExt};
 use tokio::sync::watch;
 
 use super::addons;
-use super::backlog::Backlog;
+use super::addons::image_choice::Chosen;
 use super::desired::Desired;
-use super::image_choice::Chosen;
 use super::leases::{self, Machine};
+use super::manifests::backlog::Backlog;
 use super::settings::{Settings, Setup};
 use crate::config::{ClusterConfig, Provider};
 use crate::datastore::members::Members;
-use crate::monitoring::Activity;
-use crate::reconcile::{Failure, Watches};
-use crate::resources::{Kind, Object};
-use crate::upgrade::fleet::Fleet;
-use crate::upgrade::probes::Prober;
+use crate::health::monitoring::Activity;
+use crate::kubernetes::reconcile::Watches;
+use crate::kubernetes::resources::{Kind, Object};
 
 pub const SYSTEM: &str = "kube-system";
 
@@ -35,8 +33,6 @@ pub struct Controller {
     pub desired: watch::Sender<Desired>,
     /// Why a component did not start with the desired configuration, until that is reported.
     pub refusal: watch::Sender<Option<String>>,
-    /// `None` until `releases` has read it.
-    pub fleet: watch::Sender<Option<Fleet>>,
 }
 
 /// Of the parts under one lease. It is made anew whenever this controller gets that lease, since another one may have acted meanwhile.
@@ -72,14 +68,6 @@ impl Controller {
     pub fn members(&self) -> Option<Members> {
         let Some(in_use) = &self.setup.datastore else { return self.settings.members.clone() };
         in_use.borrow().is_raft().then(|| Members::of(&self.settings.paths.datastore_socket()))
-    }
-
-    pub fn fleet(&self) -> Result<Fleet, Failure> {
-        self.fleet.borrow().clone().ok_or(Failure::Unknown)
-    }
-
-    pub fn prober(&self) -> Prober {
-        Prober { paths: self.settings.paths.clone(), config: Arc::clone(&self.own) }
     }
 
     pub fn machine(&self) -> Machine {

@@ -11,7 +11,7 @@ use kube::{Api, ResourceExt};
 use serde_json::json;
 
 use super::context::Context;
-use crate::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
+use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
 
 pub struct Definitions {
     cx: Context,
@@ -44,7 +44,7 @@ impl Definitions {
     async fn extend(&self, wanted: &CustomResourceDefinition) -> kube::Result<()> {
         let all = self.cx.all::<CustomResourceDefinition>();
         let existing = all.get(&wanted.name_any()).await?;
-        if let Some(patch) = super::schemas::update(&json!(existing), &json!(wanted)) {
+        if let Some(patch) = super::manifests::schemas::update(&json!(existing), &json!(wanted)) {
             api::merge(&all, &wanted.name_any(), patch).await?;
         }
         Ok(())
@@ -102,7 +102,7 @@ impl Part for Definitions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resources::plan::Plan;
+    use crate::kubernetes::resources::plan::Plan;
 
     #[test]
     fn a_definition_is_created_whenever_it_is_missing_and_announced_once() {

@@ -11,13 +11,13 @@ pub struct Desired {
     /// Controllers that run.
     pub controllers: u32,
     /// `None` until the controllers were counted.
-    pub(super) census: Option<Census>,
-    pub(super) object: ObjectState,
+    pub(crate) census: Option<Census>,
+    pub(crate) object: ObjectState,
 }
 
 /// Result of counting the controllers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Census {
+pub(crate) struct Census {
     pub running: u32,
     /// True if controllers have run side by side at some time.
     pub has_had_several: bool,
@@ -25,7 +25,7 @@ pub(super) struct Census {
 
 /// State of the ClusterConfig object, as far as this controller knows it. Without dynamic configuration there is none, and the file counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ObjectState {
+pub(crate) enum ObjectState {
     Unread,
     /// It was not valid when it was read for the first time, so the components run with this controller's file.
     Unusable,
@@ -39,7 +39,7 @@ impl Desired {
     ///
     /// With several controllers and no external load balancer, node-local load balancing is on: kube-proxy and konnectivity's agents take one
     /// address only, and must reach every controller.
-    pub(super) fn of_objects(&self) -> Option<ClusterConfig> {
+    pub(crate) fn of_objects(&self) -> Option<ClusterConfig> {
         let is_known = self.object == ObjectState::Used && self.census.is_some();
         let mut config = is_known.then(|| ClusterConfig::clone(&self.config))?;
         let spec = &mut config.spec;
@@ -49,12 +49,12 @@ impl Desired {
         Some(config)
     }
 
-    pub(super) fn has_had_several(&self) -> bool {
+    pub(crate) fn has_had_several(&self) -> bool {
         self.census.is_some_and(|census| census.running > 1 || census.has_had_several)
     }
 
     /// Returns true if the census differs from the last.
-    pub(super) fn take(&mut self, census: Census) -> bool {
+    pub(crate) fn take(&mut self, census: Census) -> bool {
         self.controllers = census.running;
         self.census.replace(census) != Some(census)
     }

@@ -34,10 +34,10 @@ use self::declared::{Declaration, OtherFiles};
 use self::operation::Operation;
 use self::program::Program;
 use super::context::Context;
-use super::unconfirmed::Unconfirmed;
+use super::manifests::unconfirmed::Unconfirmed;
 use crate::config::Helm;
-use crate::reconcile::{Cache, Decision, Failure, Part, Subject, Watches, all, api, leadership};
-use crate::resources::chart::{Chart, Condition, NAMESPACE};
+use crate::kubernetes::reconcile::{Cache, Decision, Failure, Part, Subject, Watches, all, api, leadership};
+use crate::kubernetes::resources::chart::{Chart, Condition, NAMESPACE};
 
 const SUBJECT: &str = "Helm charts";
 /// Pauses after failed operations with the same settings.
@@ -145,7 +145,7 @@ impl Part for Charts {
             others,
             attempts,
             overdue,
-            now: crate::upgrade::signal::now(),
+            now: crate::kubernetes::resources::now(),
         })
     }
 
@@ -300,7 +300,7 @@ fn compare(helm: &Helm, others: &OtherFiles, decision: &mut Decision<Step>) {
 mod tests {
     use super::*;
     use crate::config;
-    use crate::resources::chart::Spec;
+    use crate::kubernetes::resources::chart::Spec;
 
     fn name(step: &Step) -> String {
         match step {

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 use super::desired::Census;
 use super::settings::Settings;
-pub use crate::api_servers::{ADDRESS, LABELS, NODE, PREFIX};
-use crate::api_servers::{is_in_use, was_renewed_lately};
-use crate::reconcile::leadership::{NAMESPACE, Sighting, WATCH_FOR, holder};
-use crate::reconcile::{Memory, api};
+pub use crate::kubernetes::api_servers::{ADDRESS, LABELS, NODE, PREFIX};
+use crate::kubernetes::api_servers::{is_in_use, was_renewed_lately};
+use crate::kubernetes::reconcile::leadership::{NAMESPACE, Sighting, WATCH_FOR, holder};
+use crate::kubernetes::reconcile::{Memory, api};
 
 /// Upstream's name of the lease whose holder leads; its first user was the endpoint reconciler.
 pub const LEADER: &str = "k0s-endpoint-reconciler";
@@ -243,7 +243,7 @@ pub fn machine(lease: &Lease) -> Option<Machine> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reconcile::leadership::LEASE;
+    use crate::kubernetes::reconcile::leadership::LEASE;
 
     fn held(identity: &str, renewed: i64) -> Lease {
         let renewed = format!("{:.6}", Timestamp::from_second(renewed).unwrap());

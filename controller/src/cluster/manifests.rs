@@ -3,7 +3,11 @@
 //! Each directory in it is a stack and has the stack's name. Its objects are in the `*.yaml` files directly inside. Invariant: a
 //! file or directory that cannot be read is an error of its own stack, and of no other.
 
+pub(crate) mod applier;
+pub(crate) mod backlog;
 mod changes;
+pub(crate) mod schemas;
+pub(crate) mod unconfirmed;
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};

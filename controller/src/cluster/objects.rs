@@ -155,7 +155,7 @@ pub fn common_labels(component: &str) -> BTreeMap<&'static str, String> {
     BTreeMap::from([
         ("app.kubernetes.io/name", "k0s".to_owned()),
         ("app.kubernetes.io/component", component.to_owned()),
-        ("app.kubernetes.io/version", crate::release::K0S.replace('+', "-")),
+        ("app.kubernetes.io/version", crate::config::release::K0S.replace('+', "-")),
         ("app.kubernetes.io/managed-by", "k0s".to_owned()),
     ])
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use worker::host::paths::Paths;
 
+use crate::config::release::Kubernetes;
 use crate::datastore::members::Members;
-use crate::election::Elections;
+use crate::kubernetes::election::Elections;
 use crate::plan::Disableable;
-use crate::release::Kubernetes;
 
 /// Facts about this controller.
 #[derive(Debug, Clone)]

@@ -21,12 +21,12 @@ use tokio::time::timeout;
 
 pub use self::inventory::Inventory;
 pub use self::sources::Sources;
-use super::applier::{TURN, summary};
-use super::backlog::{Backlog, Edition, Stack};
 use super::context::Context;
 use super::manifests::Content;
-use super::unconfirmed::Unconfirmed;
-use crate::reconcile::{Decision, Failure, Part, Subject, Watches};
+use super::manifests::applier::{TURN, summary};
+use super::manifests::backlog::{Backlog, Edition, Stack};
+use super::manifests::unconfirmed::Unconfirmed;
+use crate::kubernetes::reconcile::{Decision, Failure, Part, Subject, Watches};
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::field::{choice, section};
 use super::problem::{FieldPath, Report, quoted};
-use crate::release;
+use crate::config::release;
 
 const CALICO_TAG: &str = "v3.32.1-2";
 

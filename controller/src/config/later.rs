@@ -5,12 +5,11 @@
 
 use serde_json::{Map, Value};
 
-use super::ClusterConfig;
 use super::backup::LaterBackup;
 use super::field::{Field, choice, section};
 use super::problem::{FieldPath, Report};
 use super::registries::Registry;
-use super::{ParseError, document};
+use super::{ClusterConfig, ParseError, document};
 
 const ANNOTATION: &str = "k0s.k0sproject.io/later-fields";
 

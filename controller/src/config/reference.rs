@@ -6,7 +6,7 @@ use super::Spec;
 use super::field::{Described, Field};
 use super::later::Later;
 use super::support::{NEED_KEEPALIVED, WITHOUT_EFFECT};
-use crate::generated_page::{self, inline};
+use crate::config::generated_page::{self, inline};
 
 const INTRODUCTION: &str = "# k0s.yaml
 

@@ -14,14 +14,13 @@ use proto::etcdserverpb::RangeRequest;
 use worker::host::files::FileError;
 use worker::host::paths::Paths;
 
-use super::DatastoreError;
 use super::client::call::range;
 use super::existing::{self, ExistingError, Remembered};
 use super::members::MembersError;
-use super::moves;
 use super::unfinished_copy::{self, Candidate, UnfinishedCopy};
-use crate::blocking::blocking;
+use super::{DatastoreError, moves};
 use crate::config::Datastore;
+use crate::os::blocking::blocking;
 use crate::pki::authorities;
 
 /// The object in which kube-apiserver publishes every CA that it has had for its clients.

@@ -13,7 +13,7 @@ use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 
 use super::{DIRECTORY_MODE, FILE_MODE};
-use crate::accounts::{Account, Accounts};
+use crate::os::accounts::{Account, Accounts};
 
 pub struct Socket {
     listener: UnixListener,

@@ -22,9 +22,9 @@ use super::{
     DIRECTORY_MODE, DatastoreError, FILE_MODE, InUse, StartOptions, existing, found, level, log_dir,
     member_name,
 };
-use crate::accounts::Account;
-use crate::blocking::blocking;
 use crate::config::{self, ExternalCluster, PEER_PORT};
+use crate::os::accounts::Account;
+use crate::os::blocking::blocking;
 
 /// Pause between two looks at the datastore's thread.
 const POLL: Duration = Duration::from_secs(1);

@@ -19,7 +19,7 @@ use worker::status::client;
 
 use super::store::must_force;
 use super::*;
-use crate::blocking::blocking;
+use crate::os::blocking::blocking;
 use crate::pki::authorities::Signers;
 use crate::pki::names::Name;
 use crate::pki::{Authorities, PeerRequest, Request, leaves};

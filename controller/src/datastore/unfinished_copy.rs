@@ -14,7 +14,7 @@ use worker::host::paths::Paths;
 
 use super::existing::Remembered;
 use super::moves::{KEY, Moves, State};
-use crate::blocking::blocking;
+use crate::os::blocking::blocking;
 
 #[derive(Debug, thiserror::Error)]
 #[error(

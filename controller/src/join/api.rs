@@ -28,12 +28,12 @@ use worker::host::join_token::BootstrapToken;
 
 use super::documents::{Authorities, CA_PATH, FURTHER_FILES, MEMBERS_PATH, MemberAnswer, MemberRequest};
 use super::token;
-use crate::api_client::ClientError;
 use crate::config::{self, DatastoreKind};
 use crate::datastore::InUse;
 use crate::datastore::members::{Members, MembersError, Place};
-use crate::election::Elections;
-use crate::https::{self, PerAddress};
+use crate::kubernetes::api_client::ClientError;
+use crate::kubernetes::election::Elections;
+use crate::os::https::{self, PerAddress};
 use crate::pki::{Bundle, leaves};
 
 /// Connections at a time; more wait in the kernel's queue.

@@ -8,9 +8,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::config::DatastoreKind;
 use crate::datastore::members::Place;
+use crate::datastore::secrets;
 use crate::pki::certificate::CertifiedKey;
 use crate::pki::{Bundle, journal};
-use crate::secrets;
 
 pub const CA_PATH: &str = "/v1beta1/ca";
 pub const MEMBERS_PATH: &str = "/v1beta1/etcd/members";

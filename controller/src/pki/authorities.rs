@@ -12,8 +12,8 @@ use worker::host::files::{self, Access, FileError};
 
 use super::certificate::{self, Authority, CertifiedKey};
 use super::{CERTIFICATE_MODE, DIRECTORY_MODE, PairFiles, PairOwners, PkiError, Request, SECRET_MODE, read};
-use crate::accounts::{Account, Accounts};
-use crate::release;
+use crate::config::release;
+use crate::os::accounts::{Account, Accounts};
 
 /// An authority is not renewed by itself, because everything that trusts it would have to change. Its end is logged this early.
 const END_ANNOUNCED: Duration = Duration::from_secs(180 * 24 * 3600);

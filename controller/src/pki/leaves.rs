@@ -18,7 +18,7 @@ use super::journal::Journal;
 use super::names::Name;
 use super::succession::Key;
 use super::{CERTIFICATE_MODE, PairFiles, PairOwners, PkiError, Request, SECRET_MODE, read};
-use crate::accounts::Account;
+use crate::os::accounts::Account;
 
 /// Lifetime that is assumed for certificates that could not be replaced.
 const KEPT_FOR: Duration = Duration::from_secs(6 * 3600);

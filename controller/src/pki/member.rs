@@ -9,8 +9,8 @@ use worker::host::files::{self, Access};
 use super::certificate::{self, Authority, CertifiedKey, LeafSpec, Subject};
 use super::names::Name;
 use super::{PairFiles, PairOwners, PeerRequest, PkiError, read};
-use crate::accounts::{Account, Accounts};
 use crate::config::{Etcd, GoDuration};
+use crate::os::accounts::{Account, Accounts};
 
 const CA: &str = "etcd/ca";
 

@@ -9,7 +9,7 @@ use rcgen::KeyPair;
 use super::certificate::Authority;
 use super::certificate::tests::{expiry, is_valid};
 use super::*;
-use crate::release;
+use crate::config::release;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

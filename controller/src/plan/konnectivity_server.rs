@@ -17,8 +17,8 @@ use worker::supervise::{Probe, Readiness};
 
 use super::kube_apiserver::{CIPHER_SUITES, KONNECTIVITY_AUDIENCE};
 use super::{Facts, Konnectivity, Process};
-use crate::accounts::Account;
 use crate::config::ClusterConfig;
+use crate::os::accounts::Account;
 
 pub const NAME: &str = "konnectivity-server";
 

@@ -11,8 +11,8 @@ use worker::supervise::Readiness;
 use worker::supervise::health::{Credentials, HealthProbe, Trust};
 
 use super::{Facts, Process, hardening};
-use crate::accounts::Account;
 use crate::config::{CUSTOM_CERTIFICATE, ClusterConfig, Datastore, ExternalCluster, GoDuration, Spec};
+use crate::os::accounts::Account;
 
 pub const NAME: &str = "kube-apiserver";
 

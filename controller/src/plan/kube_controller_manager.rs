@@ -6,8 +6,8 @@ use worker::host::arguments::{Arguments, Overridden};
 use worker::host::paths::Paths;
 
 use super::{Facts, Process};
-use crate::accounts::Account;
 use crate::config::{ClusterConfig, Spec};
+use crate::os::accounts::Account;
 
 pub const NAME: &str = "kube-controller-manager";
 /// kube-controller-manager divides an IPv6 range into at most 2^16 parts.

@@ -3,8 +3,8 @@
 use worker::host::arguments::{Arguments, Overridden};
 
 use super::{Facts, Process};
-use crate::accounts::Account;
 use crate::config::ClusterConfig;
+use crate::os::accounts::Account;
 
 pub const NAME: &str = "kube-scheduler";
 

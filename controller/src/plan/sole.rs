@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{Disableable, KUBE_APISERVER, external_endpoint, last_value};
+use crate::config::release::Kubernetes;
 use crate::config::{ClusterConfig, FeatureGate, HostPort, join_host_port};
-use crate::release::Kubernetes;
 
 const RECONCILER: &str = "endpoint-reconciler-type";
 const GATES: [&str; 2] = ["APIServerIdentity", "UnknownVersionInteroperabilityProxy"];

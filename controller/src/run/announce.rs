@@ -12,8 +12,8 @@ use worker::host::paths::{PathChoices, Paths};
 use worker::status::problems;
 
 use crate::backup::replaced;
-use crate::blocking::blocking;
-use crate::systemd::notify;
+use crate::os::blocking::blocking;
+use crate::os::systemd::notify;
 
 /// Time after which a unit of type `notify` counts as started anyway. Whatever starts several controllers one after the other would wait
 /// for ever for the first one, which needs the others.

@@ -12,7 +12,8 @@ use worker::role::controller_health::Pace;
 use worker::supervise::StatusBoard;
 
 use crate::config::Datastore;
-use crate::{api_client, plan};
+use crate::kubernetes::api_client;
+use crate::plan;
 
 const PACE: Pace = Pace { ask_every: Duration::from_secs(1), healthy_within: Duration::from_secs(1) };
 /// gRPC's pause between two attempts to connect grows to two minutes. After a shorter outage it is shorter than a restart.

@@ -12,8 +12,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use worker::host::ports::PortClaim;
 
 use super::{Options, facts};
-use crate::accounts::Accounts;
 use crate::config::{Cidr, Datastore, PEER_PORT, Provider};
+use crate::os::accounts::Accounts;
 use crate::plan::check::{self, Findings};
 use crate::plan::{self, Facts, Konnectivity, Plan};
 

@@ -12,17 +12,17 @@ use worker::host::ports::PortClaim;
 use worker::status::problems::{Reporter, Severity};
 use worker::supervise::{ComponentSpec, Group, StartError};
 
-use super::own_keys::Order;
 use super::prepare::{Prepared, planned};
 use super::{Options, RunError};
+use crate::cluster;
 use crate::config::ClusterConfig;
 use crate::datastore::InUse;
-use crate::election::Elections;
-use crate::migration::Route;
+use crate::kubernetes::election::Elections;
+use crate::moving::Route;
 use crate::pki::member;
 use crate::pki::succession::Key;
-use crate::plan::{self, Facts};
-use crate::{cluster, emulation};
+use crate::plan::{self, Facts, emulation};
+use crate::rotation::own_keys::Order;
 
 /// Starts kube-apiserver, then its clients with the cluster's configuration, calls `ready`, and applies every change from then on.
 pub(super) async fn run(

@@ -13,11 +13,11 @@ use worker::role::WorkerError;
 use worker::status::server::StatusServerError;
 use worker::supervise::{LauncherError, OrphanError, StartError};
 
-use crate::accounts::ClosedDirectory;
 use crate::backup;
 use crate::datastore::DatastoreError;
 use crate::join::api::ListenError;
 use crate::join::entry::EntryError;
+use crate::os::accounts::ClosedDirectory;
 use crate::pki::PkiError;
 
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +59,7 @@ pub enum RunError {
     #[error(transparent)]
     JoinApi(#[from] ListenError),
     #[error(transparent)]
-    Metrics(#[from] crate::monitoring::ListenError),
+    Metrics(#[from] crate::health::monitoring::ListenError),
     #[error(
         "this controller was removed from the datastore of its cluster, so everything was stopped; to use the machine again, empty {0}"
     )]

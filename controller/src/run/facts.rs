@@ -6,15 +6,13 @@ use worker::host::executables::{MissingExecutable, SearchPath};
 use worker::host::memory;
 use worker::host::paths::Paths;
 
-use crate::accounts::Accounts;
 use crate::config::Datastore;
 use crate::datastore::members::Members;
-use crate::election::Elections;
-use crate::pki;
+use crate::kubernetes::election::Elections;
+use crate::os::accounts::Accounts;
 use crate::pki::member::lifetime;
 use crate::pki::names::{ServerNameFacts, server_names};
-use crate::plan;
-use crate::{backup, cluster};
+use crate::{backup, cluster, pki, plan};
 
 use super::Options;
 

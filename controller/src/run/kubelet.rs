@@ -15,8 +15,8 @@ use worker::role;
 use worker::status::problems::{Reporter, Severity};
 
 use crate::cluster::Setup;
-use crate::programs::{self, DEFAULT_CONTAINERD_SOCKET, KUBELET, Program};
-use crate::release::Kubernetes;
+use crate::config::release::Kubernetes;
+use crate::plan::programs::{self, DEFAULT_CONTAINERD_SOCKET, KUBELET, Program};
 
 const FLAG_UNTIL_MINOR: u32 = 36;
 const ASK_EVERY: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ pub(super) struct Fitted {
 impl Fitted {
     pub async fn new(given: &role::Options, setup: &Setup) -> Fitted {
         let mut config = role::Config::from(given.clone());
-        config.k0s_number = Some(crate::release::NUMBER.parse().expect("it is a number"));
+        config.k0s_number = Some(crate::config::release::NUMBER.parse().expect("it is a number"));
         config.has_selinux = setup.has_selinux;
         let program = Program::ask(&given.paths, KUBELET).await;
         let mut link = None;

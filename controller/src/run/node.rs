@@ -23,35 +23,36 @@ use worker::supervise::{CgroupUse, Group, Launcher, LauncherConfig};
 
 use super::announce::{self, Announcement};
 use super::kubelet::Fitted;
-use super::own_keys::OwnKeys;
 use super::prepare::{Prepared, authorities, prepare};
 use super::status::{invocation_id, status_source};
 use super::tasks::Tasks;
 use super::{Options, RunError, STOP_WITHIN, address, components, facts, kubelet_certificate, stopped};
-use crate::accounts::{Account, Accounts};
-use crate::blocking::blocking;
-use crate::cluster::{Roster, Rotation, Setup};
+use crate::cluster::{Roster, Setup};
 use crate::config::{self, DatastoreKind};
 use crate::datastore::client::Client;
 use crate::datastore::condition::Condition;
 use crate::datastore::members::{Members, Place};
-use crate::datastore::{self, DatastoreError, InUse, Standing};
-use crate::election::Elections;
+use crate::datastore::skew::Evidence;
+use crate::datastore::{self, DatastoreError, InUse, Standing, secrets};
+use crate::health::monitoring::{Activity, Machine, MetricsPort, Sources};
 use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
-use crate::migration::{self, Keeper, Route, Site};
-use crate::monitoring::{Activity, Machine, MetricsPort, Sources};
+use crate::kubernetes::api_client;
+use crate::kubernetes::election::Elections;
+use crate::moving::{Keeper, Route, Site};
+use crate::operation::upgrade_record::Record;
+use crate::os::accounts::{Account, Accounts};
+use crate::os::blocking::blocking;
+use crate::os::systemd::feed_watchdog;
+use crate::plan::programs::{self, Program};
 use crate::plan::{self, Plan};
-use crate::programs::{self, Program};
-use crate::secrets;
-use crate::skew::Evidence;
-use crate::systemd::feed_watchdog;
-use crate::upgrade::Record;
+use crate::rotation::own_keys::OwnKeys;
+use crate::rotation::secrets_keys::Rotation;
 use crate::upgrade::agent::Agent;
-use crate::upgrade::probes::Prober;
+use crate::upgrade::trial::probes::Prober;
 use crate::upgrade::trial::{self, Judge};
 use crate::virtual_address::VirtualAddresses;
-use crate::{api_client, backup, cluster, join};
+use crate::{backup, cluster, join};
 
 /// The datastore's part of [`STOP_WITHIN`], to finish requests under way. Everything acknowledged is durable already.
 const DATASTORE_STOP_WITHIN: Duration = Duration::from_secs(4);
@@ -234,7 +235,8 @@ impl Node {
         let roster = Roster::new(&settings, config.spec.api.address);
         let (own_keys, orders) = OwnKeys::new(&options.paths, &config.spec, roster.own());
         let rotation = Rotation::new(options.paths.clone(), config.spec.api.clone(), owner, roster);
-        let (handle, reconciler) = cluster::with_setup(config, settings, setup, self.activity.clone());
+        let (handle, reconciler) =
+            cluster::with_setup(config, settings, setup, self.activity.clone(), crate::run::parts::table());
         self.tasks.spawn(CLUSTER, reconciler);
 
         let Node { group, worker, tasks, cluster, activity, starting, in_use, route, .. } = self;
@@ -458,8 +460,10 @@ async fn stored_release(options: &Options) -> Evidence {
 /// The prefix that the cluster's keys had in an external etcd, and still have.
 async fn stored_prefix(options: &Options) -> Option<String> {
     loop {
-        match async { Client::of(&options.paths.datastore_socket())?.get(migration::record::PREFIX).await }
-            .await
+        match async {
+            Client::of(&options.paths.datastore_socket())?.get(crate::operation::move_record::PREFIX).await
+        }
+        .await
         {
             Ok(found) => return Some(String::from_utf8_lossy(&found?.value).into_owned()),
             Err(_) => tokio::time::sleep(READ_AGAIN_AFTER).await,

@@ -12,16 +12,16 @@ use worker::host::ownership::{Directory, Purpose};
 use worker::host::paths::Paths;
 use worker::role;
 
-use super::certificates::Certificates;
 use super::{Options, RunError, facts};
-use crate::accounts::{Account, Accounts};
 use crate::backup;
 use crate::config::ClusterConfig;
 use crate::datastore::members::Place;
 use crate::join::client::Joined;
 use crate::join::entry::{self, Wanted};
+use crate::os::accounts::{Account, Accounts};
 use crate::pki::Authorities;
 use crate::plan::{self, Facts, Plan};
+use crate::rotation::certificates::Certificates;
 
 const DIRECTORY_MODE: u32 = 0o755;
 const AUDIT_MODE: u32 = 0o700;

@@ -13,9 +13,9 @@ use worker::status::{ConnectionStatus, Status};
 use worker::supervise::Group;
 
 use super::Options;
+use crate::config::{self, release};
 use crate::datastore::condition::Condition;
 use crate::join::entry::TokenSource;
-use crate::{config, release};
 
 pub(super) fn status_source(
     options: &Options,

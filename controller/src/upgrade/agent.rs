@@ -3,6 +3,9 @@
 //! Invariant: the next step follows from the signal and from the record on the disk, so it is found again after any restart. Nothing is
 //! downloaded or executed unless `authority` has found the signal in the Plan, and a command that the record names is only reported.
 
+pub(crate) mod authority;
+mod own_release;
+
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +16,20 @@ use worker::host::causes::with_causes;
 use worker::host::paths::Paths;
 use worker::role::{self, profile};
 
-use super::before::Before;
-use super::bundles::Bundle;
+use self::own_release::Teller;
+use super::artifacts::bundles::Bundle;
+use super::artifacts::expected::Older;
+use super::artifacts::fetch::{Fetcher, Planned};
 use super::download::Source;
-use super::expected::Older;
-use super::fetch::{Fetcher, Planned};
+use super::guard::before::Before;
 use super::preflight::skew;
 use super::signal::{File, Phase, Role, Signal};
-use super::standing::{self, Teller};
-use super::{Record, State, Upgrade, Wanted, authority, guard, plan};
-use crate::reconcile::{
+use super::{Upgrade, Wanted, guard, plan};
+use crate::config::release::Release;
+use crate::kubernetes::reconcile::{
     Cache, Connect, Decision, Describe, Driver, Failure, Memory, Part, Subject, Watches, api, named,
 };
-use crate::release::Release;
+use crate::operation::upgrade_record::{Record, State};
 
 const SUBJECT: &str = "upgrade of this machine";
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -197,8 +201,9 @@ impl Agent {
         configuration: Option<String>,
     ) -> Agent {
         let (own, api) = (paths.clone(), api.clone());
-        let connect: Connect =
-            Arc::new(move || Box::pin(std::future::ready(crate::api_client::admin(&own, &api).ok())));
+        let connect: Connect = Arc::new(move || {
+            Box::pin(std::future::ready(crate::kubernetes::api_client::admin(&own, &api).ok()))
+        });
         Agent {
             role: Role::Controller,
             name,
@@ -241,7 +246,7 @@ impl Agent {
     }
 
     pub(crate) async fn run_on(self, driver: Driver) -> Infallible {
-        let machine = standing::Machine {
+        let machine = own_release::Machine {
             role: self.role,
             name: self.name.clone(),
             paths: self.paths.clone(),
@@ -446,7 +451,8 @@ mod tests {
             })
             .assert(expected);
         }
-        signal.command.k0supdate = Some(File { version: crate::release::K0S.to_owned(), ..File::default() });
+        signal.command.k0supdate =
+            Some(File { version: crate::config::release::K0S.to_owned(), ..File::default() });
         Decision::of::<Follower>(Facts {
             signal: Some(signal.in_phase(Phase::Restart, "")),
             record: Ok(None),
@@ -460,8 +466,8 @@ mod tests {
         let mut signal = Signal { attempt: "a".to_owned(), ..Signal::default() };
         signal.command.k0supdate = Some(File { forceupdate: true, ..File::default() });
         for (told, is_prepared, expected) in [
-            (crate::release::K0S, true, "Restart(\"v"),
-            (crate::release::K0S, false, "Report(Ok(Some(UnCordoning))"),
+            (crate::config::release::K0S, true, "Restart(\"v"),
+            (crate::config::release::K0S, false, "Report(Ok(Some(UnCordoning))"),
             ("", false, "it has no record"),
         ] {
             let signal = Some(signal.in_phase(Phase::Restart, told));

@@ -3,6 +3,7 @@
 //! Invariant: a file that fails a check is removed. No message has the password or the query of a URL.
 
 mod http;
+mod signature;
 
 use std::fmt;
 use std::io;
@@ -19,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use worker::host::files::FileError;
 use worker::host::progress;
 
-use super::signature::Keys;
+use self::signature::Keys;
 pub(super) use http::Route;
 use http::Transfer;
 

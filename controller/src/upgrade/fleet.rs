@@ -8,15 +8,15 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{ListParams, ObjectMeta};
 use kube::{Api, Client, ResourceExt};
 
-use super::probes::readiness;
-use super::rollout::{Rollout, Stage};
 use super::signal::{OPEN, Role, Signal};
-use super::standing::Standing;
-use crate::api_servers::NODE;
-use crate::reconcile::api;
-use crate::release::{Kubernetes, Release};
-use crate::resources::control_node::ControlNode;
-use crate::skew;
+use super::trial::probes::readiness;
+use crate::config::release::{Kubernetes, Release};
+use crate::datastore::skew;
+use crate::kubernetes::api_servers::NODE;
+use crate::kubernetes::reconcile::api;
+use crate::kubernetes::resources::control_node::ControlNode;
+use crate::operation::machine_release::Standing;
+use crate::operation::rollout::{Rollout, Stage};
 
 /// Annotation of a ControlNode under our name and upstream's, and its value for a controller that runs pods.
 pub const MODE: &str = "k0sproject.io/autopilot.mode";

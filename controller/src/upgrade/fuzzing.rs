@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use super::agent::authority;
 use super::signal::{Role, Signal};
-use super::{authority, download, plan};
-use crate::release::Release;
-use crate::resources::plan as resource;
+use super::{download, plan};
+use crate::config::release::Release;
+use crate::kubernetes::resources::plan as resource;
 
 /// Reads both as the leader and the worker `a` do. Returns true if that worker would obey.
 ///

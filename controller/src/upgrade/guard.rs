@@ -4,6 +4,8 @@
 //! own arguments, and watches its status. After a failed trial it goes on as the node itself. After a good one it installs the new file,
 //! and stays as its parent until the next start, because the service manager watches this process.
 
+pub(crate) mod before;
+
 use std::env;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -23,12 +25,13 @@ use worker::host::logs;
 use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
-use super::before::Before;
-use super::{Installed, Record, State, record, remove};
+use self::before::Before;
+use super::{Installed, remove};
 use crate::datastore::level::LEVEL;
 pub use crate::datastore::level::datastore_level;
-use crate::signals::{Request, Signals};
-use crate::systemd::{feed_watchdog, notify};
+use crate::operation::upgrade_record::{self, Record, State};
+use crate::os::signals::{Request, Signals};
+use crate::os::systemd::{feed_watchdog, notify};
 
 /// Variable of a k0s under a guard, with the path of the installed file.
 pub const INSTALLED_AS: &str = "K0S_INSTALLED_AS";
@@ -67,8 +70,8 @@ pub fn announce(paths: &Paths, is_repeatable: bool) -> Reporter {
     }
     let problem = Reporter::new("upgrade");
     if let Ok(Some(Record { state: State::RolledBack, from, to, reason, .. })) = Record::read(paths)
-        && from == crate::release::K0S
-        && reason != record::BY_HAND
+        && from == crate::config::release::K0S
+        && reason != upgrade_record::BY_HAND
     {
         problem.report(
             Severity::Warning,

@@ -11,9 +11,9 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use crate::config::GoDuration;
-use crate::release::Release;
-pub use crate::resources::plan::ATTEMPT;
-use crate::resources::plan::{
+use crate::config::release::Release;
+pub use crate::kubernetes::resources::plan::ATTEMPT;
+use crate::kubernetes::resources::plan::{
     self as resource, Platforms, Progress, Roles, State, Status, Target, TargetState,
 };
 use crate::upgrade::HEALTHY_WITHIN;
@@ -21,8 +21,6 @@ use crate::upgrade::download::Source;
 use crate::upgrade::preflight::Kind;
 use crate::upgrade::signal::{self, File, Phase, Role, Signal};
 
-/// Plans with other names are ignored.
-pub const NAME: &str = "autopilot";
 /// Annotation of a Plan with the time for a drain, and for a new release to become healthy.
 pub const TIMEOUT: &str = "autopilot.k0sproject.io/timeout";
 /// Annotation of a Plan. While it is `true`, no further machine begins.

@@ -7,9 +7,9 @@ pub mod skew;
 use clap::ValueEnum;
 
 use super::fleet::{Fleet, Id};
-use super::probes::Prober;
 use super::signal::Role;
-use crate::reconcile::Failure;
+use super::trial::probes::Prober;
+use crate::kubernetes::reconcile::Failure;
 
 /// The user may have all but `Skew` ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

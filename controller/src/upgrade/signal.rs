@@ -9,14 +9,14 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
 use kube::api::{DynamicObject, GroupVersionKind, ObjectMeta, Patch, PatchParams};
 use kube::discovery::ApiResource;
 use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::resources::AUTOPILOT;
+use crate::kubernetes::resources::AUTOPILOT;
+pub use crate::kubernetes::resources::now;
 
 pub const GROUP: &str = AUTOPILOT.0;
 pub const VERSION: &str = AUTOPILOT.1;
@@ -97,10 +97,6 @@ pub struct Progress {
     /// Not in upstream: the reason of a failure, or the release of the file in `Cordoning` and in a `Restart` without a trial.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-}
-
-pub fn now() -> String {
-    format!("{:.0}", Timestamp::now())
 }
 
 impl Signal {

@@ -2,6 +2,10 @@
 //!
 //! The old release decides, in `guard`, and release 100 does that by readiness alone.
 
+pub(crate) mod node_check;
+pub(crate) mod probes;
+pub(crate) mod responder;
+
 use std::future::pending;
 use std::time::Duration;
 
@@ -13,14 +17,15 @@ use worker::role::{self, profile};
 use worker::status::problems::{self, Reporter, Severity};
 use worker::status::report::TRIAL;
 
-use super::baseline;
-use super::before::Before;
-use super::node_check::{OFFERED, Request};
-use super::probes::{AddOns, Prober, Scope};
-use super::rollout::{Rollout, SYSTEM};
-use super::{Record, State};
-use crate::check::{Failed, Probe};
-use crate::reconcile::Failure;
+use self::node_check::Request;
+use self::probes::{AddOns, Prober, Scope};
+use super::guard::before::Before;
+use crate::cluster::nodes::worker_config::OFFERED;
+use crate::kubernetes::reconcile::Failure;
+use crate::operation::baseline;
+use crate::operation::probe::{Failed, Probe};
+use crate::operation::rollout::{Rollout, SYSTEM};
+use crate::operation::upgrade_record::{Record, State};
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// The check waits for pulls of the add-ons' images during this part of the trial's time.

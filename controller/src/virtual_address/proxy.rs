@@ -20,10 +20,10 @@ use worker::role::load_balancer::{First, LoadBalancer};
 use worker::status::problems::{Reporter, Severity};
 
 use super::servers::ServerList;
-use crate::accounts::{Account, Accounts};
-use crate::api_client::readyz;
 use crate::config::{Spec, join_host_port};
-use crate::reconcile::Driver;
+use crate::kubernetes::api_client::readyz;
+use crate::kubernetes::reconcile::Driver;
+use crate::os::accounts::{Account, Accounts};
 
 /// A controller that has lost its cable is avoided by the time that its address has moved.
 const PACE: Pace =

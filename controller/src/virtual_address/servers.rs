@@ -10,8 +10,8 @@ use worker::host::paths::Paths;
 use worker::role::load_balancer::Servers;
 
 use crate::config::Spec;
-use crate::reconcile::{Cache, Connect, Decision, Failure, Part, Subject, Watches, named};
-use crate::{api_client, api_servers};
+use crate::kubernetes::reconcile::{Cache, Connect, Decision, Failure, Part, Subject, Watches, named};
+use crate::kubernetes::{api_client, api_servers};
 
 const SUBJECT: &str = "API servers behind the virtual address";
 

@@ -42,7 +42,7 @@ const COMPONENT: &str = "component";
 const STEPS: [&str; 2] = ["controller", "worker"];
 /// Modules among those whose lines of level info are details.
 const DETAILS: [&str; 5] = [
-    "controller::cluster::approvals",
+    "controller::cluster::nodes::approvals",
     "controller::cluster::configuration",
     "controller::cluster::stacks",
     "controller::pki::authorities",

@@ -19,9 +19,9 @@ use rustls_pki_types::pem::PemObject;
 use super::Pieces;
 use super::credentials::{self, variable};
 use super::requests::{ANSWER_WITHIN, Retries, explained, within};
-use crate::blocking::blocking;
 use crate::config::{self, LaterS3, S3};
-use crate::https;
+use crate::os::blocking::blocking;
+use crate::os::https;
 
 /// The least that S3 allows. With its 10,000 parts, a file may have 52 GB.
 const PART_BYTES: u64 = 5 << 20;

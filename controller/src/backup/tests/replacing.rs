@@ -222,7 +222,7 @@ fn an_interruption_after_any_file_is_completed_only_by_replace_and_loses_nothing
 
 #[test]
 fn db_may_be_a_disk_of_its_own_and_a_full_one_replaces_nothing() {
-    crate::reset::apart::run("db_may_be_a_disk_of_its_own_and_a_full_one_replaces_nothing", || {
+    crate::machine::reset::apart::run("db_may_be_a_disk_of_its_own_and_a_full_one_replaces_nothing", || {
         let machine = Machine::without_keys();
         let paths = &machine.paths;
         fs::create_dir(paths.database_dir()).unwrap();

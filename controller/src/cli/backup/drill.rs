@@ -11,12 +11,12 @@ use worker::host::paths::{PathChoices, Paths};
 
 use super::inspect::{AgeFlag, Named};
 use crate::backup::catalog::Detail;
+use crate::backup::history::{Census, scratch};
 use crate::backup::names::shown;
 use crate::cli::instance::Located;
 use crate::cli::status::Format;
 use crate::cli::target::{ChoiceFlags, PointFlags};
 use crate::cli::{print, restore};
-use crate::history::{Census, scratch};
 use crate::{backup, plan};
 
 #[derive(Debug, Args)]

@@ -7,9 +7,9 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use super::Controller;
-use crate::cluster::survey::{self, Dependents};
-use crate::key_rotation::{Phase, Record};
+use crate::operation::rotation_record::{Phase, Record};
 use crate::pki::succession::Key;
+use crate::rotation::leader::survey::{self, Dependents};
 
 /// Names of one kind in plain text.
 const SHOWN_MAX: usize = 50;

@@ -11,14 +11,13 @@ use time::OffsetDateTime;
 use worker::host::text;
 
 use super::Controller;
-use crate::cluster::survey;
 use crate::config::{Datastore, Spec};
-use crate::datastore::{client, existing};
-use crate::key_rotation::{self, Phase};
-use crate::migration::record::Board;
+use crate::datastore::{client, existing, secrets};
+use crate::operation::move_record::Board;
+use crate::operation::rotation_record::{self, Phase};
 use crate::pki::certificate::{Authority, CertifiedKey};
 use crate::pki::succession::{Key, Successor, fingerprint};
-use crate::{secrets, upgrade};
+use crate::rotation::leader::survey;
 
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
@@ -79,7 +78,10 @@ impl Rotate {
             is_raft || !kinds.contains(&Key::Datastore),
             "--ca=datastore: only raft has this CA, and this cluster has another storage: leave it out"
         );
-        ensure!(!upgrade::Record::is_on_trial(paths), "this machine is trying an upgrade: wait for its end");
+        ensure!(
+            !crate::operation::upgrade_record::Record::is_on_trial(paths),
+            "this machine is trying an upgrade: wait for its end"
+        );
         if let Some(reason) =
             survey::obstacle(&controller.client()?).await.context("the Kubernetes API must answer")?
         {
@@ -125,7 +127,7 @@ impl Rotate {
         let new = Successor::given(kind, &files, OffsetDateTime::now_utc())
             .with_context(|| format!("{} with {} cannot be {kind}", certificate.display(), key.display()))?;
         for other in Key::ALL.into_iter().filter(|other| *other != kind) {
-            let is_apart = key_rotation::in_use(dir, other) != fingerprint(&new.key).ok();
+            let is_apart = rotation_record::in_use(dir, other) != fingerprint(&new.key).ok();
             ensure!(
                 is_apart,
                 "{} is in use as {other}, whose holders would gain the rights of both: give another key",

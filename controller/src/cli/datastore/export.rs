@@ -8,14 +8,14 @@ use clap::Args;
 use kine_rs::snapshot::Arriving;
 
 use super::Controller;
-use crate::blocking::blocking;
+use crate::backup;
 use crate::cli::print;
 use crate::config::{Datastore, peer_url};
 use crate::datastore::client::Client;
-use crate::datastore::existing;
 use crate::datastore::members::Members;
-use crate::migration::record::PREFIX;
-use crate::{backup, secrets};
+use crate::datastore::{existing, secrets};
+use crate::operation::move_record::PREFIX;
+use crate::os::blocking::blocking;
 
 #[derive(Debug, Args)]
 pub struct Export {

@@ -11,16 +11,18 @@ use worker::host::progress;
 use super::Controller;
 use crate::cli::instance::Located;
 use crate::cli::print;
-use crate::cluster::{self, survey};
+use crate::cluster;
 use crate::config::{Datastore, Kine, PEER_PORT, Secret, Source, StorageType, hidden_in};
 use crate::datastore::existing;
 use crate::datastore::members::Members;
 use crate::datastore::moves::Target;
-use crate::migration::Site;
-use crate::migration::record::{Board, Record, Secrets, State, Step};
+use crate::kubernetes::api_client;
+use crate::kubernetes::resources::etcd_member::EtcdMember;
+use crate::moving::Site;
+use crate::operation::move_record::{Board, Record, Secrets, State, Step};
+use crate::operation::rotation_record;
 use crate::pki::member;
-use crate::resources::etcd_member::EtcdMember;
-use crate::{api_client, key_rotation};
+use crate::rotation::leader::survey;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Longer than the controllers wait for each other.
@@ -184,14 +186,14 @@ impl Move {
             "SQLite is for one controller, and the cluster has {}: remove the others first",
             controllers.join(", ")
         );
-        let (rotation, version) = key_rotation::Store::of(paths, spec).read().await?;
+        let (rotation, version) = rotation_record::Store::of(paths, spec).read().await?;
         ensure!(
-            rotation.phase == key_rotation::Phase::Done,
+            rotation.phase == rotation_record::Phase::Done,
             "keys are being rotated: end that first, as `k0s certificate status` shows"
         );
         if is_external && version > 0 && !self.dry_run {
             // Our storages keep this record under a key, not in a Secret.
-            let store = key_rotation::Store::in_datastore(paths);
+            let store = rotation_record::Store::in_datastore(paths);
             store.replace(store.read().await?.1, &rotation).await?;
         }
         Ok(controllers)

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::backup::history::{Decoder, Name, State, manifest};
 use crate::backup::names::shown;
 use crate::cli::print;
 use crate::config::document;
-use crate::history::{Decoder, Name, State, manifest};
 
 /// After this time, the difference of one object is not made the shortest.
 const COMPARE_WITHIN: Duration = Duration::from_secs(2);

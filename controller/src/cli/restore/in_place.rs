@@ -8,8 +8,8 @@ use worker::host::paths::{self, PathChoices, Paths};
 use crate::backup::{self, replaced};
 use crate::cli::instance;
 use crate::config::{self, Datastore, HostAddresses, Overrides, Source, StorageType};
-use crate::service::{self, Service};
-use crate::upgrade::{Record, State};
+use crate::machine::service::{self, Service};
+use crate::operation::upgrade_record::{Record, State};
 
 pub struct Controller {
     pub paths: Paths,

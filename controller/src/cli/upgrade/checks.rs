@@ -11,18 +11,18 @@ use worker::host::progress;
 use worker::role::api_client;
 
 use super::Upgrade;
-use crate::check::{Failed, Probe};
 use crate::cli::instance::Located;
 use crate::config::Source;
-use crate::reconcile::Failure;
-use crate::release::{self, Kubernetes};
-use crate::upgrade::baseline::Baseline;
-use crate::upgrade::before::Before;
+use crate::config::release::{self, Kubernetes};
+use crate::kubernetes::reconcile::Failure;
+use crate::operation::baseline::Baseline;
+use crate::operation::probe::{Failed, Probe};
 use crate::upgrade::fleet::Fleet;
-use crate::upgrade::node_check::Request;
+use crate::upgrade::guard::before::Before;
 use crate::upgrade::preflight::{self, Finding, skew};
-use crate::upgrade::probes::Prober;
 use crate::upgrade::signal::Role;
+use crate::upgrade::trial::node_check::Request;
+use crate::upgrade::trial::probes::Prober;
 
 pub fn prober(located: &Located) -> anyhow::Result<Prober> {
     Ok(Prober { paths: located.paths.clone(), config: Arc::new(located.config(&Source::Default)?) })

@@ -8,14 +8,16 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use worker::host::progress;
 
-use crate::reconcile::api;
-use crate::resources::plan::{self as resource, State};
+use crate::kubernetes::reconcile::api;
+use crate::kubernetes::resources::plan::{self as resource, State};
+use crate::operation::rollout::{Rollout, Stage};
+use crate::operation::upgrade_record::{BY_HAND, Record};
+use crate::upgrade::Installed;
 use crate::upgrade::fleet::{self, Fleet};
-use crate::upgrade::plan::{self, Plan};
-use crate::upgrade::probes::Prober;
-use crate::upgrade::rollout::{Rollout, Stage};
+use crate::upgrade::plan::Plan;
+use crate::upgrade::rollback::machine;
 use crate::upgrade::signal::Role;
-use crate::upgrade::{self, BY_HAND, Installed, Record, way_back};
+use crate::upgrade::trial::probes::Prober;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A node may name any id, and a shorter one would be the beginning of other machines' ids.
@@ -29,16 +31,17 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
     let (fleet, mut rollout) = read.context(
         "this controller's API does not answer: use another, or leave out --cluster on each machine",
     )?;
-    let object = api::optional(resource::Plan::api(&client).get(plan::NAME).await)?;
+    let object =
+        api::optional(resource::Plan::api(&client).get(crate::kubernetes::resources::plan::NAME).await)?;
     if fleet.returning(&rollout).is_empty() {
         rollout = withdrawal(&fleet, &rollout, object.as_ref()).context(REFUSED)?;
         if let Some(reason) = fleet.point_of_no_return(&client, &rollout).await? {
             bail!("{REFUSED}: {reason}");
         }
-        if Record::read(&prober.paths)?
-            .is_some_and(|own| own.state == upgrade::State::Installed && rollout.covers(&own.id))
-        {
-            way_back::examine(&prober.paths, installed).await.map_err(anyhow::Error::msg).context(REFUSED)?;
+        if Record::read(&prober.paths)?.is_some_and(|own| {
+            own.state == crate::operation::upgrade_record::State::Installed && rollout.covers(&own.id)
+        }) {
+            machine::examine(&prober.paths, installed).await.map_err(anyhow::Error::msg).context(REFUSED)?;
         }
         rollout.write(&client).await.context("cannot record it: run this again")?;
     }
@@ -108,13 +111,13 @@ fn withdrawal(fleet: &Fleet, last: &Rollout, object: Option<&resource::Plan>) ->
 /// A leader of release 100 does not read the record.
 async fn stop_plan(client: &Client, rollout: &Rollout) -> kube::Result<()> {
     let plans = resource::Plan::api(client);
-    let Some(object) = plans.get_opt(plan::NAME).await? else { return Ok(()) };
+    let Some(object) = plans.get_opt(crate::kubernetes::resources::plan::NAME).await? else { return Ok(()) };
     let plan = Plan::of(&object);
     let running = plan.status_in(&object).filter(|status| !status.state.is_final());
     if let Some(mut status) = running.filter(|_| plan.attempt == rollout.attempt) {
         status.describe(State::ApplyFailed, BY_HAND.to_owned());
         let patch = json!({"metadata": {"resourceVersion": object.resource_version()}, "status": status});
-        api::merge_status(&plans, plan::NAME, patch).await?;
+        api::merge_status(&plans, crate::kubernetes::resources::plan::NAME, patch).await?;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! Its workloads are here; `rights` has its roles, and `definitions` its custom resources.
 
-mod definitions;
+pub(crate) mod definitions;
 mod rights;
 
 use serde_json::{Value, json};

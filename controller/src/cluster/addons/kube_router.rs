@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::Inputs;
-use crate::cluster::image_choice;
+use crate::cluster::addons::image_choice;
 use crate::config::{AddressFamily, Hairpin, Images, KubeRouter};
 
 const CNI_DIR: &str = "/etc/cni/net.d";

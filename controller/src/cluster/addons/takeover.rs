@@ -13,10 +13,10 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use worker::role::containerd::SHIM_GROUP;
 
+use crate::cluster::addons::patches;
 use crate::cluster::objects::LAST_APPLIED;
-use crate::cluster::patches;
 use crate::config::Patch;
-use crate::reconcile::api;
+use crate::kubernetes::reconcile::api;
 
 /// Annotation of a workload, with the digest of our template that its own stands for.
 const STANDS_FOR: &str = "k0s.k0sproject.io/template-digest";

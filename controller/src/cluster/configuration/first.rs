@@ -10,7 +10,9 @@ use super::{NAME, SUBJECT, objects};
 use crate::cluster::context::Context;
 use crate::cluster::helm::passwords;
 use crate::config::ClusterConfig;
-use crate::reconcile::{Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, named};
+use crate::kubernetes::reconcile::{
+    Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, named,
+};
 
 pub struct FirstConfiguration {
     cx: Context,

@@ -6,7 +6,7 @@ use kube::ResourceExt;
 use tokio::time::Instant;
 
 use super::workloads::Obstacle;
-use crate::resources::chart::{Chart, Condition};
+use crate::kubernetes::resources::chart::{Chart, Condition};
 
 /// Annotation whose change has a stalled chart tried again.
 pub const RETRY: &str = "helm.k0sproject.io/retry";

@@ -3,7 +3,7 @@
 use kube::ResourceExt;
 use sha2::{Digest, Sha256};
 
-use crate::resources::chart::{Chart, Spec};
+use crate::kubernetes::resources::chart::{Chart, Spec};
 
 pub const FINALIZER: &str = "helm.k0sproject.io/uninstall-helm-release";
 /// Annotation with the [`Chart::digest`] that is deployed. It is empty from the start of an operation until one succeeds.

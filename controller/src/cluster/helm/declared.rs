@@ -18,8 +18,8 @@ use super::repository;
 use crate::cluster::context::Context;
 use crate::cluster::leases;
 use crate::config::{self, Helm, Repository};
-use crate::reconcile::{api, leadership};
-use crate::resources::chart::{self as resource, Chart, ConfigFrom, NAMESPACE, SecretRef, Spec};
+use crate::kubernetes::reconcile::{api, leadership};
+use crate::kubernetes::resources::chart::{self as resource, Chart, ConfigFrom, NAMESPACE, SecretRef, Spec};
 
 /// Annotation of a controller's lease, with the [`summary`] of its file.
 pub const ANNOTATION: &str = "helm.k0sproject.io/charts";

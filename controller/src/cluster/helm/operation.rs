@@ -15,8 +15,8 @@ use super::program::Program;
 use super::release::{Release, change_within, is_unfinished};
 use super::{repository, values, workloads};
 use crate::config::{GoDuration, Repository};
-use crate::reconcile::{Describe, Failure, api};
-use crate::resources::chart::{Chart, Status};
+use crate::kubernetes::reconcile::{Describe, Failure, api};
+use crate::kubernetes::resources::chart::{Chart, Status};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 

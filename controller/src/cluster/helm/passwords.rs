@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::cluster::context::{Context, SYSTEM};
 use crate::config::{Helm, Repository};
-use crate::reconcile::api;
+use crate::kubernetes::reconcile::api;
 
 /// It begins as the Secrets of charts do, whose changes are watched.
 pub const SECRET: &str = "k0s-addon-chart-passwords";

@@ -18,8 +18,8 @@ use worker::host::executables::SearchPath;
 use worker::host::paths::Paths;
 use worker::supervise::component_environment;
 
-use crate::blocking::blocking;
 use crate::config::{HIDDEN, hidden_in};
+use crate::os::blocking::blocking;
 
 /// Time for a command that waits for no pod.
 pub const COMMAND_WITHIN: Duration = Duration::from_secs(180);

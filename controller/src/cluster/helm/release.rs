@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::program::{COMMAND_WITHIN, Home, Program};
 use super::stored::Stored;
-use crate::reconcile::{Failure, api};
+use crate::kubernetes::reconcile::{Failure, api};
 
 /// Description of the revision that gives the objects of a failed installation new settings.
 const ADJUSTED: &str = "k0s has prepared another attempt at the installation";

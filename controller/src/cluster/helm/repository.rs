@@ -10,8 +10,8 @@ use serde_json::json;
 
 use super::program::Home;
 use crate::config::Repository;
-use crate::reconcile::api;
-use crate::resources::chart::{Chart, NAMESPACE, SecretRef};
+use crate::kubernetes::reconcile::api;
+use crate::kubernetes::resources::chart::{Chart, NAMESPACE, SecretRef};
 
 /// Helm's name of the repository. The user's name of it could be that of a directory, too.
 const NAME: &str = "k0s-repository";

@@ -11,7 +11,7 @@ use kube::Api;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::reconcile::{Describe, Failure, api};
+use crate::kubernetes::reconcile::{Describe, Failure, api};
 
 /// Kinds that hold no data, and may be in the way when the values no longer ask for them.
 const REMOVABLE: [&str; 12] = [

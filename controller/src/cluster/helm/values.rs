@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::chart::sha256;
 use super::program::Home;
 use crate::config::document;
-use crate::reconcile::{Failure, api};
-use crate::resources::chart::{Chart, NAMESPACE, SecretKeyRef};
+use crate::kubernetes::reconcile::{Failure, api};
+use crate::kubernetes::resources::chart::{Chart, NAMESPACE, SecretKeyRef};
 
 const DEFAULT_KEY: &str = "values.yaml";
 

@@ -10,7 +10,7 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 use worker::role::readiness::diagnosis::{self, condition, text};
 
-use crate::reconcile::api;
+use crate::kubernetes::reconcile::api;
 
 const PODS_MAX: u32 = 100;
 

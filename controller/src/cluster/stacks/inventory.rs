@@ -8,7 +8,7 @@ use backoff::Backoff;
 use kube::discovery::{ApiResource, Discovery, verbs};
 
 use crate::cluster::context::Context;
-use crate::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api};
+use crate::kubernetes::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api};
 
 /// Kinds that are listed at the same time.
 const LISTS_MAX: usize = 8;

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use crate::cluster::addons::{self, Inputs, calico, takeover};
+use crate::cluster::addons::{self, Inputs, calico, image_choice, pod_network, takeover};
 use crate::cluster::context::Context;
-use crate::cluster::{image_choice, image_names, image_pulls, manifests, pod_network};
+use crate::cluster::images::{pulls, selection};
+use crate::cluster::manifests;
 use crate::config::Provider;
-use crate::reconcile::{Describe, Failure};
+use crate::kubernetes::reconcile::{Describe, Failure};
 
 #[derive(Default)]
 pub struct Own {
@@ -33,7 +34,7 @@ pub async fn wanted(cx: &Context) -> Result<Own, Failure> {
     let (desired, chosen) = (cx.desired.borrow().clone(), cx.images.borrow().clone());
     let (mut config, chosen) = desired.of_objects().zip(chosen).ok_or(Failure::Unknown)?;
     image_choice::use_in(&mut config.spec.images, cx.setup.kubernetes.unwrap_or_default(), &chosen.choices);
-    let dns_address = crate::cluster::dns_address::of(cx, &config).await?;
+    let dns_address = crate::cluster::configuration::dns_address::of(cx, &config).await?;
     let mut addons = addons::all(&Inputs {
         dns_address,
         config: &config,
@@ -58,10 +59,10 @@ pub async fn wanted(cx: &Context) -> Result<Own, Failure> {
         let stack = addon.stack;
         match &mut addon.objects {
             Ok(Some(objects)) => {
-                image_pulls::keep_running(objects, &chosen.held);
+                pulls::keep_running(objects, &chosen.held);
                 own.runs_calico |= stack == addons::CALICO;
                 if chosen.is_provisional && stack != addons::CALICO {
-                    image_names::hold_back(objects);
+                    selection::hold_back(objects);
                 }
                 let running = takeover::last_applied(&cx.client, objects)
                     .await

@@ -12,15 +12,15 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::own::{self, File, Own};
-use crate::blocking::blocking;
-use crate::cluster::addons::{self, CALICO, CALICO_DEFINITIONS, calico};
-use crate::cluster::applier::summary;
-use crate::cluster::backlog::{Edition, Stack};
+use crate::cluster::addons::{self, CALICO, CALICO_DEFINITIONS, bootstrap_rbac, calico};
+use crate::cluster::configuration;
 use crate::cluster::context::Context;
+use crate::cluster::manifests::applier::summary;
+use crate::cluster::manifests::backlog::{Edition, Stack};
 use crate::cluster::manifests::{self, Changes, Content, Files};
-use crate::cluster::{bootstrap_rbac, configuration};
 use crate::config;
-use crate::reconcile::{Decision, Failure, Memory, Part, Subject, Watches};
+use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Watches};
+use crate::os::blocking::blocking;
 
 const OWN: &str = "manifests of k0s";
 const ALL: &str = "manifests";

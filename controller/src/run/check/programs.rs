@@ -13,10 +13,10 @@ use worker::host::paths::Paths;
 use worker::role;
 
 use super::plan_of;
+use crate::datastore::skew::Evidence;
+use crate::plan::programs::Program;
 use crate::plan::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
-use crate::programs::Program;
 use crate::run::Options;
-use crate::skew::Evidence;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 

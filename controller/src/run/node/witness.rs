@@ -18,18 +18,19 @@ use worker::role::load_balancer::{First, LoadBalancer};
 use worker::status::problems::{Reporter, Severity};
 
 use super::{CLUSTER, Node, beside};
-use crate::accounts::Accounts;
 use crate::cluster::{self, Roster, Setup};
 use crate::config::{self, join_host_port};
+use crate::datastore;
 use crate::datastore::client::Client;
 use crate::datastore::members::Members;
 use crate::join::entry::Wanted;
-use crate::run::certificates::Certificates;
+use crate::kubernetes::api_client;
+use crate::os::accounts::Accounts;
+use crate::rotation::certificates::Certificates;
+use crate::rotation::own_keys::{Order, OwnKeys};
 use crate::run::kubelet::Fitted;
-use crate::run::own_keys::{Order, OwnKeys};
 use crate::run::prepare::{authorities, claim_kubelet_directory};
 use crate::run::{Options, RunError, facts, kubelet_certificate};
-use crate::{api_client, datastore};
 
 /// No API server reads here.
 const CACHE_BYTES: usize = 256 << 10;
@@ -67,7 +68,8 @@ impl Node {
         );
         self.follow_upgrades(options, &config, &settings, None);
         let (own_keys, orders) = OwnKeys::new(paths, spec, Roster::new(&settings, spec.api.address).own());
-        let (handle, reconciler) = cluster::with_setup(config, settings, setup, self.activity.clone());
+        let (handle, reconciler) =
+            cluster::with_setup(config, settings, setup, self.activity.clone(), crate::run::parts::table());
         self.tasks.spawn(CLUSTER, reconciler);
         let kubelet = OptionFuture::from(options.worker.as_ref().map(Fitted::new)).await;
 

@@ -15,7 +15,7 @@ use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, sleep};
 use worker::host::causes::with_causes;
 
-use crate::https;
+use crate::os::https;
 
 /// Time without a byte after which an attempt fails.
 const SILENT_MAX: Duration = Duration::from_secs(60);
@@ -214,7 +214,7 @@ mod tests {
     /// Each reply is for a request whose head has the text before it.
     async fn get(replies: &'static [(&str, u16, &str)]) -> Result<String, String> {
         let mut replies = replies.iter();
-        let address = crate::https::mock::serve(move |head| {
+        let address = crate::os::https::mock::serve(move |head| {
             replies
                 .next()
                 .filter(|(sign, ..)| head.contains(sign))

@@ -9,8 +9,8 @@ use kube::core::{Selector, SelectorExt};
 use kube::{Api, Client, ResourceExt};
 
 use super::{Finding, Kind};
-use crate::reconcile::api;
-use crate::upgrade::probes::readiness;
+use crate::kubernetes::reconcile::api;
+use crate::upgrade::trial::probes::readiness;
 
 /// A node as far as it decides where pods may go.
 pub struct Place {

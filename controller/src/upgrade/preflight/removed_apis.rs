@@ -13,9 +13,9 @@ use worker::host::causes::with_causes;
 use worker::role::readiness::diagnosis::{items, text};
 
 use super::{Finding, Kind};
-use crate::api_client;
-use crate::reconcile::{Describe, Failure};
-use crate::upgrade::probes::Prober;
+use crate::kubernetes::api_client;
+use crate::kubernetes::reconcile::{Describe, Failure};
+use crate::upgrade::trial::probes::Prober;
 
 /// Group and resource.
 type Resource = (String, String);
@@ -65,7 +65,7 @@ async fn built_in(client: &Client) -> kube::Result<Versions> {
         .map(|service| ["group", "version"].map(|field| text(&service["spec"][field])))
         .collect();
     for [group, version] in groups.into_iter().filter(|[group, _]| !group.is_empty()) {
-        let listed = crate::reconcile::api::optional(
+        let listed = crate::kubernetes::reconcile::api::optional(
             client.list_api_group_resources(&format!("{group}/{version}")).await,
         )?;
         for resource in listed.unwrap_or_default().resources {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use kube::Client;
 
 use super::Step;
-use crate::emulation::Served;
-use crate::release::Kubernetes;
+use crate::config::release::Kubernetes;
+use crate::plan::emulation::Served;
 use crate::upgrade::fleet::{Fleet, Id};
 use crate::upgrade::signal::Role;
 

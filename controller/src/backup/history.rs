@@ -1,0 +1,146 @@
+//! The objects of a cluster at an earlier time, and their changes, read from the target of its backups. Blocks.
+
+mod api_server;
+mod census;
+mod decoder;
+pub mod manifest;
+mod names;
+pub mod scratch;
+mod served;
+pub mod undo;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+
+use anyhow::Context;
+use bytes::Bytes;
+use jiff::Timestamp;
+use kine_rs::bbolt::etcd::{SnapshotReader, TrailerPolicy};
+use prost::Message;
+use proto::mvccpb::KeyValue;
+use proto::mvccpb::event::EventType;
+
+use crate::backup::catalog::{Catalog, Choice};
+use crate::backup::names::shown;
+use crate::backup::reader::Reader;
+use crate::backup::route::Point;
+use crate::backup::{ETCD_SNAPSHOT, KEYS, unpack};
+use crate::datastore::secrets::{KEYRING, Keyring, Seals};
+pub use census::Census;
+pub use decoder::Decoder;
+pub use names::{Name, Selection};
+pub use served::Served;
+
+/// Stored values at one time.
+pub struct State {
+    pub values: BTreeMap<Name, Bytes>,
+    pub keyring: Keyring,
+    /// Time and revision of the last change that it has.
+    pub reached: (Timestamp, i64),
+}
+
+pub struct Change {
+    pub time: Timestamp,
+    pub revision: i64,
+    /// `created`, `changed` or `deleted`.
+    pub verb: &'static str,
+    pub name: Name,
+}
+
+/// Memory is that of the wanted objects.
+pub fn state(
+    reader: &Reader,
+    catalog: &Catalog,
+    (point, choice): (Point, Choice<'_>),
+    is_wanted: impl Fn(&Name) -> bool,
+) -> anyhow::Result<State> {
+    let (_, chain) = catalog.route(point, choice).context("cannot use the target")?;
+    let (archive, mut values, mut sealed) = (&chain.archive.file, BTreeMap::new(), Vec::new());
+    let mut take = |pair: KeyValue, is_deleted: bool| match Name::of(&pair.key).filter(&is_wanted) {
+        Some(name) if is_deleted => drop(values.remove(&name)),
+        Some(name) => drop(values.insert(name, Bytes::copy_from_slice(&pair.value))),
+        None if pair.key == KEYRING && !is_deleted => sealed.push(pair.value.to_vec()),
+        None => {}
+    };
+    let unpacked = scratch::directory()?;
+    let mut read_archive = || {
+        unpack(reader.archive(archive)?, unpacked.path())?;
+        let snapshot =
+            SnapshotReader::open(File::open(unpacked.path().join(ETCD_SNAPSHOT))?, TrailerPolicy::Skipped)?;
+        let mut records = snapshot.records();
+        while let Some(record) = records.next()? {
+            take(KeyValue::decode(record.value)?, record.key.tombstone);
+        }
+        anyhow::Ok(Seals::of(&unpacked.path().join(KEYS))?)
+    };
+    let seals = read_archive()
+        .map_err(|error| reader.blame(error))
+        .with_context(|| format!("cannot use {}", archive.name))?;
+    drop(unpacked);
+    let mut reached = Default::default();
+    for revision in reader.replay(&chain, &mut reached) {
+        for event in revision?.events {
+            let is_deleted = event.r#type() == EventType::Delete;
+            take(event.kv.unwrap_or_default(), is_deleted);
+        }
+    }
+    // Without it, only Secrets are missing. A rotation may have sealed the same keys anew since the archive.
+    let keyring = sealed.iter().rev().find_map(|sealed| Some(seals.open(sealed).ok()?.0)).unwrap_or_default();
+    Ok(State { values, keyring, reached })
+}
+
+/// Calls `visit` with each change since a time, in the chosen cluster. Those of its copies are left out unless chosen.
+pub fn changes(
+    reader: &Reader,
+    catalog: &Catalog,
+    (since, choice): (Timestamp, Choice<'_>),
+    selection: &Selection,
+    mut visit: impl FnMut(Change) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let lineage = catalog.lineage(choice).map_err(anyhow::Error::msg).context("cannot use the target")?;
+    let mut files: Vec<_> = match choice.series.and_then(|name| lineage.place_of(name)) {
+        Some(place) => lineage.line(place).changes().map(|(file, _)| file).collect(),
+        None => lineage
+            .series
+            .iter()
+            .filter(|series| !series.is_rival)
+            .flat_map(|series| &series.changes)
+            .collect(),
+    };
+    anyhow::ensure!(
+        !files.is_empty(),
+        "the target has no changes: set spec.backup.continuous, or compare archives with `k0s history diff`"
+    );
+    files.retain(|file| file.time >= since);
+    let mut last = BTreeMap::new();
+    for (file, stored) in reader.download(files) {
+        let revisions = stored
+            .and_then(|stored| reader.decode(file, &stored))
+            .with_context(|| format!("cannot use {}", file.file.name))?;
+        let seen = last.entry(&file.series).or_insert(file.first - 1);
+        if file.first > *seen + 1 {
+            tracing::warn!(
+                "the target lacks the revisions {} to {}, from before {}",
+                *seen + 1,
+                file.first - 1,
+                shown(file.time)
+            );
+        }
+        for revision in
+            revisions.iter().filter(|revision| revision.number() > *seen && revision.time() >= since)
+        {
+            for (event, pair) in revision.events.iter().filter_map(|event| Some((event, event.kv.as_ref()?)))
+            {
+                let Some(name) = Name::of(&pair.key).filter(|name| selection.has(name)) else { continue };
+                let verb = match event.r#type() {
+                    EventType::Delete => "deleted",
+                    EventType::Put if pair.version == 1 => "created",
+                    EventType::Put => "changed",
+                };
+                visit(Change { time: revision.time(), revision: revision.number(), verb, name })?;
+            }
+        }
+        *seen = file.last.max(*seen);
+    }
+    Ok(())
+}

@@ -1,0 +1,138 @@
+//! Reads every object of a restored cluster through an API server, and compares their numbers with the datastore's. Blocks.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::Context;
+use kube::api::ListParams;
+
+use super::api_server::{ApiServer, Store};
+use super::names::Name;
+use super::served::Kind;
+use crate::backup::{KEYS, Restore};
+use crate::config::{self, HostAddresses, Overrides, StorageType};
+use crate::datastore::client::Client;
+use crate::datastore::secrets::{KEYRING, Keyring, Seals};
+use crate::kubernetes::reconcile::api;
+use crate::plan::KUBE_APISERVER;
+
+/// Objects in one reply; each has 1.5 MB at most.
+const PAGE: u32 = 100;
+/// They expire, or the API server deletes them, while they are counted.
+const PASSING: [&str; 3] = ["events", "leases", "ipaddresses"];
+const OWN_KEYS: &str = "encryption-provider-config";
+
+#[derive(Default)]
+pub struct Census {
+    /// Those that were read, by their resource.
+    pub objects: BTreeMap<String, usize>,
+    pub decrypted: usize,
+    pub notes: Vec<String>,
+    pub faults: Vec<String>,
+}
+
+impl Census {
+    /// `data_dir` is the directory that the paths in the configuration are about.
+    pub fn of(restore: &Restore<'_>, program: &Path, data_dir: &Path) -> anyhow::Result<Census> {
+        let store = Store::open(Some(restore.database()))?;
+        let keyring = match store.runtime.block_on(store.values.get(KEYRING))? {
+            Some(sealed) => Seals::of(&restore.directory().join(KEYS))?.open(&sealed.value)?.0,
+            None => Keyring::default(),
+        };
+        let stored = store.runtime.block_on(count(&store.values))?;
+        let encrypted = store
+            .runtime
+            .block_on(count_where(&store.values, "secrets", |value| value.starts_with(b"k8s:enc:")))?;
+        let server = ApiServer::start(program, store, &keyring, &arguments(restore, data_dir)?)?;
+        let mut census = Census::default();
+        for (resource, count) in stored {
+            server.store.runtime.block_on(census.add(&server, resource, count))?;
+        }
+        census.decrypted = encrypted.min(census.objects.get("secrets").copied().unwrap_or(0));
+        Ok(census)
+    }
+
+    async fn add(&mut self, server: &ApiServer, resource: String, stored: usize) -> anyhow::Result<()> {
+        let Some(kind) = server.served.kind(&resource).await? else {
+            self.notes.push(format!("{stored} {resource} were not read: the API server does not serve them"));
+            return Ok(());
+        };
+        let read = match read(server, &kind).await {
+            Err(_) if kind.has_webhook => {
+                self.notes.push(format!(
+                    "{resource} were only parsed: a drill does not call their conversion webhook"
+                ));
+                let is_json = |value: &[u8]| serde_json::from_slice::<serde::de::IgnoredAny>(value).is_ok();
+                Ok(count_where(&server.store.values, &resource, is_json).await?)
+            }
+            read => read,
+        };
+        match read {
+            Ok(read) if read >= stored || PASSING.contains(&resource.as_str()) => {
+                self.objects.insert(resource, stored.min(read));
+            }
+            Ok(read) => self.faults.push(format!("only {read} of {stored} {resource} can be read")),
+            // The server's error may quote the value.
+            Err(_) if resource == "secrets" => {
+                self.faults.push("cannot read the Secrets: one is damaged, or its key is missing".to_owned())
+            }
+            Err(error) => self.faults.push(format!("cannot read the {resource}: {}", api::reason(&error))),
+        }
+        Ok(())
+    }
+}
+
+/// The server decrypts and decodes the whole object, and sends its metadata.
+async fn read(server: &ApiServer, kind: &Kind) -> kube::Result<usize> {
+    let (objects, mut parameters, mut count) =
+        (server.served.api(&kind.resource, ""), ListParams::default().limit(PAGE), 0);
+    loop {
+        let page = objects.list_metadata(&parameters).await?;
+        count += page.items.len();
+        let Some(token) = page.metadata.continue_.filter(|token| !token.is_empty()) else { return Ok(count) };
+        parameters = parameters.continue_token(&token);
+    }
+}
+
+async fn count(values: &Client) -> std::io::Result<BTreeMap<String, usize>> {
+    let mut counts = BTreeMap::new();
+    for name in values.names("/registry/").await?.iter().filter_map(|key| Name::of(key)) {
+        *counts.entry(name.resource).or_default() += 1;
+    }
+    Ok(counts)
+}
+
+async fn count_where(
+    values: &Client,
+    resource: &str,
+    counts: impl Fn(&[u8]) -> bool,
+) -> std::io::Result<usize> {
+    let (directory, mut page, mut count) = (Name::global(resource, "").key(), Vec::new(), 0);
+    loop {
+        page = values.page(&directory, page.last()).await?;
+        count += page.iter().filter(|pair| counts(&pair.value)).count();
+        if page.is_empty() {
+            return Ok(count);
+        }
+    }
+}
+
+/// The settings of the cluster's API server that decide what it can read.
+fn arguments(restore: &Restore<'_>, data_dir: &Path) -> anyhow::Result<Vec<String>> {
+    let Some(text) = &restore.configuration else { return Ok(Vec::new()) };
+    let overrides = Overrides { storage: None, default_storage: StorageType::Etcd, data_dir };
+    let spec = config::parse(text, &overrides, &HostAddresses::detect()?)
+        .context("this k0s refuses the restored configuration")?
+        .config
+        .spec;
+    let given = |name: &str| spec.api.extra_args.get(name).cloned();
+    let own_keys = given(OWN_KEYS).map(|file| {
+        restore.directory().join(Path::new(&file).strip_prefix(data_dir).unwrap_or(file.as_ref()))
+    });
+    let all = [
+        ("feature-gates", spec.feature_gates_argument(KUBE_APISERVER, given("feature-gates").as_deref())),
+        ("runtime-config", given("runtime-config")),
+        (OWN_KEYS, own_keys.map(|file| file.display().to_string())),
+    ];
+    Ok(all.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?))).collect())
+}

@@ -1,0 +1,72 @@
+//! Private directories for the time of a command. They hold a cluster's keys, so those of a command that was killed are removed by the next.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, Once};
+
+use anyhow::Context;
+use tempfile::TempDir;
+
+use crate::os::signals::Signals;
+
+const PREFIX: &str = "k0s-scratch-";
+/// Made when the directory is locked.
+const MARK: &str = "locked";
+/// As shells report an interrupted command.
+const INTERRUPTED: i32 = 130;
+
+static OWN: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+pub struct Scratch {
+    directory: TempDir,
+    _lock: File,
+}
+
+impl Scratch {
+    pub fn path(&self) -> &Path {
+        self.directory.path()
+    }
+}
+
+pub fn directory() -> anyhow::Result<Scratch> {
+    static LISTENER: Once = Once::new();
+    LISTENER.call_once(|| drop(std::thread::spawn(remove_at_signal)));
+    // /tmp is often in memory.
+    let parent = std::env::var_os("TMPDIR").map_or(PathBuf::from("/var/tmp"), PathBuf::from);
+    for entry in fs::read_dir(&parent).into_iter().flatten().flatten() {
+        let is_ours = entry.file_name().to_string_lossy().starts_with(PREFIX)
+            && entry
+                .metadata()
+                .is_ok_and(|found| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw());
+        if is_ours
+            && entry.path().join(MARK).exists()
+            && File::open(entry.path()).is_ok_and(|found| found.try_lock().is_ok())
+        {
+            fs::remove_dir_all(entry.path()).ok();
+        }
+    }
+    let make = || {
+        let directory = tempfile::Builder::new()
+            .prefix(PREFIX)
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(&parent)?;
+        OWN.lock().expect("no holder panics").push(directory.path().to_owned());
+        let lock = File::open(&directory)?;
+        lock.lock()?;
+        fs::write(directory.path().join(MARK), "").map(|()| Scratch { directory, _lock: lock })
+    };
+    make().with_context(|| {
+        format!("cannot unpack an archive in {}: name another directory in TMPDIR", parent.display())
+    })
+}
+
+fn remove_at_signal() -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut signals = runtime.block_on(async { Signals::listen() })?;
+    runtime.block_on(signals.stop());
+    for directory in OWN.lock().expect("no holder panics").iter() {
+        fs::remove_dir_all(directory).ok();
+    }
+    std::process::exit(INTERRUPTED)
+}

@@ -1,0 +1,45 @@
+//! The rights that a node needs to join: request a client certificate with its bootstrap token, and renew it later.
+//!
+//! `node_names` approves the first request, kube-controller-manager the renewals, and `approvals` serving certificates.
+
+use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
+use kube::{Api, Client};
+use serde_json::{Value, json};
+
+use crate::kubernetes::resources::plan::Plan;
+
+/// Upstream's name of the stack.
+pub const STACK: &str = "bootstraprbac";
+
+/// True while a Plan runs that may replace upstream's workers. Their agents need a role of upstream's stack, which ours would prune.
+pub async fn serves_upstreams_plan(client: &Client) -> kube::Result<bool> {
+    if Api::<ClusterRoleBinding>::all(client.clone()).get_opt("system:nodes:autopilot").await?.is_none() {
+        return Ok(false);
+    }
+    let plan = crate::kubernetes::reconcile::api::optional(
+        Plan::api(client).get(crate::kubernetes::resources::plan::NAME).await,
+    )?;
+    Ok(plan.and_then(|plan| plan.status).is_some_and(|status| !status.state.is_final()))
+}
+
+pub fn objects() -> Vec<Value> {
+    let approved = "system:certificates.k8s.io:certificatesigningrequests";
+    [
+        ("kubelet-bootstrap", "system:node-bootstrapper".to_owned(), Some("system:bootstrappers")),
+        // Upstream binds it to all tokens, which then get any name. Emptying it takes effect sooner than pruning it would.
+        ("node-autoapprove-bootstrap", format!("{approved}:nodeclient"), None),
+        ("node-autoapprove-certificate-rotation", format!("{approved}:selfnodeclient"), Some("system:nodes")),
+    ]
+    .map(|(name, role, group)| {
+        let subject = group
+            .map(|group| json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": group}));
+        json!({
+            "apiVersion": "rbac.authorization.k8s.io/v1",
+            "kind": "ClusterRoleBinding",
+            "metadata": {"name": name},
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
+            "subjects": subject.as_slice(),
+        })
+    })
+    .into()
+}

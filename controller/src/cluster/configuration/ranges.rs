@@ -1,0 +1,167 @@
+//! Compares the configured address ranges with those that the cluster uses. Kubernetes cannot change them, and its components fail
+//! without saying why.
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, Service};
+use kube::ResourceExt;
+use kube::api::ListParams;
+use worker::status::problems::Severity;
+
+use crate::cluster::context::Context;
+use crate::cluster::desired::ObjectState;
+use crate::config::{Cidr, ClusterConfig};
+use crate::kubernetes::reconcile::{Decision, Describe, Failure, Part, Subject, Watches, api};
+use crate::plan::joined;
+
+/// Pause between checks while there is a problem.
+const CHECK_EVERY: Duration = Duration::from_secs(10);
+/// Arguments of kube-controller-manager with which the user takes over the ranges of nodes.
+const POD_RANGE_ARGUMENTS: [&str; 2] = ["allocate-node-cidrs", "cluster-cidr"];
+
+/// Checks at the start, and whenever the configuration changes.
+pub struct Ranges(Context);
+
+pub struct Facts {
+    config: Arc<ClusterConfig>,
+    /// Names of the arguments in `--kube-controller-manager-extra-args`.
+    arguments: Vec<String>,
+    /// The name and the ranges of each node.
+    nodes: Vec<(String, Vec<String>)>,
+    /// Address of the service `kubernetes`.
+    service: Option<IpAddr>,
+}
+
+impl Ranges {
+    pub fn new(cx: Context, watches: &mut Watches) -> Ranges {
+        watches.value(&cx.desired);
+        Ranges(cx)
+    }
+}
+
+impl Part for Ranges {
+    type Facts = Facts;
+    type Step = Infallible;
+
+    fn subject(&self) -> Subject {
+        Subject::warning("address ranges")
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let (cx, desired) = (&self.0, self.0.desired.borrow().clone());
+        if desired.object == ObjectState::Unread {
+            return Err(Failure::Unknown);
+        }
+        let ranges =
+            |node: Node| (node.name_any(), node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default());
+        let service =
+            cx.within::<Service>("default").get_opt("kubernetes").await.describe("cannot check them")?;
+        Ok(Facts {
+            config: desired.config,
+            arguments: cx.settings.controller_manager_arguments.clone(),
+            nodes: api::list(&cx.all(), ListParams::default(), ranges).await.describe("cannot check them")?,
+            service: service.and_then(|service| service.spec?.cluster_ip?.parse().ok()),
+        })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<Infallible>) {
+        for (subject, problem, remedy) in [
+            (
+                "pod addresses",
+                of_pods(&facts),
+                "set spec.network.podCIDR back, or delete the Node objects and restart their machines",
+            ),
+            (
+                "service addresses",
+                of_services(&facts),
+                "set spec.network.serviceCIDR back and restart k0s: it cannot change in a cluster",
+            ),
+        ] {
+            if let Some(problem) = problem {
+                decision.problem(Subject::new(Severity::NotReady, subject).remedy(remedy), problem);
+                decision.again_after = Some(CHECK_EVERY);
+            }
+        }
+    }
+
+    async fn act(&self, step: &Infallible) -> Result<(), Failure> {
+        match *step {}
+    }
+}
+
+fn of_pods(Facts { config, arguments, nodes, .. }: &Facts) -> Option<String> {
+    let mut arguments = config.spec.controller_manager.extra_args.keys().chain(arguments);
+    if arguments.any(|name| POD_RANGE_ARGUMENTS.contains(&name.trim_start_matches('-'))) {
+        return None;
+    }
+    let configured = config.spec.pod_cidrs();
+    let is_outside = |range: &&String| range.parse().is_ok_and(|range| !overlaps(&configured, range));
+    let (node, range) =
+        nodes.iter().find_map(|(node, ranges)| Some((node, ranges.iter().find(is_outside)?)))?;
+    let configured = joined(&configured);
+    Some(format!(
+        "node {node} has the range {range}, which is outside of {configured}, so kube-controller-manager cannot run"
+    ))
+}
+
+/// The test of kube-controller-manager: one of the ranges contains the node's, or lies in it.
+fn overlaps(configured: &[Cidr], node: Cidr) -> bool {
+    let start = |range: &Cidr, prefix: u8| format!("{}/{prefix}", range.nth(0)?).parse::<Cidr>().ok()?.nth(0);
+    configured.iter().any(|range| {
+        let prefix = range.prefix().min(node.prefix());
+        start(range, prefix) == start(&node, prefix)
+    })
+}
+
+fn of_services(facts: &Facts) -> Option<String> {
+    let spec = &facts.config.spec;
+    let address = facts.service.filter(|_| !spec.api.extra_args.contains_key("service-cluster-ip-range"))?;
+    // The API server's certificate has these addresses and no others.
+    let expected = spec.network.api_service_addresses(spec.primary_address_family());
+    (!expected.contains(&address)).then(|| {
+        format!(
+            "the service kubernetes has the address {address}, which is not the first of {}, so pods cannot use the API",
+            joined(&spec.service_cidrs())
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_of_nodes_must_be_in_a_configured_one_of_their_family() {
+        let configured = ["10.244.0.0/16", "fd00::/108"].map(|range| range.parse().unwrap());
+        for (range, expected) in [
+            ("10.244.7.0/24", true),
+            ("fd00::800/117", true),
+            ("10.245.0.0/24", false),
+            ("fd01::/117", false),
+        ] {
+            assert_eq!(overlaps(&configured, range.parse().unwrap()), expected, "{range}");
+        }
+    }
+
+    #[test]
+    fn a_changed_range_is_a_problem_unless_the_user_has_taken_it_over() {
+        for (range, service, argument, expected) in [
+            ("10.244.1.0/24", "10.96.0.1", "v", &[][..]),
+            ("10.9.1.0/24", "10.96.0.1", "v", &["pod addresses: node a"]),
+            ("10.9.1.0/24", "10.8.0.1", "--cluster-cidr", &["service addresses"]),
+        ] {
+            let nodes = vec![("a".to_owned(), vec![range.to_owned()])];
+            let decision = Decision::of::<Ranges>(Facts {
+                config: Arc::default(),
+                arguments: vec![argument.to_owned()],
+                nodes,
+                service: service.parse().ok(),
+            });
+            decision.assert(expected);
+            assert_eq!(decision.again_after.is_none(), expected.is_empty());
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Keeps an EtcdMember object for each voting member of the datastore, and removes a member whose object has `spec.leave`.
+//!
+//! Every controller runs this, because the one that leaves may be the leader. Invariant: an object stands for one member id. It says
+//! that its member has left only when the group no longer has that id, and a new member of the same name does not inherit `spec.leave`.
+
+use std::time::Duration;
+
+use k8s_openapi::api::coordination::v1::Lease;
+use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::{Api, ResourceExt};
+use serde_json::json;
+use worker::host::causes::with_causes;
+
+use crate::cluster::context::Context;
+use crate::cluster::leases;
+use crate::datastore::members::{Group, Member, Members, MembersError};
+use crate::kubernetes::reconcile::leadership::NAMESPACE;
+use crate::kubernetes::reconcile::{Decision, Describe, Failure, Part, Subject, Watches, all, api};
+use crate::kubernetes::resources::control_node::ControlNode;
+use crate::kubernetes::resources::etcd_member::{EtcdMember, Spec, Status};
+use crate::kubernetes::resources::now;
+
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+const SUCCESS: &str = "Success";
+const FAILED: &str = "Failed";
+
+pub struct EtcdMembers {
+    objects: Api<EtcdMember>,
+    control_nodes: Api<ControlNode>,
+    leases: Api<Lease>,
+    members: Members,
+}
+
+pub struct Facts {
+    objects: Vec<EtcdMember>,
+    group: Group,
+    now: String,
+}
+
+/// A step for an object, which has the status that it shall have afterwards.
+#[derive(Debug)]
+pub enum Change {
+    /// Makes the object stand for a member. It is created if it has no version.
+    Adopt,
+    Update,
+    Remove(Member),
+    RecordRemoval,
+}
+
+fn failure(error: MembersError) -> Failure {
+    if matches!(error, MembersError::Refused(_)) {
+        Failure::Lasting(with_causes(&error))
+    } else {
+        Failure::Transient(with_causes(&error))
+    }
+}
+
+impl Part for EtcdMembers {
+    type Facts = Facts;
+    type Step = (Change, EtcdMember);
+
+    fn subject(&self) -> Subject {
+        Subject::warning("EtcdMember objects")
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        // In this order: a member that joins in between has no object yet, and is not taken for one that has left.
+        let objects = self.objects.list(&ListParams::default()).await.describe("cannot update them")?.items;
+        let group = self.members.list().await.map_err(|error| Failure::Transient(with_causes(&error)));
+        Ok(Facts { objects, group: group.describe("cannot update them")?, now: now() })
+    }
+
+    fn decide(Facts { mut objects, group, now }: Facts, decision: &mut Decision<(Change, EtcdMember)>) {
+        decision.again_after = Some(LOOK_EVERY);
+        let mut step = |change, mut object: EtcdMember, status| {
+            object.status = status;
+            decision.step(Subject::warning(format!("EtcdMember {}", object.name_any())), (change, object));
+        };
+        for member in group.members.iter().filter(|member| !member.is_learner && !member.name.is_empty()) {
+            if !objects.iter().any(|object| object.status.id() == Some(member.id)) {
+                let name = name_of(member, &objects, &group);
+                let earlier = objects.extract_if(.., |object| object.name_any() == name).next();
+                let object = earlier.unwrap_or_else(|| EtcdMember::new(&name, Spec::default()));
+                let status = joined(&object, member, &now);
+                step(Change::Adopt, object, status);
+            }
+        }
+        for object in objects {
+            let Some(id) = object.status.id() else { continue };
+            let (change, status) = match group.member(id) {
+                Some(member) if object.spec.leave == Some(true) => {
+                    (Change::Remove(member.clone()), object.status.clone())
+                }
+                Some(member) => (Change::Update, joined(&object, member, &now)),
+                None => (Change::RecordRemoval, removed(&object, &now)),
+            };
+            if matches!(change, Change::Remove(_)) || status != object.status {
+                step(change, object, status);
+            }
+        }
+    }
+
+    async fn act(&self, (change, object): &(Change, EtcdMember)) -> Result<(), Failure> {
+        let written = match change {
+            Change::Remove(member) => return self.remove(object, member).await,
+            Change::Adopt => self.adopt(object).await,
+            Change::Update => self.set_status(object, &object.status).await,
+            Change::RecordRemoval => self.record_removal(object, &object.status).await,
+        };
+        written.describe("cannot update it")
+    }
+
+    /// The first reason stays: controllers may get different ones, and the object must come to rest.
+    async fn show(&self, (change, object): &(Change, EtcdMember), failure: &str) -> kube::Result<()> {
+        if !matches!(change, Change::Remove(_)) || object.status.reconcile_status.as_deref() == Some(FAILED) {
+            return Ok(());
+        }
+        let (reconcile_status, message) = (Some(FAILED.to_owned()), Some(failure.to_owned()));
+        self.set_status(object, &Status { reconcile_status, message, ..object.status.clone() }).await
+    }
+}
+
+impl EtcdMembers {
+    pub fn new(cx: Context, watches: &mut Watches) -> EtcdMembers {
+        let objects = cx.define(watches);
+        watches.changes(objects.clone(), all());
+        EtcdMembers {
+            objects,
+            control_nodes: ControlNode::api(&cx.client),
+            leases: cx.within(NAMESPACE),
+            members: Members::of(&cx.settings.paths.datastore_socket()),
+        }
+    }
+
+    async fn adopt(&self, object: &EtcdMember) -> kube::Result<()> {
+        let written = match object.resource_version() {
+            Some(version) => {
+                let patch =
+                    json!({"metadata": {"resourceVersion": version}, "spec": Spec { leave: Some(false) }});
+                api::merge(&self.objects, &object.name_any(), patch).await?
+            }
+            None => self.objects.create(&PostParams::default(), object).await?,
+        };
+        self.set_status(&written, &object.status).await
+    }
+
+    /// The others remove a member: it could not record the result itself. It only hands the leadership over.
+    async fn remove(&self, object: &EtcdMember, member: &Member) -> Result<(), Failure> {
+        let (status, group) =
+            tokio::try_join!(self.members.status(), self.members.list()).map_err(failure)?;
+        if self.members.is_last_controller(&group, member.id).await.map_err(failure)? {
+            return Err(failure(MembersError::Refused("the only controller cannot leave".to_owned())));
+        }
+        if member.id == status.member_id() {
+            return self.members.hand_over(&group).await.map_err(failure);
+        }
+        if member.id == status.leader {
+            self.members.wait_for_other_leader(member.id).await.ok();
+        }
+        self.members.remove(member.id).await.map_err(failure)?;
+        tracing::info!("removed the controller {} from the datastore, as its EtcdMember asks", member.name);
+        Ok(self.record_removal(object, &removed(object, &now())).await?)
+    }
+
+    async fn record_removal(&self, object: &EtcdMember, status: &Status) -> kube::Result<()> {
+        api::optional(self.control_nodes.delete(&object.name_any(), &DeleteParams::default()).await)?;
+        // A removed member cannot give up its lease. Machines may share a name, and then nothing says whose lease it is.
+        let mut held = leases::with_witnesses(&self.leases).await?;
+        held.retain(|lease| leases::machine(lease).is_some_and(|machine| machine.node == object.name_any()));
+        if let [lease] = &held[..] {
+            api::optional(self.leases.delete(&lease.name_any(), &DeleteParams::default()).await)?;
+        }
+        self.set_status(object, status).await
+    }
+
+    /// Fails if the object has changed.
+    async fn set_status(&self, object: &EtcdMember, status: &Status) -> kube::Result<()> {
+        let patch = json!({"metadata": {"resourceVersion": object.resource_version()}, "status": status});
+        api::merge_status(&self.objects, &object.name_any(), patch).await.map(drop)
+    }
+}
+
+fn joined(object: &EtcdMember, member: &Member, now: &str) -> Status {
+    let (member_id, peer_address) = (format!("{:x}", member.id), peer_address(member).to_owned());
+    Status {
+        member_id,
+        peer_address,
+        reconcile_status: None,
+        message: None,
+        ..object.status.with_joined(true, now)
+    }
+}
+
+fn removed(object: &EtcdMember, now: &str) -> Status {
+    let (leaves, status) = (object.spec.leave == Some(true), object.status.with_joined(false, now));
+    if status == object.status && (!leaves || status.reconcile_status.as_deref() == Some(SUCCESS)) {
+        return status;
+    }
+    let message = if leaves { "Member removed from the cluster" } else { "No such member ID" };
+    Status {
+        reconcile_status: leaves.then(|| SUCCESS.to_owned()),
+        message: Some(message.to_owned()),
+        ..status
+    }
+}
+
+/// The member's host name as the name of an object. If a member of the group has that object, the name has the id, too.
+fn name_of(member: &Member, objects: &[EtcdMember], group: &Group) -> String {
+    let plain = member.name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
+    let plain = plain.trim_matches(['-', '.']);
+    let is_taken = |object: &EtcdMember| {
+        object.name_any() == plain && object.status.id().is_some_and(|id| group.member(id).is_some())
+    };
+    match objects.iter().any(is_taken) {
+        true => format!("{plain}-{:x}", member.id),
+        false => plain.to_owned(),
+    }
+}
+
+fn peer_address(member: &Member) -> &str {
+    let url = member.peer_urls.first().map_or("", |url| url.trim_start_matches("https://"));
+    url.rsplit_once(':').map_or(url, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(id: &u64) -> Member {
+        Member {
+            id: *id,
+            name: "My_Host".to_owned(),
+            peer_urls: vec!["https://[fd00::1]:2380".to_owned()],
+            is_learner: false,
+        }
+    }
+
+    #[test]
+    fn an_object_stands_for_one_member_and_follows_it() {
+        let name = |(change, object): &(Change, EtcdMember)| {
+            let Status { member_id, peer_address, reconcile_status, conditions, .. } = &object.status;
+            format!(
+                "{change:?} {} {member_id} {peer_address} {} {reconcile_status:?}",
+                object.name_any(),
+                conditions[0].status
+            )
+        };
+        for (ids, leave, has_joined, expected) in [
+            (&[10][..], false, true, &[][..]),
+            (&[10], false, false, &["Update my-host a fd00::1 True"]),
+            (&[10, 11], true, true, &["Adopt my-host-b b", "Remove("]),
+            (&[11], true, false, &["Adopt my-host b fd00::1 True None"]),
+            (&[], true, true, &["RecordRemoval my-host a fd00::1 False Some(\"Success\")"]),
+            (&[], false, true, &["RecordRemoval my-host a fd00::1 False None"]),
+            (&[], false, false, &[]),
+        ] {
+            let mut object = EtcdMember::new("my-host", Spec { leave: Some(leave) });
+            object.status = joined(&object, &member(&10), "earlier").with_joined(has_joined, "earlier");
+            let group = Group { members: ids.iter().map(member).collect() };
+            Decision::of::<EtcdMembers>(Facts { objects: vec![object], group, now: "now".to_owned() })
+                .check(name, expected);
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The controllers that run: each renews a lease of its own, and counts those of all.
+//!
+//! The number decides how many konnectivity servers an agent connects to. Invariant: once two controllers have run side by side, their
+//! leases record that, so that the settings of nodes do not change when one of them stops.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::stream;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::jiff::Timestamp;
+use kube::{Api, ResourceExt};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+use worker::status::report::{self, Report};
+
+use crate::cluster::context::Context;
+use crate::cluster::desired::Census;
+use crate::cluster::leases::{self, ADDRESS, NODE, ON_TRIAL, SEVERAL};
+use crate::cluster::{helm, objects};
+use crate::health::monitoring::Activity;
+use crate::kubernetes::reconcile::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting};
+use crate::kubernetes::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api};
+use crate::operation::upgrade_record::Record;
+use crate::virtual_address::SEVERAL_HOLDERS;
+
+const SUBJECT: &str = "lease of this controller";
+
+pub struct Controllers {
+    cx: Context,
+    leases: Api<Lease>,
+    others: Memory<BTreeMap<String, Sighting>>,
+    /// The version of each other lease when it was first seen to hold a virtual address that this controller holds.
+    rivals: Memory<BTreeMap<String, Option<String>>>,
+}
+
+pub struct Facts {
+    /// Of this controller's lease.
+    name: String,
+    census: Census,
+    published: Option<Census>,
+    are_elections_spared: bool,
+    /// A virtual address of this controller, and another machine that holds it.
+    rival: Option<(String, String)>,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    Publish(Census),
+    Renew(String, Census),
+    Announce,
+}
+
+impl Controllers {
+    pub fn new(cx: Context, watches: &mut Watches) -> Controllers {
+        let (leases, elections) = (cx.within::<Lease>(NAMESPACE), cx.settings.elections.clone());
+        watches.on(stream::once(async move { elections.resumed().await }));
+        // Not the renewals, each of which would cause the next.
+        watches.cache(leases.clone(), all().labels(leases::LABELS), |lease| {
+            Some((leases::key(&lease), lease.annotations().get(NODE).cloned(), leases::machine(&lease)))
+        });
+        Controllers { cx, leases, others: Memory::default(), rivals: Memory::default() }
+    }
+
+    /// A lease counts once it is renewed with the address: the last holder may have lost it since, or crashed.
+    fn rival(&self, all: &[Lease]) -> Option<(String, String)> {
+        let (own, others, mut rivals) =
+            (self.cx.activity.holders.own(), self.others.get(), self.rivals.get());
+        let (mut earlier, mut found) = (std::mem::take(&mut *rivals), None);
+        let runs = |lease: &&Lease| {
+            others
+                .get(&leases::key(lease))
+                .is_some_and(|seen| seen.is_held() && Instant::now() < seen.expires())
+        };
+        for lease in all.iter().filter(runs) {
+            let holds = Report::in_object(&json!(lease)).unwrap_or_default().holds;
+            let Some(address) = holds.into_iter().find(|address| own.contains(address)) else { continue };
+            let first = earlier.remove(&lease.name_any()).unwrap_or(lease.resource_version());
+            if first != lease.resource_version() {
+                found = leases::machine(lease).map(|machine| (address, machine.node));
+            }
+            rivals.insert(lease.name_any(), first);
+        }
+        found
+    }
+
+    fn lease(&self, name: &str, census: Census) -> Value {
+        let (machine, charts) = (self.cx.machine(), helm::summary(&self.cx.own.spec.extensions.helm));
+        let mut annotations =
+            BTreeMap::from([(leases::KEY, self.cx.key()), (NODE, machine.node), (helm::ANNOTATION, charts)]);
+        annotations.insert(ON_TRIAL, Record::is_on_trial(&self.cx.settings.paths).to_string());
+        let Activity { holders, components, .. } = &self.cx.activity;
+        let report =
+            Report::of(report::all_problems(components.iter().flat_map(|board| board.snapshot()).collect()));
+        annotations.insert(report::ANNOTATION, Report { holds: holders.own(), ..report }.to_annotation());
+        annotations.extend(machine.address.map(|address| (ADDRESS, address.to_string())));
+        annotations.extend(census.has_had_several.then(|| (SEVERAL, "true".to_owned())));
+        json!({
+            "apiVersion": "coordination.k8s.io/v1",
+            "kind": "Lease",
+            "metadata": {"name": name, "labels": objects::common_labels(if self.cx.setup.is_witness { leases::WITNESS } else { "controller" }), "annotations": annotations},
+            "spec": {
+                "holderIdentity": self.cx.identity(),
+                "leaseDurationSeconds": LEASE.as_secs(),
+                "renewTime": format!("{:.6}", Timestamp::now()),
+            },
+        })
+    }
+}
+
+impl Part for Controllers {
+    type Facts = Facts;
+    type Step = Step;
+    const WITHIN: Duration = RENEW_EVERY;
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        if self.cx.setup.is_witness {
+            // Nothing here depends on the number of controllers.
+            let census = Census { running: 0, has_had_several: false };
+            let all = leases::with_witnesses(&self.leases).await.describe("cannot renew it")?;
+            return Ok(Facts {
+                name: leases::name(&all, &self.cx.key(), &self.cx.settings.host_name),
+                census,
+                published: Some(census),
+                are_elections_spared: false,
+                rival: None,
+            });
+        }
+        let mut all = leases::list(&self.leases).await.describe("cannot renew it")?;
+        let name = leases::name(&all, &self.cx.key(), &self.cx.settings.host_name);
+        // A lease that this controller is about to take over stands for no other one.
+        for lease in all.iter_mut().filter(|lease| lease.name_any() == name) {
+            lease.annotations_mut().insert(leases::KEY.to_owned(), self.cx.key());
+        }
+        let census =
+            leases::count(&all, &self.cx.key(), &mut self.others.get(), (Timestamp::now(), Instant::now()));
+        Ok(Facts {
+            name,
+            census,
+            rival: self.rival(&all),
+            published: self.cx.desired.borrow().census,
+            are_elections_spared: self.cx.settings.elections.are_spared(),
+        })
+    }
+
+    fn decide(
+        Facts { name, census, published, are_elections_spared, rival }: Facts,
+        decision: &mut Decision<Step>,
+    ) {
+        if let Some((address, other)) = rival {
+            let subject = Subject::error(format!("virtual address {address}")).remedy(SEVERAL_HOLDERS);
+            decision.problem(
+                subject,
+                format!("{other} holds it, too: the two controllers do not hear each other"),
+            );
+        }
+        if published != Some(census) {
+            decision.step(Subject::warning("number of controllers"), Step::Publish(census));
+        }
+        decision.step(Subject::warning(SUBJECT), Step::Renew(name, census));
+        if are_elections_spared {
+            decision.step(Subject::warning("leases of the components"), Step::Announce);
+        }
+        decision.again_after = (!are_elections_spared || census.running > 1).then_some(RENEW_EVERY);
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        match *step {
+            Step::Announce => super::sole_leader::announce(&self.cx).await.describe("cannot create them"),
+            Step::Publish(census) => {
+                self.cx.desired.send_if_modified(|desired| desired.take(census));
+                tracing::info!("{} controllers are running", census.running);
+                Ok(())
+            }
+            Step::Renew(ref name, census) => api::apply(&self.leases, &self.lease(name, census))
+                .await
+                .map(drop)
+                .describe("cannot renew it"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_controller_that_is_spared_its_elections_stops_renewing() {
+        let census = |running| Census { running, has_had_several: false };
+        for (running, are_elections_spared, expected, goes_on) in [
+            (1, true, &["Renew", "Announce"][..], false),
+            (1, false, &["Renew"], true),
+            (2, true, &["Publish", "Renew", "Announce"], true),
+        ] {
+            let decision = Decision::of::<Controllers>(Facts {
+                name: String::new(),
+                rival: None,
+                census: census(running),
+                published: Some(census(1)),
+                are_elections_spared,
+            });
+            decision.assert(expected);
+            assert_eq!(decision.again_after.is_some(), goes_on);
+        }
+    }
+}

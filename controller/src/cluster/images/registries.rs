@@ -1,0 +1,265 @@
+//! Turns `spec.registries` into containerd's files, and keeps them in a Secret that nodes may read.
+//!
+//! Invariant: a registry whose CA or login cannot be read keeps its last files, and holds up no other. The setting, its files and its
+//! Secrets are read anew at every round, so no change needs a restart.
+
+mod hosts_file;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::DeleteParams;
+use serde_json::{Value, json};
+use worker::host::causes::with_causes;
+use worker::host::text;
+
+use self::hosts_file::{Access, Files};
+use crate::cluster::context::{Context, SYSTEM};
+use crate::cluster::objects;
+use crate::config::registries::{Registry, has_certificate};
+use crate::config::{self, Source};
+use crate::kubernetes::reconcile::{
+    Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named,
+};
+use crate::machine::airgap::login;
+use crate::os::blocking::blocking;
+
+/// Of the Secret.
+const NAME: &str = "k0s-registries";
+const SUBJECT: &str = "registries";
+const READ_EVERY: Duration = Duration::from_secs(10);
+
+/// By the name of a registry's directory.
+type Directories = BTreeMap<String, Files>;
+
+pub struct Registries {
+    cx: Context,
+    published: Cache<Directories>,
+    /// The configuration file when it was last valid, and its setting.
+    of_file: Memory<(Vec<u8>, Vec<Registry>)>,
+}
+
+pub struct Facts {
+    registries: Vec<(Registry, Result<Access, Failure>)>,
+    published: Option<Directories>,
+}
+
+/// The right of nodes to read the Secret, under this name. Join tokens do not have it.
+pub fn rights(name: &str) -> [Value; 2] {
+    let (group, metadata) = (
+        "rbac.authorization.k8s.io",
+        json!({"name": name, "namespace": SYSTEM, "labels": objects::common_labels("registries")}),
+    );
+    let rule = json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": [NAME], "verbs": ["get", "list", "watch"]});
+    [
+        json!({"apiVersion": format!("{group}/v1"), "kind": "Role", "metadata": metadata, "rules": [rule]}),
+        json!({
+            "apiVersion": format!("{group}/v1"),
+            "kind": "RoleBinding",
+            "metadata": metadata,
+            "roleRef": {"apiGroup": group, "kind": "Role", "name": name},
+            "subjects": [{"apiGroup": group, "kind": "Group", "name": "system:nodes"}],
+        }),
+    ]
+}
+
+impl Registries {
+    pub fn new(cx: Context, watches: &mut Watches) -> Registries {
+        watches.value(&cx.desired);
+        let published = watches.cache(cx.within::<Secret>(SYSTEM), named(NAME), |secret| {
+            Some(
+                secret
+                    .data
+                    .and_then(|data| serde_json::from_slice(&data.get("files")?.0).ok())
+                    .unwrap_or_default(),
+            )
+        });
+        let of_file = Memory::<(Vec<u8>, _)>::default();
+        of_file.get().1 = cx.own.registries();
+        Registries { cx, published, of_file }
+    }
+
+    async fn setting(&self) -> Result<Vec<Registry>, Failure> {
+        if self.cx.settings.has_dynamic_config {
+            return Ok(self.cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?.registries());
+        }
+        if let Some(file) = &self.cx.setup.config_file
+            && let Ok(text) = read(&file.to_string_lossy()).await
+            && self.of_file.get().0 != text.as_bytes()
+        {
+            let invalid = |error| {
+                format!(
+                    "the last ones stay, because {} is not valid: {}",
+                    file.display(),
+                    with_causes(&error)
+                )
+            };
+            if let Some(registries) = config::registries_in(text.as_bytes()).map_err(invalid)? {
+                *self.of_file.get() = (text.into_bytes(), registries);
+            }
+        }
+        Ok(self.of_file.get().1.clone())
+    }
+
+    async fn access(&self, registry: &Registry) -> Result<Access, Failure> {
+        let Registry { host, ca_file, login_file, login_secret, .. } = registry;
+        let mut access = Access { ca: registry.ca.clone(), authorization: None };
+        if !ca_file.is_empty() {
+            let pem = Some(read(ca_file).await.describe("caFile")?).filter(|pem| has_certificate(pem));
+            access.ca += &format!("\n{}", pem.ok_or(format!("caFile: {ca_file} has no PEM certificate"))?);
+        }
+        if !login_file.is_empty() {
+            let missing = format!(
+                "loginFile: {login_file} has neither one line USER:PASSWORD nor a login for {host} in `auths`"
+            );
+            access.authorization =
+                Some(authorization(&read(login_file).await.describe("loginFile")?, host).ok_or(missing)?);
+        }
+        if !login_secret.is_empty() {
+            let secret = self.cx.within::<Secret>(SYSTEM).get_opt(&api::path_segment(login_secret)).await?;
+            let data = secret
+                .ok_or(format!("loginSecret: kube-system has no Secret {login_secret}"))?
+                .data
+                .unwrap_or_default();
+            let field = |name: &str| {
+                Some(text::decode(&data.get(name)?.0).ok()?.trim_end_matches(['\r', '\n']).to_owned())
+            };
+            let found = field(".dockerconfigjson")
+                .and_then(|text| authorization(&text, host))
+                .or_else(|| Some(login::basic(&field("username")?, &field("password")?)));
+            access.authorization = Some(found.ok_or(format!("loginSecret: {login_secret} has neither username and password nor a login for {host} in .dockerconfigjson"))?);
+        }
+        Ok(access)
+    }
+}
+
+async fn read(file: &str) -> Result<String, String> {
+    let path = std::path::PathBuf::from(file);
+    let read = move || match path.metadata()?.is_file() {
+        true => Source::File(path).read(),
+        // A pipe would block.
+        false => Err(std::io::Error::other("it is no regular file")),
+    };
+    let bytes =
+        blocking(read).await.map_err(|error| format!("cannot read {file}: {error}"))?.unwrap_or_default();
+    Ok(text::decode(&bytes).map_err(|error| format!("{file} {error}"))?.into_owned())
+}
+
+fn authorization(text: &str, host: &str) -> Option<String> {
+    if text.trim_start().starts_with('{') {
+        return login::stored(&serde_json::from_str(text).ok()?, host);
+    }
+    let (user, password) =
+        Some(text.trim_matches(['\r', '\n'])).filter(|line| !line.contains('\n'))?.split_once(':')?;
+    Some(login::basic(user, password))
+}
+
+impl Part for Registries {
+    type Facts = Facts;
+    /// `None` deletes the Secret.
+    type Step = Option<Directories>;
+
+    fn subject(&self) -> Subject {
+        Subject::error(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let mut facts = Facts { registries: Vec::new(), published: self.published.only()? };
+        for registry in self.setting().await? {
+            let access = self.access(&registry).await;
+            facts.registries.push((registry, access));
+        }
+        Ok(facts)
+    }
+
+    fn decide(Facts { registries, published }: Facts, decision: &mut Decision<Self::Step>) {
+        let mut wanted = Directories::new();
+        for (registry, access) in &registries {
+            if let Err(failure) = access {
+                decision.failed(
+                    Subject::error(format!("{SUBJECT}: {}", registry.host))
+                        .remedy("correct that; nodes keep their last settings for it"),
+                    failure.clone(),
+                );
+            }
+            let name = hosts_file::directory(registry);
+            let files =
+                hosts_file::files(registry, &registries).or_else(|| published.as_ref()?.get(name).cloned());
+            wanted.extend(files.map(|files| (name.to_owned(), files)));
+        }
+        let wanted = Some(wanted).filter(|wanted| !wanted.is_empty());
+        if wanted != published {
+            decision.step(Subject::error(SUBJECT), wanted);
+        }
+        decision.again_after = Some(READ_EVERY);
+    }
+
+    async fn act(&self, wanted: &Option<Directories>) -> Result<(), Failure> {
+        let secrets = self.cx.within::<Secret>(SYSTEM);
+        let Some(wanted) = wanted else {
+            return api::optional(secrets.delete(NAME, &DeleteParams::default()).await)
+                .map(drop)
+                .describe("cannot delete their Secret");
+        };
+        let metadata = json!({"name": NAME, "labels": objects::common_labels("registries")});
+        let data = json!({"files": ByteString(json!(wanted).to_string().into_bytes())});
+        api::apply(
+            &secrets,
+            &json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}),
+        )
+        .await
+        .map(drop)
+        .describe("cannot write their Secret")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decided(login: Result<Access, Failure>, published: Option<Directories>) -> Directories {
+        let text = b"spec: {registries: [{host: 'mirror:5000'}, {host: '*', mirrors: ['https://mirror:5000/v2/cache']}, {host: a}, {host: b, mirrors: ['http://other']}]}";
+        let accesses = [login].into_iter().chain(std::iter::repeat_with(|| Ok(Access::default())));
+        let registries = config::registries_in(text).unwrap().unwrap().into_iter().zip(accesses).collect();
+        Decision::of::<Registries>(Facts { registries, published }).steps()[0].clone().unwrap()
+    }
+
+    #[test]
+    fn a_login_goes_only_to_its_host_and_its_loss_keeps_the_last_files() {
+        let mut files =
+            decided(Ok(Access { ca: String::new(), authorization: authorization("u:p:q\r\n", "") }), None);
+        let (own, of_mirror) =
+            files["a"]["hosts.toml"].split_once("[host.\"https://mirror:5000/v2/cache\"]").unwrap();
+        assert!(
+            !own.contains("Basic")
+                && of_mirror.contains("Basic dTpwOnE=")
+                && of_mirror.contains("override_path = true")
+        );
+        assert!(
+            !files["b"]["hosts.toml"].contains("Basic")
+                && !files["mirror:5000"]["hosts.toml"].contains("[host.")
+        );
+        let all = files.clone();
+        files.remove("b");
+        assert_eq!(decided(Err("gone".to_owned().into()), Some(files)), all);
+    }
+
+    #[test]
+    fn mistakes_name_their_field_and_no_password() {
+        for (entries, expected) in [
+            ("{host: 'https://a'}", "[0].host"),
+            ("{host: ..}", "[0].host"),
+            ("{host: a}, {host: a}", "[1].host"),
+            ("{host: a, mirrors: ['https://u:hush@m']}", "[0].mirrors[0]"),
+            ("{host: a, ca: /etc/ca.crt}", "caFile takes a path"),
+            ("{host: '*', loginSecret: s}", "only mirrors"),
+        ] {
+            let error = with_causes(
+                &config::registries_in(format!("spec: {{registries: [{entries}]}}").as_bytes()).unwrap_err(),
+            );
+            assert!(error.contains(expected) && !error.contains("hush"), "{error}");
+        }
+    }
+}

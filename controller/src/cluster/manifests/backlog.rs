@@ -1,0 +1,102 @@
+//! The stacks that the leader has read, and how far it has applied them. The parts in `stacks` share it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kube::Client;
+use tokio::sync::watch;
+
+use super::Content;
+use super::applier::Applier;
+
+pub struct Backlog {
+    pub applier: Applier,
+    /// By name. It is also marked as changed after a change of the applier's ledger.
+    pub stacks: watch::Sender<BTreeMap<String, Stack>>,
+    /// True once the ledger has the workloads, which show which of k0s' own stacks are installed.
+    pub has_workloads: watch::Sender<bool>,
+    /// True once the ledger has the objects of all kinds.
+    pub has_inventory: watch::Sender<bool>,
+    /// Asks for the manifests to be read again.
+    pub read_again: watch::Sender<()>,
+}
+
+#[derive(Debug, Clone)]
+pub struct Stack {
+    /// Counts the declarations of all stacks, and so gives their order.
+    pub number: u64,
+    pub edition: Edition,
+    /// True if it must be applied once more, to take over an object from another stack.
+    pub inherits: bool,
+    /// `None` once it is applied.
+    pub content: Option<Arc<Content>>,
+    pub has_failed: bool,
+    /// Version of the ledger at the last pruning.
+    pub pruned: Option<u64>,
+}
+
+/// Changes when the objects of a stack may have changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Edition {
+    BuiltIn,
+    Files([u8; 32]),
+    Gone,
+    /// Its files have disappeared together with the directory of all manifests.
+    Away,
+}
+
+impl Stack {
+    pub fn new(number: u64, edition: Edition, content: Content) -> Stack {
+        Stack {
+            number,
+            edition,
+            inherits: false,
+            content: Some(Arc::new(content)),
+            has_failed: false,
+            pruned: None,
+        }
+    }
+}
+
+impl Backlog {
+    pub fn new(client: Client) -> Backlog {
+        Backlog {
+            applier: Applier::new(client),
+            stacks: watch::Sender::default(),
+            has_workloads: watch::Sender::default(),
+            has_inventory: watch::Sender::default(),
+            read_again: watch::Sender::default(),
+        }
+    }
+
+    /// Declares stacks that have changed together, in one step, so that an object which moves between them is not deleted.
+    pub fn declare(&self, changed: Vec<(String, Edition, Content)>) {
+        self.stacks.send_modify(|stacks| {
+            let mut ledger = self.applier.ledger();
+            let first = stacks.values().map(|stack| stack.number + 1).max().unwrap_or_default();
+            for (number, (name, edition, content)) in (first..).zip(changed) {
+                match content.errors.is_empty() {
+                    true => ledger.declare(&name, &content.manifests),
+                    false => ledger.declare_more(&name, &content.manifests),
+                }
+                stacks.insert(name, Stack::new(number, edition, content));
+            }
+        });
+    }
+
+    /// Keeps the stacks that were read from being taken for removed.
+    pub fn mark_away(&self) {
+        self.stacks.send_modify(|stacks| {
+            for stack in stacks.values_mut().filter(|stack| matches!(stack.edition, Edition::Files(_))) {
+                stack.edition = Edition::Away;
+            }
+        });
+    }
+
+    /// Changes a stack, unless it was declared anew.
+    pub fn update(&self, name: &str, number: u64, change: impl FnOnce(&mut Stack)) {
+        self.stacks.send_modify(|stacks| {
+            stacks.get_mut(name).filter(|stack| stack.number == number).map_or((), change)
+        });
+    }
+}

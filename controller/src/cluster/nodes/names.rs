@@ -1,0 +1,252 @@
+//! Approves the first client certificate of a machine that joins with a worker token, if the name that it asks for is free.
+//!
+//! Invariant: the node's Lease names the machine's key before the request is approved, so of two machines that ask at once, one is refused.
+//! The Lease is the record because, unlike the Node, other nodes and network plugins cannot write it, and it is deleted with the Node.
+//! `claim` decides. A refused request stays pending, with the reason in an annotation that the machine shows.
+
+mod claim;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+use kube::api::PostParams;
+use serde_json::json;
+use tokio::time::Instant;
+use worker::role::local_mark::LocalMark;
+
+use self::claim::{Claim, Holder, MACHINE, NODE_LEASE, Refusal, Silence};
+use super::approvals::{self, is_decided};
+use crate::cluster::context::Context;
+use crate::cluster::leases;
+use crate::kubernetes::reconcile::leadership::NAMESPACE;
+use crate::kubernetes::reconcile::{
+    Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api,
+};
+
+const SIGNER: &str = "spec.signerName=kubernetes.io/kube-apiserver-client-kubelet";
+const REFUSAL: &str = "k0s.k0sproject.io/refusal";
+const RETRY_EVERY: Duration = Duration::from_secs(5);
+/// A machine that still waits makes a new request. That of a machine which has left must not be approved hours later.
+const DENY_AFTER: Duration = Duration::from_secs(300);
+/// Requests that wait for their name. Further ones are denied at once.
+const WAITING_MAX: usize = 100;
+/// Requests in one round, the oldest first.
+const EXAMINED_MAX: usize = WAITING_MAX + 20;
+
+pub struct NodeNames {
+    cx: Context,
+    pending: Cache<(Claim, CertificateSigningRequest)>,
+    /// By the request's uid: when this leader has first seen it, and the silence of the name's holder.
+    seen: Memory<BTreeMap<Option<String>, Seen>>,
+}
+
+type Seen = (Instant, Option<Silence>);
+
+pub struct Facts {
+    /// This controller's name as a node.
+    own: String,
+    controllers: Vec<Lease>,
+    /// `--strict-node-names`, or `spec.hardening`.
+    is_strict: bool,
+    pending: Vec<Pending>,
+}
+
+struct Pending {
+    request: CertificateSigningRequest,
+    claim: Claim,
+    holder: Holder,
+    is_holder_silent: bool,
+    /// It comes from this machine, whose controller runs no pods.
+    is_local: bool,
+    waited: Duration,
+}
+
+#[derive(Debug)]
+pub enum Answer {
+    /// With the node's Lease as it shall be.
+    Approve(Box<Lease>),
+    Explain(String),
+    Deny(String),
+}
+
+impl NodeNames {
+    pub fn new(cx: Context, watches: &mut Watches) -> NodeNames {
+        // Renewals have no claim: kube-controller-manager approves them.
+        let undecided = |request: CertificateSigningRequest| {
+            Some((Claim::of(&request.spec).filter(|_| !is_decided(&request))?, request))
+        };
+        NodeNames {
+            pending: watches.cache(cx.all(), all().fields(SIGNER), undecided),
+            cx,
+            seen: Memory::default(),
+        }
+    }
+
+    async fn examine(&self, claim: Claim, request: CertificateSigningRequest) -> kube::Result<Pending> {
+        let holder = Holder {
+            node: self.cx.all().get_opt(&claim.name).await?,
+            lease: self.cx.within(NAMESPACE).get_opt(&claim.name).await?,
+        };
+        let (mut seen, now) = (self.seen.get(), Instant::now());
+        let (since, last) = seen.entry(request.uid()).or_insert((now, None));
+        let silence = Silence::of(&holder, last.take(), Timestamp::now(), now);
+        Ok(Pending {
+            is_local: !self.cx.settings.runs_pods && LocalMark::exists(&claim.machine),
+            request,
+            claim,
+            holder,
+            is_holder_silent: last.insert(silence).is_long(now),
+            waited: now - *since,
+        })
+    }
+
+    async fn answer(&self, request: &CertificateSigningRequest, answer: &Answer) -> kube::Result<()> {
+        let (verdict, message) = match answer {
+            Answer::Explain(reason) => {
+                let patch = json!({"metadata": {"annotations": {REFUSAL: reason}}});
+                return api::merge(&self.cx.all::<CertificateSigningRequest>(), &request.name_any(), patch)
+                    .await
+                    .map(drop);
+            }
+            Answer::Deny(reason) => ("Denied", reason.clone()),
+            Answer::Approve(lease) => {
+                let (leases, name, mut lease) =
+                    (self.cx.within(NAMESPACE), lease.name_any(), Lease::clone(lease));
+                lease.spec.get_or_insert_default().renew_time = Some(MicroTime(Timestamp::now()));
+                match lease.resource_version() {
+                    Some(_) => leases.replace(&name, &PostParams::default(), &lease).await?,
+                    None => leases.create(&PostParams::default(), &lease).await?,
+                };
+                ("Approved", format!("the name {name} is this machine's"))
+            }
+        };
+        approvals::answer(&self.cx, request, (verdict, "K0sNodeNames"), &message).await?;
+        tracing::info!(
+            "{} the certificate request {}: {message}",
+            verdict.to_lowercase(),
+            request.name_any()
+        );
+        Ok(())
+    }
+}
+
+impl Part for NodeNames {
+    type Facts = Facts;
+    type Step = (Answer, CertificateSigningRequest);
+
+    fn subject(&self) -> Subject {
+        Subject::warning("machines that join")
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let mut requests: Vec<_> = self.pending.read()?.into_values().collect();
+        requests.sort_by_key(|(_, request)| request.creation_timestamp());
+        requests.truncate(EXAMINED_MAX);
+        self.seen.get().retain(|uid, _| requests.iter().any(|(_, request)| request.metadata.uid == *uid));
+        let controllers = if requests.is_empty() {
+            Vec::new()
+        } else {
+            leases::with_witnesses(&self.cx.within(NAMESPACE)).await?
+        };
+        let mut pending = Vec::new();
+        for (claim, request) in requests {
+            pending.push(self.examine(claim, request).await?);
+        }
+        Ok(Facts {
+            own: self.cx.settings.node_name.clone(),
+            controllers,
+            is_strict: self.cx.setup.has_strict_node_names || self.cx.own.is_hardened(),
+            pending,
+        })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<(Answer, CertificateSigningRequest)>) {
+        let mut waiting = 0;
+        for Pending { request, claim, holder, is_holder_silent, is_local, waited } in facts.pending {
+            decision.again_after = Some(RETRY_EVERY);
+            let name = claim.name.clone();
+            let subject = Subject::warning(format!("machine that joins as {name}")).key(request.name_any());
+            let verdict = match leases::of_node(&facts.controllers, &name) {
+                _ if name == facts.own && is_local => {
+                    claim.decide(&holder, is_holder_silent, facts.is_strict)
+                }
+                _ if name == facts.own => Err(Refusal::Controller(name)),
+                Some(lease) => Err(Refusal::OtherController { name, lease }),
+                None => claim.decide(&holder, is_holder_silent, facts.is_strict),
+            };
+            let answer = match verdict.map_err(|refusal| refusal.to_string()) {
+                Ok(()) => Answer::Approve(Box::new(lease_for(claim, holder))),
+                Err(reason) if waiting == WAITING_MAX || waited >= DENY_AFTER => Answer::Deny(reason),
+                Err(reason) => {
+                    waiting += 1;
+                    decision.problem(subject.clone(), format!("is refused: {reason}"));
+                    if request.annotations().get(REFUSAL) == Some(&reason) {
+                        continue;
+                    }
+                    Answer::Explain(reason)
+                }
+            };
+            decision.step(subject, (answer, request));
+        }
+    }
+
+    async fn act(&self, (answer, request): &(Answer, CertificateSigningRequest)) -> Result<(), Failure> {
+        self.answer(request, answer).await.describe("cannot answer its certificate request")
+    }
+}
+
+fn lease_for(Claim { name, machine }: Claim, holder: Holder) -> Lease {
+    let mut lease = holder.lease.unwrap_or_default();
+    lease.metadata.name = Some(name.clone());
+    // The Lease of a deleted Node is about to be deleted, too.
+    lease.metadata.owner_references.take_if(|_| holder.node.is_none());
+    lease.annotations_mut().insert(MACHINE.to_owned(), machine);
+    let lease_duration_seconds = NODE_LEASE.as_secs().try_into().ok();
+    lease.spec.get_or_insert(LeaseSpec {
+        holder_identity: Some(name),
+        lease_duration_seconds,
+        ..LeaseSpec::default()
+    });
+    lease
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_request_waits_with_its_reason_and_is_denied_in_the_end() {
+        let other = json!({"metadata": {"name": "k0s-ctrl-other", "annotations": {leases::NODE: "other"}}});
+        for (name, is_taken, waited, expected) in [
+            ("new", false, Duration::ZERO, &["Approve("][..]),
+            ("new", true, Duration::ZERO, &["Explain(", "which is running"]),
+            ("new", true, DENY_AFTER, &["Deny("]),
+            ("own", false, Duration::ZERO, &["Explain(", "belongs to a controller"]),
+            ("other", false, Duration::ZERO, &["Explain(", "delete lease k0s-ctrl-other"]),
+        ] {
+            let claim = Claim { name: name.to_owned(), machine: String::new() };
+            let holder = Holder { node: is_taken.then(Default::default), lease: None };
+            let pending = vec![Pending {
+                request: Default::default(),
+                claim,
+                holder,
+                is_holder_silent: false,
+                is_local: name == "other",
+                waited,
+            }];
+            let controllers = vec![serde_json::from_value(other.clone()).unwrap()];
+            Decision::of::<NodeNames>(Facts {
+                own: "own".to_owned(),
+                controllers,
+                is_strict: false,
+                pending,
+            })
+            .assert(expected);
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Shows nodes that are not ready, and those whose kubelets this controller's API server cannot reach, as `kubectl logs` must.
+//!
+//! It writes nothing. Each round asks a few nodes, so the load does not grow with the cluster.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Node;
+use tokio::time::{Instant, timeout};
+
+use crate::cluster::context::Context;
+use crate::kubernetes::api_servers::remedy_for_kubelet;
+use crate::kubernetes::reconcile::{Cache, Decision, Failure, Memory, Part, Subject, Watches, all, api};
+
+const ASK_EVERY: Duration = Duration::from_secs(15);
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const ASKED_MAX: usize = 16;
+/// Time in which a new node gets ready and has its tunnel.
+const STARTS_WITHIN: Duration = Duration::from_secs(120);
+const NAMED_MAX: usize = 5;
+
+pub struct Nodes {
+    cx: Context,
+    /// The status of each node's condition `Ready`.
+    ready: Cache<String>,
+    seen: Memory<BTreeMap<String, Seen>>,
+}
+
+#[derive(Clone)]
+pub struct Seen {
+    ready: String,
+    /// When `ready` got its value.
+    since: Instant,
+    asked: Option<Instant>,
+    has_answered: bool,
+    failures: u32,
+    error: String,
+}
+
+impl Seen {
+    fn new(ready: String) -> Seen {
+        Seen {
+            ready,
+            since: Instant::now(),
+            asked: None,
+            has_answered: false,
+            failures: 0,
+            error: String::new(),
+        }
+    }
+}
+
+impl Nodes {
+    pub fn new(cx: Context, watches: &mut Watches) -> Nodes {
+        let ready = watches.cache(cx.all::<Node>(), all(), |node| {
+            Some(node.status?.conditions?.into_iter().find(|condition| condition.type_ == "Ready")?.status)
+        });
+        Nodes { cx, ready, seen: Memory::default() }
+    }
+
+    async fn ask(&self, node: &str, seen: &mut Seen) {
+        let request =
+            hyper::Request::get(format!("/api/v1/nodes/{}/proxy/healthz/ping", api::path_segment(node)));
+        let answer = timeout(
+            ANSWER_WITHIN,
+            self.cx.client.request_text(request.body(Vec::new()).expect("the name is escaped")),
+        )
+        .await;
+        seen.asked = Some(Instant::now());
+        match answer.map_or(Err("no answer".to_owned()), |answer| answer.map_err(|error| api::reason(&error)))
+        {
+            Ok(_) => (seen.has_answered, seen.failures) = (true, 0),
+            Err(error) => (seen.error, seen.failures) = (error, seen.failures.saturating_add(1)),
+        }
+    }
+}
+
+impl Part for Nodes {
+    type Facts = (BTreeMap<String, Seen>, Instant);
+    type Step = Infallible;
+
+    fn subject(&self) -> Subject {
+        Subject::warning("nodes")
+    }
+
+    async fn observe(&self) -> Result<Self::Facts, Failure> {
+        let (mut earlier, mut nodes, settings) =
+            (self.seen.get().clone(), BTreeMap::new(), &self.cx.settings);
+        for (name, ready) in self.ready.read()? {
+            // The controller's own node reports for itself, unless a tunnel leads to it.
+            if !settings.runs_pods
+                || name != settings.node_name
+                || settings.has_konnectivity && ready == "True"
+            {
+                let seen =
+                    earlier.remove(&name).filter(|seen| seen.ready == ready).unwrap_or(Seen::new(ready));
+                nodes.insert(name, seen);
+            }
+        }
+        let mut due: Vec<_> = nodes
+            .iter_mut()
+            .filter(|(_, seen)| {
+                seen.ready == "True" && seen.asked.is_none_or(|at| at.elapsed() >= ASK_EVERY / 2)
+            })
+            .collect();
+        due.sort_by_key(|(_, seen)| (seen.failures == 0, seen.asked));
+        join_all(due.into_iter().take(ASKED_MAX).map(|(name, seen)| self.ask(name, seen))).await;
+        self.seen.get().clone_from(&nodes);
+        Ok((nodes, Instant::now()))
+    }
+
+    fn decide((nodes, now): Self::Facts, decision: &mut Decision<Infallible>) {
+        let is_late = |seen: &Seen| now - seen.since > STARTS_WITHIN;
+        let unready: Vec<_> = nodes
+            .iter()
+            .filter(|(_, seen)| seen.ready == "Unknown" || seen.ready != "True" && is_late(seen))
+            .collect();
+        if !unready.is_empty() {
+            let subject = Subject::error("nodes").remedy(
+                "run `k0s check` here or `k0s status` there, and delete nodes that are gone for good",
+            );
+            decision.problem(subject, format!("not ready: {}", named(&unready)));
+        }
+        let unreachable: Vec<_> = nodes
+            .iter()
+            .filter(|(_, seen)| seen.failures > 1 && (seen.has_answered || is_late(seen)))
+            .collect();
+        if let Some((_, Seen { error, .. })) = unreachable.first() {
+            let message = format!(
+                "the API server cannot reach the kubelet of {}, so logs and exec fail: {error}",
+                named(&unreachable)
+            );
+            decision.problem(Subject::error("tunnels").remedy(remedy_for_kubelet(error)), message);
+        }
+        decision.again_after = (!nodes.is_empty()).then_some(ASK_EVERY);
+    }
+
+    async fn act(&self, step: &Infallible) -> Result<(), Failure> {
+        match *step {}
+    }
+}
+
+fn named(nodes: &[(&String, &Seen)]) -> String {
+    let names: Vec<_> = nodes.iter().take(NAMED_MAX).map(|(name, _)| name.as_str()).collect();
+    names.join(", ") + if nodes.len() > NAMED_MAX { " and more" } else { "" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_node_has_time_and_a_single_failure_does_not_count() {
+        for (ready, has_answered, failures, minutes, expected) in [
+            ("False", false, 0, 1, &[][..]),
+            ("False", false, 0, 3, &["not ready: a"]),
+            ("Unknown", false, 0, 0, &["not ready: a"]),
+            ("True", false, 4, 1, &[]),
+            ("True", false, 4, 3, &["kubelet of a"]),
+            ("True", true, 1, 3, &[]),
+            ("True", true, 2, 0, &["kubelet of a"]),
+        ] {
+            let seen = Seen { has_answered, failures, ..Seen::new(ready.into()) };
+            Decision::of::<Nodes>((
+                [("a".into(), seen)].into(),
+                Instant::now() + Duration::from_secs(60 * minutes),
+            ))
+            .assert(expected);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Gives nodes the role that they were started with, unless they have one. Kubernetes does not let a kubelet label its node with a role.
+//!
+//! Pods and their Secrets follow the role of the control plane, so only the machines of controllers get that one.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::Node;
+use kube::Api;
+use kube::core::PartialObjectMeta;
+use serde_json::json;
+
+use crate::cluster::context::Context;
+use crate::cluster::leases;
+use crate::kubernetes::reconcile::leadership::NAMESPACE;
+use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
+
+/// Label that k0s gives to kubelet.
+const WANTED_ROLE: &str = "node.k0sproject.io/role";
+const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
+const OF_CONTROLLERS: [&str; 2] = ["control-plane", "master"];
+
+type Labels = BTreeMap<String, String>;
+
+pub struct NodeRoles {
+    nodes: Api<PartialObjectMeta<Node>>,
+    labels: Cache<Labels>,
+    own: String,
+    controllers: Cache<String>,
+}
+
+pub struct Facts {
+    nodes: BTreeMap<String, Labels>,
+    controllers: Vec<String>,
+}
+
+#[derive(Debug)]
+pub struct GiveRole {
+    node: String,
+    role: String,
+}
+
+impl NodeRoles {
+    pub fn new(cx: Context, watches: &mut Watches) -> NodeRoles {
+        let nodes = cx.all::<PartialObjectMeta<Node>>();
+        NodeRoles {
+            labels: watches.cache(nodes.clone(), all().labels(WANTED_ROLE), |node| node.metadata.labels),
+            nodes,
+            own: cx.settings.node_name.clone(),
+            controllers: watches.cache(cx.within(NAMESPACE), all().labels(leases::LABELS), |lease| {
+                Some(leases::machine(&lease)?.node)
+            }),
+        }
+    }
+}
+
+impl Part for NodeRoles {
+    type Facts = Facts;
+    type Step = GiveRole;
+
+    fn subject(&self) -> Subject {
+        Subject::warning("roles of nodes")
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        Ok(Facts {
+            nodes: self.labels.read()?,
+            controllers: self.controllers.read()?.into_values().chain([self.own.clone()]).collect(),
+        })
+    }
+
+    fn decide(Facts { nodes, controllers }: Facts, decision: &mut Decision<GiveRole>) {
+        for (node, mut labels) in nodes {
+            if let Some(role) = labels.remove(WANTED_ROLE)
+                && !labels.keys().any(|label| label.starts_with(ROLE_PREFIX))
+            {
+                let subject = Subject::warning(format!("node {node}"));
+                if OF_CONTROLLERS.contains(&role.as_str()) && !controllers.contains(&node) {
+                    let remedy = format!(
+                        "if that is right, run: k0s kubectl label node {node} {ROLE_PREFIX}{role}=true"
+                    );
+                    decision.problem(
+                        subject.remedy(remedy),
+                        format!("asks for the role {role}, but no controller runs on it"),
+                    );
+                } else {
+                    decision.step(subject, GiveRole { node, role });
+                }
+            }
+        }
+    }
+
+    async fn act(&self, GiveRole { node, role }: &GiveRole) -> Result<(), Failure> {
+        let patch = json!({"metadata": {"labels": {format!("{ROLE_PREFIX}{role}"): "true"}}});
+        api::merge(&self.nodes, node, patch)
+            .await
+            .map(drop)
+            .describe(&format!("cannot give it the role {role}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_node_without_a_role_gets_the_one_that_it_wants() {
+        for (labels, role, controller, expected) in [
+            (&[WANTED_ROLE][..], "edge", "b", &["GiveRole"][..]),
+            (&[WANTED_ROLE, "node-role.kubernetes.io/own"], "edge", "b", &[]),
+            (&["other"], "edge", "b", &[]),
+            (&[WANTED_ROLE], "control-plane", "a", &["GiveRole"]),
+            (&[WANTED_ROLE], "control-plane", "b", &["no controller runs on it"]),
+        ] {
+            let labels = labels.iter().map(|label| ((*label).to_owned(), role.to_owned())).collect();
+            Decision::of::<NodeRoles>(Facts {
+                nodes: [("a".to_owned(), labels)].into(),
+                controllers: vec![controller.to_owned()],
+            })
+            .assert(expected);
+        }
+    }
+}

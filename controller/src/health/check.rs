@@ -1,0 +1,167 @@
+//! `k0s check`: does the cluster's work once, and says what has failed and why.
+//!
+//! ```text
+//! write and watch ─► a server pod on each node ─┬─► a client pod on each node ───────────┬─► state of machines and add-ons ─► remove all
+//!                                               └─► logs and exec through each controller ┘
+//! ```
+//! Invariant: every stage ends by its part of the time limit, and every object belongs to a Job that Kubernetes deletes after that limit,
+//! so a check that is killed leaves nothing either. A probe is repeated until it passes or its stage ends.
+
+mod api;
+mod clocks;
+mod control_plane;
+pub mod in_pod;
+mod network;
+mod objects;
+mod outcome;
+mod pods;
+mod state;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{join, join3};
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout_at};
+use worker::host::paths::Paths;
+use worker::role::readiness::diagnosis::{condition, text};
+
+use self::api::Api;
+use self::objects::Objects;
+pub use self::outcome::Summary;
+use self::outcome::{Fault, Outcomes};
+use crate::config::ClusterConfig;
+use crate::operation::probe::{Failed, Probe};
+
+/// Ends of the stages, in percent of the time limit.
+const SERVERS_BY: u32 = 40;
+const CLIENTS_BY: u32 = 75;
+const STATE_BY: u32 = 88;
+const REMOVED_BY: u32 = 98;
+/// Time for one request, and for which a probe of a running pod is repeated, in the same unit.
+const REQUEST_WITHIN: u32 = 10;
+const REPEATED_FOR: u32 = 17;
+const AGAIN_AFTER: Duration = Duration::from_millis(500);
+
+pub struct Options {
+    pub paths: Paths,
+    pub config: ClusterConfig,
+    /// Empty for all.
+    pub nodes: Vec<String>,
+    pub limit: Duration,
+    /// The check does not wait for other failures to pass.
+    pub counts: Arc<dyn Fn(&Failed) -> bool + Send + Sync>,
+}
+
+struct Check<'a> {
+    options: &'a Options,
+    begun: Instant,
+    api: Api,
+    objects: Objects,
+    outcomes: Outcomes,
+}
+
+/// When `interrupted` completes, the check fails and cleans up.
+pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Summary {
+    let (begun, outcomes) = (Instant::now(), Outcomes::default());
+    let api = Api::new(options, &options.config.spec.api.local_url());
+    let check = Check { options, begun, api, objects: Objects::new(options.limit), outcomes };
+    let ended = tokio::select! {
+        ended = timeout_at(check.by(STATE_BY), Box::pin(check.probe())) => ended.map_err(|_| Fault::new("it has run out of time", "give a longer --timeout")),
+        () = interrupted => Err(Fault::new("it was interrupted", "run it again")),
+    };
+    if let Err(fault) = ended {
+        check.outcomes.add(Probe::Check, "", Err(fault));
+    }
+    let removed = timeout_at(
+        check.by(REMOVED_BY),
+        check.objects.remove(&check.api, options.part(REMOVED_BY - STATE_BY) / 2),
+    )
+    .await;
+    if !matches!(removed, Ok(Ok(()))) {
+        let left = format!("it has not removed all objects {}* from kube-system", check.objects.name);
+        check.outcomes.warn(Probe::Check, "", Fault::new(left, "Kubernetes removes them as soon as it can"));
+    }
+    check.outcomes.summary(begun.elapsed())
+}
+
+impl Options {
+    fn part(&self, percent: u32) -> Duration {
+        self.limit / 100 * percent
+    }
+}
+
+impl Check<'_> {
+    async fn probe(&self) {
+        let (own, nodes, written) =
+            join3(self.own_status(), self.api.list("/api/v1/nodes"), self.write_and_watch()).await;
+        let written = written.and(nodes.as_ref().map(drop).map_err(Fault::clone));
+        self.outcomes.add(Probe::Write, "", written.clone());
+        let Ok(nodes) = nodes else { return state::of_own_machine(self, own, &self.outcomes) };
+        if nodes.is_empty() && own.is_ok_and(|own| own.workloads) {
+            let fault = Fault::new(
+                "this controller should run pods, and the cluster has no node yet",
+                "see `k0s status`, and run the check again",
+            );
+            self.outcomes.add(Probe::Pod, "", Err(fault));
+        }
+        let (controllers, nodes) = (self.controllers().await, self.choose(nodes));
+        let mut servers = Vec::new();
+        if written.is_ok() && !nodes.is_empty() {
+            servers = join(self.start_servers(&nodes), self.admit()).await.0;
+            join(self.probe_network(&servers), self.reach_pods(&controllers, &servers)).await;
+        }
+        self.outcomes.skip_rest(
+            &Probe::OF_PODS,
+            match nodes.is_empty() && self.options.nodes.is_empty() {
+                true => "the cluster has no nodes",
+                false => "it needs a pod of the check, and none has run",
+            },
+        );
+        self.await_state(&controllers, &servers).await;
+    }
+
+    /// The nodes that were asked for, and one more for them to talk to.
+    fn choose(&self, mut all: Vec<Value>) -> Vec<Value> {
+        for unknown in self.options.nodes.iter().filter(|asked| !all.iter().any(|node| name(node) == *asked))
+        {
+            self.outcomes.add(
+                Probe::Pod,
+                unknown,
+                Err(Fault::new("--node: the cluster has no such node", "see `k0s kubectl get nodes`")),
+            );
+        }
+        for node in all.extract_if(.., |node| node["metadata"]["labels"]["kubernetes.io/os"] == "windows") {
+            self.outcomes.skip(Probe::Pod, name(&node), "it runs Windows");
+        }
+        let (mut chosen, others): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|node| self.covers(name(node)));
+        if chosen.len() == 1 {
+            chosen.extend(others.into_iter().find(|node| condition(node, "Ready")["status"] == "True"));
+        }
+        chosen
+    }
+
+    fn covers(&self, node: &str) -> bool {
+        self.options.nodes.is_empty() || self.options.nodes.iter().any(|asked| asked == node)
+    }
+
+    fn by(&self, percent: u32) -> Instant {
+        self.begun + self.options.part(percent)
+    }
+
+    /// Returns the first success, or the last fault.
+    async fn repeat<T>(&self, attempt: impl AsyncFn() -> Result<T, Fault>) -> Result<T, Fault> {
+        let end = Instant::now() + self.options.part(REPEATED_FOR);
+        loop {
+            match attempt().await {
+                Err(_) if Instant::now() < end => sleep(AGAIN_AFTER).await,
+                ended => return ended,
+            }
+        }
+    }
+}
+
+fn name(object: &Value) -> &str {
+    text(&object["metadata"]["name"])
+}

@@ -1,0 +1,219 @@
+//! Probes of the controllers: a write and its event, admission, and each API server's way to each node.
+
+use std::net::IpAddr;
+use std::pin::pin;
+
+use futures::TryStreamExt;
+use futures::future::{join, join_all};
+use hyper::Method;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{AttachParams, WatchEvent};
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
+use worker::role::readiness::diagnosis::{CHECK_LABEL, seconds, text};
+
+use super::api::{Api, SYSTEM, request};
+use super::objects::JOBS;
+use super::pods::{self, Server};
+use super::{Check, Fault, clocks, in_pod, name};
+use crate::config::join_host_port;
+use crate::kubernetes::api_servers::{self, ADDRESS, LABELS, NODE, PREFIX};
+use crate::operation::probe::Probe;
+
+pub const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+/// A controller whose lease is older may have been replaced.
+const GONE_AFTER_SECONDS: i64 = 3600;
+
+/// A controller whose API server is ready.
+pub struct Controller {
+    pub name: String,
+    /// Empty for a controller that can have no others.
+    pub lease: String,
+    pub is_own: bool,
+    api: Api,
+}
+
+pub fn own_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().to_lowercase()
+}
+
+impl Check<'_> {
+    /// The write is that of the Job.
+    pub(super) async fn write_and_watch(&self) -> Result<(), Fault> {
+        let path = format!("{JOBS}?watch=true&fieldSelector=metadata.name%3D{}", self.objects.name);
+        let events = self
+            .api
+            .with(async |client| {
+                client.request_events::<Value>(request(Method::GET, &path, &Value::Null)?).await
+            })
+            .await?;
+        let job = self.api.create(JOBS, &self.objects.job(self.pod_spec(&Value::Null))).await?;
+        self.objects.owner.get_or_init(|| job["metadata"]["uid"].clone());
+        match self.api.with(async |_| pin!(events).try_next().await).await {
+            Ok(Some(WatchEvent::Added(_))) => Ok(()),
+            _ => Err(Fault::new(
+                "a write was accepted, but a watch has not got its event",
+                "see `k0s status` and `k0s logs kube-apiserver`",
+            )),
+        }
+    }
+
+    /// Most webhooks leave `kube-system` out, so this tries a pod in `default` without storing it. A refusal by a policy is no fault.
+    pub(super) async fn admit(&self) {
+        let pod = json!({"metadata": {"name": self.objects.name, "labels": {CHECK_LABEL: self.objects.name}}, "spec": self.pod_spec(&Value::Null)});
+        let path = "/api/v1/namespaces/default/pods?dryRun=All";
+        let admitted = self.api.with(async |client| {
+            match client.request::<Value>(request(Method::POST, path, &pod)?).await {
+                Err(kube::Error::Api(status)) if status.code < 500 || status.message.contains("denied") => {
+                    Ok(())
+                }
+                answer => answer.map(drop),
+            }
+        });
+        let fault = |fault: Fault| {
+            Fault::new(
+                format!("no pod can be created in the namespace default: {}", fault.cause),
+                super::api::WEBHOOKS,
+            )
+        };
+        self.outcomes.add(Probe::Admission, "", admitted.await.map_err(fault));
+    }
+
+    /// This one, and the others that have not given up their lease.
+    pub(super) async fn controllers(&self) -> Vec<Controller> {
+        let own = &self.options.config.spec.api;
+        let mut leases = self
+            .api
+            .list(&format!("{LEASES}?labelSelector={}", LABELS.replace('=', "%3D")))
+            .await
+            .unwrap_or_else(|fault| {
+                self.outcomes.add(Probe::Api, "", Err(fault));
+                Vec::new()
+            });
+        leases.retain(|lease| {
+            name(lease).starts_with(PREFIX) && !text(&lease["spec"]["holderIdentity"]).is_empty()
+        });
+        // Of two leases with one address, the later one counts.
+        leases.sort_by_key(|lease| seconds(&lease["spec"]["renewTime"]));
+        let mut all = std::collections::BTreeMap::<IpAddr, &Value>::from([(own.address, &Value::Null)]);
+        all.extend(leases.iter().filter_map(|lease| {
+            Some((text(&lease["metadata"]["annotations"][ADDRESS]).parse().ok()?, lease))
+        }));
+        let ask = async |(address, lease): (IpAddr, &Value)| {
+            let (is_own, place) = (address == own.address, join_host_port(address, own.port.get()));
+            let machine =
+                if is_own { own_name() } else { text(&lease["metadata"]["annotations"][NODE]).to_owned() };
+            let api =
+                Api::new(self.options, &if is_own { own.local_url() } else { format!("https://{place}") });
+            let before = Timestamp::now().as_second();
+            match time_of(&api).await {
+                Ok(time) => {
+                    self.outcomes.add(Probe::Api, &machine, Ok(()));
+                    clocks::compare(&machine, time, before, &self.outcomes);
+                    return Some(Controller { name: machine, lease: name(lease).to_owned(), is_own, api });
+                }
+                Err(Fault { cause, remedy }) => {
+                    let gone = format!(
+                        "run `k0s status` there; if it is gone for good, run `k0s kubectl -n kube-node-lease delete lease {}`",
+                        name(lease)
+                    );
+                    let fault = Fault::new(
+                        format!("the API server at {place} is not ready: {cause}"),
+                        if is_own { remedy } else { gone },
+                    );
+                    match !is_own && seconds(&lease["spec"]["renewTime"]) < Some(before - GONE_AFTER_SECONDS)
+                    {
+                        true => self.outcomes.warn(Probe::Api, &machine, fault),
+                        false => self.outcomes.add(Probe::Api, &machine, Err(fault)),
+                    }
+                }
+            }
+            None
+        };
+        join_all(all.into_iter().map(ask)).await.into_iter().flatten().collect()
+    }
+
+    pub(super) async fn reach_pods(&self, controllers: &[Controller], servers: &[Server]) {
+        let servers = servers.iter().filter(|server| self.covers(name(&server.node)));
+        let reach = async |(controller, server): (&Controller, &Server)| {
+            let subject = format!("{} to {}", controller.name, name(&server.node));
+            let (logs, exec) = join(
+                self.repeat(async || read_log(&controller.api, server).await),
+                self.repeat(async || execute(&controller.api, server).await),
+            )
+            .await;
+            // A refused WebSocket has no reason.
+            let exec = exec.map_err(|own| logs.clone().err().unwrap_or(own));
+            for (probe, result) in [(Probe::Logs, logs), (Probe::Exec, exec)] {
+                let explain = |Fault { cause, .. }| {
+                    Fault::new(
+                        format!("the API server cannot reach the pod: {cause}"),
+                        api_servers::remedy_for_kubelet(&cause),
+                    )
+                };
+                self.outcomes.add(probe, &subject, result.map_err(explain));
+            }
+        };
+        join_all(
+            servers
+                .flat_map(|server| controllers.iter().map(move |controller| (controller, server)))
+                .map(reach),
+        )
+        .await;
+    }
+}
+
+/// The time of a server that is ready, in seconds since the epoch.
+pub async fn time_of(api: &Api) -> Result<Option<i64>, Fault> {
+    let (head, body) = api
+        .with(async |client| {
+            let (head, body) = client
+                .send(request(Method::GET, "/readyz", &Value::Null)?.map(Into::into))
+                .await?
+                .into_parts();
+            Ok((head, body.collect_bytes().await?))
+        })
+        .await?;
+    if !head.status.is_success() {
+        let failed: String = String::from_utf8_lossy(&body)
+            .lines()
+            .filter_map(|line| Some(format!(", {}", line.strip_prefix("[-]")?)))
+            .collect();
+        return Err(Fault::new(format!("{}{failed}", head.status), "see `k0s logs kube-apiserver`"));
+    }
+    let date = head.headers.get(hyper::header::DATE);
+    Ok(date
+        .and_then(|date| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date.as_bytes()).ok())
+        .map(Timestamp::as_second))
+}
+
+async fn read_log(api: &Api, server: &Server) -> Result<(), Fault> {
+    let log = api.text(&format!("{SYSTEM}/pods/{}/log?limitBytes=1024", name(&server.pod))).await?;
+    (server.program.is_none() || log.contains(in_pod::GREETING))
+        .then_some(())
+        .ok_or(Fault::new(format!("its log is {log:?}"), ""))
+}
+
+async fn execute(api: &Api, server: &Server) -> Result<(), Fault> {
+    let command = server
+        .program
+        .map_or(vec!["/pause", "-v"], |program| [pods::command(program), vec!["version"]].concat());
+    let status = api
+        .with(async |client| {
+            let pods = kube::Api::<Pod>::namespaced(client, "kube-system");
+            let mut process =
+                pods.exec(name(&server.pod), command, &AttachParams::default().stderr(false)).await?;
+            let (status, mut output) = (
+                process.take_status().expect("it is taken once"),
+                process.stdout().expect("it was asked for"),
+            );
+            let has_output = output.read_u8().await.is_ok();
+            Ok(status.await.filter(|status| has_output || status.message.is_some()).unwrap_or_default())
+        })
+        .await?;
+    match status.status.as_deref() {
+        Some("Success") => Ok(()),
+        _ => Err(Fault::new(status.message.unwrap_or("a command has printed nothing".to_owned()), "")),
+    }
+}

@@ -1,0 +1,233 @@
+//! Probes of the network, from a client pod on each node: other pods, services, a host port and DNS.
+
+use serde_json::Value;
+use worker::role::readiness::diagnosis::{BETWEEN_NODES, items, text};
+
+use super::api::SYSTEM;
+use super::objects::POLICIES;
+use super::pods::{self, Server};
+use super::{CLIENTS_BY, Check, Fault, REPEATED_FOR, in_pod, name};
+use crate::config::{Provider, join_host_port};
+use crate::operation::probe::Probe;
+
+/// Servers, and pods of CoreDNS, that one client asks. Its results must fit into 4 KiB.
+const PEERS_MAX: usize = 10;
+const KUBE_PROXY: &str = "if pods reach each other, see this node's pod of kube-proxy: `k0s kubectl -n kube-system get pods -o wide`";
+const CORE_DNS: &str =
+    "see `k0s kubectl -n kube-system logs -l k8s-app=kube-dns`, and the network policies of kube-system";
+
+#[derive(Clone)]
+struct Target {
+    probe: Probe,
+    /// The node of a server.
+    peer: Option<String>,
+    /// For `in_pod`.
+    argument: String,
+    /// The client's error follows its cause.
+    fault: Fault,
+}
+
+fn target(probe: Probe, argument: String, cause: String, remedy: &str) -> Target {
+    Target { probe, peer: None, argument, fault: Fault::new(cause, remedy) }
+}
+
+impl Check<'_> {
+    pub(super) async fn probe_network(&self, servers: &[Server]) {
+        let (able, others): (Vec<_>, Vec<_>) = servers.iter().partition(|server| server.program.is_some());
+        for (server, probe) in others.iter().flat_map(|server| Probe::OF_NETWORK.map(|probe| (server, probe)))
+        {
+            self.outcomes.skip(
+                probe,
+                name(&server.node),
+                "the node's k0s is of a release without this probe",
+            );
+        }
+        if able.is_empty() {
+            return;
+        }
+        let mut shared = Vec::new();
+        for (probe, targets) in
+            [(Probe::Service, self.services().await), (Probe::Dns, self.name_servers().await)]
+        {
+            match targets {
+                Ok(targets) => shared.extend(targets),
+                Err(fault) => self.outcomes.add(probe, "", Err(fault)),
+            }
+        }
+        let asked = able.iter().enumerate().filter(|(_, server)| self.covers(name(&server.node)));
+        let clients: Vec<(&Server, Vec<Target>)> = asked
+            .map(|(n, own)| {
+                let peers = able[n..].iter().chain(&able[..n]).take(PEERS_MAX);
+                (
+                    *own,
+                    peers
+                        .flat_map(|peer| to_pod(own, peer))
+                        .chain(shared.clone())
+                        .chain([self.host_port(own)])
+                        .collect(),
+                )
+            })
+            .collect();
+        let pods = clients.iter().map(|(own, targets)| (&own.node, self.client(own, targets))).collect();
+        let ended = self.run_pods(pods, "Succeeded", CLIENTS_BY).await;
+        if self.endpoints(&self.objects.name).await.is_ok_and(|found| found.is_empty())
+            && shared.iter().any(|target| target.probe == Probe::Service)
+        {
+            let fault = Fault::new(
+                "kube-controller-manager gives a new service no endpoints",
+                "see `k0s status` and `k0s logs kube-controller-manager` on the controllers",
+            );
+            self.outcomes.add(Probe::Service, "", Err(fault));
+        }
+        for ((own, targets), pod) in clients.into_iter().zip(ended) {
+            match pod {
+                Ok(pod) => self.judge(
+                    name(&own.node),
+                    targets,
+                    text(&pods::container_state(&pod)["terminated"]["message"]),
+                ),
+                Err(fault) => self.outcomes.add(Probe::Pod, name(&own.node), Err(fault)),
+            }
+        }
+    }
+
+    fn client(&self, own: &Server, targets: &[Target]) -> Value {
+        let mut spec = self.pod_spec(&own.node);
+        spec["nodeName"] = name(&own.node).into();
+        let patience = format!("--milliseconds={}", self.options.part(REPEATED_FOR).as_millis());
+        let arguments =
+            [patience].into_iter().chain(targets.iter().map(|target| target.argument.clone())).collect();
+        pods::run_k0s(&mut spec, own.program.expect("only such nodes get a client"), arguments);
+        self.pod("client", spec)
+    }
+
+    fn judge(&self, node: &str, targets: Vec<Target>, results: &str) {
+        let results = results.lines().chain(std::iter::repeat("the pod has left no result"));
+        for (Target { probe, peer, mut fault, .. }, result) in targets.into_iter().zip(results) {
+            let subject = peer.map_or(node.to_owned(), |peer| format!("{node} to {peer}"));
+            fault.cause += &format!(": {result}");
+            if result == in_pod::ONLY_SMALL {
+                fault.remedy = "set the pod network's `mtu` in spec.network to what the path between the nodes carries, less that of a tunnel".to_owned();
+            }
+            match result {
+                in_pod::PASSED => self.outcomes.add(probe, &subject, Ok(())),
+                // Not every pod network offers them.
+                _ if probe == Probe::HostPort
+                    && self.options.config.spec.network.provider == Provider::Custom =>
+                {
+                    self.outcomes.warn(probe, &subject, fault)
+                }
+                _ => self.outcomes.add(probe, &subject, Err(fault)),
+            }
+        }
+    }
+
+    /// Of the client's own node: a firewall between nodes need not pass a random port.
+    fn host_port(&self, own: &Server) -> Target {
+        let address = join_host_port(text(&own.pod["status"]["hostIP"]), self.objects.host_port);
+        target(
+            Probe::HostPort,
+            format!("echo={address}"),
+            format!("a pod cannot reach the host port {address}"),
+            "the node's file in /etc/cni/net.d needs the plugin portmap, and its firewall must forward to pods",
+        )
+    }
+
+    /// Creates the check's service.
+    async fn services(&self) -> Result<Vec<Target>, Fault> {
+        if !self.api.list(POLICIES).await?.is_empty() {
+            self.api.create(POLICIES, &self.objects.policy()).await?;
+        }
+        let own = self.api.create(&format!("{SYSTEM}/services"), &self.objects.service()).await?;
+        let of_api = self.api.get("/api/v1/namespaces/default/services/kubernetes").await?;
+        let of_api = join_host_port(text(&of_api["spec"]["clusterIP"]), 443);
+        let remedy = "the controllers' firewalls must admit nodes and pods to the API's port, and the node must masquerade its pods";
+        let of_api = target(
+            Probe::Service,
+            format!("connect={of_api}"),
+            format!("a pod cannot reach the API's service {of_api}"),
+            remedy,
+        );
+        let addresses =
+            items(&own["spec"]["clusterIPs"]).map(|address| join_host_port(text(address), in_pod::PORT));
+        Ok(addresses
+            .map(|address| {
+                target(
+                    Probe::Service,
+                    format!("echo={address}"),
+                    format!("a pod cannot reach the new service {address}"),
+                    KUBE_PROXY,
+                )
+            })
+            .chain([of_api])
+            .collect())
+    }
+
+    /// Each pod of CoreDNS, too: through the service, one that is unreachable fails only some queries.
+    async fn name_servers(&self) -> Result<Vec<Target>, Fault> {
+        let exists = async |path: &str| Ok::<_, Fault>(!self.api.get(path).await?.is_null());
+        if !exists(&format!("{SYSTEM}/services/kube-dns")).await?
+            && !exists("/apis/apps/v1/namespaces/kube-system/deployments/coredns").await?
+        {
+            self.outcomes.skip(Probe::Dns, "", "the cluster has no CoreDNS");
+            return Ok(Vec::new());
+        }
+        // A CoreDNS that has lost the API still knows the old services.
+        let question = format!(
+            "{}.kube-system.svc.{}",
+            self.objects.name, self.options.config.spec.network.cluster_domain
+        );
+        let endpoints = self.endpoints("kube-dns").await?;
+        let of_pod = |endpoint: &Value| {
+            let cause = format!(
+                "the pod of CoreDNS on {} does not resolve a new service",
+                text(&endpoint["nodeName"])
+            );
+            target(Probe::Dns, format!("dns={question}@{}", text(&endpoint["addresses"][0])), cause, CORE_DNS)
+        };
+        let (cause, remedy) = match endpoints.is_empty() {
+            true => (
+                "the service kube-dns has no pod of CoreDNS that is ready",
+                "see `k0s kubectl -n kube-system describe deployment/coredns service/kube-dns`",
+            ),
+            false => ("the cluster's DNS does not resolve a new service for a pod", CORE_DNS),
+        };
+        Ok(endpoints
+            .iter()
+            .take(PEERS_MAX)
+            .map(of_pod)
+            .chain([target(Probe::Dns, format!("dns={question}"), cause.to_owned(), remedy)])
+            .collect())
+    }
+
+    /// Those that are ready.
+    async fn endpoints(&self, service: &str) -> Result<Vec<Value>, Fault> {
+        let slices = self.api.list(&format!("/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices?labelSelector=kubernetes.io/service-name%3D{service}")).await?;
+        Ok(slices
+            .iter()
+            .flat_map(|slice| items(&slice["endpoints"]))
+            .filter(|endpoint| endpoint["conditions"]["ready"] != false)
+            .cloned()
+            .collect())
+    }
+}
+
+/// One for each address family.
+fn to_pod(own: &Server, peer: &Server) -> Vec<Target> {
+    let remedy = if own.node == peer.node {
+        "let the node's firewall forward the packets of pods"
+    } else {
+        BETWEEN_NODES
+    };
+    let to = |address: &Value| {
+        let address = text(&address["ip"]);
+        let found = target(
+            Probe::PodToPod,
+            format!("echo={}", join_host_port(address, in_pod::PORT)),
+            format!("a pod cannot reach the pod {address}"),
+            remedy,
+        );
+        Target { peer: Some(name(&peer.node).to_owned()), ..found }
+    };
+    items(&peer.pod["status"]["podIPs"]).map(to).collect()
+}

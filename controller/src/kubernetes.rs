@@ -1,0 +1,9 @@
+//! Access to the Kubernetes API: clients, k0s's own resource types, and the driver that runs the controller's parts.
+//!
+//! The parts themselves are in the modules above, most of them in `cluster`.
+
+pub(crate) mod api_client;
+pub(crate) mod api_servers;
+pub(crate) mod election;
+pub(crate) mod reconcile;
+pub(crate) mod resources;

@@ -1,0 +1,190 @@
+//! Plan: an upgrade of machines, and its progress.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Plans with other names are ignored.
+pub const NAME: &str = "autopilot";
+/// Annotation of the Plan with the attempt that its status is about.
+pub const ATTEMPT: &str = "autopilot.k0sproject.io/attempt";
+
+pub type Plan = super::Object<Kind>;
+
+#[derive(Debug, Clone, Default)]
+pub struct Kind;
+
+impl super::Kind for Kind {
+    type Spec = super::Verbatim<Spec>;
+    type Status = Option<Status>;
+    const NAME: &str = "Plan";
+    const API: (&str, &str) = super::AUTOPILOT;
+    const COLUMNS: &[(&str, &str)] =
+        &[("State", ".status.state"), ("Description", ".status.commands[?(@.description)].description")];
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Spec {
+    pub id: String,
+    pub timestamp: String,
+    pub commands: Vec<Command>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Command {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub k0supdate: Option<K0sUpdate>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub airgapupdate: Option<AirgapUpdate>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct K0sUpdate {
+    pub version: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forceupdate: Option<bool>,
+    pub platforms: Platforms,
+    pub targets: Roles,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct AirgapUpdate {
+    pub version: String,
+    pub platforms: Platforms,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub workers: Option<Machines>,
+}
+
+/// By names such as `linux-amd64`.
+pub type Platforms = BTreeMap<String, Download>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Download {
+    pub url: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub sha256: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Roles {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub controllers: Option<Machines>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub workers: Option<Machines>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Machines {
+    pub discovery: Discovery,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limits: Option<Limits>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Discovery {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub r#static: Option<Names>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub selector: Option<Selector>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Names {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<Vec<String>>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Selector {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub labels: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub fields: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Limits {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub concurrent: Option<i64>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Status {
+    #[schemars(with = "String")]
+    pub state: State,
+    pub commands: Vec<Progress>,
+}
+
+/// Status of one command.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Progress {
+    pub id: usize,
+    #[schemars(with = "String")]
+    pub state: State,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub k0supdate: Option<Targets>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub airgapupdate: Option<Targets>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Targets {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub controllers: Vec<Target>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub workers: Vec<Target>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Target {
+    pub name: String,
+    #[schemars(with = "String")]
+    pub state: TargetState,
+    pub last_updated_timestamp: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    #[default]
+    #[serde(alias = "")]
+    SchedulableWait,
+    /// It waits for a controller before it begins.
+    Schedulable,
+    /// The cluster uses an API that the new release removes.
+    Warning,
+    Completed,
+    IncompleteTargets,
+    #[serde(other)]
+    ApplyFailed,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::enum_variant_names, reason = "they are upstream's")]
+pub enum TargetState {
+    #[default]
+    SignalPending,
+    SignalSent,
+    SignalCompleted,
+    SignalMissingNode,
+    SignalMissingPlatform,
+    #[serde(other)]
+    SignalApplyFailed,
+}

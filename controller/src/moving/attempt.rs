@@ -1,0 +1,247 @@
+//! One controller's steps in a move, up to the switch. They can be dropped at any point: `outcome` deals with what they leave.
+
+use std::future::pending;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures::future::try_join;
+use kine_rs::store::Freshness;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::copy::{NewStore, Origin};
+use super::mirror::Mirror;
+use super::site::{Route, Site};
+use super::team::{Team, within};
+use super::{DRAIN_WITHIN, checks};
+use crate::config::{Datastore, peer_url_at};
+use crate::datastore::client::Client;
+use crate::datastore::moves::{Moves, Switch, Target};
+use crate::datastore::socket::Socket;
+use crate::datastore::store::Store;
+use crate::operation::move_record::{self, Board, Record, Report, Secrets, State, Step, answer, database};
+use crate::os::blocking::blocking;
+use crate::pki::certificate::CertifiedKey;
+use crate::pki::member;
+
+/// After this time without a switch, the clients get the old store again.
+const HOLD_MAX: Duration = Duration::from_secs(4);
+const RESTART_WITHIN: Duration = Duration::from_secs(300);
+/// A store catches up, and a member gets its copy, within this time and one second for each MiB.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(60);
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+struct Attempt<'a> {
+    team: Team<'a>,
+    board: Board,
+    site: &'a Site,
+    old: &'a Store,
+    target: Target,
+}
+
+/// Returns when this controller has nothing more to do. The record has the outcome.
+pub async fn take_part(
+    record: &Record,
+    site: &Site,
+    old: &Store,
+    socket: &mut Socket,
+    new: &mut NewStore,
+) -> Result<()> {
+    let board = Board::of(old.channel());
+    ensure!(board.read().await?.cluster_id == record.from, "the move was in flight in a backup");
+    let Secrets { target, ca } = record.secrets(&site.paths)?;
+    let own = Report {
+        id: record.id,
+        peer_address: site.spec.storage.etcd.peer_address.clone(),
+        ..Report::default()
+    };
+    let team =
+        Team { record, name: site.name(), own: watch::Sender::new(own), all: watch::Sender::default() };
+    let attempt = Attempt { team, board, site, old, target };
+    tokio::select! {
+        Err(error) = attempt.team.exchange(&attempt.board) => Err(error),
+        ended = Box::pin(attempt.run(ca, socket, new)) => ended,
+    }
+}
+
+impl Attempt<'_> {
+    async fn run(&self, ca: Option<[String; 2]>, socket: &mut Socket, new: &mut NewStore) -> Result<()> {
+        let Attempt { team, board, site, old, target } = self;
+        let (record, datastore) = (team.record, target.datastore(&site.spec.storage, &site.paths)?);
+        team.until(|all| all.contains_key(&team.name).then_some(())).await;
+        let size = checks::run(team, site, old.channel(), &datastore).await?;
+        if record.is_dry_run {
+            return board.advance(record.id, State::Checked).await.map(drop);
+        }
+        tracing::info!("moving the datastore to {}", record.to);
+        if let Some([certificate, key]) = ca {
+            member::install(
+                &site.paths.pki_dir(),
+                &site.spec.storage.etcd,
+                &CertifiedKey { certificate, key },
+                &site.accounts,
+            )?;
+        }
+        if database(&datastore).is_some() {
+            Moves::update(&site.paths, |moves| drop(moves.unused.insert(record.id, target.clone())))?;
+        }
+        self.route().await?;
+        let limit = CATCH_UP_WITHIN + Duration::from_secs(size >> 20);
+        if !team.leads() {
+            let store = self.join(&datastore, new, limit).await?;
+            self.get_ready(store).await?;
+            return self.hold(socket, pending()).await;
+        }
+        let mut snapshot = new.download(team, site, old.channel(), size).await?;
+        if let Some(database) = database(&datastore) {
+            team.own.send_modify(|own| own.leaves_copy = true);
+            let id = record.id;
+            snapshot = blocking(move || snapshot.check_record(id).map(|()| snapshot)).await?;
+            checks::vacant(&database, record.from, &site.paths).await?;
+            within(limit, "the database was not prepared", database.drop_store()).await??;
+        }
+        let store = new.open(site, target, record.peer_port, Origin::Snapshot(snapshot)).await?;
+        self.lead(store, socket, size, limit).await
+    }
+
+    /// Moves the API servers of an external etcd to their sockets, one at a time.
+    async fn route(&self) -> Result<()> {
+        let Attempt { team, site, .. } = self;
+        if let Datastore::ExternalEtcd(external) = site.datastore()? {
+            team.progress("restarting the API servers, one at a time", 0)(0);
+            team.after(Step::Routed, |name| *name < team.name).await;
+            site.route.send_replace(Route::Changing);
+            let restarted =
+                async { site.route.subscribe().wait_for(|route| *route == Route::Socket).await.is_ok() };
+            within(RESTART_WITHIN, "its kube-apiserver did not restart", restarted).await?;
+            let prefix = checks::prefix(&external);
+            if prefix != "/registry" {
+                answer(Client::from(self.old.channel()).put(move_record::PREFIX, prefix.into())).await??;
+            }
+        }
+        team.meet(Step::Routed).await;
+        Ok(())
+    }
+
+    async fn join<'n>(
+        &self,
+        datastore: &Datastore,
+        new: &'n mut NewStore,
+        limit: Duration,
+    ) -> Result<&'n Store> {
+        let (Attempt { team, site, target, .. }, record) = (self, self.team.record);
+        team.meet(Step::Copied).await;
+        let Datastore::Raft { peer_address, .. } = datastore else {
+            // Opening would make a store in another database of the same name.
+            let database = database(datastore).context("SQLite is for one controller")?;
+            let has_copy = Record::in_database(&database).await?.is_some_and(|found| found.id == record.id);
+            ensure!(has_copy, "the data source leads to another database there than on {}", record.leader);
+            return within(
+                limit,
+                "the new store did not open",
+                new.open(site, target, record.peer_port, Origin::Existing),
+            )
+            .await?;
+        };
+        let (_, place) = team
+            .until(|all| all.get(&record.leader)?.invited.clone().filter(|(name, _)| *name == team.name))
+            .await;
+        let store = new.open(site, target, record.peer_port, Origin::Group(place)).await?;
+        let (_, members) = store.own().expect("it is ours");
+        within(
+            limit,
+            "its member did not catch up",
+            members.wait_until_voter(&peer_url_at(peer_address, record.peer_port)),
+        )
+        .await?;
+        Ok(store)
+    }
+
+    async fn lead(&self, store: &Store, socket: &mut Socket, size: u64, limit: Duration) -> Result<()> {
+        let (Attempt { team, board, .. }, record) = (self, self.team.record);
+        let (own, members) = store.own().expect("it is ours");
+        let mirror = Mirror::new(self.old.channel(), store.channel(), own).await?;
+        let caught_up = || {
+            within(
+                limit,
+                "the new store is too slow for the cluster's writes: it did not catch up",
+                mirror.caught_up(),
+            )
+        };
+        let (has_mark, marked) = tokio::sync::oneshot::channel();
+        let follow = async { mirror.follow().await.map(|()| has_mark.send(())) };
+        let steps = async {
+            team.progress("catching up", 0)(0);
+            caught_up().await??;
+            mirror.compare(team.progress("comparing the stores", size)).await?;
+            team.progress("opening the new store on all controllers", 0)(0);
+            team.meet(Step::Copied).await;
+            for (name, address) in team.others().into_iter().filter(|_| store.in_use.is_raft()) {
+                let added = async {
+                    loop {
+                        // It is refused until the last change of members has taken effect.
+                        match members.add_learner(&peer_url_at(&address, record.peer_port)).await {
+                            Ok(place) => return place,
+                            Err(_) => sleep(ASK_AGAIN_AFTER).await,
+                        }
+                    }
+                };
+                let place = within(
+                    CATCH_UP_WITHIN,
+                    &format!("the new group did not admit {name} at {address}"),
+                    added,
+                )
+                .await?;
+                team.own.send_modify(|own| own.invited = Some((name.clone(), place)));
+                team.after(Step::Joined, |other| *other == name).await;
+            }
+            team.after(Step::Joined, |name| *name != team.name).await;
+            caught_up().await??;
+            self.get_ready(store).await?;
+            let switch = async {
+                let held_at =
+                    team.all.borrow().values().map(|report| report.revision).max().unwrap_or_default();
+                board.advance(record.id, State::Marked).await?;
+                marked.await?;
+                mirror.complete().await?;
+                mirror.refuse_writers(held_at).await?;
+                board.advance(record.id, State::Switched).await.map(drop)
+            };
+            self.hold(socket, switch).await
+        };
+        try_join(follow, steps).await.map(drop)
+    }
+
+    /// From here on, a restart must find out whether the switch has happened.
+    async fn get_ready(&self, store: &Store) -> Result<()> {
+        let (Record { id, peer_port, .. }, paths) = (self.team.record, &self.site.paths);
+        let (own, _) = store.own().expect("it is ours");
+        own.read(Freshness::Linearizable).await.context("the new store does not answer")?;
+        let old_file = match self.site.datastore()? {
+            Datastore::Sqlite { file } => Some(file),
+            _ => None,
+        };
+        let switch = Switch {
+            id: *id,
+            target: self.target.clone(),
+            peer_port: *peer_port,
+            cluster_id: own.identity().cluster_id,
+            old_file,
+            is_decided: false,
+        };
+        Moves::update(paths, |moves| moves.switch = Some(switch))?;
+        self.team.meet(Step::Joined).await;
+        Ok(())
+    }
+
+    /// Runs `then` once all controllers hold their clients.
+    async fn hold(&self, socket: &mut Socket, then: impl Future<Output = Result<()>>) -> Result<()> {
+        tracing::info!("moving the datastore: holding the clients");
+        let held = async {
+            socket.drain(DRAIN_WITHIN).await;
+            self.team.meet(Step::Held).await;
+            then.await
+        };
+        within(HOLD_MAX, "the controllers did not switch", held).await?
+    }
+}

@@ -1,0 +1,94 @@
+//! Finds out whether a database still holds what a move has left there. `prune` and the next move ask before they drop its tables.
+//!
+//! Invariant: the answer comes from the id and the record that the database has now. An address proves nothing, because a database has
+//! many names. The id of a move proves nothing either, because its record follows the data into every conversion and snapshot.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Result;
+use kine_rs::backend::{SqlContents, SqlOptions};
+
+use super::team::within;
+use crate::datastore::moves::Target;
+use crate::operation::move_record::{Record, State};
+use crate::os::blocking::blocking;
+
+/// Time for a database that has just answered to return the id of its store.
+const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+
+/// A store in a database in which this controller may have left data.
+#[derive(Debug, Clone, Copy)]
+pub struct Found {
+    pub cluster_id: u64,
+    pub kind: Leftover,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Leftover {
+    /// The store that this controller serves.
+    InUse,
+    /// The old store of a move. No controller starts on it again.
+    Retired,
+    /// The copy that a failed move has made of the store with this id. No controller has started on it.
+    Copy { of: u64 },
+    /// Any other store. Another controller or another cluster may be using it.
+    Unknown,
+}
+
+/// `in_use` is the id of the store that this controller serves, and `noted` has the moves that may have left data.
+/// Returns `None` if the database has no store of ours.
+pub async fn find(
+    database: &SqlOptions,
+    in_use: u64,
+    noted: &BTreeMap<u64, Target>,
+) -> Result<Option<Found>> {
+    // This fails at once if the server is unreachable, whereas a survey waits for it.
+    let record = Record::in_database(database).await?.filter(|record| noted.contains_key(&record.id));
+    let surveyed = database.clone();
+    let contents = within(ANSWER_WITHIN, "the database did not answer", blocking(move || surveyed.survey()));
+    let SqlContents::Store { cluster_id } = contents.await?? else { return Ok(None) };
+    let last_move = record.as_ref().map(|record| (record.from, &record.state));
+    Ok(Some(Found { cluster_id, kind: classify(cluster_id, last_move, in_use) }))
+}
+
+/// `last_move` is the id of the store in which the move began, and the state of the move in the store `cluster_id`.
+fn classify(cluster_id: u64, last_move: Option<(u64, &State)>, in_use: u64) -> Leftover {
+    match last_move {
+        _ if cluster_id == in_use => Leftover::InUse,
+        Some((from, State::Switched)) if from == cluster_id => Leftover::Retired,
+        // The first controller that serves a copy changes this state, to `Arrived` or `Failed`.
+        Some((from, state)) if from != cluster_id && state.is_in_flight() => Leftover::Copy { of: from },
+        _ => Leftover::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Leftover::{Copy, InUse, Retired, Unknown};
+    use super::*;
+
+    #[test]
+    fn only_a_retired_store_and_a_copy_that_was_never_served_are_leftovers() {
+        const STORE: u64 = 1;
+        const OTHER: u64 = 2;
+        const THIRD: u64 = 3;
+        // The state, the result if the move began in this store, and the result if it began in another one.
+        let rows = [
+            (State::Running, Unknown, Copy { of: OTHER }),
+            (State::Marked, Unknown, Copy { of: OTHER }),
+            (State::Switched, Retired, Unknown),
+            (State::Arrived, Unknown, Unknown),
+            (State::Checked, Unknown, Unknown),
+            (State::Failed(String::new()), Unknown, Unknown),
+        ];
+        for (state, began_here, began_elsewhere) in rows {
+            for (from, expected) in [(STORE, began_here), (OTHER, began_elsewhere)] {
+                assert_eq!(classify(STORE, Some((from, &state)), THIRD), expected, "{state:?} from {from}");
+                assert_eq!(classify(STORE, Some((from, &state)), STORE), InUse, "{state:?} from {from}");
+            }
+        }
+        assert_eq!(classify(STORE, None, STORE), InUse);
+        assert_eq!(classify(STORE, None, THIRD), Unknown);
+    }
+}

@@ -1,0 +1,260 @@
+//! Keeps the new store equal to the old one, and compares them.
+//!
+//! Each revision that a watch of the old store shows becomes one transaction. Both stores began alike, so it gets the same revision and
+//! gives its keys the same versions. Invariant: nothing else writes to the new store, and no lease ends there.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use kine_rs::apply::{Command, Reply};
+use kine_rs::auth::AccountChange;
+use kine_rs::mvcc::range::KeyRange;
+use kine_rs::store::{Freshness, Store};
+use proto::etcdserverpb::lease_client::LeaseClient;
+use proto::etcdserverpb::request_op::Request;
+use proto::etcdserverpb::{
+    DeleteRangeRequest, LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use proto::mvccpb::KeyValue;
+use proto::mvccpb::event::EventType;
+use tokio::time::{Instant, sleep};
+use tonic::transport::Channel;
+
+use super::team::within;
+use crate::datastore::client::{Client, failed};
+use crate::operation::move_record::{self, Record, State, answer};
+
+/// Replies of the watch that are written together, if they have arrived.
+const REPLIES_MAX: usize = 1024;
+const WRITE_WITHIN: Duration = Duration::from_secs(60);
+/// Keys and values that are compared at a time.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+const LEASES_IN_FLIGHT_MAX: usize = 256;
+/// The new store is up to date when it needs less time than this to get the old one's newest revision.
+const LAG_MAX: Duration = Duration::from_millis(500);
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+const OVERTAKEN: &str = "a compaction has overtaken the copy: repeat the command; if it happens again, raise etcd-compaction-interval in spec.api.extraArgs";
+
+pub struct Mirror<'a> {
+    old: Client,
+    old_leases: LeaseClient<Channel>,
+    new: Client,
+    store: &'a Store,
+}
+
+impl<'a> Mirror<'a> {
+    /// `new` leads to `store`.
+    pub async fn new(old: Channel, new: Channel, store: &'a Store) -> Result<Mirror<'a>> {
+        let old_leases = LeaseClient::new(old.clone()).max_decoding_message_size(usize::MAX);
+        let mirror = Mirror { old: old.into(), old_leases, new: new.into(), store };
+        // kube-apiserver has no login on the socket.
+        if store.read(Freshness::Linearizable).await?.auth.enabled {
+            mirror.write(vec![Command::Accounts(AccountChange::Disable)]).await?;
+        }
+        Ok(mirror)
+    }
+
+    /// Completes when the new store has the mark.
+    pub async fn follow(&self) -> Result<()> {
+        let mut revision = self.store.view().revision;
+        loop {
+            // The watch ends with those of the clients. An old store that is gone ends the move elsewhere.
+            if let Ok(replies) = self.old.watch(revision + 1).await {
+                let mut replies = replies.ready_chunks(REPLIES_MAX);
+                while let Some(arrived) = replies.next().await {
+                    let mut changes = Vec::new();
+                    for reply in arrived.into_iter().flatten() {
+                        ensure!(reply.compact_revision == 0, OVERTAKEN);
+                        ensure!(
+                            !reply.canceled,
+                            "the old store has ended the watch: {}",
+                            reply.cancel_reason
+                        );
+                        changes.extend(
+                            reply
+                                .events
+                                .into_iter()
+                                .map(|event| (event.r#type(), event.kv.unwrap_or_default())),
+                        );
+                    }
+                    let mark = changes.iter().position(|(_, pair)| pair.key == move_record::KEY);
+                    if let Some(mark) = mark {
+                        ensure!(
+                            serde_json::from_slice::<Record>(&changes[mark].1.value)?.state == State::Marked,
+                            "the move has ended"
+                        );
+                        changes.truncate(mark + 1);
+                    }
+                    self.apply(&changes).await?;
+                    if mark.is_some() {
+                        return Ok(());
+                    }
+                    revision = changes.last().map_or(revision, |(_, pair)| pair.mod_revision);
+                }
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    async fn apply(&self, changes: &[(EventType, KeyValue)]) -> Result<()> {
+        self.grant(changes.iter().map(|(_, pair)| pair.lease).collect()).await?;
+        let revisions = || changes.chunk_by(|one, next| one.1.mod_revision == next.1.mod_revision);
+        let replies = self.write(revisions().map(transaction).collect()).await?;
+        for (mut reply, changes) in replies.into_iter().zip(revisions()) {
+            let (old, new) =
+                (changes[0].1.mod_revision, reply.header_mut().map_or(0, |header| header.revision));
+            ensure!(
+                old == new,
+                "revision {old} of the old store became {new} in the new one: does another program write there?"
+            );
+        }
+        Ok(())
+    }
+
+    /// Grants those of the leases that the new store lacks. One that is gone gets the shortest time.
+    async fn grant(&self, mut ids: BTreeSet<i64>) -> Result<()> {
+        let view = self.store.view();
+        ids.retain(|id| *id != 0 && view.lease(*id).is_none());
+        let grant = |id| async move {
+            let ttl = answer(self.old.granted_seconds(id)).await??.max(self.store.ttl_min_seconds());
+            anyhow::Ok(Command::LeaseGrant { id, ttl })
+        };
+        self.write(stream::iter(ids).map(grant).buffer_unordered(LEASES_IN_FLIGHT_MAX).try_collect().await?)
+            .await
+            .map(drop)
+    }
+
+    async fn write(&self, commands: Vec<Command>) -> Result<Vec<Reply>> {
+        within(WRITE_WITHIN, "the new store took no write", self.store.order_all(commands))
+            .await?
+            .context("the new store refuses a write")
+    }
+
+    /// Runs beside `follow`.
+    pub async fn caught_up(&self) -> Result<()> {
+        loop {
+            let (newest, asked) = (answer(self.old.revision()).await??, Instant::now());
+            while self.store.view().revision < newest {
+                sleep(LOOK_EVERY).await;
+            }
+            if asked.elapsed() < LAG_MAX {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Compares all keys with their values, revisions, versions and leases. Runs beside `follow`: each page is read at the newest revision
+    /// that both stores have.
+    pub async fn compare(&self, progress: impl Fn(u64)) -> Result<()> {
+        let (mut next, mut done) = (Some(Bytes::from_static(b"\0")), 0);
+        while let Some(key) = next.take() {
+            let (view, mut bytes) = (self.store.view(), 0);
+            view.walk(KeyRange::new(&key, b"\0").span(), view.revision, |key, version| {
+                next = (bytes > PAGE_BYTES_MAX).then(|| Bytes::copy_from_slice(key));
+                bytes += key.len() + version.value_len as usize;
+                next.is_none()
+            });
+            let range_end = next.clone().unwrap_or("\0".into());
+            self.compare_range(RangeRequest {
+                key,
+                range_end,
+                revision: view.revision,
+                ..RangeRequest::default()
+            })
+            .await?;
+            done += bytes as u64;
+            progress(done);
+        }
+        Ok(())
+    }
+
+    async fn compare_range(&self, request: RangeRequest) -> Result<()> {
+        let (mut old, mut new) = (self.old.keys(), self.new.keys());
+        let (old, new) =
+            match answer(futures::future::try_join(old.range(request.clone()), new.range(request))).await? {
+                Ok((old, new)) => (old.into_inner(), new.into_inner()),
+                Err(status) if status.code() == tonic::Code::OutOfRange => bail!(OVERTAKEN),
+                Err(status) => bail!(failed(status)),
+            };
+        if let Some((old, _)) = old.kvs.iter().zip(&new.kvs).find(|(old, new)| old != new) {
+            bail!(
+                "the new store differs from the old one at the key {:?}",
+                String::from_utf8_lossy(&old.key)
+            );
+        }
+        ensure!(
+            old.count == new.count,
+            "the new store has {} keys where the old one has {}",
+            new.count,
+            old.count
+        );
+        Ok(())
+    }
+
+    /// Fails if a key was written after a revision at which all clients were held. That writer would not follow the switch.
+    pub async fn refuse_writers(&self, mut revision: i64) -> Result<()> {
+        let (newest, mut replies) = (self.old.revision().await?, self.old.watch(revision + 1).await?);
+        while revision < newest {
+            for event in replies.message().await.map_err(failed)?.context("the watch has ended")?.events {
+                let (kind, pair) = (event.r#type(), event.kv.unwrap_or_default());
+                let key = String::from_utf8_lossy(&pair.key);
+                ensure!(
+                    kind == EventType::Delete || key.starts_with(move_record::KEY),
+                    "a program other than the controllers has written {key:?} to the old store: stop it"
+                );
+                revision = pair.mod_revision;
+            }
+        }
+        Ok(())
+    }
+
+    /// After the mark: compares the numbers of keys, and brings over what no watch shows of leases. One that has ended since then still
+    /// has its keys here, and ends again.
+    pub async fn complete(&self) -> Result<()> {
+        let view = self.store.view();
+        let all = RangeRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            revision: view.revision,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        self.compare_range(all).await?;
+        let listed =
+            self.old_leases.clone().lease_leases(LeaseLeasesRequest {}).await.map_err(failed)?.into_inner();
+        let alive: BTreeSet<i64> = listed.leases.iter().map(|lease| lease.id).collect();
+        let mut gone = view.lease_ids();
+        gone.retain(|(id, _)| !alive.contains(id) && view.lease_keys(*id).is_empty());
+        self.write(gone.into_iter().map(|(id, _)| Command::LeaseRevoke { id }).collect()).await?;
+        self.grant(alive.clone()).await?;
+        // A database has kept their deadlines since the copy.
+        let mut renewals =
+            stream::iter(alive).map(|id| self.store.renew_lease(id)).buffer_unordered(LEASES_IN_FLIGHT_MAX);
+        while renewals.try_next().await?.is_some() {}
+        Ok(())
+    }
+}
+
+fn transaction(changes: &[(EventType, KeyValue)]) -> Command {
+    let operation = |(kind, KeyValue { key, value, lease, .. }): &(EventType, KeyValue)| {
+        // A slice would keep the whole reply in the store's cache.
+        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        let request = match kind {
+            EventType::Put => {
+                Request::RequestPut(PutRequest { key, value, lease: *lease, ..PutRequest::default() })
+            }
+            EventType::Delete => {
+                Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
+            }
+        };
+        RequestOp { request: Some(request) }
+    };
+    Command::Txn(Arc::new(TxnRequest {
+        success: changes.iter().map(operation).collect(),
+        ..TxnRequest::default()
+    }))
+}

@@ -1,0 +1,118 @@
+//! Removes the files and tables that moves, conversions and takeovers have left. `k0s datastore prune` calls this and prints the outcomes.
+//!
+//! Invariant: the notes in `datastore.moves` only say where to look. Data is removed only if it is unused now, and it is kept if it
+//! may be the last copy.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use anyhow::{Context, Result, ensure};
+use worker::host::paths::Paths;
+
+use super::files;
+use super::leftover::{self, Found, Leftover};
+use crate::config::Storage;
+use crate::datastore::moves::Moves;
+use crate::operation::move_record::{self, Board};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    Remove,
+    DryRun,
+}
+
+/// What happened to one file or database, which the text names.
+#[derive(Debug)]
+pub enum Outcome {
+    /// In a dry run, it would be removed.
+    Removed(String),
+    Kept(String, Reason),
+    Unreachable(anyhow::Error),
+}
+
+/// The reason for keeping data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    InUse,
+    Unknown,
+    LastCopy,
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Reason::InUse => "this data is in use",
+            Reason::Unknown => {
+                "the database has changed since the move, so another controller or cluster may be using it; drop it yourself if none does"
+            }
+            Reason::LastCopy => {
+                "the datastore in use does not continue this data, which may be the last copy; remove it yourself if you do not need it"
+            }
+        })
+    }
+}
+
+/// `storage` and `board` are those of the running controller.
+pub async fn run(
+    paths: &Paths,
+    (storage, board): (&Storage, &Board),
+    mode: Mode,
+    mut report: impl FnMut(Outcome) -> Result<()>,
+) -> Result<()> {
+    // Read first: a move that begins later is not among them.
+    let Moves { unused, switch, last, .. } = Moves::read(paths)?;
+    board.refuse_in_flight().await?;
+    ensure!(switch.is_none(), "this controller has not finished its move: see `k0s status`");
+    let seen = board.read().await?;
+    // The record of a move is never deleted. A store without one began empty, or was restored from an older backup.
+    let predates_moves = seen.record.is_none();
+
+    let retired = files::retired(paths)?;
+    let used = files::in_use(&storage.datastore(&paths.data_dir)?, &retired, paths)?;
+    for path in retired {
+        let name = path.display().to_string();
+        if files::is_needed_by(&path, &used) {
+            report(Outcome::Kept(name, Reason::InUse))?;
+        } else if predates_moves && last.is_some() {
+            report(Outcome::Kept(name, Reason::LastCopy))?;
+        } else {
+            if mode == Mode::Remove {
+                files::remove(&path)?;
+            }
+            report(Outcome::Removed(name))?;
+        }
+    }
+
+    // Several attempts may have used one database.
+    let mut handled = BTreeSet::new();
+    for (id, target) in &unused {
+        let database =
+            move_record::database(&target.datastore(storage, paths)?).context("it is no database")?;
+        let name = format!("the tables in the {}", database.address);
+        let found = match leftover::find(&database, seen.cluster_id, &unused).await {
+            Ok(found) => found.filter(|found| handled.insert(found.cluster_id)),
+            Err(error) => {
+                report(Outcome::Unreachable(error))?;
+                continue;
+            }
+        };
+        match found.map(|Found { kind, .. }| kind) {
+            None => {}
+            Some(Leftover::InUse) => report(Outcome::Kept(name, Reason::InUse))?,
+            Some(Leftover::Unknown) => report(Outcome::Kept(name, Reason::Unknown))?,
+            Some(Leftover::Retired | Leftover::Copy { .. }) if predates_moves => {
+                report(Outcome::Kept(name, Reason::LastCopy))?;
+            }
+            Some(Leftover::Retired | Leftover::Copy { .. }) => {
+                if mode == Mode::Remove {
+                    database.drop_store().await?;
+                }
+                report(Outcome::Removed(name))?;
+            }
+        }
+        if mode == Mode::Remove {
+            Moves::update(paths, |moves| drop(moves.unused.remove(id)))?;
+        }
+    }
+    Ok(())
+}

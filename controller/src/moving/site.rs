@@ -1,0 +1,104 @@
+//! This controller, as far as its datastore depends on it.
+
+use anyhow::{Result, ensure};
+use kine_rs::backend::SqlHealth;
+use kine_rs::config::Config;
+use tokio::sync::watch;
+use worker::host::paths::Paths;
+use worker::supervise::Group;
+
+use super::etcd_child;
+use crate::config::{Datastore, Spec};
+use crate::datastore::members::Place;
+use crate::datastore::moves::Moves;
+use crate::datastore::store::Store;
+use crate::datastore::{self, InUse, StartOptions, existing, upstream_etcd};
+use crate::os::accounts::Accounts;
+
+/// How kube-apiserver reaches an external etcd.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Route {
+    #[default]
+    Direct,
+    /// It must restart, to use the datastore's socket.
+    Changing,
+    Socket,
+}
+
+pub struct Site {
+    pub paths: Paths,
+    pub accounts: Accounts,
+    /// With the storage in use.
+    pub spec: Spec,
+    /// The place that the configuration names; `None` if the cluster had left it before the start.
+    pub configured: Option<String>,
+    /// No other controller may share the datastore.
+    pub is_single: bool,
+    /// `--sole-controller`.
+    pub is_sole: bool,
+    /// Settings that do not depend on the storage.
+    pub base: Config,
+    pub route: watch::Sender<Route>,
+}
+
+impl Site {
+    /// The address tells controllers apart that have the same host name.
+    pub fn name_with(spec: &Spec) -> String {
+        let name = spec.storage.etcd.member_name().map_or_else(datastore::member_name, str::to_owned);
+        format!("{name} ({})", crate::config::join_host_port(spec.api.address, spec.api.port.get()))
+    }
+
+    pub(super) fn name(&self) -> String {
+        Site::name_with(&self.spec)
+    }
+
+    pub(super) fn datastore(&self) -> Result<Datastore> {
+        Ok(self.spec.datastore(&self.paths.data_dir)?)
+    }
+
+    pub(super) fn place(&self) -> Result<String> {
+        Ok(existing::place(&self.datastore()?, &self.paths))
+    }
+
+    pub(super) fn is_configured(&self) -> Result<bool> {
+        Ok(self.configured == Some(self.place()?))
+    }
+
+    /// True if the data is on the controllers' own disks.
+    pub(super) fn is_local(&self) -> Result<bool> {
+        Ok(matches!(self.datastore()?, Datastore::Raft { .. } | Datastore::Sqlite { .. }))
+    }
+
+    pub(super) fn options(&self, place: Option<Place>, health: SqlHealth) -> StartOptions<'_> {
+        let Site { paths, accounts, spec, base, .. } = self;
+        StartOptions {
+            paths,
+            accounts,
+            place,
+            health,
+            is_single: self.is_single,
+            serving_nice: base.serving_nice,
+            timing: spec.storage.etcd.timing(),
+        }
+    }
+
+    pub(super) async fn open(
+        &self,
+        place: Option<Place>,
+        health: SqlHealth,
+        etcd: &mut Group,
+    ) -> Result<Store> {
+        let datastore = self.datastore()?;
+        if !existing::runs_etcd(&datastore, &self.paths) {
+            return Ok(Store::open(&datastore, self.options(place, health), self.base.clone()).await?);
+        }
+        ensure!(
+            !self.is_single || upstream_etcd::read_alone(&self.paths.etcd_dir()).is_ok(),
+            "this machine's etcd has other members: start without --single and --sole-controller"
+        );
+        Moves::update(&self.paths, |moves| moves.runs_etcd = true)?;
+        let (component, address) = etcd_child::prepare(&self.paths, &self.spec)?;
+        etcd.apply(vec![vec![component]]).await?;
+        Ok(Store::of_etcd(InUse { is_upstream: true, ..InUse::new(datastore, health) }, address))
+    }
+}

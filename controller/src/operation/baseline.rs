@@ -1,0 +1,112 @@
+//! The result of `k0s check` before an upgrade, and the rule for which failures count against the new release. Pure.
+
+use serde::{Deserialize, Serialize};
+
+use crate::operation::probe::{Failed, Probe};
+
+/// The add-ons without which pods have no network.
+pub const NETWORK: [&str; 4] = ["calico-node", "coredns", "kube-proxy", "kube-router"];
+/// Signs of the cluster's own policies in the cause of a failure.
+const OF_POLICIES: [&str; 4] = ["denied", "quota", "PodSecurity", "webhook"];
+
+/// Two releases read it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Baseline {
+    pub failed: Vec<Failed>,
+    /// The nodes that were running.
+    pub nodes: Vec<String>,
+    /// The machines on which not all probes could run.
+    pub silent: Vec<String>,
+}
+
+/// True if this failure counts against the new release. Without a baseline for its machine, only a vital one does.
+pub fn counts(baseline: Option<&Baseline>, now: &Failed) -> bool {
+    let Some(baseline) = baseline else { return is_vital(now) };
+    let was_unknown =
+        now.probe != Probe::SystemPods && baseline.silent.iter().any(|machine| now.concerns(machine));
+    !baseline.failed.iter().any(|before| explains(before, now)) && (!was_unknown || is_vital(now))
+}
+
+pub fn is_vital(failed: &Failed) -> bool {
+    match failed.probe {
+        _ if OF_POLICIES.iter().any(|sign| failed.cause.replace("permission denied", "").contains(sign)) => {
+            false
+        }
+        Probe::Write | Probe::Pod | Probe::Service | Probe::Dns | Probe::Check => true,
+        Probe::PodToPod => !is_between_nodes(failed),
+        Probe::SystemPods => NETWORK.contains(&failed.part.as_str()),
+        _ => false,
+    }
+}
+
+fn is_between_nodes(failed: &Failed) -> bool {
+    failed.subject.split_once(" to ").is_some_and(|(from, to)| from != to)
+}
+
+fn explains(before: &Failed, now: &Failed) -> bool {
+    let is_alike = (before.probe, &before.part) == (now.probe, &now.part);
+    match before.probe {
+        // The probes that depend on these have not run.
+        Probe::Write => is_alike || !is_vital(now),
+        Probe::Pod | Probe::Api if now.concerns(&before.subject) => true,
+        // A drain moves pods, and each check pairs other nodes.
+        Probe::SystemPods => is_alike,
+        Probe::PodToPod if is_between_nodes(now) => {
+            is_alike && before.subject.split(" to ").any(|node| now.concerns(node))
+        }
+        _ => is_alike && (before.subject == now.subject || before.subject.is_empty()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Probe::*;
+    use super::*;
+
+    fn failed((probe, subject, part): (Probe, &str, &str)) -> Failed {
+        Failed {
+            subject: subject.to_owned(),
+            part: part.to_owned(),
+            ..Failed::of_cluster(probe, "permission denied")
+        }
+    }
+
+    #[test]
+    fn only_a_probe_that_has_passed_before_counts() {
+        let before =
+            [(Pod, "dead", ""), (SystemPods, "a", "mine"), (Status, "a", "routes"), (PodToPod, "a to b", "")];
+        let baseline = Baseline {
+            failed: before.map(failed).into(),
+            silent: vec!["old".to_owned()],
+            ..Baseline::default()
+        };
+        for (now, with_baseline, without) in [
+            ((Pod, "a", ""), true, true),
+            ((Dns, "dead", ""), false, true),
+            ((SystemPods, "b", "mine"), false, false),
+            ((SystemPods, "a", "kube-proxy"), true, true),
+            ((Status, "a", "routes"), false, false),
+            ((Status, "a", "kubelet"), true, false),
+            ((PodToPod, "c to b", ""), false, false),
+            ((PodToPod, "a to a", ""), true, true),
+            ((HostPort, "old", ""), false, false),
+            ((Service, "old", ""), true, true),
+        ] {
+            assert_eq!(
+                [Some(&baseline), None].map(|known| counts(known, &failed(now))),
+                [with_baseline, without],
+                "{now:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_check_that_could_not_run_excuses_no_pod() {
+        let baseline = Baseline { failed: vec![failed((Write, "", ""))], ..Baseline::default() };
+        assert_eq!(
+            [Write, Metrics, Pod].map(|probe| counts(Some(&baseline), &failed((probe, "", "")))),
+            [false, false, true]
+        );
+    }
+}

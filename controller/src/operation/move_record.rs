@@ -1,0 +1,255 @@
+//! The record of a move and each controller's report, shared as JSON under keys that no API shows.
+//!
+//! The keys are mirrored like all others, so the new store has the record up to the mark.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use kine_rs::backend::SqlOptions;
+use kine_rs::snapshot::FENCE;
+use proto::etcdserverpb::alarm_request::AlarmAction;
+use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
+use serde::{Deserialize, Serialize};
+use tonic::transport::Channel;
+use worker::host::paths::Paths;
+
+use crate::config::Datastore;
+use crate::datastore::client::{Client, failed};
+use crate::datastore::members::Place;
+use crate::datastore::moves::Target;
+pub use crate::datastore::moves::{KEY, State};
+use crate::pki::seal::Seal;
+
+/// Followed by a controller's name.
+const REPORTS: &str = "/k0s/move/";
+const END: &str = "/k0s/move0";
+/// The `etcdPrefix` of the external etcd that the cluster came from, unless that was `/registry`.
+pub const PREFIX: &str = "/k0s/etcd-prefix";
+const SEALED: &[u8] = b"k0s-move-1:";
+/// Longer than an election.
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Record {
+    pub id: u64,
+    pub state: State,
+    /// Cluster id of the old store.
+    pub from: u64,
+    /// For messages.
+    pub to: String,
+    /// The controller that copies.
+    pub leader: String,
+    /// One name for each controller that must take part.
+    pub controllers: Vec<String>,
+    /// Of a new raft group, until the old store has stopped.
+    pub peer_port: u16,
+    pub is_dry_run: bool,
+    /// [`Secrets`], in hexadecimal.
+    pub sealed: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Secrets {
+    pub target: Target,
+    /// Certificate and key of a new raft group's CA.
+    pub ca: Option<[String; 2]>,
+}
+
+/// The steps that a controller completes in a move, in order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Step {
+    #[default]
+    Begun,
+    Checked,
+    /// It has reached the peer ports of the others.
+    Connected,
+    /// Its API server uses the datastore's socket.
+    Routed,
+    Copied,
+    /// It has the new store open and up to date.
+    Joined,
+    /// Its clients wait.
+    Held,
+    /// In the new store: its files are in their places.
+    Done,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Report {
+    pub id: u64,
+    pub step: Step,
+    pub peer_address: String,
+    /// The leader's work: its name, bytes done, and bytes in all.
+    pub progress: Option<(String, u64, u64)>,
+    /// From the leader: the controller that joins the new group next.
+    pub invited: Option<(String, Place)>,
+    /// From the leader: a database may have its copy, which outlives a move that fails.
+    #[serde(default)]
+    pub leaves_copy: bool,
+    /// When it was last written.
+    #[serde(skip)]
+    pub revision: i64,
+}
+
+#[derive(Default)]
+pub struct Seen {
+    pub record: Option<Record>,
+    /// Of the record's last change; 0 if there is none.
+    version: i64,
+    /// Those for this record, by controller.
+    pub reports: BTreeMap<String, Report>,
+    pub revision: i64,
+    pub cluster_id: u64,
+}
+
+impl Secrets {
+    pub fn seal(&self, paths: &Paths) -> io::Result<String> {
+        Ok(hex::encode(seal(paths)?.close(self)?))
+    }
+}
+
+impl Record {
+    pub fn secrets(&self, paths: &Paths) -> Result<Secrets> {
+        seal(paths)?
+            .open(&hex::decode(&self.sealed)?)
+            .context("its pki/sa.key differs from that of the other controllers")
+    }
+
+    /// The record in a database, whose store need not be open.
+    pub async fn in_database(database: &SqlOptions) -> Result<Option<Record>> {
+        Ok(database.last_value(KEY.as_bytes()).await?.and_then(|text| serde_json::from_slice(&text).ok()))
+    }
+}
+
+fn seal(paths: &Paths) -> io::Result<Seal> {
+    Seal::derived(SEALED, &[paths.pki("sa.key")])
+}
+
+pub fn database(datastore: &Datastore) -> Option<SqlOptions> {
+    let (Datastore::Postgres(address) | Datastore::Mysql(address)) = datastore else { return None };
+    Some(address.clone().into())
+}
+
+/// The record and the reports in one store.
+pub struct Board {
+    channel: Channel,
+    client: Client,
+}
+
+impl Board {
+    pub fn of(channel: Channel) -> Board {
+        Board { client: channel.clone().into(), channel }
+    }
+
+    pub async fn read(&self) -> Result<Seen> {
+        let request = RangeRequest { key: KEY.into(), range_end: END.into(), ..RangeRequest::default() };
+        let reply = answer(self.client.keys().range(request)).await?.map_err(failed)?.into_inner();
+        let header = reply.header.unwrap_or_default();
+        let mut seen = Seen { revision: header.revision, cluster_id: header.cluster_id, ..Seen::default() };
+        for pair in reply.kvs {
+            if pair.key == KEY {
+                (seen.record, seen.version) = (Some(serde_json::from_slice(&pair.value)?), pair.mod_revision);
+            } else if let (Some(name), Some(record), Ok(report)) = (
+                pair.key.strip_prefix(REPORTS.as_bytes()),
+                &seen.record,
+                serde_json::from_slice::<Report>(&pair.value),
+            ) && report.id == record.id
+            {
+                seen.reports.insert(
+                    String::from_utf8_lossy(name).into_owned(),
+                    Report { revision: pair.mod_revision, ..report },
+                );
+            }
+        }
+        Ok(seen)
+    }
+
+    pub async fn record(&self) -> Result<Option<Record>> {
+        Ok(self.read().await?.record)
+    }
+
+    /// Waits for a change of the record after a revision.
+    pub(crate) async fn changed(&self, after: i64) -> Result<()> {
+        let mut replies = self.client.watch_range(KEY, "", after + 1).await?;
+        loop {
+            let reply =
+                replies.message().await?.filter(|reply| !reply.canceled).context("the watch has ended")?;
+            if !reply.events.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns false if the record has changed since it was seen.
+    pub async fn replace(&self, seen: &Seen, record: &Record) -> Result<bool> {
+        Ok(answer(self.client.replace(KEY, seen.version, serde_json::to_vec(record)?)).await??)
+    }
+
+    /// Changes the state of a move if it is still in flight. Returns the store's record afterwards.
+    pub(crate) async fn advance(&self, id: u64, state: State) -> Result<Option<Record>> {
+        loop {
+            let seen = self.read().await?;
+            let Some(record) =
+                seen.record.clone().filter(|record| record.id == id && record.state.is_in_flight())
+            else {
+                return Ok(seen.record);
+            };
+            let state = match &state {
+                State::Failed(reason) if seen.reports.values().any(|report| report.leaves_copy) => {
+                    State::Failed(format!(
+                        "{reason}. An outdated copy may remain in {}, so keep the old storage in k0s.yaml. Repeat the move to replace \
+                         the copy, or remove it with `k0s datastore prune` on {}",
+                        record.to, record.leader
+                    ))
+                }
+                state => state.clone(),
+            };
+            let record = Record { state, ..record };
+            if self.replace(&seen, &record).await? {
+                return Ok(Some(record));
+            }
+        }
+    }
+
+    /// Ends a move with the old store in use, unless it has switched.
+    pub async fn end(&self, id: u64, reason: String) -> Result<Option<Record>> {
+        self.advance(id, State::Failed(reason)).await
+    }
+
+    pub(crate) async fn report(&self, name: &str, report: &Report) -> Result<()> {
+        answer(self.client.put(&format!("{REPORTS}{name}"), serde_json::to_vec(report)?)).await??;
+        Ok(())
+    }
+
+    /// Makes the store refuse every write, whoever sends it. etcd and all our releases do that under this alarm.
+    pub async fn fence(&self) -> Result<()> {
+        let request = AlarmRequest {
+            action: AlarmAction::Activate.into(),
+            member_id: FENCE,
+            alarm: AlarmType::Corrupt.into(),
+        };
+        answer(MaintenanceClient::new(self.channel.clone()).alarm(request)).await?.map_err(failed)?;
+        Ok(())
+    }
+
+    pub async fn refuse_in_flight(&self) -> Result<()> {
+        let is_in_flight = self.record().await?.is_some_and(|record| record.state.is_in_flight());
+        ensure!(
+            !is_in_flight,
+            "the datastore is being moved: wait for the end, or run `k0s datastore move --cancel`"
+        );
+        Ok(())
+    }
+}
+
+pub async fn answer<T>(request: impl Future<Output = T>) -> Result<T> {
+    tokio::time::timeout(ANSWER_WITHIN, request)
+        .await
+        .ok()
+        .with_context(|| format!("the datastore does not answer within {ANSWER_WITHIN:?}"))
+}

@@ -1,0 +1,63 @@
+//! The probes of `k0s check` and their failures, in the form in which machines of different releases store and exchange them.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// In the order of the output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Probe {
+    Status,
+    Write,
+    Api,
+    Admission,
+    Pod,
+    PodToPod,
+    Service,
+    HostPort,
+    Dns,
+    Logs,
+    Exec,
+    SystemPods,
+    Metrics,
+    VirtualAddress,
+    Clock,
+    Certificates,
+    Disk,
+    /// The check itself. It appears only if something has kept it from its work.
+    #[serde(other)]
+    Check,
+}
+
+/// A probe that has failed. Machines of different releases exchange it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failed {
+    pub probe: Probe,
+    pub subject: String,
+    /// Tells apart the faults of one subject: a workload, or the subject of a machine's problem.
+    pub part: String,
+    pub cause: String,
+}
+
+impl Failed {
+    pub fn of_cluster(probe: Probe, cause: impl Into<String>) -> Failed {
+        Failed { probe, subject: String::new(), part: String::new(), cause: cause.into() }
+    }
+
+    pub fn concerns(&self, machine: &str) -> bool {
+        self.subject.split(" to ").any(|named| named == machine)
+    }
+}
+
+impl fmt::Display for Failed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let place = if self.subject.is_empty() { String::new() } else { format!(" for {}", self.subject) };
+        write!(
+            f,
+            "the probe {} fails{place}: {}",
+            serde_json::json!(self.probe),
+            self.cause.replace(char::is_control, " ")
+        )
+    }
+}

@@ -1,0 +1,88 @@
+//! The record of the last upgrade, `<data>/upgrade/record.json`.
+//!
+//! Two releases read and write it, so fields may be added, but none may change its meaning.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
+
+const DIRECTORY: Access = Access::new(0o700);
+/// The file is filled up with blanks to this size, so that it can be rewritten in its place when the disk is full.
+const FILE_BYTES: usize = 4096;
+const REASON_BYTES_MAX: usize = 1024;
+pub const BY_HAND: &str = "`k0s upgrade --rollback` was run";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    /// The installed file is the old one, which runs the new one.
+    Trial,
+    Installed,
+    RolledBack,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    pub id: String,
+    pub installed: PathBuf,
+    pub from: String,
+    pub to: String,
+    /// Time in which the new release must become healthy, at each start.
+    pub seconds: u64,
+    /// Starts of the trial so far.
+    pub starts: u32,
+    pub state: State,
+    /// Why it was rolled back.
+    pub reason: String,
+}
+
+pub(crate) fn file(paths: &Paths) -> PathBuf {
+    paths.upgrade_dir().join("record.json")
+}
+
+pub(crate) fn make_directory(paths: &Paths) -> Result<(), FileError> {
+    files::ensure_directory(&paths.upgrade_dir(), DIRECTORY)
+}
+
+impl Record {
+    /// A record that is damaged or belongs to another user counts as none: the installed file runs.
+    pub fn read(paths: &Paths) -> Result<Option<Record>, FileError> {
+        let file = file(paths);
+        match fs::read(&file) {
+            Ok(text) => {
+                let is_trusted = fs::metadata(&file).is_ok_and(|found| files::is_trusted(&found));
+                Ok(serde_json::from_slice(&text).ok().filter(|_| is_trusted))
+            }
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                Ok(None)
+            }
+            Err(error) => Err(FileError::on("read", &file)(error)),
+        }
+    }
+
+    pub(crate) fn is_on_trial(paths: &Paths) -> bool {
+        matches!(Record::read(paths), Ok(Some(Record { state: State::Trial, .. })))
+    }
+
+    pub(crate) fn write(&self, paths: &Paths) -> Result<(), FileError> {
+        let mut record = self.clone();
+        record.reason.truncate(record.reason.floor_char_boundary(REASON_BYTES_MAX));
+        let file = file(paths);
+        let mut text =
+            serde_json::to_vec(&record).map_err(|error| FileError::on("write", &file)(error.into()))?;
+        text.resize(text.len().max(FILE_BYTES), b' ');
+        make_directory(paths)?;
+        match files::replace(&file, &text, Access::new(0o600)) {
+            Err(full) if full.source.kind() == io::ErrorKind::StorageFull => {
+                let opened = File::options().write(true).open(&file);
+                opened
+                    .and_then(|mut opened| opened.write_all(&text).and_then(|()| opened.sync_all()))
+                    .map_err(|_| full)
+            }
+            written => written,
+        }
+    }
+}

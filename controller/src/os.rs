@@ -1,0 +1,9 @@
+//! This process and its operating system: accounts, signals, systemd, HTTPS connections and blocking work.
+//!
+//! Nothing here knows of Kubernetes or of the datastore.
+
+pub(crate) mod accounts;
+pub(crate) mod blocking;
+pub(crate) mod https;
+pub(crate) mod signals;
+pub(crate) mod systemd;

@@ -1,0 +1,153 @@
+//! Asks the programs that k0s will run for their releases. Those of `--bin-dir` and of PATH may be of any.
+//!
+//! A program that is missing, does not answer or does not fit the others gives a warning, and the start goes on. `skew` has the refusals.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+use worker::host::executables::{self, SearchPath};
+use worker::host::paths::{Paths, same_file};
+
+use crate::config::release::{Kubernetes, Release};
+use crate::plan::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+/// The oldest minor release that k0s is tested with.
+const MINOR_MIN: u32 = 33;
+const HELM_MIN: u32 = 4;
+pub const KUBELET: &str = "kubelet";
+/// The only place where an official kubelet looks for containerd, from 1.37 on.
+pub const DEFAULT_CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
+
+/// One of Kubernetes' programs.
+#[derive(Debug, Clone)]
+pub struct Program {
+    pub file: PathBuf,
+    /// `None` if it does not name one.
+    pub release: Option<Kubernetes>,
+}
+
+impl Program {
+    /// `None` if it is missing. Our own builds inside k0s are neither unpacked nor asked.
+    pub async fn ask(paths: &Paths, name: &str) -> Option<Program> {
+        if is_inside(paths, name) {
+            return Some(Program {
+                file: paths.staged_bin_dir().join(name),
+                release: Some(Kubernetes::default()),
+            });
+        }
+        let file = SearchPath::of(paths).find(name).ok()?;
+        let said = output(&file, &["--version"]).await;
+        Some(Program { release: said.trim().strip_prefix("Kubernetes ").and_then(Kubernetes::parse), file })
+    }
+
+    /// Warning about a release that k0s does not know.
+    pub fn doubt(&self) -> Option<String> {
+        let (file, own) = (self.file.display(), Kubernetes::default());
+        match self.release {
+            None => Some(format!(
+                "{file} names no release of Kubernetes with --version: k0s takes it for {own}, and cannot check version skew"
+            )),
+            Some(release) if !(MINOR_MIN..=own.minor).contains(&release.minor) => Some(format!(
+                "{file} is Kubernetes {release}, and this k0s knows 1.{MINOR_MIN} to 1.{}: it may refuse its arguments, and add-ons may not work",
+                own.minor
+            )),
+            Some(_) => None,
+        }
+    }
+
+    /// Warning about a client of kube-apiserver that Kubernetes' version skew policy does not allow.
+    pub fn misfit(&self, name: &str, server: Kubernetes) -> Option<String> {
+        let (release, older_max) = (self.release?, if name == KUBELET { 3 } else { 1 });
+        (release.minor > server.minor || server.minor - release.minor > older_max).then(|| {
+            format!(
+                "{} is Kubernetes {release}, which an API server of {server} does not support, so it may wait for APIs that do not \
+                 exist: use a {name} of 1.{}",
+                self.file.display(),
+                server.minor
+            )
+        })
+    }
+}
+
+fn is_inside(paths: &Paths, name: &str) -> bool {
+    // A file with official programs lacks this one.
+    let payload = executables::installed_file().ok().and_then(|file| payload::Payload::open(&file).ok()?);
+    payload.is_some_and(|payload| payload.has("k0s-decode"))
+        && paths.bin_dir.as_ref().is_none_or(|dir| !dir.join(name).exists())
+}
+
+/// Warnings about the programs of a control plane. `runs` says whether a component is enabled.
+pub async fn warnings(paths: &Paths, server: &Program, runs: impl Fn(&str) -> bool) -> Vec<String> {
+    let (mut warnings, search) = (Vec::from_iter(server.doubt()), SearchPath::of(paths));
+    for name in
+        [KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER].into_iter().filter(|name| runs(name))
+    {
+        let Ok(file) = search.find(name) else { continue };
+        warnings.extend(absence(paths, name, &file));
+        if !same_file(&file, &server.file)
+            && let Some(client) = Program::ask(paths, name).await
+        {
+            warnings.extend(
+                server.release.and_then(|server| client.misfit(name, server)).or_else(|| client.doubt()),
+            );
+        }
+    }
+    if runs("helm") && !is_inside(paths, "helm") {
+        warnings.extend(unusable_helm(&search).await);
+    }
+    warnings
+}
+
+/// Warning about a program that `--bin-dir` lacks, and that was found elsewhere.
+pub fn absence(paths: &Paths, name: &str, found: &Path) -> Option<String> {
+    let expected = paths.bin_dir.as_ref()?.join(name);
+    (expected != found).then(|| {
+        format!("{} is missing or not executable, so k0s runs {}", expected.display(), found.display())
+    })
+}
+
+async fn unusable_helm(search: &SearchPath) -> Option<String> {
+    let file = match search.find("helm") {
+        Ok(file) => file,
+        Err(missing) => return Some(format!("no chart can be installed, because {missing}")),
+    };
+    let said = output(&file, &["version", "--short"]).await;
+    Release::parse(&said).is_none_or(|release| release.kubernetes[0] < HELM_MIN).then(|| {
+        format!(
+            "no chart can be installed, because {} has the version {:?}: replace it with Helm {HELM_MIN}",
+            file.display(),
+            said.trim()
+        )
+    })
+}
+
+/// Empty if the program does not run, or not end.
+async fn output(file: &Path, arguments: &[&str]) -> String {
+    let mut command = Command::new(file);
+    command.args(arguments).env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    let ended =
+        tokio::time::timeout(ANSWER_WITHIN, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
+    ended
+        .ok()
+        .and_then(Result::ok)
+        .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+        .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_may_be_older_than_the_server_but_never_newer() {
+        let release = |minor| Kubernetes { minor, patch: 0 };
+        let allowed = |name| -> Vec<u32> {
+            let program = |minor| Program { file: PathBuf::new(), release: Some(release(minor)) };
+            (30..40).filter(|minor| program(*minor).misfit(name, release(36)).is_none()).collect()
+        };
+        assert_eq!((allowed(KUBELET), allowed(KUBE_SCHEDULER)), (vec![33, 34, 35, 36], vec![35, 36]));
+    }
+}

@@ -1,0 +1,15 @@
+//! Renews certificates, and replaces keys while the cluster runs.
+//!
+//! | module | job |
+//! |---|---|
+//! | `leader` | Gives each controller, system pod and node its turn in a rotation of certificates and CAs. |
+//! | `own_keys` | Takes this controller's turn. |
+//! | `certificates` | Issues this controller's certificates, and renews them before they expire. |
+//! | `secrets_keys` | Rotates the keys that encrypt Secrets, which is independent of the other rotation. |
+//!
+//! `operation::rotation_record` has the phases and their invariant, and `pki` has the files.
+
+pub(crate) mod certificates;
+pub(crate) mod leader;
+pub(crate) mod own_keys;
+pub(crate) mod secrets_keys;

@@ -1,0 +1,179 @@
+//! The certificates of a running node: issued at its start, renewed while it runs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use time::OffsetDateTime;
+use tokio::time::Instant;
+use worker::host::causes::with_causes;
+use worker::host::files::{self, Access};
+use worker::host::paths::Paths;
+use worker::status::problems::{Reporter, Severity};
+
+use crate::operation::rotation_record::Record;
+use crate::os::blocking::blocking;
+use crate::pki::authorities::Signers;
+use crate::pki::certificate::Authority;
+use crate::pki::journal::Journal;
+use crate::pki::succession::Key;
+use crate::pki::{Authorities, Issued, PeerRequest, PkiError, Request, leaves};
+use crate::plan;
+
+/// Time before the end of a CA from which on it is reported. No certificate outlives its CA.
+const CA_ENDS_SOON: time::Duration = time::Duration::days(180);
+
+pub struct Certificates {
+    source: Arc<Source>,
+    issued: Issued,
+    checked: Instant,
+    renewal: Reporter,
+    ca: Reporter,
+}
+
+struct Source {
+    paths: Paths,
+    request: Request,
+    /// Kept since the start: a CA that the user replaces by hand takes effect with the next one, when every component reads it.
+    signers: Signers,
+}
+
+/// One stage of a rotation on this controller.
+pub struct Change {
+    pub record: Record,
+    /// The CAs whose certificates get new keys.
+    pub new_leaves: BTreeSet<Key>,
+}
+
+impl Source {
+    fn issue(
+        authorities: &Authorities,
+        paths: Paths,
+        request: Request,
+    ) -> Result<(Arc<Source>, Issued), PkiError> {
+        let (directory, now) = (paths.pki_dir(), OffsetDateTime::now_utc());
+        Journal::complete(&directory)?;
+        let signers = authorities.establish(&directory, &request, now)?;
+        let issued = leaves::issue(&directory, &signers, &request, now)?;
+        let first = signers
+            .cluster
+            .pem
+            .certificate
+            .split_inclusive("-----END CERTIFICATE-----")
+            .next()
+            .unwrap_or_default();
+        files::ensure(
+            &plan::signing_certificate(&paths),
+            format!("{first}\n").as_bytes(),
+            Access::new(0o644),
+        )?;
+        Ok((Arc::new(Source { paths, request, signers }), issued))
+    }
+}
+
+impl Certificates {
+    pub async fn issue(
+        authorities: Authorities,
+        paths: Paths,
+        request: Request,
+    ) -> Result<Certificates, PkiError> {
+        let (source, issued) = blocking(move || Source::issue(&authorities, paths, request)).await?;
+        let (renewal, ca) = (Reporter::new("certificates"), Reporter::new("CA"));
+        Ok(Certificates { source, issued, checked: Instant::now(), renewal, ca })
+    }
+
+    pub async fn change(&mut self, Change { record, new_leaves }: Change) -> Result<(), String> {
+        let (paths, request) = (self.source.paths.clone(), self.source.request.clone());
+        let change = move || {
+            record.apply(&paths.pki_dir())?;
+            let (source, issued) = Source::issue(&Authorities::Create, paths, request)?;
+            leaves::replace_keys(&source.paths.pki_dir(), &source.signers, &source.request, &new_leaves)?;
+            Ok::<_, tower::BoxError>((source, issued))
+        };
+        (self.source, self.issued) = blocking(change).await.map_err(|error| with_causes(&*error))?;
+        Ok(())
+    }
+
+    /// After a move of the datastore: renews the certificate of its member, too, if it has one.
+    pub async fn set_member(&mut self, peer: Option<PeerRequest>) {
+        if peer.is_some() == self.source.request.peer.is_some() {
+            return;
+        }
+        let (paths, request) = (self.source.paths.clone(), Request { peer, ..self.source.request.clone() });
+        match blocking(move || Source::issue(&Authorities::Create, paths, request)).await {
+            Ok(issued) => (self.source, self.issued) = issued,
+            Err(error) => self.renewal.report(
+                Severity::Error,
+                format!("cannot be renewed: {}", with_causes(&error)),
+                "restart k0s",
+            ),
+        }
+    }
+
+    pub fn cluster_ca(&self) -> &Authority {
+        &self.source.signers.cluster
+    }
+
+    /// Waits until the certificates are due, and completes when they are renewed. Errors are logged, and it tries again. Cancel safe.
+    pub async fn renewed(&mut self) {
+        loop {
+            tokio::time::sleep_until(self.checked + self.issued.check_every()).await;
+            self.checked = Instant::now();
+            let now = OffsetDateTime::now_utc();
+            self.examine_cas(now);
+            if !self.issued.are_due(now) {
+                continue;
+            }
+            let source = Arc::clone(&self.source);
+            match blocking(move || {
+                leaves::issue(&source.paths.pki_dir(), &source.signers, &source.request, now)
+            })
+            .await
+            {
+                Ok(issued) => {
+                    tracing::info!("renewed the certificates");
+                    self.renewal.resolve();
+                    self.issued = issued;
+                    return;
+                }
+                Err(error) => self.renewal.report(
+                    Severity::Error,
+                    format!("cannot be renewed: {}", with_causes(&error)),
+                    "",
+                ),
+            }
+        }
+    }
+
+    fn examine_cas(&self, now: OffsetDateTime) {
+        let Source { paths, signers, .. } = &*self.source;
+        let all = [
+            ("ca.crt", Some(&signers.cluster)),
+            ("front-proxy-ca.crt", Some(&signers.front_proxy)),
+            ("etcd/ca.crt", signers.datastore.as_ref()),
+        ];
+        for (name, ca) in all.into_iter().filter_map(|(name, ca)| Some((name, ca?))) {
+            let file = paths.pki(name);
+            let (shown, ends) = (file.display(), ca.not_after());
+            if std::fs::read_to_string(&file).is_ok_and(|text| text.trim() != ca.pem.certificate.trim()) {
+                return self.ca.report(
+                    Severity::Warning,
+                    format!("{shown} has changed since the start"),
+                    "restart k0s to use it",
+                );
+            }
+            if ends - now < CA_ENDS_SOON {
+                let severity = if ends < now { Severity::NotReady } else { Severity::Warning };
+                let message = format!(
+                    "{shown} is valid until {}, and so is every certificate that it has signed",
+                    ends.date()
+                );
+                return self.ca.report(
+                    severity,
+                    message,
+                    "check the clock, or replace the CA: see `k0s certificate rotate --help`",
+                );
+            }
+        }
+        self.ca.resolve();
+    }
+}

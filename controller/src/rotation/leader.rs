@@ -1,0 +1,152 @@
+//! Publishes the cluster's CAs for the nodes, and leads a rotation of keys: gives one machine or system pod after the other its turn.
+//!
+//! A machine that is off holds up no phase; it gets its turn when it returns. `key_rotation` has the phases and the invariant, `next` decides,
+//! and `survey` answers `k0s certificate`.
+
+mod next;
+pub mod survey;
+mod workloads;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use kube::api::DeleteParams;
+use serde_json::json;
+
+use self::next::{Facts, Step};
+use crate::cluster::context::{Context, SYSTEM};
+use crate::cluster::leases::Roster;
+use crate::cluster::nodes::worker_config::OF_NODES;
+use crate::datastore::secrets;
+use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, api, named};
+use crate::operation::rotation_record::{Phase, Record, Store};
+use crate::pki::succession::{Key, certificates};
+
+/// API servers add their CAs to this ConfigMap and never remove one. Aggregated servers trust all of them.
+const OF_EXTENSIONS: &str = "extension-apiserver-authentication";
+const SUBJECT: &str = "certificates of the cluster";
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Each look lists all nodes and system pods, and this phase may last for weeks.
+const WAITING_LOOK_EVERY: Duration = Duration::from_secs(15);
+const IDLE_LOOK_EVERY: Duration = Duration::from_secs(5);
+
+pub struct Certificates {
+    cx: Context,
+    store: Store,
+    roster: Roster,
+    published: Cache<BTreeMap<String, String>>,
+}
+
+impl Certificates {
+    pub fn new(cx: Context, watches: &mut Watches) -> Certificates {
+        Certificates {
+            store: Store::of(&cx.settings.paths, &cx.own.spec),
+            roster: Roster::new(&cx.settings, cx.own.spec.api.address).with_witnesses(),
+            published: watches.cache(cx.within::<ConfigMap>(SYSTEM), named(OF_NODES), |map| map.data),
+            cx,
+        }
+    }
+
+    fn trusted(&self, kind: Key) -> Result<String, Failure> {
+        let (file, _) = kind.files();
+        let text = std::fs::read_to_string(self.cx.settings.paths.pki(file))
+            .describe(&format!("cannot read pki/{file}"))?;
+        // The user's file may have more than certificates.
+        Ok(text
+            .split_inclusive("-----END CERTIFICATE-----")
+            .filter_map(|part| Some(format!("{}\n", &part[part.rfind("-----BEGIN CERTIFICATE")?..])))
+            .collect())
+    }
+
+    /// Does what must be done once, before the record enters its phase.
+    async fn prepare(&self, record: &Record) -> Result<(), Failure> {
+        if record.phase == Phase::Renew && record.replaces(Key::ServiceAccount) && !self.store.needs_api() {
+            secrets::Store::of(&self.cx.settings.paths)?.seal_anew().await?;
+        }
+        for (kind, field) in
+            [(Key::Cluster, "client-ca-file"), (Key::FrontProxy, "requestheader-client-ca-file")]
+        {
+            if record.phase == Phase::Done && record.replaces(kind) {
+                let patch = json!({"data": {field: self.trusted(kind)?}});
+                api::merge(&self.cx.within::<ConfigMap>(SYSTEM), OF_EXTENSIONS, patch)
+                    .await
+                    .describe(OF_EXTENSIONS)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Part for Certificates {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let (client, published) = (&self.cx.client, self.published.only()?.unwrap_or_default());
+        let (record, version) = self.store.read().await?;
+        let (cas, now) = (self.trusted(Key::Cluster)?, Timestamp::now().as_second());
+        let mut facts = Facts { record, version, cas, published, now, ..Facts::default() };
+        if facts.record.phase == Phase::Done {
+            facts.record.check_dropped(&self.cx.settings.paths.pki_dir())?;
+            return Ok(facts);
+        }
+        facts.controllers = self.roster.running(client).await?;
+        facts.nodes = workloads::nodes(client).await?;
+        if facts.record.phase == Phase::Issue && facts.record.replaces(Key::Cluster) {
+            let of_pods = self
+                .cx
+                .within::<ConfigMap>(SYSTEM)
+                .get_opt("kube-root-ca.crt")
+                .await?
+                .and_then(|map| map.data?.remove("ca.crt"));
+            facts.pods_lack_ca = of_pods.is_some_and(|text| {
+                certificates(&facts.cas).iter().any(|ca| !certificates(&text).contains(ca))
+            });
+        }
+        if matches!(facts.record.phase, Phase::Renew | Phase::Waiting) && facts.record.concerns_pods() {
+            let provider = self.cx.desired.borrow().config.spec.network.provider;
+            facts.workloads = workloads::of_system(client, provider).await?;
+        }
+        Ok(facts)
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<Step>) {
+        let step = next::step(&facts);
+        decision.again_after = Some(match facts.record.phase {
+            Phase::Done => IDLE_LOOK_EVERY,
+            Phase::Waiting if step.is_none() && facts.record.activity.is_empty() => WAITING_LOOK_EVERY,
+            _ => LOOK_EVERY,
+        });
+        if let Some(step) = step {
+            decision.step(Subject::warning(SUBJECT), step);
+        }
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        // After a conflict, the next round decides anew.
+        match step {
+            Step::Save(record, version) => drop(self.store.replace(*version, record).await?),
+            Step::Enter(record, version) => {
+                self.prepare(record).await?;
+                self.store.replace(*version, record).await?;
+            }
+            Step::Publish(data) => {
+                let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": OF_NODES}, "data": data});
+                api::apply(&self.cx.within::<ConfigMap>(SYSTEM), &map)
+                    .await
+                    .describe("cannot give them to the nodes")?;
+            }
+            Step::Delete(pod) => {
+                let deleted = self.cx.within::<Pod>(SYSTEM).delete(pod, &DeleteParams::default()).await;
+                api::optional(deleted).describe(&format!("cannot replace the pod {pod}"))?;
+            }
+        }
+        Ok(())
+    }
+}

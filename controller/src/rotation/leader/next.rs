@@ -1,0 +1,224 @@
+//! The leader's next step in a rotation of keys. Pure.
+//!
+//! In every phase the controllers come first, then the system pods, then the nodes: metrics-server must trust a new CA before a kubelet
+//! serves with it.
+
+use std::collections::BTreeMap;
+
+use super::workloads::{Node, Workloads};
+use crate::cluster::leases::PREFIX;
+use crate::operation::rotation_record::{Phase, Record, Replaced, Version};
+use crate::pki::journal::Stage;
+
+/// Seconds without a lease or a sign of life after which a controller loses its turn.
+const CONTROLLER_SILENT_MAX: i64 = 60;
+/// Seconds after which the next node gets its turn, too.
+const NODE_WITHIN: i64 = 120;
+
+#[derive(Default)]
+pub struct Facts {
+    pub record: Record,
+    pub version: Version,
+    /// This controller's `ca.crt`.
+    pub cas: String,
+    pub published: BTreeMap<String, String>,
+    /// The leases of those that run, the leader's last. `None` until that is known.
+    pub controllers: Option<Vec<String>>,
+    pub nodes: BTreeMap<String, Node>,
+    pub workloads: Workloads,
+    /// kube-controller-manager has not published the new CA yet.
+    pub pods_lack_ca: bool,
+    pub now: i64,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    Save(Record, Version),
+    /// Saves a record that has entered its next phase.
+    Enter(Record, Version),
+    Publish(BTreeMap<&'static str, String>),
+    Delete(String),
+}
+
+pub fn step(facts: &Facts) -> Option<Step> {
+    let mut record = facts.record.clone();
+    if record.phase == Phase::Done {
+        return publish(facts, None);
+    }
+    let save = |mut record: Record, activity| {
+        record.activity = activity;
+        (record != facts.record).then_some(Step::Save(record, facts.version))
+    };
+    if let Some(name) = controller_in_turn(&mut record, facts.controllers.as_ref()?, facts.now) {
+        return save(record, format!("waiting for the controller {}", name.trim_start_matches(PREFIX)));
+    }
+    if facts.pods_lack_ca {
+        return save(record, "waiting for kube-controller-manager to give pods the new CA".to_owned());
+    }
+    let of_nodes = record.step_of_nodes(record.phase.stage()).filter(|_| record.phase != Phase::Issue);
+    // All controllers are at this stage, so the leader's file is the cluster's.
+    if let Some(step) = publish(facts, of_nodes.clone()).filter(|_| record.phase != Phase::Issue) {
+        return Some(step);
+    }
+    if let Some(Replaced { name, workload, .. }) = pod_in_turn(&mut record, facts) {
+        let exists = facts.workloads[&workload].iter().any(|pod| pod.name == name);
+        return save(record, format!("replacing the system pod {name}"))
+            .or(exists.then_some(Step::Delete(name)));
+    }
+    if let Some(name) = of_nodes.and_then(|step| node_in_turn(&mut record, &step, facts)) {
+        return save(record, format!("waiting for the node {name}"));
+    }
+    let phase = match record.phase {
+        Phase::Trust => Phase::Issue,
+        Phase::Issue => Phase::Renew,
+        Phase::Renew if !record.keys.is_empty() => Phase::Waiting,
+        Phase::Waiting => return save(record, String::new()),
+        Phase::Renew | Phase::Drop | Phase::Done => Phase::Done,
+    };
+    record.enter(phase);
+    record.lacks_archive |= matches!(phase, Phase::Renew | Phase::Done) && !record.keys.is_empty();
+    if phase == Phase::Renew {
+        record.issued_at = facts.now;
+    }
+    Some(Step::Enter(record, facts.version))
+}
+
+fn publish(facts: &Facts, step: Option<String>) -> Option<Step> {
+    let data = BTreeMap::from([
+        ("ca.crt", facts.cas.clone()),
+        ("step", step.unwrap_or_default()),
+        ("nodes", facts.record.nodes.keys().cloned().collect::<Vec<_>>().join(",")),
+        ("newKeys", (facts.record.phase.stage() == Stage::Issue).to_string()),
+    ]);
+    data.iter().any(|(key, text)| facts.published.get(*key) != Some(text)).then_some(Step::Publish(data))
+}
+
+/// A controller whose components do not come back keeps its turn, so a fault takes down no second one.
+fn controller_in_turn(record: &mut Record, running: &[String], now: i64) -> Option<String> {
+    let lags = |name: &String| !record.has_reached(name, record.phase.stage());
+    let is_at_work = |(name, sign): &(String, i64)| {
+        lags(name) && (running.contains(name) || now - sign < CONTROLLER_SILENT_MAX)
+    };
+    let next = running.iter().find(|name| lags(name)).map(|name| (name.clone(), now));
+    record.controller = record.controller.clone().filter(is_at_work).or(next);
+    Some(record.controller.clone()?.0)
+}
+
+/// The replacement of a pod that was not ready is not awaited.
+fn pod_in_turn(record: &mut Record, facts: &Facts) -> Option<Replaced> {
+    let is_alive = |node: &String| facts.nodes.get(node).is_some_and(|node| node.is_alive);
+    let is_in_flight = |old: &Replaced| {
+        let Some(pods) = facts.workloads.get(&old.workload).filter(|_| is_alive(&old.node)) else {
+            return false;
+        };
+        pods.iter().any(|pod| pod.name == old.name)
+            || old.ready.contains(&old.name)
+                && !pods.iter().any(|pod| pod.is_ready && !old.ready.contains(&pod.name))
+    };
+    let next = facts.workloads.iter().find_map(|(workload, pods)| {
+        let old = pods.iter().find(|pod| pod.created < record.issued_at && is_alive(&pod.node))?;
+        let ready = pods.iter().filter(|pod| pod.is_ready).map(|pod| pod.name.clone()).collect();
+        Some(Replaced { name: old.name.clone(), node: old.node.clone(), workload: workload.clone(), ready })
+    });
+    record.pod = record.pod.take().filter(is_in_flight).or(next);
+    record.pod.clone()
+}
+
+fn node_in_turn(record: &mut Record, step: &String, facts: &Facts) -> Option<String> {
+    let lags = |node: &Node| node.is_alive && node.can_follow && node.step.as_ref() != Some(step);
+    record.nodes.retain(|name, _| facts.nodes.get(name).is_some_and(lags));
+    if let Some((name, _)) = record.nodes.iter().find(|(_, since)| facts.now - **since < NODE_WITHIN) {
+        return Some(name.clone());
+    }
+    let (name, _) =
+        facts.nodes.iter().find(|(name, node)| lags(node) && !record.nodes.contains_key(*name))?;
+    record.nodes.insert(name.clone(), facts.now);
+    Some(name.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::workloads::Pod;
+    use super::*;
+    use crate::pki::succession::Key;
+
+    /// Controllers a and b, nodes m and n, and a system pod on each node.
+    fn cluster(keys: &[Key], phase: Phase) -> Facts {
+        let mut facts =
+            Facts { controllers: Some(vec!["a".into(), "b".into()]), now: 1000, ..Facts::default() };
+        (facts.record.keys, facts.record.phase) =
+            (keys.iter().map(|key| (*key, String::new())).collect(), phase);
+        facts.nodes = ["m", "n"]
+            .map(|name| (name.into(), Node { is_alive: true, can_follow: true, step: None }))
+            .into();
+        if facts.record.concerns_pods() {
+            let pods = ["m", "n"].map(|node| Pod {
+                name: format!("p{node}"),
+                node: node.into(),
+                created: 1,
+                is_ready: true,
+            });
+            facts.workloads.insert("p".into(), pods.into());
+        }
+        facts
+    }
+
+    /// Takes all steps that are due, and lets everything but `stuck` answer. Returns the phases and the turns in their order.
+    fn run(facts: &mut Facts, stuck: &str) -> String {
+        let mut events = Vec::new();
+        while let Some(step) = step(facts) {
+            match step {
+                Step::Enter(record, _) => {
+                    events.push(format!("{:?}", record.phase));
+                    facts.record = record;
+                }
+                Step::Save(mut record, _) => {
+                    events.extend(record.activity.split_whitespace().last().map(str::to_owned));
+                    let answered = record.controller.clone().filter(|(name, _)| name != stuck);
+                    record.reached.extend(answered.map(|(name, _)| (name, record.phase.stage())));
+                    facts.record = record;
+                }
+                Step::Publish(data) => {
+                    for name in data["nodes"].split_terminator(',').filter(|name| *name != stuck) {
+                        facts.nodes.get_mut(name).unwrap().step = Some(data["step"].clone());
+                    }
+                    facts.published = data.into_iter().map(|(key, text)| (key.to_owned(), text)).collect();
+                }
+                Step::Delete(name) => {
+                    let pod = facts.workloads.values_mut().flatten().find(|pod| pod.name == name).unwrap();
+                    (pod.name, pod.created, pod.is_ready) = (format!("{name}2"), facts.now, name != stuck);
+                }
+            }
+        }
+        events.join(" ")
+    }
+
+    #[test]
+    fn each_key_restarts_only_what_it_concerns_and_nothing_follows_a_fault() {
+        for (keys, phase, stuck, expected) in [
+            (&[Key::Cluster][..], Phase::Trust, "", "a b m n Issue a b Renew pm pn m n Waiting"),
+            (&[Key::Cluster], Phase::Drop, "", "a b m n Done"),
+            (&[Key::ServiceAccount], Phase::Trust, "", "a b Issue a b Renew pm pn m n Waiting"),
+            (&[Key::FrontProxy], Phase::Trust, "", "a b Issue a b Renew Waiting"),
+            (&[], Phase::Issue, "", "a b Renew m n Done"),
+            (&[Key::Cluster], Phase::Trust, "a", "a"),
+            (&[Key::Cluster], Phase::Trust, "m", "a b m"),
+            (&[Key::Cluster], Phase::Issue, "pm", "a b Renew pm"),
+        ] {
+            assert_eq!(run(&mut cluster(keys, phase), stuck), expected);
+        }
+    }
+
+    #[test]
+    fn machines_that_are_off_get_their_turn_when_they_return() {
+        let mut facts = cluster(&[Key::Cluster], Phase::Trust);
+        facts.nodes.get_mut("n").unwrap().is_alive = false;
+        assert_eq!(run(&mut facts, "b"), "a b");
+        let both = facts.controllers.replace(vec!["a".into()]);
+        assert_eq!(run(&mut facts, "b"), "");
+        facts.now += CONTROLLER_SILENT_MAX;
+        assert_eq!(run(&mut facts, "b"), "m Issue a Renew pm m Waiting");
+        (facts.controllers, facts.nodes.get_mut("n").unwrap().is_alive) = (both, true);
+        assert_eq!(run(&mut facts, ""), "b pn n");
+    }
+}

@@ -1,0 +1,115 @@
+//! Asks the cluster what stands in the way of a rotation, and what still depends on the old keys. Only reads.
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::workloads;
+use crate::cluster::leases::{self, NODE, ON_TRIAL, PREFIX};
+use crate::kubernetes::reconcile::api;
+use crate::kubernetes::reconcile::leadership::{LEASE, NAMESPACE};
+use crate::kubernetes::resources::plan::Plan;
+use crate::operation::rotation_record::Record;
+use crate::pki::journal::Stage;
+use crate::pki::succession::Key;
+
+/// Objects have their namespace before the name.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Dependents {
+    /// Names of their leases.
+    pub controllers: Vec<String>,
+    pub nodes: Vec<String>,
+    pub pods: Vec<String>,
+    pub token_secrets: Vec<String>,
+}
+
+/// The reason why no rotation may begin now.
+pub async fn obstacle(client: &Client) -> kube::Result<Option<String>> {
+    let plan = api::optional(Plan::api(client).get(crate::kubernetes::resources::plan::NAME).await)?;
+    if plan.is_some_and(|plan| plan.status.is_none_or(|status| !status.state.is_final())) {
+        return Ok(Some("a Plan is upgrading the cluster: wait for its end, or delete it".to_owned()));
+    }
+    if let Some(machine) = leases::of_upstream(client).await?.iter().find_map(leases::machine) {
+        return Ok(Some(format!(
+            "the controller {} runs upstream's k0s, or an old release: upgrade it first",
+            machine.node
+        )));
+    }
+    let runs = |lease: &&Lease| {
+        let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
+        renewed.is_some_and(|renewed| Timestamp::now() < renewed.0 + LEASE)
+    };
+    let all = leases::with_witnesses(&Api::namespaced(client.clone(), NAMESPACE)).await?;
+    // A sole controller does not renew its lease, and the command looks at its own machine.
+    Ok(all.iter().filter(runs).filter(|_| all.len() > 1).find_map(|lease| {
+        let reason = match lease.annotations().get(ON_TRIAL).map(String::as_str) {
+            None => "has a release that cannot take part: upgrade it first",
+            Some("true") => "is trying an upgrade: wait for its end",
+            Some(_) => return None,
+        };
+        Some(format!("the controller {} {reason}", lease.name_any().trim_start_matches(PREFIX)))
+    }))
+}
+
+pub async fn dependents(client: &Client, record: &Record) -> kube::Result<Dependents> {
+    let all = leases::with_witnesses(&Api::namespaced(client.clone(), NAMESPACE)).await?;
+    let mut found = Dependents::default();
+    for lease in &all {
+        // A machine whose address has changed has several.
+        let mut of_machine =
+            all.iter().filter(|other| other.annotations().get(NODE) == lease.annotations().get(NODE));
+        if !of_machine.any(|other| record.has_reached(&leases::key(other), Stage::Issue)) {
+            found.controllers.push(lease.name_any());
+        }
+    }
+    if let step @ Some(_) = record.step_of_nodes(Stage::Issue) {
+        found.nodes = workloads::nodes(client)
+            .await?
+            .into_iter()
+            .filter(|(_, node)| node.step != step)
+            .map(|(name, _)| name)
+            .collect();
+    }
+    if record.concerns_pods() {
+        let running = ListParams::default().fields("status.phase=Running");
+        let pods = api::list(&Api::all(client.clone()), running, with_token).await?;
+        found.pods = pods
+            .into_iter()
+            .flatten()
+            .filter(|(_, made)| *made < record.issued_at)
+            .map(|(name, _)| name)
+            .collect();
+    }
+    if let Some(new) = record.keys.get(&Key::ServiceAccount) {
+        let of_tokens = ListParams::default().fields("type=kubernetes.io/service-account-token");
+        let secrets = api::list(&Api::all(client.clone()), of_tokens, with_signer).await?;
+        found.token_secrets =
+            secrets.into_iter().flatten().filter(|(_, key)| key != new).map(|(name, _)| name).collect();
+    }
+    Ok(found)
+}
+
+/// The name of a pod that is given a token, and the time at which it was made.
+fn with_token(pod: Pod) -> Option<(String, i64)> {
+    let volumes =
+        pod.spec.as_ref().filter(|_| pod.metadata.deletion_timestamp.is_none())?.volumes.iter().flatten();
+    volumes
+        .filter_map(|volume| volume.projected.as_ref()?.sources.as_ref())
+        .flatten()
+        .find(|source| source.service_account_token.is_some())?;
+    Some((format!("{}/{}", pod.namespace()?, pod.name_any()), pod.creation_timestamp()?.0.as_second()))
+}
+
+/// The name of a Secret, and the fingerprint of the key that has signed its token.
+fn with_signer(secret: Secret) -> Option<(String, Value)> {
+    let header = secret.data.as_ref()?.get("token")?.0.split(|byte| *byte == b'.').next()?;
+    let header: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()?;
+    Some((format!("{}/{}", secret.namespace()?, secret.name_any()), header["kid"].clone()))
+}

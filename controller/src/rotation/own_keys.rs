@@ -1,0 +1,227 @@
+//! A controller's side of a rotation of keys: in its turn it changes its files, has its components restarted, and notes that.
+//!
+//! It runs while the API server restarts, so it is not among the parts of `cluster`. `key_rotation` has the invariant.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tokio::sync::{mpsc, oneshot};
+use worker::host::paths::Paths;
+use worker::status::problems::{Reporter, Severity};
+
+use super::certificates::{Certificates, Change};
+use crate::config::Spec;
+use crate::datastore::secrets;
+use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject};
+use crate::operation::rotation_record::{Phase, Record, SUBJECT, Store};
+use crate::pki::journal::{self, Id, Stage};
+use crate::pki::succession::Key;
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+const IDLE_LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Seconds between two signs of life during this controller's turn. Its lease is not renewed while its API server is down.
+const SIGN_EVERY: i64 = 10;
+/// Longer than the components may take to stop and to start.
+const RESTART_WITHIN: Duration = Duration::from_secs(1800);
+
+/// For the owner of the components.
+pub enum Order {
+    Change(Box<Change>, oneshot::Sender<Result<(), String>>),
+    /// Stops them for good, with this reason. An API server with a dropped key would let that key's holders in.
+    Halt(String),
+}
+
+pub struct OwnKeys {
+    store: Store,
+    paths: Paths,
+    /// Name of this controller's lease.
+    name: String,
+    orders: mpsc::Sender<Order>,
+    /// The stage that the components run with.
+    applied: Memory<Option<(Id, Stage)>>,
+}
+
+#[derive(Default)]
+pub struct Facts {
+    record: Record,
+    name: String,
+    is_applied: bool,
+    has_journal: bool,
+    /// Set if this controller has a key that was dropped.
+    missed: Option<String>,
+    now: i64,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    Apply,
+    Note,
+    SignOfLife,
+    Halt(String),
+}
+
+impl OwnKeys {
+    pub fn new(paths: &Paths, spec: &Spec, name: &str) -> (OwnKeys, mpsc::Receiver<Order>) {
+        let (store, (orders, taken)) = (Store::of(paths, spec), mpsc::channel(1));
+        (
+            OwnKeys {
+                store,
+                paths: paths.clone(),
+                name: name.to_owned(),
+                orders,
+                applied: Memory::default(),
+            },
+            taken,
+        )
+    }
+
+    /// Waits until the files are as the record wants them. No component runs yet, so this needs no turn.
+    pub async fn catch_up(&self, certificates: &mut Certificates) {
+        let problem = Reporter::new(SUBJECT);
+        while !self.store.needs_api()
+            && let Err(failure) = self.try_catch_up(certificates).await
+        {
+            problem.report(Severity::NotReady, format!("the start of kube-apiserver waits: {failure}"), "");
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    async fn try_catch_up(&self, certificates: &mut Certificates) -> Result<(), Failure> {
+        let Facts { record, has_journal, missed, .. } = self.facts().await?;
+        if record.phase == Phase::Done && !has_journal {
+            return Ok(missed.map_or(Ok(()), Err)?);
+        }
+        certificates.change(self.prepare(&record).await?).await?;
+        *self.applied.get() = Some((record.id, record.phase.stage()));
+        Ok(())
+    }
+
+    async fn facts(&self) -> Result<Facts, Failure> {
+        let (record, _) = self.store.read().await?;
+        Ok(Facts {
+            name: self.name.clone(),
+            is_applied: *self.applied.get() == Some((record.id, record.phase.stage())),
+            has_journal: self.paths.pki(journal::FILE).exists(),
+            missed: record.check_dropped(&self.paths.pki_dir()).err().map(|error| error.to_string()),
+            now: Timestamp::now().as_second(),
+            record,
+        })
+    }
+
+    async fn prepare(&self, record: &Record) -> Result<Change, Failure> {
+        if record.replaces(Key::ServiceAccount) && !self.store.needs_api() {
+            // It may be sealed with the key that is about to be written.
+            let kept = secrets::Store::of(&self.paths)?.keep_seal().await;
+            kept.or_else(
+                |error| if error.kind() == std::io::ErrorKind::InvalidData { Ok(()) } else { Err(error) },
+            )?;
+        }
+        let new_leaves = match record.phase == Phase::Trust
+            || record.is_cancelled()
+            || record.has_reached(&self.name, Stage::Issue)
+        {
+            true => BTreeSet::new(),
+            false => {
+                Key::ALL.into_iter().filter(|kind| record.keys.is_empty() || record.replaces(*kind)).collect()
+            }
+        };
+        Ok(Change { record: record.clone(), new_leaves })
+    }
+}
+
+impl Part for OwnKeys {
+    type Facts = Facts;
+    type Step = (Step, Record);
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        // Outside of a rotation, only the datastore's monitor says that it does not answer.
+        self.facts().await.or_else(|failure| {
+            if self.paths.pki(journal::FILE).exists() { Err(failure) } else { Ok(Facts::default()) }
+        })
+    }
+
+    fn decide(
+        Facts { record, name, is_applied, has_journal, missed, now }: Facts,
+        decision: &mut Decision<(Step, Record)>,
+    ) {
+        let (phase, subject) = (record.phase, Subject::error("keys of this controller"));
+        decision.again_after =
+            Some(if matches!(phase, Phase::Waiting | Phase::Done) { IDLE_LOOK_EVERY } else { LOOK_EVERY });
+        if let Some(reason) = missed.filter(|_| !has_journal) {
+            decision.step(subject, (Step::Halt(reason), record));
+            return;
+        }
+        let turn = record.controller.as_ref().filter(|(asked, _)| *asked == name);
+        if turn.is_some_and(|(_, sign)| (now - sign).abs() >= SIGN_EVERY) {
+            decision.step(subject.clone().key("sign of life"), (Step::SignOfLife, record.clone()));
+        }
+        if phase == Phase::Done {
+            // It was cut off from the others during the drop.
+            if has_journal {
+                decision.step(subject, (Step::Apply, record)).within(RESTART_WITHIN);
+            }
+            return;
+        }
+        decision.problem(Subject::warning(SUBJECT).remedy("see `k0s certificate status`"), phase.meaning());
+        if !record.has_reached(&name, phase.stage()) && (is_applied || turn.is_some()) {
+            decision
+                .step(subject, (if is_applied { Step::Note } else { Step::Apply }, record))
+                .within(RESTART_WITHIN);
+        }
+    }
+
+    async fn act(&self, (step, record): &(Step, Record)) -> Result<(), Failure> {
+        let (name, stage) = (&self.name, record.phase.stage());
+        match step {
+            Step::Apply => {
+                let (answer, answered) = oneshot::channel();
+                self.orders.send(Order::Change(Box::new(self.prepare(record).await?), answer)).await.ok();
+                answered.await.map_err(|_| Failure::Unknown)??;
+                *self.applied.get() = Some((record.id, stage));
+            }
+            Step::Halt(reason) => {
+                self.orders.send(Order::Halt(reason.clone())).await.ok();
+            }
+            Step::Note => {
+                self.store.update(record, |record| record.reached.extend([(name.clone(), stage)])).await?
+            }
+            Step::SignOfLife => {
+                let sign = |record: &mut Record| {
+                    if let Some((_, sign)) = record.controller.as_mut().filter(|(asked, _)| asked == name) {
+                        *sign = Timestamp::now().as_second();
+                    }
+                };
+                self.store.update(record, sign).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_controller_changes_its_keys_only_in_its_turn() {
+        for (phase, turn, is_applied, has_journal, expected) in [
+            (Phase::Done, ("", 0), false, false, &[][..]),
+            (Phase::Trust, ("other", 0), false, false, &["trust"]),
+            (Phase::Trust, ("own", 0), false, false, &["Apply", "trust"]),
+            (Phase::Trust, ("own", -20), false, true, &["SignOfLife", "Apply", "trust"]),
+            (Phase::Waiting, ("", 0), true, true, &["Note", "still trusted"]),
+            (Phase::Done, ("", 0), false, true, &["Apply"]),
+        ] {
+            let mut facts = Facts { name: "own".to_owned(), is_applied, has_journal, ..Facts::default() };
+            (facts.record.phase, facts.record.controller) = (phase, Some((turn.0.to_owned(), turn.1)));
+            Decision::of::<OwnKeys>(facts).check(|(step, _)| format!("{step:?}"), expected);
+        }
+        let missed = Facts { missed: Some("dropped".to_owned()), ..Facts::default() };
+        Decision::of::<OwnKeys>(missed).check(|(step, _)| format!("{step:?}"), &["Halt"]);
+    }
+}

@@ -1,0 +1,244 @@
+//! Gives this controller's API server the keyring of Secrets, and takes the next step of a rotation. `secrets` has the invariant.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
+use hyper::Request;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::PartialObjectMeta;
+use kube::{Api, Client};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
+use worker::host::causes::with_causes;
+use worker::host::files::Owner;
+use worker::host::paths::Paths;
+
+use crate::cluster::leases::Roster;
+use crate::cluster::manifests::applier::summary;
+use crate::datastore::secrets::{KEYRING, Keyring, SUBJECT, Store};
+use crate::kubernetes::api_client;
+use crate::kubernetes::reconcile::{Decision, Driver, Failure, Memory, Part, Subject, api};
+use crate::{config, plan};
+
+const LOOK_EVERY: Duration = Duration::from_secs(3);
+/// kube-apiserver reads its file once a minute.
+const RELOAD_WITHIN: Duration = Duration::from_secs(150);
+/// Time for one pass over the Secrets. The next goes on with those that are left.
+const REWRITE_WITHIN: Duration = Duration::from_secs(3600);
+const METRIC: &str = "apiserver_encryption_config_controller_last_config_info{";
+/// Secrets that are rewritten at a time.
+const IN_FLIGHT: usize = 4;
+
+pub struct Rotation {
+    paths: Paths,
+    api: config::Api,
+    /// Of kube-apiserver's files.
+    owner: Option<Owner>,
+    roster: Roster,
+    store: OnceCell<Store>,
+    waits_since: Memory<Option<Instant>>,
+}
+
+pub struct Facts {
+    stored: Stored,
+    has_file: bool,
+    loaded: Loaded,
+    /// Time for which the keyring has not been loaded everywhere.
+    waited: Duration,
+}
+
+/// The keyring, with the revision of its last change.
+type Stored = (Keyring, i64);
+
+enum Loaded {
+    /// With the reason.
+    Not(String),
+    /// By this controller's API server. Its note of this revision does not say so yet.
+    Here(i64),
+    Everywhere,
+}
+
+#[derive(Debug)]
+pub enum Change {
+    WriteFile,
+    Note(i64),
+    Switch,
+    Rewrite,
+}
+
+fn note(controller: &str) -> String {
+    format!("{KEYRING}/loaded/{controller}")
+}
+
+fn digest(keyring: &Keyring) -> String {
+    hex::encode(Sha256::digest(keyring.configuration()))
+}
+
+impl Part for Rotation {
+    type Facts = Facts;
+    type Step = (Change, Stored);
+
+    fn subject(&self) -> Subject {
+        Subject::error(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let stored = self
+            .store()
+            .await?
+            .read()
+            .await?
+            .ok_or_else(|| "the datastore has lost the keyring".to_owned())?;
+        let has_file = std::fs::read_to_string(plan::encryption_file(&self.paths))
+            .is_ok_and(|text| text == stored.0.configuration());
+        // An API server that cannot be asked may be waiting for the file.
+        let loaded = self.loaded(&stored.0).await.unwrap_or_else(|failure| Loaded::Not(failure.to_string()));
+        let mut since = self.waits_since.get();
+        *since = matches!(loaded, Loaded::Not(_)).then(|| since.unwrap_or_else(Instant::now));
+        Ok(Facts { stored, has_file, loaded, waited: since.map(|since| since.elapsed()).unwrap_or_default() })
+    }
+
+    fn decide(Facts { stored, has_file, loaded, waited }: Facts, decision: &mut Decision<(Change, Stored)>) {
+        decision.again_after = Some(LOOK_EVERY);
+        let (keyring, revision) = (&stored.0, stored.1);
+        let change = match loaded {
+            _ if !has_file => Change::WriteFile,
+            Loaded::Not(reason) if waited > RELOAD_WITHIN => {
+                return decision.problem(Subject::error(SUBJECT), reason);
+            }
+            Loaded::Not(_) => return,
+            Loaded::Here(noted) => Change::Note(noted),
+            Loaded::Everywhere if keyring.is_settled() => return,
+            Loaded::Everywhere if keyring.writer != keyring.wanted => Change::Switch,
+            Loaded::Everywhere => Change::Rewrite,
+        };
+        decision.step(Subject::error(SUBJECT), (change, stored)).edition(revision).within(REWRITE_WITHIN);
+    }
+
+    async fn act(&self, (change, (keyring, revision)): &(Change, Stored)) -> Result<(), Failure> {
+        let (store, mut keyring) = (self.store().await?, keyring.clone());
+        match change {
+            Change::WriteFile => return Ok(store.write_file(&keyring, self.owner)?),
+            Change::Note(noted) => {
+                store.datastore.replace(&note(self.roster.own()), *noted, digest(&keyring).into()).await?;
+                return Ok(());
+            }
+            Change::Switch => keyring.switch(),
+            // Only a pass that finds nothing to rewrite ends the rotation.
+            Change::Rewrite if !rewrite(store, &keyring, &self.client()?).await? => return Ok(()),
+            Change::Rewrite => {
+                keyring.settle();
+                tracing::info!(
+                    "all Secrets are stored with {}",
+                    keyring.writer.as_deref().unwrap_or("no encryption")
+                );
+            }
+        }
+        store.replace(*revision, &keyring).await?;
+        Ok(())
+    }
+}
+
+impl Rotation {
+    pub fn new(paths: Paths, api: config::Api, owner: Option<Owner>, roster: Roster) -> Rotation {
+        Rotation { paths, api, owner, roster, store: OnceCell::new(), waits_since: Memory::default() }
+    }
+
+    pub async fn run(self, driver: &Driver) -> Infallible {
+        driver.run("secrets", |_| self).await
+    }
+
+    async fn store(&self) -> std::io::Result<&Store> {
+        self.store.get_or_try_init(|| async { Store::of(&self.paths) }).await
+    }
+
+    fn client(&self) -> Result<Client, String> {
+        api_client::admin(&self.paths, &self.api).map_err(|error| with_causes(&error))
+    }
+
+    async fn loaded(&self, keyring: &Keyring) -> Result<Loaded, Failure> {
+        let (datastore, digest) = (&self.store().await?.datastore, digest(keyring));
+        let noted = datastore.get(&note(self.roster.own())).await?.unwrap_or_default();
+        if noted.value != digest {
+            let request = Request::get("/metrics").body(Vec::new()).expect("the path is valid");
+            let metrics = self.client()?.request_text(request).await?;
+            return Ok(
+                match metrics.lines().any(|line| line.starts_with(METRIC) && line.contains(&digest)) {
+                    true => Loaded::Here(noted.mod_revision),
+                    false => Loaded::Not(
+                        "kube-apiserver has not loaded the keys: see `k0s logs kube-apiserver`".to_owned(),
+                    ),
+                },
+            );
+        }
+        // No step waits for the others then.
+        if keyring.is_settled() {
+            return Ok(Loaded::Everywhere);
+        }
+        let Some(others) = self.roster.others(&self.client()?).await? else {
+            return Ok(Loaded::Not("the other controllers are not known yet".to_owned()));
+        };
+        for other in others {
+            if datastore.get(&note(&other)).await?.is_none_or(|noted| noted.value != digest) {
+                return Ok(Loaded::Not(format!(
+                    "the controller with the lease {other} has not loaded the keys: restart k0s there"
+                )));
+            }
+        }
+        Ok(Loaded::Everywhere)
+    }
+}
+
+/// Returns true if no Secret had another key than the writer. One that is refused keeps no other from being rewritten.
+async fn rewrite(store: &Store, keyring: &Keyring, client: &Client) -> Result<bool, Failure> {
+    let mut stale = Vec::new();
+    store
+        .secrets(|name, key| {
+            stale.extend((key != keyring.writer.as_deref()).then(|| (name.to_owned(), key.is_none())))
+        })
+        .await?;
+    // The API server stores an unchanged object again if it has read it with another key than the writer.
+    let touch = |(path, is_clear): (String, bool)| async move {
+        let (namespace, name) = path.split_once('/').unwrap_or_default();
+        let secrets = Api::<PartialObjectMeta<Secret>>::namespaced(client.clone(), namespace);
+        let error = api::optional(api::merge(&secrets, name, json!({})).await).err()?;
+        Some((format!("{path}: {}", api::reason(&error)), is_clear))
+    };
+    let is_done = stale.is_empty();
+    let (refused, are_clear): (Vec<_>, Vec<_>) =
+        stream::iter(stale).map(touch).buffered(IN_FLIGHT).flat_map(stream::iter).unzip().await;
+    let clear = are_clear.into_iter().filter(|is_clear| *is_clear).count();
+    summary(&refused).map_err(|reasons| {
+        format!("cannot rewrite {} Secrets, {clear} of them in clear text: {reasons}", refused.len())
+    })?;
+    Ok(is_done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_used_only_when_every_api_server_has_loaded_it() {
+        let not = || Loaded::Not("a controller lacks it".to_owned());
+        for (stages, has_file, loaded, waited, expected) in [
+            (1, false, not(), 0, &["WriteFile"][..]),
+            (1, true, not(), 100, &[]),
+            (2, true, not(), 200, &["a controller lacks it"]),
+            (1, true, Loaded::Here(7), 0, &["Note(7)"]),
+            (1, true, Loaded::Everywhere, 0, &["Switch"]),
+            (2, true, Loaded::Everywhere, 0, &["Rewrite"]),
+            (3, true, Loaded::Everywhere, 0, &[]),
+        ] {
+            let mut keyring = Keyring::default();
+            [Keyring::rotate, Keyring::switch, Keyring::settle][..stages]
+                .iter()
+                .for_each(|stage| stage(&mut keyring));
+            let facts = Facts { stored: (keyring, 1), has_file, loaded, waited: Duration::from_secs(waited) };
+            Decision::of::<Rotation>(facts).check(|(change, _)| format!("{change:?}"), expected);
+        }
+    }
+}

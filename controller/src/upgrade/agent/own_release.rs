@@ -1,0 +1,143 @@
+//! A machine tells the cluster its release and its way back, and takes that way when its upgrade was withdrawn.
+//!
+//! Invariant: the order on the machine's object only wakes it. It goes back if the cluster's record, which those who may change a Node
+//! cannot write, names the upgrade in its own record.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use backoff::Backoff;
+use serde_json::json;
+use worker::host::causes::with_causes;
+use worker::host::paths::Paths;
+
+use crate::config::release;
+use crate::kubernetes::reconcile::{
+    Cache, Connect, Decision, Describe, Failure, Part, Subject, Watches, api, named,
+};
+use crate::operation::machine_release::{GO_BACK, STANDING, Standing};
+use crate::operation::rollout::Rollout;
+use crate::operation::upgrade_record::{Record, State};
+use crate::upgrade::rollback::machine;
+use crate::upgrade::signal::Role;
+use crate::upgrade::{Installed, guard};
+
+const SUBJECT: &str = "release of this machine";
+const TRIAL_CHECKED_EVERY: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(120));
+
+impl Standing {
+    /// `None` during a trial: release 100 would leave the annotation as it is.
+    fn own(paths: &Paths) -> Option<Standing> {
+        let runs = release::K0S.to_owned();
+        match Record::read(paths).ok().flatten() {
+            Some(Record { state: State::Trial, .. }) => None,
+            Some(Record { state: State::Installed, id, from, to, installed, .. })
+                if (to == runs || guard::is_guarded())
+                    && Installed(installed.clone()).previous().is_file() =>
+            {
+                Some(Standing { runs, upgrade: id, previous: from })
+            }
+            _ => Some(Standing { runs, ..Standing::default() }),
+        }
+    }
+}
+
+pub struct Machine {
+    pub role: Role,
+    pub name: String,
+    pub paths: Paths,
+    pub connect: Connect,
+}
+
+pub struct Teller {
+    machine: Machine,
+    told: Cache<(Option<Standing>, bool)>,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    Tell(Standing),
+    GoBack(Standing),
+}
+
+impl Teller {
+    pub fn new(machine: Machine, watches: &mut Watches) -> Teller {
+        let (role, connect) = (machine.role, Arc::clone(&machine.connect));
+        let told = watches.reconnecting(
+            connect,
+            move |client| role.objects(&client),
+            named(&machine.name),
+            |object| Some(Standing::of(&object.metadata)),
+        );
+        Teller { machine, told }
+    }
+}
+
+impl Part for Teller {
+    /// The machine's own standing, and that of its object.
+    type Facts = (Option<Standing>, (Option<Standing>, bool));
+    type Step = Step;
+    const WITHIN: Duration = Duration::from_secs(900);
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Self::Facts, Failure> {
+        Ok((Standing::own(&self.machine.paths), self.told.only()?.ok_or(Failure::Unknown)?))
+    }
+
+    fn decide((own, (told, is_ordered)): Self::Facts, decision: &mut Decision<Step>) {
+        match own {
+            None => decision.again_after = Some(TRIAL_CHECKED_EVERY),
+            Some(own) if told.as_ref() != Some(&own) => {
+                _ = decision.step(Subject::warning(SUBJECT), Step::Tell(own))
+            }
+            Some(own) if is_ordered => {
+                _ = decision.step(Subject::warning(SUBJECT), Step::GoBack(own)).retry(RETRY)
+            }
+            Some(_) => {}
+        }
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        let Machine { role, name, paths, connect } = &self.machine;
+        let client = connect()
+            .await
+            .ok_or_else(|| Failure::Transient("this machine has no credentials".to_owned()))?;
+        let objects = role.objects(&client);
+        let tell = |standing: &Standing| {
+            api::merge(
+                &objects,
+                name,
+                json!({"metadata": {"annotations": {STANDING: json!(standing).to_string(), GO_BACK: null}}}),
+            )
+        };
+        let (Step::Tell(own) | Step::GoBack(own)) = step;
+        let rollout = match step {
+            Step::GoBack(_) => {
+                Some(Rollout::read(&client).await.describe("cannot confirm the order to go back")?)
+            }
+            Step::Tell(_) => None,
+        };
+        let Some(Rollout { reason, .. }) = rollout.filter(|rollout| rollout.withdraws(&own.upgrade)) else {
+            return tell(own).await.map(drop).describe("cannot tell it to the cluster");
+        };
+        let failure = format!("cannot go back to {}", own.previous);
+        let installed =
+            guard::announced(paths).ok_or("this k0s cannot restart".to_owned()).describe(&failure)?;
+        machine::examine(paths, &installed).await.describe(&failure)?;
+        tracing::warn!("going back to {}, because {reason}", own.previous);
+        crate::upgrade::roll_back_because(paths, &installed, reason)
+            .map_err(|error| with_causes(&error))
+            .describe(&failure)?;
+        // Release 100 would not. A controller counts as back only when it runs again, and its ControlNode shows that in any release.
+        if *role == Role::Worker {
+            tell(&Standing { runs: own.previous.clone(), ..Standing::default() }).await.ok();
+        }
+        crate::upgrade::restart(std::process::id()).describe("cannot restart")?;
+        pending().await
+    }
+}

@@ -1,0 +1,170 @@
+//! Brings an image bundle to this node: gets it, imports it, and only then puts it into `<data>/images`.
+//!
+//! The bundles of releases would pile up there, pinning their images. So each one that k0s has brought has a file of its name in
+//! `<data>/upgrade/bundles`, and is removed when no way leads back to its release, or that was rolled back.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use payload::Payload;
+use worker::host::causes::with_causes;
+use worker::host::executables::{IMAGES, SearchPath};
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
+use worker::role::images::{Bundles, Progress};
+
+use super::expected::{self, BUNDLE};
+use super::fetch::Fetcher;
+use crate::config::release::Release;
+use crate::operation::upgrade_record;
+use crate::upgrade::download::Source;
+use crate::upgrade::{UpgradeError, Wanted, remove};
+
+/// Content of the mark of a bundle that came with a k0s. It comes with the next attempt, too, because it may have been corrected.
+const BESIDE: &[u8] = b"beside";
+/// containerd restarts when its configuration changes.
+const IMPORT_AGAIN_AFTER: Duration = Duration::from_secs(10);
+
+/// A verified bundle. Dropping it removes its file, unless it was installed.
+pub struct Bundle {
+    paths: Paths,
+    name: String,
+    mark: &'static [u8],
+}
+
+fn name_of(source: &Source) -> String {
+    let shown = source.to_string();
+    let name = shown.rsplit('/').next().unwrap_or_default().trim_start_matches('.');
+    if name.is_empty() { "images.tar" } else { name }.to_owned()
+}
+
+/// The bundle that `make release` has put beside this k0s.
+pub fn beside(k0s: &Source) -> Option<Source> {
+    expected::release_in(&k0s.to_string(), "k0s")?;
+    let name = name_of(k0s).replacen("k0s", BUNDLE, 1);
+    Some(match k0s {
+        Source::File(file) => Source::File(file.with_file_name(name)),
+        Source::Url(url) => {
+            let mut other = url.join(&name).ok()?;
+            other.set_query(url.query());
+            Source::Url(other)
+        }
+    })
+}
+
+impl Bundle {
+    pub async fn get(fetcher: &Fetcher<'_>, wanted: &Wanted) -> Result<Bundle, UpgradeError> {
+        let (paths, source) = (fetcher.paths, &wanted.source);
+        let bundle = Bundle { paths: paths.clone(), name: name_of(source), mark: b"" };
+        files::ensure_directory(&paths.images_dir(), Access::new(0o755))?;
+        fetcher.get(source, wanted.sha256.as_deref(), &bundle.partial()).await?;
+        let version = wanted.version.as_deref().unwrap_or_default();
+        expected::bundle(source, &bundle.partial(), version, paths).await.map_err(UpgradeError::Refused)?;
+        Ok(bundle)
+    }
+
+    /// The bundle beside the source of the k0s in `file`, on a node that has its images from bundles and lacks this one.
+    pub(crate) async fn of_release(
+        fetcher: &Fetcher<'_>,
+        k0s: &Source,
+        file: &Path,
+    ) -> Result<Option<Bundle>, UpgradeError> {
+        let (paths, images) = (fetcher.paths, fetcher.paths.images_dir());
+        let uses_bundles = paths.containerd_dir().exists()
+            && fs::read_dir(&images).is_ok_and(|mut all| all.next().is_some());
+        let has_them_inside = matches!(Payload::open(file), Ok(Some(payload)) if payload.has(IMAGES));
+        let is_given = |name: String| {
+            images.join(&name).exists() && !fs::read(marks(paths).join(name)).is_ok_and(|mark| mark == BESIDE)
+        };
+        let is_needed = |source: &Source| uses_bundles && !has_them_inside && !is_given(name_of(source));
+        let Some(source) = beside(k0s).filter(is_needed) else { return Ok(None) };
+        let reason = match source.is_protected() || paths.release_key().exists() {
+            true => match Bundle::get(fetcher, &Wanted { source, sha256: None, version: None }).await {
+                Err(UpgradeError::Download(error)) if error.is_unavailable() => error.to_string(),
+                ended => {
+                    let mut bundle = ended?;
+                    bundle.mark = BESIDE;
+                    return Ok(Some(bundle));
+                }
+            },
+            false => format!("{source} needs https or a release key"),
+        };
+        tracing::warn!(
+            "the upgrade brings no images, so the add-ons keep theirs until the nodes get the new ones: {reason}"
+        );
+        Ok(None)
+    }
+
+    fn partial(&self) -> PathBuf {
+        self.paths.images_dir().join("download.partial")
+    }
+
+    /// A node whose containerd does not run imports the file at its next start.
+    pub async fn install(self) -> Result<(), UpgradeError> {
+        let (paths, file) = (&self.paths, self.paths.images_dir().join(&self.name));
+        let refused = |error: &(dyn std::error::Error + 'static)| UpgradeError::Refused(with_causes(error));
+        if tokio::net::UnixStream::connect(paths.containerd_socket()).await.is_ok() {
+            let ctr = SearchPath::of(paths).find("ctr").map_err(|error| refused(&error))?;
+            let bundles = Bundles {
+                directory: paths.images_dir(),
+                ctr,
+                socket: paths.containerd_socket(),
+                progress: Progress::default(),
+            };
+            if bundles.import_as(&self.partial(), &file).await.is_err() {
+                tokio::time::sleep(IMPORT_AGAIN_AFTER).await;
+                bundles.import_as(&self.partial(), &file).await.map_err(|error| refused(&error))?;
+            }
+        }
+        if expected::release_in(&self.name, BUNDLE).is_some() {
+            let previous =
+                upgrade_record::Record::read(paths)?.and_then(|record| Release::parse(&record.from));
+            remove_of(paths, |release| release < Release::own() && Some(release) != previous)?;
+            upgrade_record::make_directory(paths)?;
+            files::ensure_directory(&marks(paths), Access::new(0o700))?;
+            files::ensure(&marks(paths).join(&self.name), self.mark, crate::upgrade::SECRET)?;
+        }
+        Ok(crate::upgrade::rename(&self.partial(), &file)?)
+    }
+}
+
+impl Drop for Bundle {
+    fn drop(&mut self) {
+        remove(&self.partial()).ok();
+    }
+}
+
+fn marks(paths: &Paths) -> PathBuf {
+    paths.upgrade_dir().join("bundles")
+}
+
+/// Removes the bundles that k0s has brought for such releases.
+pub(crate) fn remove_of(paths: &Paths, is_unwanted: impl Fn(Release) -> bool) -> Result<(), FileError> {
+    for mark in fs::read_dir(marks(paths)).into_iter().flatten().flatten() {
+        let release = expected::release_in(&mark.file_name().to_string_lossy(), BUNDLE);
+        if release.as_deref().and_then(Release::parse).is_some_and(&is_unwanted) {
+            remove(&paths.images_dir().join(mark.file_name()))?;
+            remove(&mark.path())?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_file_with_the_name_of_a_release_has_a_bundle_beside_it() {
+        let source = |text: &str| Source::parse(text).unwrap();
+        for name in ["https://u:p@a/k0s/KIND-v1.37.4%2Bk0s.102-arm?token=1", "k0s/KIND-v1.37.4+k0s.102-amd64"]
+        {
+            assert_eq!(
+                beside(&source(&name.replace("KIND", "k0s"))),
+                Some(source(&name.replace("KIND", BUNDLE)))
+            );
+        }
+        assert_eq!(beside(&source("https://a/k0s")), None);
+    }
+}

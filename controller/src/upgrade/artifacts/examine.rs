@@ -1,0 +1,95 @@
+//! Tries a new file before anything is stopped: it must run here, follow this release, accept the configuration, and have room.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use payload::{LAUNCHED_FROM, Payload};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use tokio::time::timeout;
+use worker::host::causes::with_causes;
+use worker::host::instance::{self, Instance};
+use worker::host::paths::Paths;
+
+use super::expected::Expected;
+use crate::config::release::Release;
+use crate::upgrade::guard;
+
+const COMMAND_WITHIN: Duration = Duration::from_secs(300);
+/// Room that must be left for the datastore and the logs.
+const SPARE_BYTES: u64 = 100_000_000;
+const OUTPUT_BYTES_MAX: usize = 500;
+
+/// Returns the file's release, or the end of a sentence about the file.
+pub async fn new_file(file: &Path, expected: &Expected, paths: &Paths) -> Result<String, String> {
+    let unpacked_bytes =
+        Payload::open(file).map_err(|error| format!("is damaged: {}", with_causes(&error)))?;
+    let unpacked_bytes = unpacked_bytes.map(|payload| payload.unpacked_bytes());
+    if unpacked_bytes.is_none() && worker::host::executables::has_programs_inside() {
+        return Err("is not this k0s as one file: it has no programs inside, or is cut short".to_owned());
+    }
+    let version = run(Command::new(file).arg("version"), b"").await;
+    let version = version.map_err(|reason| format!("does not run on this machine: {reason}"))?;
+    expected.check(&version, Release::own())?;
+    check_room(paths, unpacked_bytes.unwrap_or(0) + SPARE_BYTES)?;
+    configuration(file, paths).await.map(|()| version)
+}
+
+/// Has the file validate the configuration of the controller that runs here.
+pub async fn configuration(file: &Path, paths: &Paths) -> Result<(), String> {
+    if let Ok(Instance::Running(running)) = instance::of_running_instance(paths)
+        && !running.node_config.is_null()
+    {
+        // The file as it is now, which the next start reads.
+        let configured = std::fs::read(&running.k0s_vars.startup_config_path);
+        let mut validate = Command::new(file);
+        validate.args(["config", "validate", "--config=-", "--data-dir"]).arg(&paths.data_dir);
+        // The programs of the new release would be unpacked there once more.
+        let cache =
+            tempfile::tempdir_in(&paths.data_dir).map_err(|error| format!("cannot be tried: {error}"))?;
+        validate.env("XDG_CACHE_HOME", cache.path());
+        let validated = run(&mut validate, &configured.unwrap_or_default()).await;
+        validated.map_err(|reason| format!("refuses this controller's configuration: {reason}"))?;
+    }
+    Ok(())
+}
+
+fn check_room(paths: &Paths, needed: u64) -> Result<(), String> {
+    let Ok(disk) = rustix::fs::statvfs(&paths.data_dir) else { return Ok(()) };
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    match free < needed {
+        true => Err(format!(
+            "needs {} MB in {}, which has {} MB free: make room",
+            needed / 1_000_000,
+            paths.data_dir.display(),
+            free / 1_000_000
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Returns the command's output, or the reason why it has failed.
+async fn run(command: &mut Command, input: &[u8]) -> Result<String, String> {
+    command.env_remove(LAUNCHED_FROM).env_remove(guard::INSTALLED_AS).kill_on_drop(true);
+    let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut child = spawned.map_err(|error| error.to_string())?;
+    let mut stdin = child.stdin.take().expect("it is a pipe");
+    let ended = async {
+        // The command may exit without reading.
+        stdin.write_all(input).await.ok();
+        drop(stdin);
+        child.wait_with_output().await
+    };
+    let output = timeout(COMMAND_WITHIN, ended)
+        .await
+        .map_err(|_| format!("it has not exited within {COMMAND_WITHIN:?}"))?;
+    let output = output.map_err(|error| error.to_string())?;
+    let end_of = |bytes: &[u8]| {
+        String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(OUTPUT_BYTES_MAX)..]).trim().to_owned()
+    };
+    match output.status.success() {
+        true => Ok(end_of(&output.stdout)),
+        false => Err(format!("{} ({})", end_of(&output.stderr), output.status).trim().to_owned()),
+    }
+}

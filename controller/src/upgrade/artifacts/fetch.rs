@@ -1,0 +1,71 @@
+//! Gets a file from its source or, in a Plan, from the `relay` of a controller.
+
+use std::path::Path;
+
+use kube::{Client, ResourceExt};
+use worker::host::paths::Paths;
+
+use super::relay;
+use crate::kubernetes::resources::plan::Plan;
+use crate::upgrade::download::{self, DownloadError, Route, Source};
+use crate::upgrade::signal::Role;
+
+pub struct Fetcher<'a> {
+    pub paths: &'a Paths,
+    pub planned: Option<Planned<'a>>,
+}
+
+pub struct Planned<'a> {
+    pub client: Client,
+    pub attempt: &'a str,
+    pub role: Role,
+}
+
+impl Fetcher<'_> {
+    pub fn direct(paths: &Paths) -> Fetcher<'_> {
+        Fetcher { paths, planned: None }
+    }
+
+    /// As [`download::verified`].
+    pub async fn get(&self, source: &Source, sha256: Option<&str>, to: &Path) -> Result<(), DownloadError> {
+        // The relay may have a link to it.
+        crate::upgrade::remove(to)?;
+        let (paths, key) = (self.paths, self.paths.release_key());
+        let direct = download::verified(source, sha256, &key, to).await;
+        let Some(planned) = &self.planned else { return direct };
+        let name = relay::name(planned.attempt, source);
+        match &direct {
+            Ok(()) if planned.role == Role::Controller => {
+                // On another file system, the relay gets the file itself when it is asked.
+                relay::place(paths, &name).map(|copy| std::fs::hard_link(to, copy)).ok();
+            }
+            Err(error) if error.is_unavailable() => {
+                let cas = [paths.pki("ca.crt"), paths.kubelet_run_dir().join("ca.crt")];
+                let route = Route::Relay(
+                    cas.iter().flat_map(|file| tls_setup::certificates(file)).flatten().collect(),
+                );
+                for relay in planned.relays().await.unwrap_or_default() {
+                    tracing::info!("{error}; asking the controller at {relay}");
+                    match download::verified_by(&route, &relay.child(&name), sha256, &key, to).await {
+                        Err(error) if error.is_unavailable() => {
+                            tracing::warn!("{}", error.to_string().replace(&name, ""))
+                        }
+                        ended => return ended,
+                    }
+                }
+            }
+            _ => {}
+        }
+        direct
+    }
+}
+
+impl Planned<'_> {
+    /// All machines ask them in this order, so only one gets the file.
+    async fn relays(&self) -> Option<Vec<Source>> {
+        let plan = Plan::api(&self.client).get(crate::kubernetes::resources::plan::NAME).await.ok()?;
+        let urls =
+            plan.annotations().get(relay::RELAYS)?.split(',').filter(|url| url.starts_with("https://"));
+        Some(urls.flat_map(Source::parse).collect())
+    }
+}

@@ -1,0 +1,326 @@
+//! The leader's side of Autopilot: carries out the Plan `autopilot`, one machine after the other.
+//!
+//! ```text
+//! UpdateConfig ─► channel ─► Plan ─► signals (`upgrade::agent` follows them) ─► checks ─► drain ─► trial ─► uncordon
+//! ```
+//! Invariant: all state is in the Plan, the signals and the rollout, so another leader goes on where this one has stopped. Before a Plan gets its
+//! last state, no node is left cordoned by it. `next` decides; this file observes and acts.
+
+mod channel;
+pub(crate) mod checks;
+mod drain;
+pub(crate) mod events;
+mod facts;
+mod late;
+pub mod lease;
+mod next;
+mod relay;
+pub(crate) mod rights;
+mod staging;
+mod targets;
+mod turns;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use kube::api::{ListParams, ObjectMeta};
+use kube::{Api, ResourceExt};
+use serde_json::json;
+use tokio::time::Instant;
+
+pub use self::channel::Channels;
+use self::facts::{Change, Facts, Machine, Record, Step};
+pub use self::relay::Relay;
+use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, api, named};
+use crate::kubernetes::resources::plan::{self as resource, NAME, State, Status, TargetState};
+use crate::operation::rollout::Rollout;
+use crate::upgrade::artifacts::relay::RELAYS;
+use crate::upgrade::context::Context;
+use crate::upgrade::fleet::Id;
+use crate::upgrade::plan::{self, ATTEMPT, Plan};
+use crate::upgrade::signal::{self, OPEN, Role, Signal};
+
+pub struct Pilot {
+    cx: Context,
+    plans: Api<resource::Plan>,
+    seen: Memory<BTreeMap<Id, Seen>>,
+    /// The attempt and the states of its commands, and since when this leader has seen them.
+    states: Memory<Option<(String, Vec<State>, Instant)>>,
+    objection: Memory<Option<Objected>>,
+}
+
+/// The result of a check that has not passed.
+struct Objected {
+    attempt: String,
+    since: Instant,
+    objection: (State, String),
+}
+
+/// A machine, as long as its signal stays the same and its turn does not begin.
+struct Seen {
+    has_turn: bool,
+    signal: Option<Signal>,
+    since: Instant,
+    obstacle: Option<String>,
+    /// The pods that its drain has begun with.
+    pods: Option<BTreeSet<String>>,
+}
+
+impl Part for Pilot {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning(facts::SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        let (client, object) = (&self.cx.client, self.plans.get_opt(NAME).await?);
+        let (fleet, rollout) = (self.cx.fleet()?, Rollout::read(client).await?);
+        let mut facts =
+            Facts { fleet, rollout, time: Timestamp::now(), now: signal::now(), ..Facts::default() };
+        let plan = object.as_ref().map(Plan::of);
+        let stored = plan
+            .as_ref()
+            .zip(object.as_ref())
+            .and_then(|(plan, object)| Some((plan, plan.status_in(object)?)));
+        let running =
+            stored.as_ref().and_then(|(plan, status)| Some((*plan, status, next::current(plan, status)?)));
+        let is_staging =
+            running.is_some_and(|(plan, status, _)| staging::is_due(plan, status, &facts.rollout));
+        facts.is_from_upstream =
+            is_staging && crate::cluster::addons::bootstrap_rbac::serves_upstreams_plan(client).await?;
+        facts.machines = self.machines(running, is_staging).await?;
+        if let Some((plan, status)) = &stored {
+            let has_newcomers = status.state == State::Completed && !late::newcomers(&facts, plan).is_empty();
+            for (at, (command, progress)) in plan.commands.iter().zip(&status.commands).enumerate() {
+                if has_newcomers || running.is_some() && !progress.has_targets() {
+                    facts.discovered.insert(at, targets::discover(client, command).await?);
+                }
+            }
+            if is_staging && !facts.machines.values().any(|machine| machine.is_open) {
+                let names: Vec<_> = status
+                    .targets()
+                    .filter(|(_, id, _)| id.0 == Role::Controller)
+                    .map(|(_, id, _)| id.1)
+                    .collect();
+                facts.unready = checks::unhealthy_controller(&self.cx, &names).await?;
+            }
+            self.recall(plan, status, &mut facts);
+        }
+        Ok(Facts { object, ..facts })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<Step>) {
+        next::decide(&facts, decision);
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        let (object, objection) = match step {
+            Step::Record(record) => return self.record(record).await,
+            Step::Machine(change, id, signals) => return self.change(change, id, signals).await,
+            Step::Examine(object, steps, to) => (object, checks::examine(&self.cx, object, steps, to).await?),
+            Step::Conclude(object) => (object, checks::conclude(&self.cx, object).await?),
+        };
+        let (attempt, mut last) = (Plan::of(object).attempt, self.objection.get());
+        let since =
+            last.take().filter(|last| last.attempt == attempt).map_or_else(Instant::now, |last| last.since);
+        *last = objection.map(|objection| Objected { attempt, since, objection });
+        Ok(())
+    }
+}
+
+impl Pilot {
+    pub fn new(cx: Context, watches: &mut Watches) -> Pilot {
+        let plans = cx.define(watches);
+        watches.changes(plans.clone(), named(NAME));
+        watches.value(&cx.fleet);
+        Pilot { cx, plans, seen: Memory::default(), states: Memory::default(), objection: Memory::default() }
+    }
+
+    fn recall(&self, plan: &Plan, status: &Status, facts: &mut Facts) {
+        let (states, mut seen) =
+            (Vec::from_iter(status.commands.iter().map(|command| command.state)), self.states.get());
+        seen.take_if(|last| (&last.0, &last.1) != (&plan.attempt, &states));
+        facts.waited = seen.get_or_insert((plan.attempt.clone(), states, Instant::now())).2.elapsed();
+        if let Some(Objected { since, objection: (state, reason), .. }) =
+            self.objection.get().as_ref().filter(|last| last.attempt == plan.attempt)
+        {
+            let is_late = !state.is_final() && !plan.is_paused && since.elapsed() > plan.patience();
+            facts.objection = Some((if is_late { State::ApplyFailed } else { *state }, reason.clone()));
+        }
+    }
+
+    async fn machines(
+        &self,
+        running: Option<(&Plan, &Status, usize)>,
+        wants_all: bool,
+    ) -> kube::Result<BTreeMap<Id, Machine>> {
+        let (client, mut machines, mut in_turn) = (&self.cx.client, BTreeMap::new(), BTreeSet::new());
+        for role in [Role::Controller, Role::Worker] {
+            for machine in
+                targets::list(client, role, ListParams::default().labels(if wants_all { "" } else { OPEN }))
+                    .await?
+            {
+                machines.insert((role, machine.name.clone().unwrap_or_default()), machine);
+            }
+        }
+        if let Some((plan, status, at)) = running {
+            for (role, n) in status.commands[at].due(plan.commands[at].concurrent(), plan.is_reopened) {
+                let target = &status.commands[at].targets(role)[n];
+                let id = (role, target.name.clone());
+                in_turn.extend((target.state == TargetState::SignalSent).then(|| id.clone()));
+                if !machines.contains_key(&id) {
+                    machines.extend(targets::get(client, role, &id.1).await?.map(|machine| (id, machine)));
+                }
+            }
+        }
+        Ok(self.remember(machines, &in_turn))
+    }
+
+    fn remember(&self, machines: BTreeMap<Id, ObjectMeta>, in_turn: &BTreeSet<Id>) -> BTreeMap<Id, Machine> {
+        let mut all = self.seen.get();
+        all.retain(|id, seen| {
+            seen.has_turn == in_turn.contains(id)
+                && machines.get(id).is_some_and(|machine| Signal::of(machine) == seen.signal)
+        });
+        let known = |(id, machine): (Id, ObjectMeta)| {
+            let seen = all.entry(id.clone()).or_insert_with(|| Seen {
+                has_turn: in_turn.contains(&id),
+                signal: Signal::of(&machine),
+                since: Instant::now(),
+                obstacle: None,
+                pods: None,
+            });
+            let (platform, is_open) =
+                (targets::platform(&machine), machine.labels.is_some_and(|labels| labels.contains_key(OPEN)));
+            (
+                id,
+                Machine {
+                    platform,
+                    is_open,
+                    signal: seen.signal.clone(),
+                    waited: seen.since.elapsed(),
+                    obstacle: seen.obstacle.clone(),
+                },
+            )
+        };
+        machines.into_iter().map(known).collect()
+    }
+
+    /// Holds come before the status that lets their machines begin, and the attempt after the status that is about it.
+    async fn record(&self, Record { object, status, marks }: &Record) -> Result<(), Failure> {
+        let (plan, mut version, relays) =
+            (Plan::of(object), object.resource_version(), relay::urls(&self.cx)?);
+        let mut annotations: BTreeMap<_, _> =
+            marks.iter().map(|mark| (mark.as_str(), &plan.attempt)).collect();
+        if object.annotations().get(RELAYS).map_or("", String::as_str) != relays {
+            annotations.insert(RELAYS, &relays);
+        }
+        if !annotations.is_empty() {
+            let patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}});
+            version = api::merge(&self.plans, NAME, patch).await?.resource_version();
+        }
+        if object.status.as_ref() != Some(status) {
+            api::merge_status(
+                &self.plans,
+                NAME,
+                json!({"metadata": {"resourceVersion": version}, "status": status}),
+            )
+            .await?;
+            if plan.status_in(object).is_none_or(|stored| stored.state != status.state) {
+                tracing::info!("the Plan {} is in the state {:?}", plan.id, status.state);
+            }
+        }
+        if object.annotations().get(ATTEMPT) != Some(&plan.attempt) {
+            self.annotate(ATTEMPT, Some(&plan.attempt)).await?;
+        }
+        events::tell(&self.cx, object, events::between(&plan, plan.status_in(object).as_ref(), status)).await;
+        lease::sign(&self.cx).await;
+        Ok(())
+    }
+
+    async fn annotate(&self, name: &str, value: Option<&str>) -> kube::Result<()> {
+        api::optional(
+            api::merge(&self.plans, NAME, json!({"metadata": {"annotations": {name: value}}})).await,
+        )
+        .map(drop)
+    }
+
+    /// Writes no signal if the machine has changed its own meanwhile.
+    async fn change(
+        &self,
+        change: &Change,
+        id: &Id,
+        (old, new): &(Option<Signal>, Signal),
+    ) -> Result<(), Failure> {
+        let (client, (role, name)) = (&self.cx.client, id);
+        let node = match role {
+            Role::Controller => self.cx.fleet()?.0.get(id).and_then(|member| member.node.clone()),
+            Role::Worker => Some(name.clone()),
+        };
+        let is_open = match change {
+            Change::Open => {
+                if *role == Role::Worker {
+                    rights::grant(client).await?;
+                }
+                Some(true)
+            }
+            Change::Clear(controllers) => {
+                let told = old.as_ref().and_then(|old| old.status.as_ref()).map(|status| &status.message);
+                let release = told.filter(|told| !told.is_empty()).or(new
+                    .command
+                    .k0supdate
+                    .as_ref()
+                    .map(|file| &file.version));
+                let unready = match (role, release) {
+                    (Role::Worker, Some(release)) => checks::older_server(&self.cx, id, release).await?,
+                    _ => checks::unhealthy_controller(&self.cx, controllers).await?,
+                };
+                let obstacle = match (unready, node) {
+                    (None, Some(node)) => self.drain(id, &node, new.healthy_within()).await?,
+                    (unready, _) => unready,
+                };
+                if let Some(obstacle) = obstacle {
+                    self.seen.get().entry(id.clone()).and_modify(|seen| seen.obstacle = Some(obstacle));
+                    return Ok(());
+                }
+                self.annotate(&plan::hold(*role, name), None).await?;
+                None
+            }
+            Change::Close => {
+                if let Some(node) = node {
+                    drain::uncordon(client, &node).await?;
+                }
+                Some(false)
+            }
+        };
+        let Some(machine) =
+            targets::get(client, *role, name).await?.filter(|machine| Signal::of(machine) == *old)
+        else {
+            return Ok(());
+        };
+        new.write(&role.objects(client), &machine, is_open).await?;
+        if matches!(change, Change::Close) {
+            self.annotate(&plan::hold(*role, name), None).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns what is still to be waited for.
+    async fn drain(&self, id: &Id, node: &str, within: Duration) -> kube::Result<Option<String>> {
+        let mut pods = self.seen.get().get(id).and_then(|seen| seen.pods.clone());
+        // A node that is off holds up a DaemonSet for good, so this gets only half of the drain's time.
+        let may_wait = self.seen.get().get(id).is_some_and(|seen| seen.since.elapsed() < within / 2);
+        if may_wait
+            && pods.is_none()
+            && let Some(obstacle) = checks::changing_network(&self.cx).await?
+        {
+            return Ok(Some(obstacle));
+        }
+        let obstacle = drain::step(&self.cx.client, node, &mut pods).await;
+        self.seen.get().entry(id.clone()).and_modify(|seen| seen.pods = pods);
+        obstacle
+    }
+}

@@ -1,0 +1,165 @@
+//! The leader's checks of the whole cluster: before a Plan's first restart, before each controller's, and after the last trial.
+
+use std::time::Duration;
+
+use k8s_openapi::api::apps::v1::DaemonSet;
+use kube::ResourceExt;
+use kube::api::ListParams;
+use tokio::time::{Instant, sleep};
+use worker::role::controller_health::Pace;
+
+use super::events;
+use crate::cluster::context::SYSTEM;
+use crate::config::join_host_port;
+use crate::config::release::Kubernetes;
+use crate::datastore::condition::laggards;
+use crate::kubernetes::api_client;
+use crate::kubernetes::reconcile::Failure;
+use crate::kubernetes::resources::plan::{self as resource, State};
+use crate::operation::baseline;
+use crate::operation::rollout::{Rollout, Stage};
+use crate::upgrade::context::Context;
+use crate::upgrade::fleet::Id;
+use crate::upgrade::plan::{IGNORE, Plan};
+use crate::upgrade::preflight::{self, Kind};
+use crate::upgrade::signal::Role;
+use crate::upgrade::trial::probes::{FURTHER_WITHIN, Scope};
+
+const PACE: Pace = Pace { ask_every: Duration::from_secs(1), healthy_within: Duration::from_secs(5) };
+const LOOK_EVERY: Duration = Duration::from_secs(3);
+/// Time for each controller to restart its components without emulation.
+const EMULATION_ENDS_WITHIN: Duration = Duration::from_secs(120);
+
+/// The state that the Plan gets, and the reason.
+pub type Objection = Option<(State, String)>;
+
+pub async fn examine(
+    cx: &Context,
+    object: &resource::Plan,
+    steps: &[preflight::Step],
+    to: &str,
+) -> Result<Objection, Failure> {
+    let (plan, fleet, prober) = (Plan::of(object), cx.fleet()?, cx.prober());
+    let is_forced = plan.commands.iter().any(|command| command.is_forced);
+    let members = steps.iter().filter_map(|(id, _)| fleet.0.get(id));
+    let drained: Vec<_> = members
+        .filter(|member| is_forced || member.standing.runs != to)
+        .filter_map(|member| member.node.clone())
+        .collect();
+    let findings = preflight::of_cluster(&prober, &fleet, steps, &drained, &plan.ignored()?).await?;
+    if let Some((kind, text)) = findings.iter().find_map(|finding| Some((finding.refusal?, &finding.text))) {
+        let way_out = kind.word().map(|word| format!(", or give the Plan the annotation {IGNORE}={word}"));
+        let state = match kind {
+            Kind::Skew => State::ApplyFailed,
+            Kind::RemovedApis => State::Warning,
+            // A replica may be on its way.
+            Kind::Budgets => State::SchedulableWait,
+        };
+        return Ok(Some((state, text.clone() + &way_out.unwrap_or_default())));
+    }
+    let (mut baseline, last) = (prober.baseline().await, Rollout::read(&cx.client).await?);
+    let rollout = last.continued_by(&plan.attempt, plan.upgrade());
+    if last.stage != Stage::Running && !fleet.upgraded(&rollout).is_empty() {
+        // A leader of release 100 has begun the Plan, so the new release may be the cause.
+        baseline.failed.retain(|failed| !baseline::is_vital(failed));
+    }
+    let mut news: Vec<_> =
+        findings.into_iter().map(|finding| events::warning("Finding", finding.text)).collect();
+    news.extend(
+        baseline
+            .failed
+            .iter()
+            .map(|failed| events::warning("KnownFault", format!("before the upgrade, {failed}"))),
+    );
+    news.insert(0, events::normal("Checked", format!("the machines and the cluster are ready for {to}")));
+    let machines = steps.iter().map(|((_, name), _)| name.clone()).collect();
+    let (add_ons, was_paused, keeps) = (prober.add_ons().await?, plan.is_paused, plan.keeps);
+    Rollout { to: to.to_owned(), machines, baseline, add_ons, was_paused, keeps, ..rollout }
+        .write(&cx.client)
+        .await?;
+    events::tell(cx, object, news).await;
+    Ok(None)
+}
+
+/// Add-ons may change after the controllers' trials, when the last node has their images.
+pub async fn conclude(cx: &Context, object: &resource::Plan) -> Result<Objection, Failure> {
+    let (plan, prober, rollout) = (Plan::of(object), cx.prober(), Rollout::read(&cx.client).await?);
+    let fleet = cx.fleet()?;
+    let minor = |release: &str| Some(Kubernetes::parse(release)?.minor);
+    if fleet.upgraded(&rollout).iter().any(|(_, member)| member.minor() > minor(&member.standing.previous)) {
+        prober
+            .await_end_of_emulation(EMULATION_ENDS_WITHIN * fleet.of_role(Role::Controller).count() as u32)
+            .await;
+        sleep(LOOK_EVERY).await;
+    }
+    let mut begun = Instant::now();
+    while prober.is_pulling().await && begun.elapsed() < plan.patience() {
+        sleep(LOOK_EVERY).await;
+    }
+    begun = Instant::now();
+    while prober.add_ons().await? != rollout.add_ons
+        && let Some(failed) =
+            prober.judge(&Scope::AddOns, Some(&rollout.baseline), FURTHER_WITHIN).await.first()
+    {
+        if begun.elapsed() > plan.patience() {
+            return Ok(Some((State::ApplyFailed, format!("with the new add-ons, {failed}"))));
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    if rollout.stage == Stage::Running {
+        Rollout { stage: Stage::Ended, ..rollout }.write(&cx.client).await?;
+    }
+    Ok(None)
+}
+
+/// The reason why no controller may restart while it needs these.
+pub async fn unhealthy_controller(cx: &Context, names: &[String]) -> Result<Option<String>, Failure> {
+    let fleet = cx.fleet()?;
+    for name in names {
+        let Some(address) = fleet
+            .0
+            .get(&(Role::Controller, name.clone()))
+            .filter(|member| !member.is_witness)
+            .and_then(|member| member.address)
+        else {
+            continue;
+        };
+        let url = format!("https://{}", join_host_port(address, cx.own.spec.api.port.get()));
+        if !PACE.is_healthy(&mut api_client::readyz(&cx.settings.paths, url)).await {
+            return Ok(Some(format!("the API of the controller {name} is not ready")));
+        }
+    }
+    let Some(members) = cx.members().filter(|_| !names.is_empty()) else { return Ok(None) };
+    Ok(match tokio::try_join!(members.progress(), members.known()) {
+        Ok((progress, group)) => laggards(&progress, &group).into_iter().next(),
+        Err(_) => Some("the datastore has no leader".to_owned()),
+    })
+}
+
+/// The reason why this worker must not get the kubelet of that release yet.
+pub async fn older_server(cx: &Context, worker: &Id, release: &str) -> Result<Option<String>, Failure> {
+    let own = cx.fleet()?.0.get(worker).and_then(|member| member.minor());
+    let Some(new) = Kubernetes::parse(release).filter(|new| Some(new.minor) > own) else { return Ok(None) };
+    let mut servers = cx.prober().servers().await?.into_iter();
+    let older = servers
+        .find(|(_, served)| served.is_none_or(|served| served.behaviour < new.minor.min(served.program)));
+    Ok(older.map(|(url, _)| format!("the API server at {url} does not serve 1.{} yet", new.minor)))
+}
+
+/// A network add-on that this upgrade is replacing. A node without its pod would keep sending traffic to evicted ones.
+pub async fn changing_network(cx: &Context) -> kube::Result<Option<String>> {
+    let before = Rollout::read(&cx.client).await?.add_ons;
+    let is_changing = |set: &DaemonSet| {
+        let (status, name) = (set.status.clone().unwrap_or_default(), set.name_any());
+        let is_settled = status.observed_generation == set.metadata.generation
+            && [status.updated_number_scheduled, status.number_available]
+                .iter()
+                .all(|pods| pods.unwrap_or(0) >= status.desired_number_scheduled);
+        baseline::NETWORK.contains(&name.as_str())
+            && before.get(&name) != set.metadata.generation.as_ref()
+            && !is_settled
+    };
+    let changing =
+        cx.within::<DaemonSet>(SYSTEM).list(&ListParams::default()).await?.into_iter().find(is_changing);
+    Ok(changing.map(|set| format!("the pods of {} are being replaced", set.name_any())))
+}

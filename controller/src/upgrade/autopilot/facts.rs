@@ -1,0 +1,94 @@
+//! The facts of one round of a Plan, and the leader's steps. Plain data.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::targets::Discovered;
+use crate::kubernetes::reconcile::{Decision, Subject};
+use crate::kubernetes::resources::plan::{self as resource, State, Status};
+use crate::operation::rollout::Rollout;
+use crate::upgrade::fleet::{Fleet, Id};
+use crate::upgrade::preflight;
+use crate::upgrade::signal::Signal;
+
+pub const SUBJECT: &str = "Plan autopilot";
+/// The checks have limits of their own, which grow with the cluster.
+const CHECKED_WITHIN: Duration = Duration::from_hours(6);
+
+#[derive(Default)]
+pub struct Facts {
+    pub object: Option<resource::Plan>,
+    /// By the place of a command that has no targets yet, or may have late ones.
+    pub discovered: BTreeMap<usize, Discovered>,
+    /// Those with an open signal and those that are due, if they exist; in the first phase all.
+    pub machines: BTreeMap<Id, Machine>,
+    pub fleet: Fleet,
+    pub rollout: Rollout,
+    /// In the first phase: the cluster still has the rights of upstream's agents.
+    pub is_from_upstream: bool,
+    /// Before the first signal: the reason why a controller of the Plan is not ready.
+    pub unready: Option<String>,
+    /// The state and its reason, if a check of the cluster has not passed.
+    pub objection: Option<(State, String)>,
+    /// Time for which this leader has seen the commands in their states.
+    pub waited: Duration,
+    pub time: Timestamp,
+    /// `time` as text, for the timestamps in objects.
+    pub now: String,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Machine {
+    pub platform: String,
+    pub signal: Option<Signal>,
+    pub is_open: bool,
+    /// Time for which this leader has seen this signal. Times in the objects are from other clocks.
+    pub waited: Duration,
+    /// The reason why it could not restart at the last attempt.
+    pub obstacle: Option<String>,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    Record(Box<Record>),
+    /// Replaces the first signal of the machine by the second.
+    Machine(Change, Id, Box<(Option<Signal>, Signal)>),
+    /// Checks the cluster for these steps, and begins the rollout of this release.
+    Examine(Box<resource::Plan>, Vec<preflight::Step>, String),
+    /// Checks the add-ons, and ends the rollout.
+    Conclude(Box<resource::Plan>),
+}
+
+#[derive(Debug)]
+pub enum Change {
+    Open,
+    /// Checks these controllers and drains the node first.
+    Clear(Vec<String>),
+    /// Uncordons the node first.
+    Close,
+}
+
+/// A change of the Plan's object.
+#[derive(Debug)]
+pub struct Record {
+    pub object: resource::Plan,
+    pub status: Status,
+    /// Annotations that get the attempt as their value before the status is written.
+    pub marks: Vec<String>,
+}
+
+pub fn change(decision: &mut Decision<Step>, (id, machine): (&Id, &Machine), change: Change, signal: Signal) {
+    let step = Step::Machine(change, id.clone(), Box::new((machine.signal.clone(), signal)));
+    decision.step(Subject::warning(SUBJECT).key(format!("{id:?}")), step);
+}
+
+/// A change of the Plan cancels the check.
+pub fn check(decision: &mut Decision<Step>, attempt: &str, step: Step) {
+    decision.step(checks(), step).edition(attempt).within(CHECKED_WITHIN);
+}
+
+pub fn checks() -> Subject {
+    Subject::warning(SUBJECT).key("checks")
+}

@@ -1,0 +1,105 @@
+//! Opens a completed Plan again for workers that were off, or have joined with an earlier release. Pure.
+//!
+//! Invariant: only while the Plan's controllers still run its release, and never for a worker that has a later one.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::facts::{Facts, Step};
+use crate::config::release::Release;
+use crate::kubernetes::reconcile::Decision;
+use crate::kubernetes::resources::plan::{State, Status, Target, TargetState};
+use crate::upgrade::plan::Plan;
+use crate::upgrade::releases::drift;
+use crate::upgrade::signal::Role;
+
+/// Pause before a late worker that has failed gets its signal again. It does not repeat a trial.
+const AGAIN_AFTER: Duration = Duration::from_secs(3600);
+const WITHDRAWN: &str = "its upgrade was taken back";
+
+/// `None` if the Plan brings only images.
+fn release(facts: &Facts, plan: &Plan) -> Option<Release> {
+    let last = plan.commands.iter().rfind(|command| !command.is_airgap)?;
+    Release::parse(if facts.rollout.attempt == plan.attempt && last.is_forced {
+        &facts.rollout.to
+    } else {
+        &last.version
+    })
+}
+
+/// The workers with an earlier release that this Plan has never reached.
+pub fn newcomers<'a>(facts: &'a Facts, plan: &Plan) -> Vec<&'a String> {
+    let to = release(facts, plan);
+    // Otherwise it is a Plan from another time, or of upstream k0s.
+    let is_in_use = facts.fleet.0.values().any(|member| member.release() == to);
+    let workers = facts
+        .fleet
+        .of_role(Role::Worker)
+        .filter(|(_, member)| !member.is_off && !drift::is_new(member, facts.time));
+    workers
+        .filter(|(_, member)| is_in_use && member.release() < to && member.signalled != plan.attempt)
+        .map(|(name, _)| name)
+        .collect()
+}
+
+/// Returns true if the Plan runs again.
+pub fn reopen(facts: &Facts, plan: &Plan, status: &mut Status, decision: &mut Decision<Step>) -> bool {
+    if facts.rollout.withdraws(&plan.upgrade()) {
+        status.describe(State::Completed, WITHDRAWN.to_owned());
+        return false;
+    }
+    let (to, fleet) = (release(facts, plan), &facts.fleet.0);
+    if status.targets().any(|(_, id, _)| {
+        id.0 == Role::Controller && fleet.get(&id).is_some_and(|member| member.release() != to)
+    }) {
+        return false;
+    }
+    let (newcomers, mut waiting) = (newcomers(facts, plan), Vec::new());
+    for (at, (command, progress)) in plan.commands.iter().zip(&mut status.commands).enumerate() {
+        let Some(targets) = progress.k0supdate.as_mut().or(progress.airgapupdate.as_mut()) else { continue };
+        let selected = facts.discovered.get(&at).and_then(|found| found.as_ref().ok());
+        for name in
+            newcomers.iter().filter(|name| selected.is_some_and(|(_, workers)| workers.contains_key(**name)))
+        {
+            targets
+                .workers
+                .retain(|target| target.name != **name || target.state == TargetState::SignalApplyFailed);
+            if !targets.workers.iter().any(|target| target.name == **name) {
+                let state = TargetState::SignalMissingNode;
+                targets.workers.push(Target {
+                    name: name.to_string(),
+                    state,
+                    last_updated_timestamp: String::new(),
+                });
+            }
+        }
+        let newest =
+            if command.is_airgap || command.is_forced { to } else { Release::parse(&command.version) };
+        for target in &mut targets.workers {
+            let member = fleet.get(&(Role::Worker, target.name.clone()));
+            if member.is_none_or(|member| member.is_off || newest.is_some() && member.release() > newest)
+                || waiting.contains(&target.name)
+            {
+                continue;
+            }
+            let since = target.last_updated_timestamp.parse::<Timestamp>().unwrap_or_default();
+            match target.state {
+                TargetState::SignalApplyFailed
+                    if facts.time.duration_since(since).unsigned_abs() < AGAIN_AFTER =>
+                {
+                    waiting.push(target.name.clone());
+                    decision.again_after.get_or_insert(AGAIN_AFTER);
+                }
+                TargetState::SignalMissingNode | TargetState::SignalApplyFailed => {
+                    (target.state, target.last_updated_timestamp) =
+                        (TargetState::SignalPending, facts.now.clone());
+                    progress.state = State::SchedulableWait;
+                }
+                _ => {}
+            }
+        }
+    }
+    status.settle();
+    !status.state.is_final()
+}

@@ -1,0 +1,69 @@
+//! Ends this controller's emulation of the earlier minor release once the cluster has recorded the new one.
+//!
+//! That restarts its components, so the controllers take turns, in the order of their addresses.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::context::{Context, SYSTEM};
+use crate::datastore::skew;
+use crate::kubernetes::api_servers;
+use crate::kubernetes::reconcile::{Cache, Decision, Failure, Part, Subject, Watches, named};
+use crate::plan::emulation::Served;
+
+const SUBJECT: &str = "emulated release";
+/// Time for another controller's turn. It may be down.
+const TURN_WITHIN: Duration = Duration::from_secs(120);
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+pub struct EmulationEnd {
+    cx: Context,
+    record: Cache<()>,
+}
+
+impl EmulationEnd {
+    pub fn new(cx: Context, watches: &mut Watches) -> EmulationEnd {
+        let record = format!("{}{}", skew::RECORD, cx.setup.kubernetes.unwrap_or_default().minor);
+        EmulationEnd {
+            record: watches.cache(cx.within::<ConfigMap>(SYSTEM), named(&record), |_| Some(())),
+            cx,
+        }
+    }
+}
+
+impl Part for EmulationEnd {
+    type Facts = bool;
+    type Step = ();
+    const WITHIN: Duration = TURN_WITHIN.saturating_mul(30);
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<bool, Failure> {
+        Ok(self.record.only()?.is_some() && self.cx.setup.emulated.borrow().is_some())
+    }
+
+    fn decide(is_due: bool, decision: &mut Decision<()>) {
+        if is_due {
+            decision.step(Subject::warning(SUBJECT), ());
+        }
+    }
+
+    async fn act(&self, (): &()) -> Result<(), Failure> {
+        let (cx, own) = (&self.cx, &self.cx.own.spec.api);
+        for (_, url) in api_servers::urls(&cx.client, own).await?.range(..own.address) {
+            let end = Instant::now() + TURN_WITHIN;
+            while Served::at(&cx.settings.paths, url).await.is_none_or(Served::emulates)
+                && Instant::now() < end
+            {
+                sleep(LOOK_EVERY).await;
+            }
+        }
+        tracing::info!("all controllers have the new release: restarting the components without emulation");
+        cx.setup.emulated.send_replace(None);
+        Ok(())
+    }
+}

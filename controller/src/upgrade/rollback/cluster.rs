@@ -1,0 +1,258 @@
+//! Takes the cluster back when a Plan has failed or was deleted half way: the workers first, then one controller at a time.
+//!
+//! Every controller runs this, because the leader may by then be of a release that cannot. They come to the same decisions, and each
+//! gives only itself the order, when the others are healthy. No node is drained: its pods keep running.
+
+use std::time::Duration;
+
+use kube::Api;
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::config::release::Release;
+use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, api, named};
+use crate::kubernetes::resources::plan::{self as resource, State};
+use crate::operation::machine_release::GO_BACK;
+use crate::operation::rollout::{self, Rollout, Stage};
+use crate::upgrade::autopilot::{checks, events, rights};
+use crate::upgrade::context::Context;
+use crate::upgrade::fleet::{self, Fleet, Id};
+use crate::upgrade::plan::{KEEP, Plan};
+use crate::upgrade::signal::Role;
+
+const SUBJECT: &str = "upgrade of the cluster";
+/// Time for a deleted Plan to be made again, as upstream's must be for every change.
+const REPLACED_WITHIN: Duration = Duration::from_secs(20);
+/// Time after which the controllers no longer wait for workers that cannot go back.
+const WORKERS_BACK_WITHIN: Duration = Duration::from_secs(300);
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Workers that get the order in one round.
+const ORDERS_MAX: usize = 5;
+
+pub struct Retreat {
+    cx: Context,
+    plans: Api<resource::Plan>,
+    seen: Memory<Option<(Progress, Instant)>>,
+}
+
+/// The progress of a retreat: whether the Plan exists, the stage, and the number of returning machines.
+type Progress = (bool, Stage, usize);
+
+pub struct Facts {
+    object: Option<resource::Plan>,
+    rollout: Rollout,
+    fleet: Fleet,
+    /// Name of this controller.
+    own: String,
+    /// Time without progress.
+    waited: Duration,
+}
+
+#[derive(Debug)]
+pub enum Step {
+    /// A withdrawal becomes an end if it is too late for it.
+    Record(Box<Rollout>),
+    /// With the id of the machine's upgrade.
+    Order(Id, String),
+}
+
+impl Retreat {
+    pub fn new(cx: Context, watches: &mut Watches) -> Retreat {
+        let plans = cx.define(watches);
+        watches.changes(plans.clone(), named(crate::kubernetes::resources::plan::NAME));
+        watches.changes(Rollout::api(&cx.client), named(rollout::NAME));
+        watches.value(&cx.fleet);
+        Retreat { cx, plans, seen: Memory::default() }
+    }
+
+    async fn record(&self, mut rollout: Rollout) -> Result<(), Failure> {
+        let (cx, fleet) = (&self.cx, Fleet::read(&self.cx.client).await?);
+        if rollout.stage == Stage::Withdrawn
+            && let Some(reason) = fleet.point_of_no_return(&cx.client, &rollout).await?
+        {
+            (rollout.stage, rollout.reason) = (Stage::Ended, reason);
+        }
+        rollout.write(&cx.client).await?;
+        let upgraded = fleet::named(fleet.upgraded(&rollout).iter().map(|(id, _)| &id.1));
+        let (reason, what) = if rollout.stage == Stage::Withdrawn {
+            ("GoingBack", "is taken back")
+        } else {
+            ("Kept", "stays")
+        };
+        if !upgraded.is_empty() && !rollout.reason.is_empty() {
+            let message = format!("the new release {what} on {upgraded}, because {}", rollout.reason);
+            tracing::warn!("{message}");
+            let object =
+                self.plans.get_opt(crate::kubernetes::resources::plan::NAME).await?.unwrap_or(
+                    resource::Plan::new(crate::kubernetes::resources::plan::NAME, Default::default()),
+                );
+            events::tell(cx, &object, vec![events::warning(reason, message)]).await;
+        }
+        Ok(())
+    }
+}
+
+/// The record's next stage, once no machine is in flight.
+fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Rollout> {
+    let is_running = rollout.stage == Stage::Running;
+    let ended = |rollout, reason: String| Rollout { stage: Stage::Ended, reason, ..rollout };
+    let withdrawn = |rollout: Rollout, reason| match rollout.keeps {
+        true => ended(rollout, format!("the Plan has the annotation {KEEP}")),
+        false => Rollout { stage: Stage::Withdrawn, reason, ..rollout },
+    };
+    let Some(object) = object else {
+        let mut targets =
+            fleet.0.iter().filter(|(id, member)| rollout.machines.contains(&id.1) && !member.is_off);
+        let is_done = targets.all(|(_, member)| member.release() == Release::parse(&rollout.to));
+        return (is_running && *waited >= REPLACED_WITHIN).then(|| match is_done {
+            true => ended(rollout.clone(), "every machine had it when the Plan was deleted".to_owned()),
+            false => withdrawn(rollout.clone(), "the Plan was deleted".to_owned()),
+        });
+    };
+    let plan = Plan::of(object);
+    let (status, own) = (
+        plan.status_in(object)?,
+        Rollout { keeps: plan.keeps, ..rollout.continued_by(&plan.attempt, plan.upgrade()) },
+    );
+    // A leader of release 100 keeps no record.
+    let is_unrecorded =
+        rollout.attempt != plan.attempt && !plan.is_reopened && !fleet.upgraded(&own).is_empty();
+    match status.failure() {
+        Some(failure) => {
+            (is_running || is_unrecorded).then(|| withdrawn(own, format!("the Plan {} {failure}", plan.id)))
+        }
+        None => {
+            (is_running && status.state == State::Completed).then(|| ended(rollout.clone(), String::new()))
+        }
+    }
+}
+
+impl Part for Retreat {
+    type Facts = Facts;
+    type Step = Step;
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        // In this order, a record is never judged by a Plan from before it.
+        let (rollout, object) = (
+            Rollout::read(&self.cx.client).await?,
+            self.plans.get_opt(crate::kubernetes::resources::plan::NAME).await?,
+        );
+        let (fleet, mut seen) = (self.cx.fleet()?, self.seen.get());
+        let now = (object.is_some(), rollout.stage, fleet.returning(&rollout).len());
+        seen.take_if(|(last, _)| *last != now || fleet.0.values().any(|member| member.has_open_signal));
+        let waited = seen.get_or_insert((now, Instant::now())).1.elapsed();
+        Ok(Facts { object, rollout, fleet, own: self.cx.settings.control_node(), waited })
+    }
+
+    fn decide(facts: Facts, decision: &mut Decision<Step>) {
+        let (subject, returning) = (Subject::warning(SUBJECT), facts.fleet.returning(&facts.rollout));
+        let is_deleted = facts.object.is_none() && facts.rollout.stage == Stage::Running;
+        decision.again_after = (is_deleted || !returning.is_empty()).then_some(LOOK_EVERY);
+        if facts.fleet.0.values().any(|member| member.has_open_signal) {
+            return;
+        }
+        if let Some(next) = next_stage(&facts) {
+            decision.step(subject, Step::Record(Box::new(next)));
+            return;
+        }
+        if !returning.is_empty() {
+            let names = fleet::named(returning.iter().map(|(id, _)| &id.1));
+            let remedy = "`k0s status` on a machine says what it waits for";
+            decision.problem(subject.clone().remedy(remedy), format!("it is being taken back on {names}"));
+        }
+        let (controllers, mut due): (Vec<_>, Vec<_>) =
+            returning.into_iter().partition(|(id, _)| id.0 == Role::Controller);
+        if due.is_empty() || facts.waited > WORKERS_BACK_WITHIN {
+            let first = controllers.into_iter().min_by_key(|(_, member)| !member.is_ordered_back);
+            due.extend(first.filter(|(id, _)| id.1 == facts.own));
+        }
+        // No controller may be left to give the order when such a worker is switched on.
+        let withdrawn =
+            facts.fleet.0.iter().filter(|(_, member)| facts.rollout.withdraws(&member.standing.upgrade));
+        due.extend(withdrawn.filter(|(_, member)| member.is_off));
+        for (id, member) in due.into_iter().filter(|(_, member)| !member.is_ordered_back).take(ORDERS_MAX) {
+            decision.step(
+                subject.clone().key(format!("{id:?}")),
+                Step::Order(id.clone(), member.standing.upgrade.clone()),
+            );
+        }
+    }
+
+    async fn act(&self, step: &Step) -> Result<(), Failure> {
+        let (cx, ((role, name), upgrade)) = match step {
+            Step::Record(rollout) => return self.record(Rollout::clone(rollout)).await,
+            Step::Order(id, upgrade) => (&self.cx, (id, upgrade)),
+        };
+        if *role == Role::Worker {
+            rights::grant(&cx.client).await?;
+        } else {
+            let others: Vec<_> = cx
+                .fleet()?
+                .of_role(*role)
+                .map(|(other, _)| other.clone())
+                .filter(|other| other != name)
+                .collect();
+            if let Some(reason) = checks::unhealthy_controller(cx, &others).await? {
+                return Err(Failure::Transient(format!("this controller cannot go back while {reason}")));
+            }
+        }
+        api::merge(&role.objects(&cx.client), name, json!({"metadata": {"annotations": {GO_BACK: upgrade}}}))
+            .await?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::operation::machine_release::Standing;
+    use crate::upgrade::fleet::Member;
+
+    /// The view of `c1` after the Plan was deleted.
+    fn facts(stage: Stage, upgraded: &[&str]) -> Facts {
+        let machines = ["c0", "c1", "w"].map(str::to_owned);
+        let member = |name: &String| {
+            let [runs, upgrade] =
+                if upgraded.contains(&name.as_str()) { ["1.2.4", "plan a 1"] } else { ["1.2.3", ""] }
+                    .map(str::to_owned);
+            let role = if name == "w" { Role::Worker } else { Role::Controller };
+            (
+                (role, name.clone()),
+                Member { standing: Standing { runs, upgrade, ..Standing::default() }, ..Member::default() },
+            )
+        };
+        let fleet = Fleet(machines.iter().map(member).collect());
+        let rollout = Rollout {
+            stage,
+            upgrades: vec!["plan a ".to_owned()],
+            to: "1.2.4".to_owned(),
+            machines: machines.into(),
+            ..Rollout::default()
+        };
+        Facts { object: None, rollout, fleet, own: "c1".to_owned(), waited: REPLACED_WITHIN }
+    }
+
+    #[test]
+    fn half_an_upgrade_goes_back_with_the_workers_first_and_the_controllers_in_turn() {
+        for (stage, upgraded, expected) in [
+            (Stage::Running, &["c0"][..], &["stage: Withdrawn"][..]),
+            (Stage::Running, &["c0", "c1", "w"], &["stage: Ended"]),
+            (Stage::Ended, &["c1"], &[]),
+            (Stage::Withdrawn, &["c1", "w"], &["Order((Worker", "on c1, w"]),
+            (Stage::Withdrawn, &["c0", "c1"], &["on c0, c1"]),
+            (Stage::Withdrawn, &["c1"], &["Order((Controller", "on c1"]),
+            (Stage::Withdrawn, &[], &[]),
+        ] {
+            Decision::of::<Retreat>(facts(stage, upgraded)).assert(expected);
+        }
+        Decision::of::<Retreat>(Facts { waited: Duration::ZERO, ..facts(Stage::Running, &["c0"]) })
+            .assert(&[]);
+        let mut kept = facts(Stage::Running, &["c0"]);
+        kept.rollout.keeps = true;
+        Decision::of::<Retreat>(kept).assert(&["stage: Ended"]);
+    }
+}

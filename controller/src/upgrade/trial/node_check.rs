@@ -1,0 +1,83 @@
+//! A worker's request for `k0s check` of its node, and a controller's answer: two annotations of the Node.
+//!
+//! A node may not create pods. `cluster::node_checks` answers.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use kube::api::ObjectMeta;
+use kube::{Api, Client};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::probes::{FIRST_WITHIN, FURTHER_WITHIN};
+use crate::kubernetes::reconcile::api::{self, annotation};
+use crate::operation::baseline::Baseline;
+use crate::operation::probe::Failed;
+
+/// Also a label, so that the controller need not watch all nodes.
+pub const REQUEST: &str = "k0s.k0sproject.io/check-request";
+const ANSWER: &str = "k0s.k0sproject.io/check-answer";
+/// Time for a controller to begin.
+const BEGUN_WITHIN: Duration = Duration::from_secs(30);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+const FAILURES_MAX: usize = 100;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Request {
+    pub number: u32,
+    /// The id of the trial, by which the controller finds a Plan's baseline.
+    pub upgrade: String,
+    pub baseline: Option<Baseline>,
+    pub is_repeated: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Answer {
+    number: u32,
+    failed: Vec<Failed>,
+}
+
+impl Request {
+    pub fn unanswered(node: &ObjectMeta) -> Option<Request> {
+        annotation(node, REQUEST).filter(|request: &Request| request.answer_in(node).is_none())
+    }
+
+    fn answer_in(&self, node: &ObjectMeta) -> Option<Vec<Failed>> {
+        annotation(node, ANSWER)
+            .filter(|answer: &Answer| answer.number == self.number)
+            .map(|answer| answer.failed)
+    }
+
+    pub fn limit(&self) -> Duration {
+        if self.is_repeated { FURTHER_WITHIN } else { FIRST_WITHIN }
+    }
+
+    /// Returns the failures that count, or `None` if no controller has answered.
+    pub async fn ask(mut self, client: &Client, node: &str) -> kube::Result<Option<Vec<Failed>>> {
+        self.number = rand::random();
+        let (nodes, end) = (Api::<Node>::all(client.clone()), Instant::now() + self.limit() + BEGUN_WITHIN);
+        let patch = |request: Option<String>| json!({"metadata": {"labels": {REQUEST: request.as_ref().map(|_| "true")}, "annotations": {REQUEST: request, ANSWER: Value::Null}}});
+        api::merge(&nodes, node, patch(Some(json!(self).to_string()))).await?;
+        let mut answer = None;
+        while answer.is_none() && Instant::now() < end {
+            sleep(LOOK_EVERY).await;
+            answer = nodes.get_metadata(node).await.ok().and_then(|node| self.answer_in(&node.metadata));
+        }
+        api::merge(&nodes, node, patch(None)).await.map(|_| answer)
+    }
+
+    pub async fn answer(&self, client: &Client, node: &str, mut failed: Vec<Failed>) -> kube::Result<()> {
+        failed.truncate(FAILURES_MAX);
+        let answer = json!(Answer { number: self.number, failed }).to_string();
+        api::merge(
+            &Api::<Node>::all(client.clone()),
+            node,
+            json!({"metadata": {"annotations": {ANSWER: answer}}}),
+        )
+        .await
+        .map(drop)
+    }
+}

@@ -1,0 +1,244 @@
+//! Runs `k0s check` for an upgrade, on a controller: once for the baseline, and then to judge a machine or the add-ons.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::join_all;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+use worker::host::causes::with_causes;
+use worker::host::paths::Paths;
+use worker::role::readiness::diagnosis::CHECK_LABEL;
+
+use crate::cluster::context::Context;
+use crate::config::ClusterConfig;
+use crate::datastore::skew;
+use crate::health::check::{self, Summary};
+use crate::kubernetes::reconcile::{Failure, api};
+use crate::kubernetes::{api_client, api_servers};
+use crate::operation::baseline::{self, Baseline};
+use crate::operation::probe::{Failed, Probe};
+use crate::operation::rollout::SYSTEM;
+use crate::plan::emulation::Served;
+
+/// Time of a first check, and of further ones, which a slow machine needs. Each node adds a second.
+pub const FIRST_WITHIN: Duration = Duration::from_secs(60);
+pub const FURTHER_WITHIN: Duration = Duration::from_secs(150);
+/// Nodes on which a controller's trial runs pods.
+const NODES_MAX: usize = 5;
+/// A baseline must fit into a ConfigMap.
+const FAILURES_MAX: usize = 1000;
+const CAUSE_BYTES_MAX: usize = 400;
+const OTHER_ADD_ONS: [&str; 3] = ["calico-kube-controllers", "konnectivity-agent", "metrics-server"];
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+/// The generation of each add-on's workload.
+pub type AddOns = BTreeMap<String, i64>;
+
+#[derive(Clone)]
+pub struct Prober {
+    pub paths: Paths,
+    pub config: Arc<ClusterConfig>,
+}
+
+#[derive(Clone)]
+pub enum Scope {
+    Worker(String),
+    /// With its node, if it runs pods.
+    Controller(Option<String>),
+    AddOns,
+}
+
+impl Scope {
+    fn includes(&self, failed: &Failed) -> bool {
+        match self {
+            Scope::Worker(node) => failed.subject.is_empty() || failed.concerns(node),
+            Scope::Controller(_) => true,
+            Scope::AddOns => !matches!(
+                failed.probe,
+                Probe::Status | Probe::Api | Probe::Clock | Probe::Certificates | Probe::Disk
+            ),
+        }
+    }
+}
+
+/// The status of a node's condition `Ready`; `None` if its kubelet is silent.
+pub fn readiness(node: &Node) -> Option<bool> {
+    let ready =
+        node.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == "Ready")?;
+    (ready.status != "Unknown").then_some(ready.status == "True")
+}
+
+impl Prober {
+    pub fn of(cx: &Context) -> Prober {
+        Prober { paths: cx.settings.paths.clone(), config: Arc::clone(&cx.own) }
+    }
+
+    pub fn client(&self) -> Result<Client, Failure> {
+        Ok(api_client::admin(&self.paths, &self.config.spec.api).map_err(|error| with_causes(&error))?)
+    }
+
+    /// A failure must show twice.
+    pub async fn baseline(&self) -> Baseline {
+        let nodes = self.nodes().await.unwrap_or_default();
+        let (present, absent): (Vec<_>, Vec<_>) =
+            nodes.keys().cloned().partition(|name| nodes[name].is_some());
+        let mut baseline = Baseline { nodes: present, ..Baseline::default() };
+        let limit = FIRST_WITHIN + Duration::from_secs(nodes.len() as u64);
+        for is_patient in [false, true] {
+            let (known, absent) = (baseline.clone(), absent.clone());
+            let is_of_present = move |failed: &Failed| {
+                failed.probe != Probe::Check && !absent.iter().any(|node| failed.concerns(node))
+            };
+            let keeps = is_of_present.clone();
+            let summary =
+                self.check(Vec::new(), limit, move |failed| is_patient && is_of_present(failed)).await;
+            baseline = Baseline { failed: bounded(&summary, keeps), silent: summary.silent(), ..known };
+            if baseline.failed.is_empty() {
+                break;
+            }
+        }
+        baseline
+    }
+
+    /// The failures of one check that count against the new release.
+    pub async fn judge(&self, scope: &Scope, baseline: Option<&Baseline>, limit: Duration) -> Vec<Failed> {
+        let judged = self.try_to_judge(scope.clone(), baseline.cloned(), limit).await;
+        let mut failed =
+            judged.unwrap_or_else(|failure| vec![Failed::of_cluster(Probe::Write, failure.to_string())]);
+        failed.retain(|failed| baseline::counts(baseline, failed));
+        // The likeliest cause first.
+        failed.sort_by_key(|failed| (!baseline::is_vital(failed), failed.probe != Probe::SystemPods));
+        failed
+    }
+
+    async fn try_to_judge(
+        &self,
+        scope: Scope,
+        baseline: Option<Baseline>,
+        limit: Duration,
+    ) -> Result<Vec<Failed>, Failure> {
+        let (nodes, add_ons) = (self.nodes().await?, self.add_ons().await?);
+        let is_fit = |name: &String| match &baseline {
+            Some(baseline) => nodes[name].is_some() && baseline.nodes.contains(name),
+            None => nodes[name] == Some(true),
+        };
+        let (fit, mut unfit): (Vec<_>, Vec<_>) = nodes.keys().cloned().partition(is_fit);
+        let chosen: Vec<_> = match &scope {
+            Scope::Worker(node) => vec![node.clone()],
+            Scope::Controller(own) => own.iter().cloned().chain(fit).take(NODES_MAX).collect(),
+            Scope::AddOns => fit,
+        };
+        if chosen.is_empty()
+            && baseline.iter().flat_map(|known| &known.nodes).any(|node| nodes.contains_key(node))
+        {
+            return Ok(vec![Failed::of_cluster(Probe::Check, "no node answers any more")]);
+        }
+        // The check gives a worker any ready node to talk to.
+        unfit.retain(|node| !chosen.contains(node) && !matches!(scope, Scope::Worker(_)));
+        let counts = move |failed: &Failed| {
+            scope.includes(failed)
+                && !unfit.iter().any(|node| failed.concerns(node))
+                && baseline::counts(baseline.as_ref(), failed)
+        };
+        let limit = limit + Duration::from_secs(chosen.len() as u64);
+        let mut failed = bounded(&self.check(chosen, limit, counts.clone()).await, counts);
+        if self.add_ons().await? != add_ons {
+            failed.push(Failed::of_cluster(Probe::Check, "the add-ons have changed during the check"));
+        }
+        Ok(failed)
+    }
+
+    /// On a thread of its own, so that the check removes its objects also when this is dropped.
+    async fn check(
+        &self,
+        nodes: Vec<String>,
+        limit: Duration,
+        counts: impl Fn(&Failed) -> bool + Send + Sync + 'static,
+    ) -> Summary {
+        let options = check::Options {
+            paths: self.paths.clone(),
+            config: (*self.config).clone(),
+            nodes,
+            limit,
+            counts: Arc::new(counts),
+        };
+        let (mut sender, summary) = oneshot::channel();
+        std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let check = check::run(&options, sender.closed()).boxed_local();
+            let summary = runtime.expect("a runtime needs only two descriptors").block_on(check);
+            sender.send(summary).ok();
+        });
+        summary.await.expect("the check does not panic")
+    }
+
+    async fn nodes(&self) -> Result<BTreeMap<String, Option<bool>>, Failure> {
+        let linux = ListParams::default().labels("kubernetes.io/os!=windows");
+        let nodes =
+            api::list(&Api::<Node>::all(self.client()?), linux, |node| (node.name_any(), readiness(&node)))
+                .await?;
+        Ok(nodes.into_iter().collect())
+    }
+
+    pub async fn add_ons(&self) -> Result<AddOns, Failure> {
+        let (client, all) = (self.client()?, ListParams::default());
+        let daemons = Api::<DaemonSet>::namespaced(client.clone(), SYSTEM).list_metadata(&all).await?;
+        let others = Api::<Deployment>::namespaced(client, SYSTEM).list_metadata(&all).await?;
+        let workloads =
+            daemons.into_iter().map(|set| set.metadata).chain(others.into_iter().map(|set| set.metadata));
+        let is_add_on =
+            |name: &String| baseline::NETWORK.iter().chain(&OTHER_ADD_ONS).any(|known| known == name);
+        Ok(workloads
+            .filter_map(|workload| workload.name.filter(is_add_on).zip(workload.generation))
+            .collect())
+    }
+
+    /// True while nodes pull images to which add-ons will change.
+    pub async fn is_pulling(&self) -> bool {
+        let Ok(client) = self.client() else { return false };
+        let pulls =
+            ListParams::default().labels(&format!("{CHECK_LABEL}=pull")).fields("status.phase=Pending");
+        Api::<Pod>::namespaced(client, SYSTEM)
+            .list_metadata(&pulls)
+            .await
+            .is_ok_and(|pods| !pods.items.is_empty())
+    }
+
+    /// The API servers by their URLs; `None` for one that is not ready.
+    pub async fn servers(&self) -> Result<BTreeMap<String, Option<Served>>, Failure> {
+        let urls = api_servers::urls(&self.client()?, &self.config.spec.api).await?;
+        let served = join_all(urls.values().map(|url| Served::at(&self.paths, url))).await;
+        Ok(urls.into_values().zip(served).collect())
+    }
+
+    /// If all controllers have a new minor release, waits until they have restarted without emulation.
+    pub async fn await_end_of_emulation(&self, within: Duration) {
+        let has_ended = |servers: BTreeMap<String, Option<Served>>| {
+            let Some(all) = servers.into_values().collect::<Option<Vec<_>>>() else { return false };
+            all.iter().any(|server| server.program != all[0].program)
+                || !all.iter().any(|server| server.emulates())
+        };
+        let wait = async {
+            while skew::emulated_minor(&self.config.spec.api).is_none()
+                && !self.servers().await.is_ok_and(has_ended)
+            {
+                sleep(LOOK_EVERY).await;
+            }
+        };
+        timeout(within, wait).await.ok();
+    }
+}
+
+fn bounded(summary: &Summary, keeps: impl Fn(&Failed) -> bool) -> Vec<Failed> {
+    let mut kept: Vec<_> = summary.failures().into_iter().filter(keeps).take(FAILURES_MAX).collect();
+    kept.iter_mut()
+        .for_each(|Failed { cause, .. }| cause.truncate(cause.floor_char_boundary(CAUSE_BYTES_MAX)));
+    kept
+}
