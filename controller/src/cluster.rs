@@ -32,7 +32,7 @@ use tokio::time::timeout;
 use worker::host::causes::with_causes;
 
 pub use crate::compat::cluster::*;
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 use crate::health::monitoring::Activity;
 use crate::kubernetes::api_client;
 use crate::kubernetes::reconcile::{self, Memory};
@@ -40,7 +40,7 @@ use context::{Context, Controller};
 pub use desired::Desired;
 use desired::{Census, ObjectState};
 pub(crate) use leases::{Roster, all_running};
-pub use settings::Settings;
+pub use settings::ControllerSettings;
 pub(crate) use settings::Setup;
 
 /// Time that the start of the components waits for the number of controllers.
@@ -92,8 +92,8 @@ impl Handle {
 
 /// The task does nothing until [`Handle::use_new_credentials`] is called.
 pub(crate) fn with_setup(
-    config: Arc<ClusterConfig>,
-    settings: Settings,
+    config: Arc<K0sConfig>,
+    settings: ControllerSettings,
     setup: Setup,
     activity: Activity,
     table: impl runner::Table,

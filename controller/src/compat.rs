@@ -4,7 +4,9 @@
 //! and `lib.rs` re-exports the others. `xtask/api/promised/controller.txt` lists what must keep working.
 
 pub mod cluster;
+pub mod config;
 pub mod datastore;
+pub mod run;
 pub mod upgrade;
 
 /// The accounts that a controller's processes run as and its files belong to.

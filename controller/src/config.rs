@@ -1,6 +1,6 @@
 //! The cluster configuration: `ClusterConfig` of `k0s.k0sproject.io/v1beta1`, as upstream k0s reads and writes it.
 //!
-//! Invariant: a [`ClusterConfig`] that came out of [`load`] keeps every rule upstream has for it and asks for nothing
+//! Invariant: a [`K0sConfig`] that came out of [`load`] keeps every rule upstream has for it and asks for nothing
 //! that this release does not do; whatever is wrong is reported at once, with the path of each field. Called by the
 //! command line; the plan, the certificates and the kubeconfigs read the result. Nothing here touches the system except
 //! [`Source::read`] and [`HostAddresses::detect`]: what the defaults depend on comes in as a [`HostAddresses`].
@@ -48,9 +48,10 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+pub use crate::compat::config::*;
 pub use address::{Cidr, HostPort, Port, is_host, join_host_port};
 pub use api::{Api, CUSTOM_CERTIFICATE, CertificateAuthority};
-pub use backup::{Backup, Keep, Location, S3, endpoint as s3_endpoint};
+pub use backup::{BackupSpec, Keep, Location, S3Spec, endpoint as s3_endpoint};
 pub(crate) use backup::{LaterBackup, LaterS3};
 pub use cluster_wide::definition;
 pub use cni::{Calico, CalicoMode, Hairpin, KubeRouter, Overlay, Provider};
@@ -90,11 +91,11 @@ pub(crate) use later::{registries_in, with_registries_of};
 use problem::{Report, rendered};
 
 section! {
-    pub struct ClusterConfig: rules {
+    pub struct K0sConfig: rules {
         api_version "apiVersion" (zero_is_default): ApiVersion = ApiVersion::V1Beta1,
         kind "kind" (zero_is_default): Kind = Kind::ClusterConfig,
         metadata "metadata": Metadata = Metadata::default(),
-        spec "spec": Spec = Spec::default(),
+        spec "spec": ClusterSpec = ClusterSpec::default(),
         /// Present in objects read back from the API; means nothing in a file.
         status "status": Value = Value::Null,
     }
@@ -137,7 +138,7 @@ section! {
 }
 
 section! {
-    pub struct Spec: rules {
+    pub struct ClusterSpec: rules {
         api "api": Api = Api::default(),
         controller_manager "controllerManager": ControllerManager = ControllerManager::default(),
         scheduler "scheduler": Scheduler = Scheduler::default(),
@@ -155,7 +156,7 @@ section! {
         feature_gates "featureGates": Vec<FeatureGate> = Vec::new(),
         metrics_server "metricsServer": Option<MetricsServer> = None,
         /// Backups that k0s takes by itself.
-        backup "backup": Option<Backup> = None,
+        backup "backup": Option<BackupSpec> = None,
     }
 }
 
@@ -172,8 +173,8 @@ pub struct Overrides<'a> {
 
 /// A configuration that is fit to run.
 #[derive(Debug)]
-pub struct Loaded {
-    pub config: ClusterConfig,
+pub struct LoadedConfig {
+    pub config: K0sConfig,
     /// One line of the log each.
     pub warnings: Vec<String>,
     /// The file it was read from; `None` for standard input and for defaults.
@@ -197,7 +198,11 @@ pub enum LoadError {
 ///
 /// # Errors
 /// If the source cannot be read, is no YAML, breaks a rule, or asks for what is not built yet.
-pub fn load(source: &Source, overrides: &Overrides<'_>, host: &HostAddresses) -> Result<Loaded, LoadError> {
+pub fn load(
+    source: &Source,
+    overrides: &Overrides<'_>,
+    host: &HostAddresses,
+) -> Result<LoadedConfig, LoadError> {
     let text = source.read().map_err(|error| LoadError::Read { origin: source.clone(), source: error })?;
     let is_file = text.is_some();
     let file = source.path().filter(|_| is_file);
@@ -214,7 +219,7 @@ pub fn load(source: &Source, overrides: &Overrides<'_>, host: &HostAddresses) ->
             .warnings
             .push(format!("{source} is empty, so the defaults apply: `k0s config create` prints them"));
     }
-    Ok(Loaded { file, ..loaded })
+    Ok(LoadedConfig { file, ..loaded })
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -229,9 +234,13 @@ pub enum ParseError {
 ///
 /// # Errors
 /// See [`load`].
-pub fn parse(text: &[u8], overrides: &Overrides<'_>, host: &HostAddresses) -> Result<Loaded, ParseError> {
+pub fn parse(
+    text: &[u8],
+    overrides: &Overrides<'_>,
+    host: &HostAddresses,
+) -> Result<LoadedConfig, ParseError> {
     let mut document = document::parse(text)?;
-    let mut default = ClusterConfig::default_on(host);
+    let mut default = K0sConfig::default_on(host);
     if overrides.storage.is_none() {
         default.spec.storage.kind = overrides.default_storage;
     }
@@ -253,7 +262,7 @@ pub fn parse(text: &[u8], overrides: &Overrides<'_>, host: &HostAddresses) -> Re
     config.check(&root, &mut report);
     support::check(&config, &default, overrides.data_dir, &mut report);
     let warnings = report.finish()?;
-    Ok(Loaded { config, warnings, file: None })
+    Ok(LoadedConfig { config, warnings, file: None })
 }
 
 /// `--include-images` of `config create`.
@@ -265,10 +274,10 @@ pub enum ShowImages {
 
 /// Output of `config create`: the defaults on this host.
 pub fn create(host: &HostAddresses, images: ShowImages) -> String {
-    ClusterConfig::default_on(host).to_yaml(images)
+    K0sConfig::default_on(host).to_yaml(images)
 }
 
-impl ClusterConfig {
+impl K0sConfig {
     /// The configuration of a host without a configuration file.
     pub fn default_on(host: &HostAddresses) -> Self {
         let mut config = Self::default();
@@ -293,12 +302,12 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// As for a file. Parts that belong to each controller are not read from the object.
-    pub fn with_cluster_wide(&self, object: &Value, data_dir: &Path) -> Result<Loaded, Problems> {
+    pub fn with_cluster_wide(&self, object: &Value, data_dir: &Path) -> Result<LoadedConfig, Problems> {
         let mut report = Report::default();
         let config = cluster_wide::merged(self, object, &mut report);
         config.check(&FieldPath::root(), &mut report);
-        support::check(&config, &ClusterConfig::default(), data_dir, &mut report);
-        Ok(Loaded { warnings: report.finish()?, config, file: None })
+        support::check(&config, &K0sConfig::default(), data_dir, &mut report);
+        Ok(LoadedConfig { warnings: report.finish()?, config, file: None })
     }
 
     /// The object for the API: the cluster-wide part, as far as it differs from the defaults.
@@ -333,7 +342,7 @@ impl ClusterConfig {
     }
 }
 
-impl Spec {
+impl ClusterSpec {
     /// The datastore to run.
     ///
     /// # Errors
@@ -415,7 +424,7 @@ mod tests {
         HostAddresses { address, addresses: vec![address] }
     }
 
-    fn loaded(text: &str) -> Result<ClusterConfig, String> {
+    fn loaded(text: &str) -> Result<K0sConfig, String> {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("k0s.yaml");
         std::fs::write(&file, text).unwrap();
@@ -457,7 +466,7 @@ mod tests {
         let sqlite = Datastore::Sqlite { file: "/data/db/state.db".into() };
         assert_eq!(config.spec.datastore(Path::new("/data")), Ok(sqlite));
         assert!(matches!(
-            ClusterConfig::default().spec.datastore(Path::new("/data")),
+            K0sConfig::default().spec.datastore(Path::new("/data")),
             Ok(Datastore::Raft { .. })
         ));
     }
@@ -476,7 +485,7 @@ mod tests {
     #[test]
     fn the_primary_family_is_that_of_the_address_the_api_is_known_by() {
         let family = |address: &str, external: Option<&str>| {
-            let mut config = ClusterConfig::default_on(&host(address));
+            let mut config = K0sConfig::default_on(&host(address));
             config.spec.api.external_address = external.map(|external| external.parse().unwrap());
             config.spec.primary_address_family()
         };

@@ -40,7 +40,7 @@ use crate::datastore::moves::Moves;
 use crate::datastore::socket::Socket;
 use crate::datastore::store::Store;
 use crate::datastore::{InUse, existing};
-use crate::operation::move_record::{Board, Record, State};
+use crate::operation::move_record::{Board, MoveRecord, MoveState};
 
 /// A start does not wait longer for an external etcd, whose fence protects it from writes.
 const FIRST_LOOK_WITHIN: Duration = Duration::from_secs(3);
@@ -156,7 +156,7 @@ impl Keeper {
         }
     }
 
-    async fn next_move(&self) -> Result<Record> {
+    async fn next_move(&self) -> Result<MoveRecord> {
         let (board, mut pause) = (&Board::of(self.store.channel()), LOOK_AGAIN_AFTER);
         loop {
             if let Ok(seen) = board.read().await {
@@ -180,12 +180,12 @@ impl Keeper {
     }
 
     /// True if this controller has come to its store by that move.
-    fn has_switched(&self, record: &Record) -> Result<bool> {
-        Ok(record.state != State::Switched && Moves::read(&self.site.paths)?.last == Some(record.id))
+    fn has_switched(&self, record: &MoveRecord) -> Result<bool> {
+        Ok(record.state != MoveState::Switched && Moves::read(&self.site.paths)?.last == Some(record.id))
     }
 
-    fn refuse_if_left(&self, record: Option<Record>) -> Result<()> {
-        let Some(record) = record.filter(|record| record.state == State::Switched) else { return Ok(()) };
+    fn refuse_if_left(&self, record: Option<MoveRecord>) -> Result<()> {
+        let Some(record) = record.filter(|record| record.state == MoveState::Switched) else { return Ok(()) };
         let Site { paths, spec, .. } = &self.site;
         let target = record.secrets(paths).map(|secrets| secrets.target).ok();
         let kind = target.as_ref().and_then(|target| target.datastore(&spec.storage, paths).ok());

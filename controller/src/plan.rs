@@ -29,7 +29,7 @@ use worker::host::ports::PortClaim;
 use worker::supervise::health::{HealthProbe, Trust};
 use worker::supervise::{ComponentSpec, Readiness, SETTLE, StopPolicy, component_environment};
 
-use crate::config::{ClusterConfig, HostPort, Spec};
+use crate::config::{ClusterSpec, HostPort, K0sConfig};
 use crate::os::accounts::{Account, Accounts};
 use log_levels::LogLevels;
 
@@ -143,7 +143,7 @@ struct Process {
     files_generation: u64,
 }
 
-pub fn control_plane(config: &ClusterConfig, facts: &Facts) -> Plan {
+pub fn control_plane(config: &K0sConfig, facts: &Facts) -> Plan {
     let mut overridden = Vec::new();
     let api_server = kube_apiserver::process(config, facts, &mut overridden);
     let mut clients = Vec::new();
@@ -165,7 +165,7 @@ pub fn control_plane(config: &ClusterConfig, facts: &Facts) -> Plan {
 
 /// The address that the service `kubernetes` leads to instead of the API server's own. `cluster` keeps its endpoints then.
 pub fn external_endpoint<'a>(
-    config: &'a ClusterConfig,
+    config: &'a K0sConfig,
     disabled: &BTreeSet<Disableable>,
 ) -> Option<&'a HostPort> {
     // The load balancer behind a virtual address finds the API servers in these endpoints.
@@ -181,7 +181,7 @@ impl Facts {
 }
 
 impl Process {
-    fn component(self, spec: &Spec, facts: &Facts) -> ComponentSpec {
+    fn component(self, spec: &ClusterSpec, facts: &Facts) -> ComponentSpec {
         let environment = component_environment(
             self.name,
             facts.environment.iter().cloned(),
@@ -239,7 +239,7 @@ fn healthz(port: &PortClaim) -> Readiness {
 }
 
 /// The configuration's gates after those the user gave as an argument; the argument is always there, as upstream has it.
-fn set_feature_gates(arguments: &mut Arguments, component: &str, spec: &Spec) {
+fn set_feature_gates(arguments: &mut Arguments, component: &str, spec: &ClusterSpec) {
     let gates = spec.feature_gates_argument(component, arguments.value("feature-gates"));
     arguments.set("feature-gates", gates.unwrap_or_default());
 }

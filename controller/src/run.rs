@@ -36,24 +36,25 @@ use ::worker::supervise::StopError;
 use sd_notify::NotifyState;
 
 use crate::cluster::Setup;
+pub use crate::compat::run::*;
 use crate::join::entry::Wanted;
 use crate::os::signals::{Request, Signals};
 use crate::os::systemd::notify;
 use crate::upgrade::guard;
 pub use error::RunError;
 use node::Node;
-pub use options::Options;
+pub use options::ControllerOptions;
 use prepare::{authorities, claim_directories, prepare};
 
 /// Time for everything to stop after a signal.
 const STOP_WITHIN: Duration = Duration::from_secs(30);
 
 /// Runs a controller until a signal asks it to stop. That is the only way to return without an error.
-pub async fn until_signal(options: &Options) -> Result<(), RunError> {
+pub async fn until_signal(options: &ControllerOptions) -> Result<(), RunError> {
     with_setup(options, Setup::default()).await
 }
 
-pub(crate) async fn with_setup(options: &Options, setup: Setup) -> Result<(), RunError> {
+pub(crate) async fn with_setup(options: &ControllerOptions, setup: Setup) -> Result<(), RunError> {
     guard::run(&options.paths).await.map_err(RunError::Upgrade)?;
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
     let lock = claim_directories(&options.paths, options.is_repeatable)?;
@@ -76,7 +77,7 @@ fn finish(ended: Result<(), RunError>, lock: RuntimeLock, paths: &Paths) -> Resu
 }
 
 async fn until_stopped(
-    options: &Options,
+    options: &ControllerOptions,
     setup: Setup,
     lock: &RuntimeLock,
     signals: &mut Signals,
@@ -96,7 +97,7 @@ trait Serves {
 
 struct Controller<'a> {
     node: Node,
-    options: &'a Options,
+    options: &'a ControllerOptions,
     setup: Setup,
 }
 
@@ -142,7 +143,7 @@ async fn serve(mut node: impl Serves, signals: &mut Signals) -> Result<(), RunEr
 }
 
 /// `--init-only`: makes directories, certificates and kubeconfigs, and checks that every executable exists.
-pub async fn initialise(options: &Options) -> Result<(), RunError> {
+pub async fn initialise(options: &ControllerOptions) -> Result<(), RunError> {
     let _lock = claim_directories(&options.paths, options.is_repeatable)?;
     let (authorities, _) = authorities(options, Wanted::Authorities).await?;
     prepare(options, authorities).await.map(drop)

@@ -1,4 +1,4 @@
-//! Replaces the file of k0s on this machine, with a way back.
+//! Replaces the file of k0s on this machine, so that it can be rolled back.
 //!
 //! ```text
 //! download, verify, examine ─► backup ─► record: Trial ─► restart ─► guard runs the new file ─┬─ healthy ─► it replaces the old one
@@ -40,7 +40,7 @@ use crate::backup;
 pub use crate::compat::upgrade::*;
 use crate::config::release;
 use crate::operation::upgrade_record;
-use crate::operation::upgrade_record::{Record as UpgradeRecord, State as UpgradeState};
+use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 use crate::os::blocking::blocking;
 pub use crate::os::signals::RESTART;
 use artifacts::bundles::Bundle;
@@ -302,9 +302,9 @@ fn roll_back_because(paths: &Paths, installed: &Installed, reason: String) -> Re
 }
 
 fn note_rollback(paths: &Paths, record: UpgradeRecord, reason: String) -> Result<(), FileError> {
-    let withdrawn = release::Release::parse(&record.to).filter(|_| record.to != record.from);
+    let rolled_back = release::Release::parse(&record.to).filter(|_| record.to != record.from);
     UpgradeRecord { state: UpgradeState::RolledBack, reason, ..record }.write(paths)?;
-    bundles::remove_of(paths, |release| Some(release) == withdrawn)
+    bundles::remove_of(paths, |release| Some(release) == rolled_back)
 }
 
 /// `None` if no k0s answers.

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use worker::host::paths::Paths;
 
-use crate::config::{Cidr, Spec};
+use crate::config::{Cidr, ClusterSpec};
 use crate::kubernetes::reconcile::Driver;
 
 /// Time for the proxy's connections to close while their address still exists. Afterwards a client would wait for its own time limit.
@@ -33,7 +33,7 @@ pub(crate) const SEVERAL_HOLDERS: &str = "give the controllers the same vrrpInst
 pub(crate) const SILENT: &str = "check the holder's firewall, also for a REDIRECT that upstream's k0s has left in `iptables -t nat -S`, and that no other machine has the address";
 
 /// False if nothing of k0s listens on the virtual addresses.
-pub(crate) fn leads_to_api(spec: &Spec) -> bool {
+pub(crate) fn leads_to_api(spec: &ClusterSpec) -> bool {
     !spec.api.only_bind_to_address
         || spec.network.keepalived().is_some_and(|settings| !settings.disable_load_balancer)
 }
@@ -81,12 +81,12 @@ impl Holders {
 
 impl VirtualAddresses {
     /// Starts nothing if the configuration has no such address. Errors are reported as problems, and tried again.
-    pub fn start(spec: &Spec, paths: &Paths) -> VirtualAddresses {
+    pub fn start(spec: &ClusterSpec, paths: &Paths) -> VirtualAddresses {
         VirtualAddresses::start_on(spec, paths, Driver::default(), &Holders::default())
     }
 
     pub(crate) fn start_on(
-        spec: &Spec,
+        spec: &ClusterSpec,
         paths: &Paths,
         driver: Driver,
         holders: &Holders,

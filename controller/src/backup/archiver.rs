@@ -16,14 +16,14 @@ use super::condition::InCharge;
 use super::files::Files;
 use super::lineage::Lineage;
 use super::names::ARCHIVE;
-use super::record::{Record, Saved};
+use super::record::{BackupRecord, Saved};
 use super::route::Point;
 use super::scheduled::Job;
 use super::target::Target;
 use super::term::Term;
 use super::{prune, take};
 use crate::config::Schedule;
-use crate::operation::rotation_record::Store;
+use crate::operation::rotation_record::RotationStore;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// Pause between two looks at the clock, the files and the records.
@@ -69,7 +69,7 @@ pub async fn run(term: &Term<'_>, in_charge: &InCharge, is_over: impl Fn() -> bo
     let mut last_wish = 0;
     while !is_over() && term.now().is_some() && term.begun.elapsed() < SERIES_MAX {
         in_charge.note(|condition| condition.uptime = term.uptime());
-        let record = Record::read(&term.datastore).await;
+        let record = BackupRecord::read(&term.datastore).await;
         let wish = record.as_ref().map_or(last_wish, |record| record.wanted_revision);
         if std::mem::replace(&mut last_wish, wish) != wish || again_at <= Instant::now() {
             match problem.unless(async { archiver.look(record?).await }.await) {
@@ -106,7 +106,7 @@ pub fn next_due(
 
 impl Archiver<'_> {
     /// Returns false if the series must end.
-    async fn look(&mut self, mut record: Record) -> io::Result<bool> {
+    async fn look(&mut self, mut record: BackupRecord) -> io::Result<bool> {
         let (term, job) = (self.term, self.term.job);
         if record.series != term.link.series || record.wants_adoption {
             return Ok(false);
@@ -123,7 +123,7 @@ impl Archiver<'_> {
         let is_wanted = record.wanted_revision > record.saved.revision
             || record.saved.recipients != job.recipients()
             || self.files_differ_since.is_some_and(|since| since.elapsed() >= FILES_AFTER)
-            || Store::in_datastore(&job.paths).read().await?.0.lacks_archive;
+            || RotationStore::in_datastore(&job.paths).read().await?.0.lacks_archive;
         if is_wanted || self.due <= Timestamp::now() || self.survey_at <= Instant::now() {
             return self.round(record.saved, is_wanted).await;
         }
@@ -168,7 +168,7 @@ impl Archiver<'_> {
     }
 
     async fn take(&mut self, target: &Target) -> io::Result<Saved> {
-        let (job, rotations) = (self.term.job, Store::in_datastore(&self.term.job.paths));
+        let (job, rotations) = (self.term.job, RotationStore::in_datastore(&self.term.job.paths));
         let (rotation, _) = rotations.read().await?;
         take::check_current(&job.paths).await.map_err(|error| io::Error::other(with_causes(&error)))?;
         let write = |job: &Job, out: &mut dyn io::Write| {
@@ -190,7 +190,8 @@ impl Archiver<'_> {
     }
 
     async fn record(&mut self, saved: Saved) {
-        let recorded = Record::update(&self.term.datastore, |record| record.saved.clone_from(&saved)).await;
+        let recorded =
+            BackupRecord::update(&self.term.datastore, |record| record.saved.clone_from(&saved)).await;
         self.unrecorded = recorded.is_err().then_some(saved);
     }
 

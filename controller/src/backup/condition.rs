@@ -12,9 +12,9 @@ use worker::status::{self, Reach};
 
 use super::lineage::Lineage;
 use super::names::{Kind, shown};
-use super::record::{Record, Report};
+use super::record::{BackupRecord, Report};
 use super::route::Point;
-use crate::config::Backup;
+use crate::config::BackupSpec;
 use crate::datastore::client::Client;
 
 /// Of problems.
@@ -68,7 +68,7 @@ fn text(time: Timestamp) -> String {
 }
 
 impl InCharge {
-    pub fn new(monitor: &Monitor, settings: &Backup) -> InCharge {
+    pub fn new(monitor: &Monitor, settings: &BackupSpec) -> InCharge {
         let [old_files, rival, future] = [SUBJECT; 3].map(Reporter::new);
         let in_charge =
             InCharge { monitor: monitor.clone(), target: settings.target.clone(), old_files, rival, future };
@@ -204,7 +204,7 @@ impl Monitor {
         of_other: &mut Vec<Reporter>,
         written: &mut Instant,
     ) -> io::Result<()> {
-        let stored = Record::read(datastore).await?.report;
+        let stored = BackupRecord::read(datastore).await?.report;
         let (mut report, uptime) = match self.lock().get_or_insert_default() {
             condition if condition.is_in_charge => (condition.report.clone(), condition.uptime),
             condition => {
@@ -223,7 +223,7 @@ impl Monitor {
         let is_news = (&report.problems, &report.last_archive, writer(&report))
             != (&stored.problems, &stored.last_archive, writer(&stored));
         if is_news || written.elapsed() > if report == stored { UPTIME_EVERY } else { PROGRESS_EVERY } {
-            Record::update(datastore, |record| {
+            BackupRecord::update(datastore, |record| {
                 (record.report, record.uptime) = (report.clone(), record.uptime.max(uptime))
             })
             .await?;

@@ -16,7 +16,7 @@ use super::changes::Revision;
 use super::lineage::Lineage;
 use super::names::{self, ARCHIVE, Archive, Changes, FILES, Link, PINS};
 use super::ownership::{Candidate, Refusal};
-use super::record::{Record, Restored, Saved};
+use super::record::{BackupRecord, Restored, Saved};
 use super::retention::Retention;
 use super::route::Point;
 use super::{archiver, new_life, reader};
@@ -47,7 +47,7 @@ struct Cluster {
     state: State,
     /// The changes that are not compacted: `lease` has the data before each, and `version` after it.
     log: Vec<KeyValue>,
-    record: Record,
+    record: BackupRecord,
     machine: u64,
     key: u32,
     clock_error: SignedDuration,
@@ -269,9 +269,9 @@ impl World {
         self.now += Duration::from_secs(60);
         let revision = new_life::first_revision(lineage.highest_revision(), self.now);
         assert!(revision > self.seen_by_clients);
-        let record = Record {
+        let record = BackupRecord {
             restored: Some(Restored { series, head: lineage.head().unwrap().series.clone(), revision }),
-            ..Record::default()
+            ..BackupRecord::default()
         };
         let mut cluster = Cluster {
             state: State { revision, ..state },

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
-use super::record::{Record, Restored};
+use super::record::{BackupRecord, Restored};
 use crate::datastore::client::Client;
 use crate::kubernetes::resources::plan::{ATTEMPT, Progress, State, Status};
 
@@ -69,8 +69,8 @@ async fn try_begin(paths: &Paths) -> io::Result<()> {
     for lease in LEASES {
         datastore.delete(lease).await?;
     }
-    Record::update(&datastore, |record| {
-        *record = Record { restored: Some(restored.clone()), ..Record::default() }
+    BackupRecord::update(&datastore, |record| {
+        *record = BackupRecord { restored: Some(restored.clone()), ..BackupRecord::default() }
     })
     .await?;
     std::fs::remove_file(&note)?;

@@ -6,7 +6,7 @@
 
 use super::lineage::{Lineage, Series};
 use super::names::{Changes, Kind, Link, number_of};
-use super::record::Record;
+use super::record::BackupRecord;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -25,7 +25,7 @@ pub enum Refusal {
 }
 
 pub struct Candidate<'a> {
-    pub record: &'a Record,
+    pub record: &'a BackupRecord,
     pub target: &'a str,
     pub machine: &'a str,
     /// Of the datastore.

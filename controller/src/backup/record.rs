@@ -15,7 +15,7 @@ const ATTEMPTS_MAX: usize = 10;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Record {
+pub struct BackupRecord {
     /// The last series that this cluster has begun, and its target.
     pub series: String,
     pub target: String,
@@ -65,20 +65,20 @@ pub struct Report {
     pub problems: Vec<Problem>,
 }
 
-impl Record {
-    pub async fn read(datastore: &Client) -> io::Result<Record> {
-        Ok(Record::with_version(datastore).await?.0)
+impl BackupRecord {
+    pub async fn read(datastore: &Client) -> io::Result<BackupRecord> {
+        Ok(BackupRecord::with_version(datastore).await?.0)
     }
 
-    async fn with_version(datastore: &Client) -> io::Result<(Record, i64)> {
+    async fn with_version(datastore: &Client) -> io::Result<(BackupRecord, i64)> {
         let Some(stored) = datastore.get(KEY).await? else { return Ok(Default::default()) };
         Ok((serde_json::from_slice(&stored.value)?, stored.mod_revision))
     }
 
     /// Writes nothing if `change` changes nothing.
-    pub async fn update<T>(datastore: &Client, change: impl Fn(&mut Record) -> T) -> io::Result<T> {
+    pub async fn update<T>(datastore: &Client, change: impl Fn(&mut BackupRecord) -> T) -> io::Result<T> {
         for _ in 0..ATTEMPTS_MAX {
-            let (old, version) = Record::with_version(datastore).await?;
+            let (old, version) = BackupRecord::with_version(datastore).await?;
             let mut new = old.clone();
             let outcome = change(&mut new);
             if new == old || datastore.replace(KEY, version, serde_json::to_vec(&new)?).await? {

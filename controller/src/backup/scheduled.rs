@@ -10,7 +10,7 @@ use worker::host::paths::Paths;
 use super::catalog::Catalog;
 use super::names::checksum;
 use super::target::Target;
-use crate::config::{self, Backup, HostAddresses, LaterBackup, Location};
+use crate::config::{self, BackupSpec, HostAddresses, LaterBackup, Location};
 use crate::datastore::client::Client;
 
 /// Key of the cluster's name in the datastore.
@@ -20,7 +20,7 @@ const IDENTITY: &str = "/k0s/identity";
 #[derive(Debug, Clone)]
 pub struct Scheduled {
     pub paths: Paths,
-    pub settings: Backup,
+    pub settings: BackupSpec,
     /// The file `k0s.yaml` of each archive.
     pub configuration: String,
 }

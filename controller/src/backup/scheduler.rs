@@ -10,7 +10,7 @@ use worker::status::problems::{Reporter, Severity};
 
 use super::condition::{InCharge, Monitor, SUBJECT};
 use super::ownership::Refusal;
-use super::record::Record;
+use super::record::BackupRecord;
 use super::scheduled::{Job, Scheduled};
 use super::term::Term;
 use super::{archiver, files, recorder};
@@ -82,7 +82,7 @@ impl Job {
     }
 
     async fn until_adopted(&self) {
-        while !async { Record::read(&self.datastore()?).await }
+        while !async { BackupRecord::read(&self.datastore()?).await }
             .await
             .is_ok_and(|record| record.wants_adoption)
         {

@@ -20,7 +20,7 @@ use worker::host::paths::Paths;
 use worker::host::progress;
 
 use super::{CHANGING, CONFIGURATION, ETCD_SNAPSHOT, KEYS, SHARED, origin};
-use crate::config::{ClusterConfig, Datastore, HostAddresses};
+use crate::config::{Datastore, HostAddresses, K0sConfig};
 use crate::datastore::client::call::{CallError, current_revision};
 use crate::datastore::members::MembersError;
 use crate::datastore::moves::Moves;
@@ -78,7 +78,7 @@ pub fn write_without_images(
 }
 
 /// The configuration as a backup has it. `None` for an external etcd, which k0s can't save.
-pub fn configuration(config: &ClusterConfig, host: &HostAddresses, data_dir: &Path) -> Option<String> {
+pub fn configuration(config: &K0sConfig, host: &HostAddresses, data_dir: &Path) -> Option<String> {
     let mut config = config.clone();
     match config.spec.datastore(data_dir).ok()? {
         Datastore::ExternalEtcd(_) => return None,

@@ -17,7 +17,7 @@ use super::changes::{self, revision_of};
 use super::lineage::{Lineage, Moment};
 use super::names::{self, Archive, Changes, Kind, LINKS, Link, Stored, cluster_of, number_of};
 use super::ownership::{Candidate, Refusal};
-use super::record::Record;
+use super::record::BackupRecord;
 use super::scheduled::Job;
 use super::take::BackupError;
 use super::target::Target;
@@ -48,9 +48,11 @@ impl<'a> Term<'a> {
         let (cluster, none) = (job.cluster(&datastore, &catalog).await?, Lineage::default());
         let (lineage, machine) = (catalog.clusters.get(&cluster).unwrap_or(&none), job.machine());
         // The last attempt may have ended after its link had arrived.
-        Record::update(&datastore, |record| lineage.links().any(|link| record.confirm(&link.series, &place)))
-            .await?;
-        let (record, revision) = (Record::read(&datastore).await?, datastore.revision().await?);
+        BackupRecord::update(&datastore, |record| {
+            lineage.links().any(|link| record.confirm(&link.series, &place))
+        })
+        .await?;
+        let (record, revision) = (BackupRecord::read(&datastore).await?, datastore.revision().await?);
         let was_writing = last.is_some_and(|last| last.link.series == record.series);
         let candidate =
             Candidate { record: &record, target: &place, machine: &machine, revision, was_writing };
@@ -67,7 +69,7 @@ impl<'a> Term<'a> {
             }
         }
         if matches!(judged, Err(Refusal::Ahead)) {
-            Record::update(&datastore, |record| record.is_behind = true).await?;
+            BackupRecord::update(&datastore, |record| record.is_behind = true).await?;
         }
         let next = match judged {
             Ok(next) => next,
@@ -99,16 +101,16 @@ impl<'a> Term<'a> {
         claimed.map(|()| Ok(term))
     }
 
-    async fn claim(&self, target: &Target, seen: &Record, place: &str) -> io::Result<()> {
+    async fn claim(&self, target: &Target, seen: &BackupRecord, place: &str) -> io::Result<()> {
         let series = &self.link.series;
-        let announce = |record: &mut Record| {
+        let announce = |record: &mut BackupRecord| {
             let is_unchanged = (&record.series, &record.pending, record.wants_adoption)
                 == (&seen.series, &seen.pending, seen.wants_adoption);
             is_unchanged.then(|| record.pending.clone_from(series)).is_some()
         };
-        if Record::update(&self.datastore, announce).await? {
+        if BackupRecord::update(&self.datastore, announce).await? {
             target.put_bytes(&self.link.name(), Bytes::new()).await?;
-            if Record::update(&self.datastore, |record| record.confirm(series, place)).await? {
+            if BackupRecord::update(&self.datastore, |record| record.confirm(series, place)).await? {
                 return Ok(());
             }
         }

@@ -16,9 +16,9 @@ use self::report::{Kind, Report};
 use super::instance::{self, Located};
 use super::status::{self, Format};
 use super::{LogFlags, PathFlags, print};
-use crate::config::{Source, Spec, release};
+use crate::config::{ClusterSpec, Source, release};
 use crate::kubernetes::api_client;
-use crate::operation::rotation_record::{Phase, Record, Store};
+use crate::operation::rotation_record::{Phase, RotationRecord, RotationStore};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Time without progress after which the command gives up. The rotation goes on.
@@ -64,8 +64,8 @@ struct Output {
 /// The controller that runs on this machine.
 struct Controller {
     paths: Paths,
-    spec: Spec,
-    store: Store,
+    spec: ClusterSpec,
+    store: RotationStore,
 }
 
 impl Certificate {
@@ -113,7 +113,7 @@ impl Controller {
             release::K0S
         );
         let (paths, spec) = (located.paths.clone(), located.config(&Source::Default)?.spec);
-        super::runtime()?.block_on(work(&Controller { store: Store::of(&paths, &spec), paths, spec }))
+        super::runtime()?.block_on(work(&Controller { store: RotationStore::of(&paths, &spec), paths, spec }))
     }
 
     fn client(&self) -> anyhow::Result<kube::Client> {
@@ -124,7 +124,7 @@ impl Controller {
         let (record, _) = self.store.read().await?;
         ensure!(record.phase != Phase::Done, "no rotation is in flight");
         if record.phase == Phase::Trust {
-            self.store.update(&record, Record::cancel).await?;
+            self.store.update(&record, RotationRecord::cancel).await?;
         }
         let is_cancelled = self.store.read().await?.0.is_cancelled();
         ensure!(is_cancelled, "the new keys are in use already: end this rotation, and begin another");
@@ -148,7 +148,7 @@ impl Controller {
     /// Shows the progress until the rotation is done or waits for the operator, and then its status.
     async fn wait(&self) -> anyhow::Result<()> {
         const GOES_ON: &str = "the rotation goes on without this command";
-        let (mut last, mut moved, mut answered) = (Record::default(), Instant::now(), Instant::now());
+        let (mut last, mut moved, mut answered) = (RotationRecord::default(), Instant::now(), Instant::now());
         while moved.elapsed() < STALLED_AFTER {
             match self.store.read().await {
                 Ok((record, _))

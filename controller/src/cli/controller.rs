@@ -21,7 +21,7 @@ use crate::health::monitoring;
 use crate::join::entry::TokenSource;
 use crate::plan::Disableable;
 use crate::plan::log_levels::{ComponentLevel, LogLevels};
-use crate::run::{self, Options};
+use crate::run::{self, ControllerOptions};
 
 /// Makes the controller's `node-role` label, which a node may not give to itself.
 const CONTROL_PLANE_LABEL: &str = "node.k0sproject.io/role=control-plane";
@@ -158,16 +158,20 @@ impl Controller {
     }
 
     /// Reads the configuration and everything else that a start is decided by, and logs the configuration's warnings.
-    pub(super) fn options(self, started: Instant) -> anyhow::Result<Options> {
+    pub(super) fn options(self, started: Instant) -> anyhow::Result<ControllerOptions> {
         self.read(started, |warning| tracing::warn!("{warning}"))
     }
 
-    pub(super) fn read(self, started: Instant, warn: impl Fn(&str)) -> anyhow::Result<Options> {
+    pub(super) fn read(self, started: Instant, warn: impl Fn(&str)) -> anyhow::Result<ControllerOptions> {
         Ok(self.read_after_moves(started, warn)?.0)
     }
 
     /// Also returns whether the cluster has moved away from the configured storage. The options have the new one then.
-    fn read_after_moves(self, started: Instant, warn: impl Fn(&str)) -> anyhow::Result<(Options, bool)> {
+    fn read_after_moves(
+        self,
+        started: Instant,
+        warn: impl Fn(&str),
+    ) -> anyhow::Result<(ControllerOptions, bool)> {
         let taint = self.taint();
         let token = token_source(self.join_token, self.token_file)?;
         ensure!(
@@ -248,7 +252,7 @@ impl Controller {
                 "--witness is a voter among controllers on raft: leave it out with another storage, --single, --sole-controller or force-new-cluster"
             );
         }
-        let options = Options {
+        let options = ControllerOptions {
             single: self.single,
             worker,
             datastore,

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use worker::host::paths::Paths;
 
 use super::{LogFlags, PathFlags, instance, print, status};
-use crate::config::{Source, Spec};
+use crate::config::{ClusterSpec, Source};
 use crate::datastore::client;
 use crate::moving::prune::{self, Mode, Outcome};
 use crate::operation::move_record::Board;
@@ -40,7 +40,7 @@ enum Command {
 /// The controller that runs on this machine.
 struct Controller {
     paths: Paths,
-    spec: Spec,
+    spec: ClusterSpec,
     board: Board,
 }
 

@@ -25,7 +25,7 @@ use super::{LogFlags, usage};
 use crate::config::Datastore;
 use crate::join::entry::TokenSource;
 use crate::machine::service::{self, Definition, Role, Service, users};
-use crate::run::{Options, check};
+use crate::run::{ControllerOptions, check};
 
 /// Time that the service manager gives k0s to stop. k0s limits its own stop to about 40 s.
 const STOP_WITHIN: Duration = Duration::from_secs(120);
@@ -118,7 +118,7 @@ impl Install {
 /// Refuses a service that could not start on this machine. `node` are the options of its worker role.
 fn check_start(
     definition: &Definition,
-    controller: Option<&Options>,
+    controller: Option<&ControllerOptions>,
     node: Option<&role::Options>,
 ) -> anyhow::Result<()> {
     let of_variable =

@@ -9,7 +9,7 @@ use worker::host::instance::{self, Instance, RuntimeConfigSpec};
 use worker::host::paths::{self, PathChoices, Paths};
 use worker::status::client::AskError;
 
-use crate::config::{self, ClusterConfig, HostAddresses, Overrides, Source, StorageType};
+use crate::config::{self, HostAddresses, K0sConfig, Overrides, Source, StorageType};
 use crate::datastore::moves::Moves;
 use crate::machine::service::{self, Service};
 
@@ -93,7 +93,7 @@ impl Located {
     }
 
     /// The configuration of the running instance; without one, that of the file or the defaults.
-    pub fn config(&self, source: &Source) -> anyhow::Result<ClusterConfig> {
+    pub fn config(&self, source: &Source) -> anyhow::Result<K0sConfig> {
         let Some(running) = &self.running else { return self.config_of(source) };
         let document = serde_json::to_vec(&running.node_config).context("cannot copy the configuration")?;
         let loaded = config::parse(&document, &self.overrides(), &HostAddresses::detect()?);
@@ -114,7 +114,7 @@ impl Located {
     }
 
     /// The configuration of a file, whatever runs.
-    pub fn config_of(&self, source: &Source) -> anyhow::Result<ClusterConfig> {
+    pub fn config_of(&self, source: &Source) -> anyhow::Result<K0sConfig> {
         Ok(config::load(source, &self.overrides(), &HostAddresses::detect()?)?.config)
     }
 

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use worker::host::paths::Paths;
 
 use super::{LogFlags, PathFlags, instance, print, status};
-use crate::datastore::secrets::{Keyring, SUBJECT, Store};
+use crate::datastore::secrets::{Keyring, KeyringStore, SUBJECT};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const DONE_WITHIN: Duration = Duration::from_secs(1800);
@@ -41,7 +41,7 @@ impl SecretsEncrypt {
         let located = instance::locate(self.paths.choices())?;
         ensure!(status::of(&located)?.role == "controller", "run this command on a controller");
         super::runtime()?.block_on(async {
-            let store = Store::of(&located.paths)?;
+            let store = KeyringStore::of(&located.paths)?;
             if self.command != Command::Status {
                 change(&store, self.command).await?;
                 wait(&store, &located.paths).await?;
@@ -51,7 +51,7 @@ impl SecretsEncrypt {
     }
 }
 
-async fn change(store: &Store, command: Command) -> anyhow::Result<()> {
+async fn change(store: &KeyringStore, command: Command) -> anyhow::Result<()> {
     let (mut keyring, revision) = store
         .read()
         .await?
@@ -71,7 +71,7 @@ async fn change(store: &Store, command: Command) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn wait(store: &Store, paths: &Paths) -> anyhow::Result<()> {
+async fn wait(store: &KeyringStore, paths: &Paths) -> anyhow::Result<()> {
     let (deadline, mut last) = (Instant::now() + DONE_WITHIN, "");
     while Instant::now() < deadline {
         let (keyring, _) = store.read().await?.context("the datastore has lost the keyring")?;
@@ -98,7 +98,7 @@ fn stage(keyring: &Keyring) -> &'static str {
     }
 }
 
-async fn describe(store: &Store) -> anyhow::Result<String> {
+async fn describe(store: &KeyringStore) -> anyhow::Result<String> {
     let Some((keyring, _)) = store.read().await? else {
         return Ok(format!("Encryption: disabled\nTo enable it, {TURN_ON}\n"));
     };

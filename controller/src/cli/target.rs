@@ -15,7 +15,7 @@ use crate::backup::names::shown;
 use crate::backup::reader::Reader;
 use crate::backup::route::Point;
 use crate::backup::target::Target;
-use crate::config::{self, Backup, Location, Source};
+use crate::config::{self, BackupSpec, Location, Source};
 
 /// Time for which a request is repeated while the bucket is busy or unreachable.
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -99,7 +99,7 @@ impl TargetFlags {
             },
         };
         let later = configured.as_ref().and_then(|config| config.later_backup().s3).unwrap_or_default();
-        let Backup { target, mut s3, .. } =
+        let BackupSpec { target, mut s3, .. } =
             configured.and_then(|config| config.spec.backup).unwrap_or_default();
         let target = given.unwrap_or(&target);
         ensure!(

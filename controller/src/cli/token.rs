@@ -13,7 +13,7 @@ use worker::status::{self, client};
 
 use super::instance::{self, Located};
 use super::{LogFlags, PathFlags};
-use crate::config::{ClusterConfig, DatastoreKind, GoDuration, Source};
+use crate::config::{DatastoreKind, GoDuration, K0sConfig, Source};
 use crate::join::token;
 use crate::kubernetes::api_client;
 
@@ -161,7 +161,7 @@ impl Create {
     async fn create(
         &self,
         located: &Located,
-        config: &ClusterConfig,
+        config: &K0sConfig,
         lifetime: Option<Duration>,
     ) -> anyhow::Result<String> {
         let api = &config.spec.api;

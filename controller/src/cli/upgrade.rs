@@ -17,7 +17,7 @@ use super::{LogFlags, PathFlags};
 use crate::backup;
 use crate::config::release::Kubernetes;
 use crate::config::{GoDuration, HostAddresses, release};
-use crate::operation::upgrade_record::{Record, State};
+use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 use crate::upgrade::artifacts::bundles::Bundle;
 use crate::upgrade::artifacts::expected::Older;
 use crate::upgrade::artifacts::fetch::Fetcher;
@@ -86,7 +86,7 @@ impl Upgrade {
                     )
                 })?,
                 None => {
-                    let last = Record::read(&located.paths)?.filter(|_| self.rollback);
+                    let last = UpgradeRecord::read(&located.paths)?.filter(|_| self.rollback);
                     last.map_or_else(guard::installed, |last| Ok(Installed(last.installed))).context("cannot find the path of this program")?
                 }
             };
@@ -179,19 +179,19 @@ impl Upgrade {
         let deadline = Instant::now() + within + 2 * RESTART_WITHIN;
         loop {
             sleep(LOOK_EVERY).await;
-            match Record::read(paths)?
+            match UpgradeRecord::read(paths)?
                 .filter(|record| record.id == id)
                 .context("another upgrade has replaced this one")?
             {
-                Record { state: State::Trial, .. } if Instant::now() < deadline => {}
-                Record { state: State::Trial, .. } => {
+                UpgradeRecord { state: UpgradeState::Trial, .. } if Instant::now() < deadline => {}
+                UpgradeRecord { state: UpgradeState::Trial, .. } => {
                     bail!("the trial has not ended: see `k0s status`; it goes on when k0s starts")
                 }
-                Record { state: State::RolledBack, from, reason, .. } => {
+                UpgradeRecord { state: UpgradeState::RolledBack, from, reason, .. } => {
                     wait_for_answer(paths, None).await?;
                     bail!("{version} has failed its trial, and {from} runs again: {reason}");
                 }
-                Record { state: State::Installed, .. } => {
+                UpgradeRecord { state: UpgradeState::Installed, .. } => {
                     let is_new_minor = Kubernetes::parse(&version)
                         .is_some_and(|new| new.minor > Kubernetes::default().minor);
                     if is_new_minor && let Some(prober) = &prober {

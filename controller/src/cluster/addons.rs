@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use worker::role::containerd::SHIM_GROUP;
 
 use self::patches::PatchError;
-use crate::config::{ClusterConfig, Patch, Provider};
+use crate::config::{K0sConfig, Patch, Provider};
 use crate::plan::Disableable;
 
 /// Name of the stack of the default network provider.
@@ -36,7 +36,7 @@ pub const STACKS: [&str; 5] = ["coredns", "konnectivity", "kubeproxy", KUBE_ROUT
 /// Everything that the addons depend on.
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
-    pub config: &'a ClusterConfig,
+    pub config: &'a K0sConfig,
     pub disabled: &'a BTreeSet<Disableable>,
     pub dns_address: std::net::IpAddr,
     /// Linux nodes in the cluster.
@@ -150,7 +150,7 @@ fn share_shim(objects: &mut [Value]) {
 }
 
 /// Address at which components in pods reach the API server: through the balancer on their own node if there is one.
-fn api_url(config: &ClusterConfig) -> String {
+fn api_url(config: &K0sConfig) -> String {
     let balancer = &config.spec.network.node_local_load_balancing;
     if balancer.enabled {
         return format!("https://localhost:{}", balancer.ports().api_server);

@@ -23,7 +23,7 @@ pub use self::first::FirstConfiguration;
 use super::addons::pod_network::{refusal, replaced_provider};
 use super::context::Context;
 use super::desired::ObjectState;
-use crate::config::{ClusterConfig, FieldError, Loaded, Problems, Provider};
+use crate::config::{FieldError, K0sConfig, LoadedConfig, Problems, Provider};
 use crate::kubernetes::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, api, named};
 
 /// Upstream's name of the stack with the object's definition.
@@ -52,7 +52,7 @@ type Content = (Option<String>, Option<i64>);
 
 #[derive(Default)]
 pub struct Facts {
-    own: Arc<ClusterConfig>,
+    own: Arc<K0sConfig>,
     data_dir: PathBuf,
     is_dynamic: bool,
     object: Option<DynamicObject>,
@@ -66,7 +66,7 @@ pub struct Facts {
 
 #[derive(Debug)]
 pub enum Step {
-    Publish(Content, Box<Loaded>),
+    Publish(Content, Box<LoadedConfig>),
     /// Publishes what the first look at the object has shown. Later ones change it by valid objects only.
     Settle(ObjectState),
     Report(Result<(), String>, Content, ObjectReference),
@@ -195,7 +195,7 @@ impl Part for Configuration {
 }
 
 /// Adds the settings that it leaves out to `left_out`.
-fn load(facts: &Facts, mut object: Value, left_out: &mut Vec<String>) -> Result<Loaded, String> {
+fn load(facts: &Facts, mut object: Value, left_out: &mut Vec<String>) -> Result<LoadedConfig, String> {
     if let Some(installed) = facts.replaced {
         match object.pointer_mut(PROVIDER) {
             Some(field) if installed == Provider::KubeRouter => *field = installed.as_str().into(),
@@ -209,11 +209,11 @@ fn load(facts: &Facts, mut object: Value, left_out: &mut Vec<String>) -> Result<
 
 /// Loads the object without the settings that this release does not support or know, and adds those to `left_out`.
 fn supported_part(
-    own: &ClusterConfig,
+    own: &K0sConfig,
     mut object: Value,
     data_dir: &Path,
     left_out: &mut Vec<String>,
-) -> Result<Loaded, Problems> {
+) -> Result<LoadedConfig, Problems> {
     let mut loaded = own.with_cluster_wide(&object, data_dir);
     while let Err(problems) = &loaded {
         let before = left_out.len();
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn unsupported_settings_are_left_out_alone_and_mistakes_refuse_all() {
-        let mut own = ClusterConfig::default();
+        let mut own = K0sConfig::default();
         own.spec.api.address = "192.0.2.1".parse().unwrap();
         own.spec.storage.etcd.peer_address = "192.0.2.1".to_owned();
         let mut left_out = Vec::new();
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn only_a_valid_object_is_published_and_each_is_reported_once() {
-        let mut own = ClusterConfig::default();
+        let mut own = K0sConfig::default();
         own.spec.api.address = "192.0.2.1".parse().unwrap();
         own.spec.storage.etcd.peer_address = "192.0.2.1".to_owned();
         for (network, replaced, is_known, expected) in [

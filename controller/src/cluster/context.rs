@@ -14,8 +14,8 @@ use super::addons::image_choice::Chosen;
 use super::desired::Desired;
 use super::leases::{self, Machine};
 use super::manifests::backlog::Backlog;
-use super::settings::{Settings, Setup};
-use crate::config::{ClusterConfig, Provider};
+use super::settings::{ControllerSettings, Setup};
+use crate::config::{K0sConfig, Provider};
 use crate::datastore::members::Members;
 use crate::health::monitoring::Activity;
 use crate::kubernetes::reconcile::Watches;
@@ -25,11 +25,11 @@ pub const SYSTEM: &str = "kube-system";
 
 /// Lasts as long as the process.
 pub struct Controller {
-    pub settings: Settings,
+    pub settings: ControllerSettings,
     pub setup: Setup,
     pub activity: Activity,
     /// This controller's configuration as its file has it.
-    pub own: Arc<ClusterConfig>,
+    pub own: Arc<K0sConfig>,
     pub desired: watch::Sender<Desired>,
     /// Why a component did not start with the desired configuration, until that is reported.
     pub refusal: watch::Sender<Option<String>>,

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 
 /// State of the cluster that the components of every controller depend on.
 #[derive(Debug, Clone)]
 pub struct Desired {
-    pub config: Arc<ClusterConfig>,
+    pub config: Arc<K0sConfig>,
     /// Controllers that run.
     pub controllers: u32,
     /// `None` until the controllers were counted.
@@ -39,9 +39,9 @@ impl Desired {
     ///
     /// With several controllers and no external load balancer, node-local load balancing is on: kube-proxy and konnectivity's agents take one
     /// address only, and must reach every controller.
-    pub(crate) fn of_objects(&self) -> Option<ClusterConfig> {
+    pub(crate) fn of_objects(&self) -> Option<K0sConfig> {
         let is_known = self.object == ObjectState::Used && self.census.is_some();
-        let mut config = is_known.then(|| ClusterConfig::clone(&self.config))?;
+        let mut config = is_known.then(|| K0sConfig::clone(&self.config))?;
         let spec = &mut config.spec;
         let has_virtual_address = spec.network.keepalived().is_some();
         spec.network.node_local_load_balancing.enabled |=
@@ -66,14 +66,14 @@ mod tests {
 
     #[test]
     fn nodes_balance_between_several_controllers_that_have_no_external_address() {
-        let balances = |config: &ClusterConfig, running, has_had_several| {
+        let balances = |config: &K0sConfig, running, has_had_several| {
             let (config, object) = (Arc::new(config.clone()), ObjectState::Used);
             let mut desired = Desired { config, controllers: 1, census: None, object };
             assert!(desired.of_objects().is_none());
             desired.take(Census { running, has_had_several });
             desired.of_objects().unwrap().spec.network.node_local_load_balancing.enabled
         };
-        let [usual, mut external, mut enabled] = std::array::from_fn(|_| ClusterConfig::default());
+        let [usual, mut external, mut enabled] = std::array::from_fn(|_| K0sConfig::default());
         external.spec.api.external_address = Some("lb.example.com".parse().unwrap());
         enabled.spec.network.node_local_load_balancing.enabled = true;
         assert!(!balances(&usual, 1, false) && balances(&usual, 2, false) && balances(&usual, 1, true));

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 use super::desired::Census;
-use super::settings::Settings;
+use super::settings::ControllerSettings;
 pub use crate::kubernetes::api_servers::{ADDRESS, LABELS, NODE, PREFIX};
 use crate::kubernetes::api_servers::{is_in_use, was_renewed_lately};
 use crate::kubernetes::reconcile::leadership::{NAMESPACE, Sighting, WATCH_FOR, holder};
@@ -88,7 +88,7 @@ pub struct Roster {
 }
 
 impl Roster {
-    pub fn new(settings: &Settings, address: IpAddr) -> Roster {
+    pub fn new(settings: &ControllerSettings, address: IpAddr) -> Roster {
         Roster {
             own: lease(&settings.identity(address)),
             selector: LABELS,

@@ -12,7 +12,7 @@ use crate::plan::Disableable;
 
 /// Facts about this controller.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct ControllerSettings {
     pub paths: Paths,
     pub disabled: BTreeSet<Disableable>,
     /// True if other controllers may share the datastore, so that one of them must lead.
@@ -38,7 +38,7 @@ pub struct Settings {
     pub controller_manager_arguments: Vec<String>,
 }
 
-/// Further facts about this controller. [`Settings`] and `run::Options` are public, so they cannot gain fields.
+/// Further facts about this controller. [`ControllerSettings`] and `run::Options` are public, so they cannot gain fields.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Setup {
     /// `--strict-node-names`.
@@ -56,13 +56,13 @@ pub(crate) struct Setup {
     pub config_file: Option<std::path::PathBuf>,
     /// The cluster has moved away from the storage that the configuration names.
     pub has_old_storage: bool,
-    /// Replaces [`Settings::members`], which is that of the start.
+    /// Replaces [`ControllerSettings::members`], which is that of the start.
     pub datastore: Option<tokio::sync::watch::Receiver<crate::datastore::InUse>>,
     /// `--metrics-port` of `k0s worker`.
     pub worker_metrics_port: Option<u16>,
 }
 
-impl Settings {
+impl ControllerSettings {
     pub(crate) fn disables(&self, component: &str) -> bool {
         self.disabled.iter().any(|disabled| disabled.name() == component)
     }

@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::cluster::{Handle, Settings, Setup, with_setup};
-use crate::config::ClusterConfig;
+pub use crate::cluster::ControllerSettings as Settings;
+use crate::cluster::{ControllerSettings, Handle, Setup, with_setup};
+use crate::config::K0sConfig;
 use crate::health::monitoring::Activity;
 use crate::run::parts;
 
 /// The task does nothing until [`Handle::use_new_credentials`] is called.
-pub fn new(config: Arc<ClusterConfig>, settings: Settings) -> (Handle, impl Future<Output = ()> + Send) {
+pub fn new(
+    config: Arc<K0sConfig>,
+    settings: ControllerSettings,
+) -> (Handle, impl Future<Output = ()> + Send) {
     with_setup(config, settings, Setup::default(), Activity::default(), parts::table())
 }

@@ -1,3 +1,3 @@
 //! Released items of `controller::upgrade`.
 
-pub use crate::operation::upgrade_record::{Record, State};
+pub use crate::operation::upgrade_record::{UpgradeRecord as Record, UpgradeState as State};

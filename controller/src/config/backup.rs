@@ -15,7 +15,7 @@ use super::recipients::encryptor;
 use super::schedule::Schedule;
 
 section! {
-    pub struct Backup: rules {
+    pub struct BackupSpec: rules {
         /// Times of the archives, as cron writes them, or `@daily`, or `@every 2h`.
         schedule "schedule" (zero_is_default): String = "0 */6 * * *".to_owned(),
         /// A number of archives, or the time that a restore can go back, such as `30d`.
@@ -26,12 +26,12 @@ section! {
         continuous "continuous": bool = false,
         /// Public keys of `age`. The private key of any of them opens the backups.
         encrypt_to "encryptTo": Vec<String> = Vec::new(),
-        s3 "s3": S3 = S3::default(),
+        s3 "s3": S3Spec = S3Spec::default(),
     }
 }
 
 section! {
-    pub struct S3: rules {
+    pub struct S3Spec: rules {
         /// URL of the server. By default `$AWS_ENDPOINT_URL`, else Amazon's.
         endpoint "endpoint": String = String::new(),
         /// By default `$AWS_REGION`, else us-east-1.
@@ -48,7 +48,7 @@ section! {
 }
 
 section! {
-    /// The fields of `spec.backup` that the public [`Backup`] cannot gain.
+    /// The fields of `spec.backup` that the public [`BackupSpec`] cannot gain.
     pub struct LaterBackup: rules {
         /// Archives that stay when `keep` is a time. By default 3.
         keep_at_least "keepAtLeast": Option<i32> = None,
@@ -165,7 +165,7 @@ pub fn endpoint(text: &str) -> Result<Url, &'static str> {
     url.ok().filter(is_plain).ok_or("must be a URL such as https://s3.example.com:9000, without credentials")
 }
 
-impl Backup {
+impl BackupSpec {
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         if let Err(detail) = self.schedule.parse::<Schedule>() {
             report.invalid(&at.child("schedule"), quoted(&self.schedule), detail);
@@ -217,7 +217,7 @@ impl LaterS3 {
     }
 }
 
-impl S3 {
+impl S3Spec {
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         if let Some(Err(detail)) = (!self.endpoint.is_empty()).then(|| endpoint(&self.endpoint)) {
             let shown =
@@ -236,9 +236,9 @@ impl S3 {
 mod tests {
     use super::*;
 
-    fn read(document: Value) -> Result<Backup, String> {
+    fn read(document: Value) -> Result<BackupSpec, String> {
         let (mut backup, mut report, at) =
-            (Backup::default(), Report::default(), FieldPath::from("spec.backup"));
+            (BackupSpec::default(), Report::default(), FieldPath::from("spec.backup"));
         backup.read(document, &at, &mut report);
         backup.check(&at, &mut report);
         report.finish().map(|_| backup).map_err(|problems| problems.to_string())

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::field::Field;
 use super::later::Later;
 use super::problem::{FieldPath, Report};
-use super::{ClusterConfig, DualStack, Repository, Spec};
+use super::{ClusterSpec, DualStack, K0sConfig, Repository};
 
 /// Sections and fields of `spec` that are read from each controller's file.
 const NODE_OWN: [&str; 8] = [
@@ -23,7 +23,7 @@ const NODE_OWN: [&str; 8] = [
 ];
 
 /// The cluster-wide part of the object in place of the configuration's own.
-pub fn merged(own: &ClusterConfig, object: &Value, report: &mut Report) -> ClusterConfig {
+pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig {
     let mut spec = object.get("spec").cloned().unwrap_or_default();
     if spec["backup"].is_object() {
         report.warn("spec.backup is read from the file of each controller, not from this object");
@@ -31,14 +31,14 @@ pub fn merged(own: &ClusterConfig, object: &Value, report: &mut Report) -> Clust
     for path in NODE_OWN {
         remove(&mut spec, path);
     }
-    let mut config = ClusterConfig::default();
+    let mut config = K0sConfig::default();
     let (later, hardening) = (Later::take(&mut spec, report), own.later().hardening);
     if ![None, hardening].contains(&later.hardening) {
         report.warn("spec.hardening is read from the file of each controller, not from this object");
     }
     config.set_later(&Later { hardening, backup: own.later().backup, ..later });
     config.spec.read(spec, &FieldPath::from("spec"), report);
-    let Spec { api, storage, install_config, network, backup, .. } = own.spec.clone();
+    let ClusterSpec { api, storage, install_config, network, backup, .. } = own.spec.clone();
     config.spec.backup = backup;
     config.spec.extensions.helm.repositories.iter_mut().for_each(Repository::settle);
     (config.spec.api, config.spec.storage, config.spec.install_config) = (api, storage, install_config);
@@ -58,13 +58,13 @@ pub fn merged(own: &ClusterConfig, object: &Value, report: &mut Report) -> Clust
     config
 }
 
-pub fn object(config: &ClusterConfig) -> Value {
+pub fn object(config: &K0sConfig) -> Value {
     let mut spec = config.spec.write();
     json_patch::merge(&mut spec, &Later { hardening: None, ..config.later() }.write());
     for path in NODE_OWN {
         remove(&mut spec, path);
     }
-    let spec = without_defaults(&spec, &Spec::default().write()).unwrap_or_else(|| json!({}));
+    let spec = without_defaults(&spec, &ClusterSpec::default().write()).unwrap_or_else(|| json!({}));
     json!({
         "apiVersion": config.api_version.as_str(),
         "kind": "ClusterConfig",
@@ -98,7 +98,7 @@ pub(super) fn without_defaults(value: &Value, default: &Value) -> Option<Value> 
 
 /// The CustomResourceDefinition of the object.
 pub fn definition() -> Value {
-    let mut spec = Spec::schema();
+    let mut spec = ClusterSpec::schema();
     json_patch::merge(&mut spec, &Later::schema());
     json!({
         "apiVersion": "apiextensions.k8s.io/v1",
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
     use crate::config::{HostAddresses, Overrides, StorageType, parse};
 
-    fn own(text: &str) -> ClusterConfig {
+    fn own(text: &str) -> K0sConfig {
         let address = "192.0.2.10".parse().unwrap();
         let host = HostAddresses { address, addresses: vec![address] };
         let default_storage = StorageType::Etcd;

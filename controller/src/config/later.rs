@@ -1,6 +1,6 @@
 //! The fields of `spec` that [`Spec`](super::Spec) cannot have, because a public struct must not grow.
 //!
-//! A file has them beside the others. In a [`ClusterConfig`] they travel in an annotation, as Kubernetes keeps fields that an older version
+//! A file has them beside the others. In a [`K0sConfig`] they travel in an annotation, as Kubernetes keeps fields that an older version
 //! of a type lacks.
 
 use serde_json::{Map, Value};
@@ -9,7 +9,7 @@ use super::backup::LaterBackup;
 use super::field::{Field, choice, section};
 use super::problem::{FieldPath, Report};
 use super::registries::Registry;
-use super::{ClusterConfig, ParseError, document};
+use super::{K0sConfig, ParseError, document};
 
 const ANNOTATION: &str = "k0s.k0sproject.io/later-fields";
 
@@ -82,7 +82,7 @@ pub fn with_registries_of(configuration: &str, file: &[u8]) -> Option<String> {
     root.as_object().map(document::write)
 }
 
-impl ClusterConfig {
+impl K0sConfig {
     pub(crate) fn is_hardened(&self) -> bool {
         self.later().hardening.is_some()
     }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::Spec;
+use super::ClusterSpec;
 use super::field::{Described, Field};
 use super::later::Later;
 use super::support::{NEED_KEEPALIVED, WITHOUT_EFFECT};
@@ -37,7 +37,7 @@ const TRAEFIK: &str = "spec.network.nodeLocalLoadBalancing.traefik";
 #[test]
 fn the_reference_of_the_configuration_is_up_to_date() {
     let mut fields = Vec::new();
-    Spec::default().describe("spec", &mut fields);
+    ClusterSpec::default().describe("spec", &mut fields);
     let images =
         fields.iter().filter(|field| kind(&field.schema) == "image").map(|field| field.path.as_str());
     let unused = NEED_KEEPALIVED.iter().chain(WITHOUT_EFFECT).map(|(path, _)| *path);

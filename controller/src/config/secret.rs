@@ -112,7 +112,7 @@ impl Field for Secret {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ClusterConfig;
+    use crate::config::K0sConfig;
 
     #[test]
     fn a_secret_is_not_shown() {
@@ -132,7 +132,7 @@ mod tests {
             "network": {"controlPlaneLoadBalancing": {"keepalived": {"vrrpInstances": [{"authPass": "hunter2"}]}}},
             "extensions": {"helm": {"repositories": [{"name": "a", "username": "me", "password": "hunter2"}]}},
         }});
-        let (mut config, mut report) = (ClusterConfig::default(), Report::default());
+        let (mut config, mut report) = (K0sConfig::default(), Report::default());
         config.read(document, &FieldPath::root(), &mut report);
         assert_eq!(config.to_document().to_string().matches("hunter2").count(), 3);
         let shown = config.to_shown_document().to_string();

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::ClusterConfig;
+use super::K0sConfig;
 use super::field::Field;
 use super::problem::{FieldError, FieldPath, Report};
 
@@ -39,7 +39,7 @@ pub(super) const WITHOUT_EFFECT: &[(&str, &str)] = &[
 ];
 
 /// Reports every setting whose feature is missing.
-pub fn check(config: &ClusterConfig, default: &ClusterConfig, data_dir: &Path, report: &mut Report) {
+pub fn check(config: &K0sConfig, default: &K0sConfig, data_dir: &Path, report: &mut Report) {
     let (actual, usual) = (config.write(), default.write());
     let changed = |path: &str| {
         let pointer = format!("/{}", path.replace('.', "/"));
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn every_line_names_a_field_that_exists() {
         for path in NEED_KEEPALIVED.iter().chain(WITHOUT_EFFECT).map(|(path, _)| path) {
-            let (mut config, mut report) = (ClusterConfig::default(), Report::default());
+            let (mut config, mut report) = (K0sConfig::default(), Report::default());
             // A list is a wrong value for a section and a string; for a list, its item is wrong.
             let node =
                 path.rsplit('.').fold(serde_json::json!([7]), |node, key| serde_json::json!({ key: node }));
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn defaults_are_supported() {
-        let (config, mut report) = (ClusterConfig::default(), Report::default());
+        let (config, mut report) = (K0sConfig::default(), Report::default());
         check(&config, &config, Path::new("/data"), &mut report);
         assert_eq!(report.finish(), Ok(Vec::new()));
     }

@@ -19,7 +19,7 @@ pub const KEY: &str = "/k0s/move";
 
 /// The state in that record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum State {
+pub enum MoveState {
     Running,
     /// This write is the last one that the new store gets.
     Marked,
@@ -77,9 +77,9 @@ pub struct Switch {
     pub is_decided: bool,
 }
 
-impl State {
+impl MoveState {
     pub fn is_in_flight(&self) -> bool {
-        matches!(self, State::Running | State::Marked)
+        matches!(self, MoveState::Running | MoveState::Marked)
     }
 }
 

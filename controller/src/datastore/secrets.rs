@@ -30,14 +30,14 @@ const SECRETS: &str = "/registry/secrets/";
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The keyring in the datastore of the controller that runs here.
-pub struct Store {
+pub struct KeyringStore {
     pub datastore: Client,
     paths: Paths,
 }
 
-impl Store {
-    pub fn of(paths: &Paths) -> io::Result<Store> {
-        Ok(Store { datastore: Client::of(&paths.datastore_socket())?, paths: paths.clone() })
+impl KeyringStore {
+    pub fn of(paths: &Paths) -> io::Result<KeyringStore> {
+        Ok(KeyringStore { datastore: Client::of(&paths.datastore_socket())?, paths: paths.clone() })
     }
 
     /// With the revision of its last change.
@@ -145,7 +145,7 @@ impl Store {
 pub async fn prepare(paths: &Paths, is_wanted: bool, is_alone: bool, owner: Option<Owner>) -> bool {
     let problem = Reporter::new(crate::plan::KUBE_APISERVER);
     loop {
-        match async { Store::of(paths)?.try_prepare(is_wanted, is_alone, owner).await }.await {
+        match async { KeyringStore::of(paths)?.try_prepare(is_wanted, is_alone, owner).await }.await {
             Ok(has_keyring) => return has_keyring,
             Err(error) => problem.report(Severity::NotReady, format!("its start waits: {error}"), ""),
         }

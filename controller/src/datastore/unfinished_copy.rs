@@ -13,7 +13,7 @@ use worker::host::files::FileError;
 use worker::host::paths::Paths;
 
 use super::existing::Remembered;
-use super::moves::{KEY, Moves, State};
+use super::moves::{KEY, MoveState, Moves};
 use crate::os::blocking::blocking;
 
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +31,7 @@ pub struct UnfinishedCopy {
 #[derive(Deserialize)]
 struct LastMove {
     id: u64,
-    state: State,
+    state: MoveState,
     from: u64,
 }
 
@@ -128,11 +128,11 @@ fn judge(cluster_id: u64, last_move: &LastMove, history: History) -> Verdict {
         return Verdict::Serve;
     }
     match last_move.state {
-        State::Running | State::Marked if history == History::None => Verdict::Refuse,
+        MoveState::Running | MoveState::Marked if history == History::None => Verdict::Refuse,
         // No copy is made with the state `Failed`: a controller has served this store, or the data was converted or restored.
-        State::Running | State::Marked | State::Failed(_) => Verdict::ServeWithWarning,
+        MoveState::Running | MoveState::Marked | MoveState::Failed(_) => Verdict::ServeWithWarning,
         // `migration` refuses a store that the cluster has left.
-        State::Arrived | State::Checked | State::Switched => Verdict::Serve,
+        MoveState::Arrived | MoveState::Checked | MoveState::Switched => Verdict::Serve,
     }
 }
 
@@ -147,12 +147,12 @@ mod tests {
         const OTHER: u64 = 2;
         let histories = [History::None, History::Chosen, History::Switched];
         let rows = [
-            (State::Running, [Refuse, ServeWithWarning, Serve]),
-            (State::Marked, [Refuse, ServeWithWarning, Serve]),
-            (State::Failed(String::new()), [ServeWithWarning, ServeWithWarning, Serve]),
-            (State::Arrived, [Serve; 3]),
-            (State::Checked, [Serve; 3]),
-            (State::Switched, [Serve; 3]),
+            (MoveState::Running, [Refuse, ServeWithWarning, Serve]),
+            (MoveState::Marked, [Refuse, ServeWithWarning, Serve]),
+            (MoveState::Failed(String::new()), [ServeWithWarning, ServeWithWarning, Serve]),
+            (MoveState::Arrived, [Serve; 3]),
+            (MoveState::Checked, [Serve; 3]),
+            (MoveState::Switched, [Serve; 3]),
         ];
         for (state, expected) in rows {
             let verdicts = |from| {

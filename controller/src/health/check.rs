@@ -30,7 +30,7 @@ use self::api::Api;
 use self::objects::Objects;
 pub use self::outcome::Summary;
 use self::outcome::{Fault, Outcomes};
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 use crate::operation::probe::{Failed, Probe};
 
 /// Ends of the stages, in percent of the time limit.
@@ -45,7 +45,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(500);
 
 pub struct Options {
     pub paths: Paths,
-    pub config: ClusterConfig,
+    pub config: K0sConfig,
     /// Empty for all.
     pub nodes: Vec<String>,
     pub limit: Duration,

@@ -25,7 +25,7 @@ use worker::host::{executables, progress, text};
 use worker::status::client;
 
 use self::redact::Redactor;
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 
 /// A longer file loses its beginning, and longer output its end.
 const FILE_BYTES_MAX: u64 = 8 << 20;
@@ -72,7 +72,7 @@ const FILES: [&str; 8] = [
 pub struct Options {
     pub paths: Paths,
     /// A controller's configuration, or why it cannot be read; `None` on a worker.
-    pub config: Option<Result<ClusterConfig, String>>,
+    pub config: Option<Result<K0sConfig, String>>,
     pub runs_check: bool,
     /// Of the directory in the archive.
     pub name: String,

@@ -20,7 +20,7 @@ use worker::host::files::{self, Access};
 use worker::host::progress;
 use worker::role::images::reference::Reference;
 
-use crate::config::{ClusterConfig, Provider, Secret};
+use crate::config::{K0sConfig, Provider, Secret};
 
 pub use login::{LoginError, Logins};
 
@@ -64,7 +64,7 @@ pub enum AirgapError {
 }
 
 /// The images that a cluster with this configuration runs; with `all` also those of parts that it has turned off.
-pub fn images(config: &ClusterConfig, all: bool) -> BTreeSet<String> {
+pub fn images(config: &K0sConfig, all: bool) -> BTreeSet<String> {
     let (images, network) = (&config.spec.images, &config.spec.network);
     let has_kube_router = all || network.provider == Provider::KubeRouter;
     let has_calico = all || network.provider == Provider::Calico;
@@ -282,7 +282,7 @@ mod tests {
 
     #[test]
     fn images_are_those_that_the_configuration_uses() {
-        let mut config = ClusterConfig::default();
+        let mut config = K0sConfig::default();
         let all = images(&config, false);
         assert_eq!(all.len(), 7);
         assert!(all.contains("quay.io/k0sproject/pause:3.10.2-0"), "{all:?}");

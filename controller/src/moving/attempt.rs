@@ -19,7 +19,9 @@ use crate::datastore::client::Client;
 use crate::datastore::moves::{Moves, Switch, Target};
 use crate::datastore::socket::Socket;
 use crate::datastore::store::Store;
-use crate::operation::move_record::{self, Board, Record, Report, Secrets, State, Step, answer, database};
+use crate::operation::move_record::{
+    self, Board, MoveRecord, MoveState, Report, Secrets, Step, answer, database,
+};
 use crate::os::blocking::blocking;
 use crate::pki::certificate::CertifiedKey;
 use crate::pki::member;
@@ -41,7 +43,7 @@ struct Attempt<'a> {
 
 /// Returns when this controller has nothing more to do. The record has the outcome.
 pub async fn take_part(
-    record: &Record,
+    record: &MoveRecord,
     site: &Site,
     old: &Store,
     socket: &mut Socket,
@@ -71,7 +73,7 @@ impl Attempt<'_> {
         team.until(|all| all.contains_key(&team.name).then_some(())).await;
         let size = checks::run(team, site, old.channel(), &datastore).await?;
         if record.is_dry_run {
-            return board.advance(record.id, State::Checked).await.map(drop);
+            return board.advance(record.id, MoveState::Checked).await.map(drop);
         }
         tracing::info!("moving the datastore to {}", record.to);
         if let Some([certificate, key]) = ca {
@@ -134,7 +136,8 @@ impl Attempt<'_> {
         let Datastore::Raft { peer_address, .. } = datastore else {
             // Opening would make a store in another database of the same name.
             let database = database(datastore).context("SQLite is for one controller")?;
-            let has_copy = Record::in_database(&database).await?.is_some_and(|found| found.id == record.id);
+            let has_copy =
+                MoveRecord::in_database(&database).await?.is_some_and(|found| found.id == record.id);
             ensure!(has_copy, "the data source leads to another database there than on {}", record.leader);
             return within(
                 limit,
@@ -201,11 +204,11 @@ impl Attempt<'_> {
             let switch = async {
                 let held_at =
                     team.all.borrow().values().map(|report| report.revision).max().unwrap_or_default();
-                board.advance(record.id, State::Marked).await?;
+                board.advance(record.id, MoveState::Marked).await?;
                 marked.await?;
                 mirror.complete().await?;
                 mirror.refuse_writers(held_at).await?;
-                board.advance(record.id, State::Switched).await.map(drop)
+                board.advance(record.id, MoveState::Switched).await.map(drop)
             };
             self.hold(socket, switch).await
         };
@@ -214,7 +217,7 @@ impl Attempt<'_> {
 
     /// From here on, a restart must find out whether the switch has happened.
     async fn get_ready(&self, store: &Store) -> Result<()> {
-        let (Record { id, peer_port, .. }, paths) = (self.team.record, &self.site.paths);
+        let (MoveRecord { id, peer_port, .. }, paths) = (self.team.record, &self.site.paths);
         let (own, _) = store.own().expect("it is ours");
         own.read(Freshness::Linearizable).await.context("the new store does not answer")?;
         let old_file = match self.site.datastore()? {

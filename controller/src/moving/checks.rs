@@ -28,7 +28,7 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore) -> Result<u64> {
     let Site { paths, spec, .. } = site;
     ensure!(
-        !crate::operation::upgrade_record::Record::is_on_trial(paths),
+        !crate::operation::upgrade_record::UpgradeRecord::is_on_trial(paths),
         "it is trying an upgrade: wait for the end"
     );
     for flag in ["etcd-servers", "etcd-servers-overrides"] {

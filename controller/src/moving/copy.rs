@@ -28,7 +28,7 @@ use crate::datastore::client::failed;
 use crate::datastore::members::Place;
 use crate::datastore::moves::Target;
 use crate::datastore::store::{self, Store};
-use crate::operation::move_record::{self, Record};
+use crate::operation::move_record::{self, MoveRecord};
 use crate::os::blocking::blocking;
 
 const PIECE_WITHIN: Duration = Duration::from_secs(60);
@@ -141,7 +141,7 @@ impl Snapshot {
         while let Some(version) = versions.next()? {
             let pair = KeyValue::decode(version.value)?;
             if pair.key == move_record::KEY {
-                last = serde_json::from_slice::<Record>(&pair.value).ok();
+                last = serde_json::from_slice::<MoveRecord>(&pair.value).ok();
             }
         }
         ensure!(

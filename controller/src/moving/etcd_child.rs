@@ -9,7 +9,7 @@ use worker::host::files::{self, Access, Owner};
 use worker::host::paths::Paths;
 use worker::supervise::{ComponentSpec, component_environment};
 
-use crate::config::{Spec, peer_url};
+use crate::config::{ClusterSpec, peer_url};
 use crate::datastore::relay::Etcd;
 use crate::datastore::{member_name, upstream_etcd};
 use crate::pki::member;
@@ -18,7 +18,7 @@ const NAME: &str = "etcd";
 const CLIENT_URL: &str = "https://127.0.0.1:2379";
 
 /// Issues its certificate, and returns the component and its address for clients.
-pub fn prepare(paths: &Paths, spec: &Spec) -> Result<(ComponentSpec, Etcd)> {
+pub fn prepare(paths: &Paths, spec: &ClusterSpec) -> Result<(ComponentSpec, Etcd)> {
     let (settings, data) = (&spec.storage.etcd, paths.etcd_dir());
     let found = data.metadata().with_context(|| format!("cannot read {}", data.display()))?;
     let user = (found.uid() != rustix::process::geteuid().as_raw()).then(|| User {

@@ -11,7 +11,7 @@ use kine_rs::backend::{SqlContents, SqlOptions};
 
 use super::team::within;
 use crate::datastore::moves::Target;
-use crate::operation::move_record::{Record, State};
+use crate::operation::move_record::{MoveRecord, MoveState};
 use crate::os::blocking::blocking;
 
 /// Time for a database that has just answered to return the id of its store.
@@ -44,7 +44,7 @@ pub async fn find(
     noted: &BTreeMap<u64, Target>,
 ) -> Result<Option<Found>> {
     // This fails at once if the server is unreachable, whereas a survey waits for it.
-    let record = Record::in_database(database).await?.filter(|record| noted.contains_key(&record.id));
+    let record = MoveRecord::in_database(database).await?.filter(|record| noted.contains_key(&record.id));
     let surveyed = database.clone();
     let contents = within(ANSWER_WITHIN, "the database did not answer", blocking(move || surveyed.survey()));
     let SqlContents::Store { cluster_id } = contents.await?? else { return Ok(None) };
@@ -53,10 +53,10 @@ pub async fn find(
 }
 
 /// `last_move` is the id of the store in which the move began, and the state of the move in the store `cluster_id`.
-fn classify(cluster_id: u64, last_move: Option<(u64, &State)>, in_use: u64) -> Leftover {
+fn classify(cluster_id: u64, last_move: Option<(u64, &MoveState)>, in_use: u64) -> Leftover {
     match last_move {
         _ if cluster_id == in_use => Leftover::InUse,
-        Some((from, State::Switched)) if from == cluster_id => Leftover::Retired,
+        Some((from, MoveState::Switched)) if from == cluster_id => Leftover::Retired,
         // The first controller that serves a copy changes this state, to `Arrived` or `Failed`.
         Some((from, state)) if from != cluster_id && state.is_in_flight() => Leftover::Copy { of: from },
         _ => Leftover::Unknown,
@@ -75,12 +75,12 @@ mod tests {
         const THIRD: u64 = 3;
         // The state, the result if the move began in this store, and the result if it began in another one.
         let rows = [
-            (State::Running, Unknown, Copy { of: OTHER }),
-            (State::Marked, Unknown, Copy { of: OTHER }),
-            (State::Switched, Retired, Unknown),
-            (State::Arrived, Unknown, Unknown),
-            (State::Checked, Unknown, Unknown),
-            (State::Failed(String::new()), Unknown, Unknown),
+            (MoveState::Running, Unknown, Copy { of: OTHER }),
+            (MoveState::Marked, Unknown, Copy { of: OTHER }),
+            (MoveState::Switched, Retired, Unknown),
+            (MoveState::Arrived, Unknown, Unknown),
+            (MoveState::Checked, Unknown, Unknown),
+            (MoveState::Failed(String::new()), Unknown, Unknown),
         ];
         for (state, began_here, began_elsewhere) in rows {
             for (from, expected) in [(STORE, began_here), (OTHER, began_elsewhere)] {

@@ -26,7 +26,7 @@ use tonic::transport::Channel;
 
 use super::team::within;
 use crate::datastore::client::{Client, failed};
-use crate::operation::move_record::{self, Record, State, answer};
+use crate::operation::move_record::{self, MoveRecord, MoveState, answer};
 
 /// Replies of the watch that are written together, if they have arrived.
 const REPLIES_MAX: usize = 1024;
@@ -84,7 +84,8 @@ impl<'a> Mirror<'a> {
                     let mark = changes.iter().position(|(_, pair)| pair.key == move_record::KEY);
                     if let Some(mark) = mark {
                         ensure!(
-                            serde_json::from_slice::<Record>(&changes[mark].1.value)?.state == State::Marked,
+                            serde_json::from_slice::<MoveRecord>(&changes[mark].1.value)?.state
+                                == MoveState::Marked,
                             "the move has ended"
                         );
                         changes.truncate(mark + 1);

@@ -20,7 +20,7 @@ use crate::config::{self, Datastore, PEER_PORT, StorageType};
 use crate::datastore::DatastoreError;
 use crate::datastore::moves::{Moves, Switch, Target};
 use crate::datastore::store::Store;
-use crate::operation::move_record::{Board, Record, Report, State, Step, database};
+use crate::operation::move_record::{Board, MoveRecord, MoveState, Report, Step, database};
 
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 const SHOWN_AFTER: Duration = Duration::from_secs(5);
@@ -68,7 +68,7 @@ impl Keeper {
         let board = Board::of(self.store.channel());
         let arrive = async {
             // First, so that no backup has a move in flight.
-            until_ok(|| board.advance(id, State::Arrived)).await;
+            until_ok(|| board.advance(id, MoveState::Arrived)).await;
             tracing::info!("moving the datastore: the clients use the new store");
             self.store.serve(&mut self.socket)
         };
@@ -105,7 +105,7 @@ impl Keeper {
 
     /// The last step, in the new store. It can be repeated.
     pub(super) async fn report_arrival(&self, board: &Board, id: u64) -> Result<()> {
-        board.advance(id, State::Arrived).await?;
+        board.advance(id, MoveState::Arrived).await?;
         let name = self.site.name();
         if board.read().await?.reports.get(&name).is_some_and(|own| own.step == Step::Done) {
             return Ok(());
@@ -183,11 +183,11 @@ async fn ask_old(old: &Store, id: u64, reason: &str) -> bool {
         .await
         .filter(|record| record.id == id)
         .map(|record| record.state);
-    if let Some(State::Failed(reason)) = &state {
+    if let Some(MoveState::Failed(reason)) = &state {
         tracing::warn!("the datastore was not moved: {reason}");
     }
     // `Arrived` if a controller that has restarted was given the new store in its configuration.
-    matches!(state, Some(State::Switched | State::Arrived))
+    matches!(state, Some(MoveState::Switched | MoveState::Arrived))
 }
 
 /// Completes if the new store shows that the cluster uses it.
@@ -195,8 +195,8 @@ async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
     let Some(switch) = switch else { return pending().await };
     let database = switch.target.datastore(&site.spec.storage, &site.paths).ok().as_ref().and_then(database);
     // A later move that began there has replaced the record.
-    let is_used = |record: &Record| {
-        record.from == switch.cluster_id || record.id == switch.id && record.state == State::Arrived
+    let is_used = |record: &MoveRecord| {
+        record.from == switch.cluster_id || record.id == switch.id && record.state == MoveState::Arrived
     };
     let (waiting, begun) = (Reporter::new("datastore"), Instant::now());
     loop {
@@ -209,7 +209,7 @@ async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
         }
         let record = match (new, &database) {
             (Some(new), _) => Board::of(new.channel()).record().await,
-            (None, Some(database)) => Record::in_database(database).await,
+            (None, Some(database)) => MoveRecord::in_database(database).await,
             (None, None) => Ok(None),
         };
         if record.is_ok_and(|record| record.as_ref().is_some_and(is_used)) {

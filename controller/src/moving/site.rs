@@ -8,7 +8,7 @@ use worker::host::paths::Paths;
 use worker::supervise::Group;
 
 use super::etcd_child;
-use crate::config::{Datastore, Spec};
+use crate::config::{ClusterSpec, Datastore};
 use crate::datastore::members::Place;
 use crate::datastore::moves::Moves;
 use crate::datastore::store::Store;
@@ -29,7 +29,7 @@ pub struct Site {
     pub paths: Paths,
     pub accounts: Accounts,
     /// With the storage in use.
-    pub spec: Spec,
+    pub spec: ClusterSpec,
     /// The place that the configuration names; `None` if the cluster had left it before the start.
     pub configured: Option<String>,
     /// No other controller may share the datastore.
@@ -43,7 +43,7 @@ pub struct Site {
 
 impl Site {
     /// The address tells controllers apart that have the same host name.
-    pub fn name_with(spec: &Spec) -> String {
+    pub fn name_with(spec: &ClusterSpec) -> String {
         let name = spec.storage.etcd.member_name().map_or_else(datastore::member_name, str::to_owned);
         format!("{name} ({})", crate::config::join_host_port(spec.api.address, spec.api.port.get()))
     }

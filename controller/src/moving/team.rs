@@ -8,7 +8,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::operation::move_record::{Board, Record, Report, Step};
+use crate::operation::move_record::{Board, MoveRecord, Report, Step};
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 const READ_EVERY: Duration = Duration::from_millis(100);
@@ -19,7 +19,7 @@ const SILENT_MAX: Duration = Duration::from_secs(20);
 type Reports = BTreeMap<String, Report>;
 
 pub struct Team<'a> {
-    pub record: &'a Record,
+    pub record: &'a MoveRecord,
     pub name: String,
     pub own: watch::Sender<Report>,
     pub all: watch::Sender<Reports>,

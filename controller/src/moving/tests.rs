@@ -10,7 +10,7 @@ use worker::supervise::{CgroupUse, Launcher, LauncherConfig};
 
 use super::prune::{Mode, Outcome, Reason};
 use super::*;
-use crate::config::{ClusterConfig, HostAddresses, PEER_PORT, Spec};
+use crate::config::{ClusterSpec, HostAddresses, K0sConfig, PEER_PORT};
 use crate::datastore::client::{self, Client};
 use crate::datastore::moves::{Switch, Target};
 use crate::datastore::tests::{Machine, PKI};
@@ -27,7 +27,7 @@ const ETCD: &str = "the etcd at https://etcd.example:2379";
 /// The datastore of a running controller.
 struct Controller<'a> {
     machine: &'a Machine,
-    spec: Spec,
+    spec: ClusterSpec,
     board: Board,
     client: Client,
     stop: oneshot::Sender<Duration>,
@@ -37,7 +37,7 @@ struct Controller<'a> {
 impl<'a> Controller<'a> {
     async fn start(machine: &'a Machine, storage: &Target) -> Result<Controller<'a>> {
         let paths = &machine.paths;
-        let mut spec = ClusterConfig::default_on(&HostAddresses::detect()?).spec;
+        let mut spec = K0sConfig::default_on(&HostAddresses::detect()?).spec;
         spec.storage = storage.applied_to(&spec.storage);
         let datastore = spec.datastore(&paths.data_dir)?;
         let site = Site {

@@ -5,26 +5,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::kubernetes::reconcile::api;
 
-/// Has the machine's [`Standing`] as JSON.
-pub const STANDING: &str = "k0s.k0sproject.io/release";
+/// Has the machine's [`MachineRelease`] as JSON.
+pub const RELEASE: &str = "k0s.k0sproject.io/release";
 /// Has the id of the upgrade that the machine shall roll back.
-pub const GO_BACK: &str = "k0s.k0sproject.io/go-back";
+pub const ROLLBACK_ORDER: &str = "k0s.k0sproject.io/go-back";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Standing {
+pub struct MachineRelease {
     pub runs: String,
-    /// The id of the upgrade that has brought this release, and the release before it. Both are empty without a way back.
+    /// The id of the upgrade that has brought this release, and the release before it. Both are empty if no rollback is possible.
     pub upgrade: String,
     pub previous: String,
 }
 
-impl Standing {
-    /// With whether the machine has the order to go back.
-    pub fn of(machine: &ObjectMeta) -> (Option<Standing>, bool) {
-        let standing: Option<Standing> = api::annotation(machine, STANDING);
-        let order = machine.annotations.as_ref().and_then(|all| all.get(GO_BACK));
-        let is_ordered = standing.as_ref().is_some_and(|standing| Some(&standing.upgrade) == order);
-        (standing, is_ordered)
+impl MachineRelease {
+    /// With whether the machine has the order to roll back.
+    pub fn of(machine: &ObjectMeta) -> (Option<MachineRelease>, bool) {
+        let standing: Option<MachineRelease> = api::annotation(machine, RELEASE);
+        let order = machine.annotations.as_ref().and_then(|all| all.get(ROLLBACK_ORDER));
+        let has_rollback_order = standing.as_ref().is_some_and(|standing| Some(&standing.upgrade) == order);
+        (standing, has_rollback_order)
     }
 }

@@ -20,7 +20,7 @@ use crate::config::Datastore;
 use crate::datastore::client::{Client, failed};
 use crate::datastore::members::Place;
 use crate::datastore::moves::Target;
-pub use crate::datastore::moves::{KEY, State};
+pub use crate::datastore::moves::{KEY, MoveState};
 use crate::pki::seal::Seal;
 
 /// Followed by a controller's name.
@@ -34,9 +34,9 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Record {
+pub struct MoveRecord {
     pub id: u64,
-    pub state: State,
+    pub state: MoveState,
     /// Cluster id of the old store.
     pub from: u64,
     /// For messages.
@@ -98,7 +98,7 @@ pub struct Report {
 
 #[derive(Default)]
 pub struct Seen {
-    pub record: Option<Record>,
+    pub record: Option<MoveRecord>,
     /// Of the record's last change; 0 if there is none.
     version: i64,
     /// Those for this record, by controller.
@@ -113,7 +113,7 @@ impl Secrets {
     }
 }
 
-impl Record {
+impl MoveRecord {
     pub fn secrets(&self, paths: &Paths) -> Result<Secrets> {
         seal(paths)?
             .open(&hex::decode(&self.sealed)?)
@@ -121,7 +121,7 @@ impl Record {
     }
 
     /// The record in a database, whose store need not be open.
-    pub async fn in_database(database: &SqlOptions) -> Result<Option<Record>> {
+    pub async fn in_database(database: &SqlOptions) -> Result<Option<MoveRecord>> {
         Ok(database.last_value(KEY.as_bytes()).await?.and_then(|text| serde_json::from_slice(&text).ok()))
     }
 }
@@ -169,7 +169,7 @@ impl Board {
         Ok(seen)
     }
 
-    pub async fn record(&self) -> Result<Option<Record>> {
+    pub async fn record(&self) -> Result<Option<MoveRecord>> {
         Ok(self.read().await?.record)
     }
 
@@ -186,12 +186,12 @@ impl Board {
     }
 
     /// Returns false if the record has changed since it was seen.
-    pub async fn replace(&self, seen: &Seen, record: &Record) -> Result<bool> {
+    pub async fn replace(&self, seen: &Seen, record: &MoveRecord) -> Result<bool> {
         Ok(answer(self.client.replace(KEY, seen.version, serde_json::to_vec(record)?)).await??)
     }
 
     /// Changes the state of a move if it is still in flight. Returns the store's record afterwards.
-    pub(crate) async fn advance(&self, id: u64, state: State) -> Result<Option<Record>> {
+    pub(crate) async fn advance(&self, id: u64, state: MoveState) -> Result<Option<MoveRecord>> {
         loop {
             let seen = self.read().await?;
             let Some(record) =
@@ -200,8 +200,8 @@ impl Board {
                 return Ok(seen.record);
             };
             let state = match &state {
-                State::Failed(reason) if seen.reports.values().any(|report| report.leaves_copy) => {
-                    State::Failed(format!(
+                MoveState::Failed(reason) if seen.reports.values().any(|report| report.leaves_copy) => {
+                    MoveState::Failed(format!(
                         "{reason}. An outdated copy may remain in {}, so keep the old storage in k0s.yaml. Repeat the move to replace \
                          the copy, or remove it with `k0s datastore prune` on {}",
                         record.to, record.leader
@@ -209,7 +209,7 @@ impl Board {
                 }
                 state => state.clone(),
             };
-            let record = Record { state, ..record };
+            let record = MoveRecord { state, ..record };
             if self.replace(&seen, &record).await? {
                 return Ok(Some(record));
             }
@@ -217,8 +217,8 @@ impl Board {
     }
 
     /// Ends a move with the old store in use, unless it has switched.
-    pub async fn end(&self, id: u64, reason: String) -> Result<Option<Record>> {
-        self.advance(id, State::Failed(reason)).await
+    pub async fn end(&self, id: u64, reason: String) -> Result<Option<MoveRecord>> {
+        self.advance(id, MoveState::Failed(reason)).await
     }
 
     pub(crate) async fn report(&self, name: &str, report: &Report) -> Result<()> {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! checks passed ─► Running ─┬─► Ended ─► (`k0s upgrade --rollback --cluster`) ─┐
-//!                           └─► Withdrawn ◄────────────────────────────────────┘
+//!                           └─► RollingBack ◄──────────────────────────────────┘
 //! ```
 //! Two releases read and write it, so fields may be added, but none may change its meaning. Every write is conditional.
 
@@ -20,8 +20,9 @@ const KEY: &str = "record";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     Running,
-    /// Each machine that has one of the upgrades goes back, also if it is switched on much later.
-    Withdrawn,
+    /// Each machine that has one of the upgrades rolls back, also if it is switched on much later.
+    #[serde(rename = "Withdrawn")]
+    RollingBack,
     /// The machines keep what they have.
     #[default]
     #[serde(other)]
@@ -45,9 +46,9 @@ pub struct Rollout {
     pub add_ons: std::collections::BTreeMap<String, i64>,
     /// The checks are then repeated when the Plan goes on.
     pub was_paused: bool,
-    /// The Plan has forbidden going back.
+    /// The Plan has forbidden a rollback.
     pub keeps: bool,
-    /// Why it was withdrawn, or why it has ended half way.
+    /// Why it is rolled back, or why it has ended half way.
     pub reason: String,
     /// `None` if the ConfigMap does not exist.
     #[serde(skip)]
@@ -97,8 +98,8 @@ impl Rollout {
         self.upgrades.iter().any(|upgrade| id.starts_with(upgrade))
     }
 
-    pub fn withdraws(&self, id: &str) -> bool {
-        self.stage == Stage::Withdrawn && self.covers(id)
+    pub fn rolls_back(&self, id: &str) -> bool {
+        self.stage == Stage::RollingBack && self.covers(id)
     }
 
     /// The baseline for the trial with this id.

@@ -20,7 +20,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use worker::host::causes::with_causes;
 
-pub use self::store::{Store, Version};
+pub use self::store::{RotationStore, Version};
 use crate::pki::journal::{Id, Journal, Stage};
 use crate::pki::seal::Seal;
 use crate::pki::succession::{Key, Successor, fingerprint};
@@ -44,7 +44,7 @@ pub enum Phase {
 /// The default stands for a cluster that has had no rotation. Times are seconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Record {
+pub struct RotationRecord {
     pub id: Id,
     pub phase: Phase,
     /// Fingerprints of the new keys. Empty if only leaves are replaced.
@@ -102,16 +102,16 @@ impl Phase {
     }
 }
 
-impl Record {
+impl RotationRecord {
     /// The record of the next rotation. `dir` has the keys in use.
-    pub fn begin(&self, dir: &Path, successors: &BTreeMap<Key, Successor>) -> io::Result<Record> {
-        let mut next = Record {
+    pub fn begin(&self, dir: &Path, successors: &BTreeMap<Key, Successor>) -> io::Result<RotationRecord> {
+        let mut next = RotationRecord {
             id: Id { number: self.id.number + 1, random: rand::random() },
             phase: if successors.is_empty() { Phase::Issue } else { Phase::Trust },
             dropped: self.dropped.clone(),
             cancelled: self.cancelled.clone(),
             sealed: hex::encode(seal(dir)?.close(successors)?),
-            ..Record::default()
+            ..RotationRecord::default()
         };
         for (kind, successor) in successors {
             let new = fingerprint(&successor.key).map_err(io::Error::other)?;
@@ -233,7 +233,7 @@ mod tests {
             dir
         });
         let both = [(Key::Cluster, new.clone()), (Key::ServiceAccount, new)].into();
-        let mut record = Record::default().begin(early.path(), &both).unwrap();
+        let mut record = RotationRecord::default().begin(early.path(), &both).unwrap();
         assert!(!serde_json::to_string(&record).unwrap().contains("PRIVATE"));
         record.apply(early.path()).unwrap();
         assert_eq!(in_use(early.path(), Key::Cluster), fingerprint(&old).ok());

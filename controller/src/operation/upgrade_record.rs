@@ -17,7 +17,7 @@ const REASON_BYTES_MAX: usize = 1024;
 pub const BY_HAND: &str = "`k0s upgrade --rollback` was run";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum State {
+pub enum UpgradeState {
     /// The installed file is the old one, which runs the new one.
     Trial,
     Installed,
@@ -25,7 +25,7 @@ pub enum State {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct UpgradeRecord {
     pub id: String,
     pub installed: PathBuf,
     pub from: String,
@@ -34,7 +34,7 @@ pub struct Record {
     pub seconds: u64,
     /// Starts of the trial so far.
     pub starts: u32,
-    pub state: State,
+    pub state: UpgradeState,
     /// Why it was rolled back.
     pub reason: String,
 }
@@ -47,9 +47,9 @@ pub(crate) fn make_directory(paths: &Paths) -> Result<(), FileError> {
     files::ensure_directory(&paths.upgrade_dir(), DIRECTORY)
 }
 
-impl Record {
+impl UpgradeRecord {
     /// A record that is damaged or belongs to another user counts as none: the installed file runs.
-    pub fn read(paths: &Paths) -> Result<Option<Record>, FileError> {
+    pub fn read(paths: &Paths) -> Result<Option<UpgradeRecord>, FileError> {
         let file = file(paths);
         match fs::read(&file) {
             Ok(text) => {
@@ -64,7 +64,7 @@ impl Record {
     }
 
     pub(crate) fn is_on_trial(paths: &Paths) -> bool {
-        matches!(Record::read(paths), Ok(Some(Record { state: State::Trial, .. })))
+        matches!(UpgradeRecord::read(paths), Ok(Some(UpgradeRecord { state: UpgradeState::Trial, .. })))
     }
 
     pub(crate) fn write(&self, paths: &Paths) -> Result<(), FileError> {

@@ -9,7 +9,7 @@ use worker::host::ports::PortClaim;
 
 use super::kube_controller_manager::{NODE_BITS_MAX, NODE_MASKS};
 use super::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER, Plan, last_value};
-use crate::config::{Cidr, ClusterConfig, Provider, PullPolicy};
+use crate::config::{Cidr, K0sConfig, Provider, PullPolicy};
 
 /// Messages that name a setting and its remedy.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub struct Findings {
     pub warnings: Vec<String>,
 }
 
-pub fn arguments(config: &ClusterConfig, plan: &Plan) -> Findings {
+pub fn arguments(config: &K0sConfig, plan: &Plan) -> Findings {
     let mut findings = Findings::default();
     for spec in plan.stages.iter().flatten() {
         match spec.name.as_str() {
@@ -64,7 +64,7 @@ fn api_server(args: &[String], findings: &mut Findings) {
     }
 }
 
-fn admission(config: &ClusterConfig, args: &[String], findings: &mut Findings) {
+fn admission(config: &K0sConfig, args: &[String], findings: &mut Findings) {
     findings.warnings.extend(super::hardening::warnings(config));
     // The flag may be repeated, and its value may be the next word.
     let is_on = |plugin| {
@@ -96,7 +96,7 @@ fn listener(section: &str, args: &[String], findings: &mut Findings) {
     }
 }
 
-fn pod_ranges(config: &ClusterConfig, args: &[String], findings: &mut Findings) {
+fn pod_ranges(config: &K0sConfig, args: &[String], findings: &mut Findings) {
     let is_off =
         last_value(args, "allocate-node-cidrs").is_some_and(|value| value.eq_ignore_ascii_case("false"));
     if is_off {

@@ -11,14 +11,14 @@ use serde_json::Value;
 use tokio::time::timeout;
 use worker::host::paths::Paths;
 
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 use crate::kubernetes::api_client;
 
 pub const FLAG: &str = "emulated-version";
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// The configuration with the flag for each component that the user has not given it to.
-pub fn configured(config: &ClusterConfig, minor: Option<u32>) -> ClusterConfig {
+pub fn configured(config: &K0sConfig, minor: Option<u32>) -> K0sConfig {
     let mut config = config.clone();
     let Some(minor) = minor else { return config };
     let spec = &mut config.spec;

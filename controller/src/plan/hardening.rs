@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use worker::host::arguments::Arguments;
 use worker::host::paths::Paths;
 
-use crate::config::{ClusterConfig, PullPolicy};
+use crate::config::{K0sConfig, PullPolicy};
 
 const ADMISSION: &str = "admission-control-config-file";
 
@@ -24,7 +24,7 @@ pub(super) fn set_arguments(set: &mut Arguments, paths: &Paths) {
     set.set("service-account-extend-token-expiration", false);
 }
 
-pub(super) fn admission_plugins(config: &ClusterConfig) -> Vec<&'static str> {
+pub(super) fn admission_plugins(config: &K0sConfig) -> Vec<&'static str> {
     let wanted = [
         ("DenyServiceExternalIPs", true),
         // It does not start without its settings.
@@ -36,7 +36,7 @@ pub(super) fn admission_plugins(config: &ClusterConfig) -> Vec<&'static str> {
 }
 
 /// For each argument of the user that takes the place of a part of the hardening.
-pub(super) fn warnings(config: &ClusterConfig) -> impl Iterator<Item = String> {
+pub(super) fn warnings(config: &K0sConfig) -> impl Iterator<Item = String> {
     [
         (ADMISSION, "sets neither Pod Security nor a rate limit of events: add both to that file"),
         ("encryption-provider-config", "encrypts nothing: if it has before, first run `k0s secrets-encrypt disable` without this argument"),
@@ -46,11 +46,11 @@ pub(super) fn warnings(config: &ClusterConfig) -> impl Iterator<Item = String> {
     .map(|(flag, consequence)| format!("spec.api sets {flag}, so spec.hardening {consequence}"))
 }
 
-pub fn encrypts_secrets(config: &ClusterConfig) -> bool {
+pub fn encrypts_secrets(config: &K0sConfig) -> bool {
     config.spec.api.encrypt_secrets || config.is_hardened() && !is_given(config, "encryption-provider-config")
 }
 
-fn is_given(config: &ClusterConfig, flag: &str) -> bool {
+fn is_given(config: &K0sConfig, flag: &str) -> bool {
     config.spec.api.extra_args.contains_key(flag)
         || super::last_value(&config.spec.api.raw_args, flag).is_some()
 }

@@ -17,7 +17,7 @@ use worker::supervise::{Probe, Readiness};
 
 use super::kube_apiserver::{CIPHER_SUITES, KONNECTIVITY_AUDIENCE};
 use super::{Facts, Konnectivity, Process};
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 use crate::os::accounts::Account;
 
 pub const NAME: &str = "konnectivity-server";
@@ -25,7 +25,7 @@ pub const NAME: &str = "konnectivity-server";
 const HEALTH_PORT: u16 = 8092;
 const SOCKET_MODE: u32 = 0o600;
 
-pub(super) fn process(config: &ClusterConfig, facts: &Facts, konnectivity: &Konnectivity) -> Process {
+pub(super) fn process(config: &K0sConfig, facts: &Facts, konnectivity: &Konnectivity) -> Process {
     let loopback = Some(Ipv4Addr::LOCALHOST.into());
     let claim = |address, port, configured_by| PortClaim { component: NAME, address, port, configured_by };
     let settings = &config.spec.konnectivity;
@@ -54,12 +54,12 @@ pub(super) fn process(config: &ClusterConfig, facts: &Facts, konnectivity: &Konn
 }
 
 /// Agents may also come by a virtual address, or by one that the user has named for them.
-fn agent_address(ClusterConfig { spec, .. }: &ClusterConfig) -> Option<IpAddr> {
+fn agent_address(K0sConfig { spec, .. }: &K0sConfig) -> Option<IpAddr> {
     let has_other = spec.network.keepalived().is_some() || spec.konnectivity.external_address.is_some();
     (spec.api.only_bind_to_address && !has_other).then_some(spec.api.address)
 }
 
-fn arguments(config: &ClusterConfig, facts: &Facts, konnectivity: &Konnectivity) -> Arguments {
+fn arguments(config: &K0sConfig, facts: &Facts, konnectivity: &Konnectivity) -> Arguments {
     let pki = |file: &str| facts.paths.pki(file).display().to_string();
     let mut set = Arguments::default();
     set.set("uds-name", facts.paths.konnectivity_socket().display());

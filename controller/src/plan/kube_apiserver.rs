@@ -11,7 +11,7 @@ use worker::supervise::Readiness;
 use worker::supervise::health::{Credentials, HealthProbe, Trust};
 
 use super::{Facts, Process, hardening};
-use crate::config::{CUSTOM_CERTIFICATE, ClusterConfig, Datastore, ExternalCluster, GoDuration, Spec};
+use crate::config::{CUSTOM_CERTIFICATE, ClusterSpec, Datastore, ExternalCluster, GoDuration, K0sConfig};
 use crate::os::accounts::Account;
 
 pub const NAME: &str = "kube-apiserver";
@@ -33,7 +33,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Part of the stop time that is left when the watches have ended.
 const STOP_MARGIN: Duration = Duration::from_secs(2);
 
-pub(super) fn process(config: &ClusterConfig, facts: &Facts, overridden: &mut Vec<Overridden>) -> Process {
+pub(super) fn process(config: &K0sConfig, facts: &Facts, overridden: &mut Vec<Overridden>) -> Process {
     let api = &config.spec.api;
     let mut arguments = arguments(config, facts);
     let mut extra_args = api.extra_args.clone();
@@ -68,7 +68,7 @@ pub(super) fn process(config: &ClusterConfig, facts: &Facts, overridden: &mut Ve
 }
 
 /// The probe is an administrator, because anonymous requests are refused.
-fn readyz(config: &ClusterConfig, facts: &Facts) -> HealthProbe {
+fn readyz(config: &K0sConfig, facts: &Facts) -> HealthProbe {
     let api = &config.spec.api;
     let address = if api.only_bind_to_address { api.address } else { IpAddr::V4(Ipv4Addr::LOCALHOST) };
     let pki = |file: &str| facts.paths.pki(file);
@@ -85,8 +85,8 @@ fn readyz(config: &ClusterConfig, facts: &Facts) -> HealthProbe {
 
 /// Serves the user's certificate to clients that connect by one of its names, and ours to the cluster's own clients, which trust
 /// only the cluster's CA. Names that are listed win over those in a certificate.
-fn certificates_by_name(config: &ClusterConfig, facts: &Facts, certificate: &str, key: &str) -> [String; 2] {
-    let Spec { api, network, .. } = &config.spec;
+fn certificates_by_name(config: &K0sConfig, facts: &Facts, certificate: &str, key: &str) -> [String; 2] {
+    let ClusterSpec { api, network, .. } = &config.spec;
     let mut names =
         vec!["localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned(), api.address.to_string()];
     let service = "kubernetes.default.svc";
@@ -101,7 +101,7 @@ fn certificates_by_name(config: &ClusterConfig, facts: &Facts, certificate: &str
     ]
 }
 
-fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
+fn arguments(config: &K0sConfig, facts: &Facts) -> Arguments {
     let api = &config.spec.api;
     let pki = |file: &str| facts.paths.pki(file).display().to_string();
     let mut set = Arguments::default();
@@ -180,7 +180,7 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
 }
 
 /// Ours and the user's. One of ours is left out only if the user disables it by name.
-fn admission_plugins(config: &ClusterConfig) -> Vec<&str> {
+fn admission_plugins(config: &K0sConfig) -> Vec<&str> {
     const DISABLED: &str = "disable-admission-plugins";
     let api = &config.spec.api;
     let listed = |flag: &str| {

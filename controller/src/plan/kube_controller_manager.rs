@@ -6,7 +6,7 @@ use worker::host::arguments::{Arguments, Overridden};
 use worker::host::paths::Paths;
 
 use super::{Facts, Process};
-use crate::config::{ClusterConfig, Spec};
+use crate::config::{ClusterSpec, K0sConfig};
 use crate::os::accounts::Account;
 
 pub const NAME: &str = "kube-controller-manager";
@@ -19,7 +19,7 @@ const SECURE_PORT: u16 = 10257;
 const NODE_MASK_IPV4: u8 = 24;
 const NODE_MASK_IPV6: u8 = 117;
 
-pub(super) fn process(config: &ClusterConfig, facts: &Facts, overridden: &mut Vec<Overridden>) -> Process {
+pub(super) fn process(config: &K0sConfig, facts: &Facts, overridden: &mut Vec<Overridden>) -> Process {
     let spec = &config.spec;
     let mut arguments = arguments(config, facts);
     // The command line's arguments come first, so that the configuration has the last word, as in k0s.
@@ -52,7 +52,7 @@ pub fn signing_certificate(paths: &Paths) -> PathBuf {
     paths.run_dir.join("ca-signing.crt")
 }
 
-fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
+fn arguments(config: &K0sConfig, facts: &Facts) -> Arguments {
     let pki = |file: &str| facts.paths.pki(file).display().to_string();
     let mut set = Arguments::default();
     for kubeconfig in ["kubeconfig", "authentication-kubeconfig", "authorization-kubeconfig"] {
@@ -81,7 +81,7 @@ fn arguments(config: &ClusterConfig, facts: &Facts) -> Arguments {
 }
 
 /// Sets the sizes of a node's ranges that the user has not set.
-fn set_node_masks(set: &mut Arguments, spec: &Spec) {
+fn set_node_masks(set: &mut Arguments, spec: &ClusterSpec) {
     let [single, ipv4, ipv6] = NODE_MASKS;
     let raw_args = &spec.controller_manager.raw_args;
     let ranges = spec.pod_cidrs();

@@ -3,14 +3,14 @@
 use worker::host::arguments::{Arguments, Overridden};
 
 use super::{Facts, Process};
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 use crate::os::accounts::Account;
 
 pub const NAME: &str = "kube-scheduler";
 
 const SECURE_PORT: u16 = 10259;
 
-pub(super) fn process(config: &ClusterConfig, facts: &Facts, overridden: &mut Vec<Overridden>) -> Process {
+pub(super) fn process(config: &K0sConfig, facts: &Facts, overridden: &mut Vec<Overridden>) -> Process {
     let scheduler = &config.spec.scheduler;
     let mut arguments = Arguments::default();
     for kubeconfig in ["kubeconfig", "authentication-kubeconfig", "authorization-kubeconfig"] {

@@ -2,14 +2,17 @@
 //!
 //! Without this, kube-apiserver would send its requests to webhooks, aggregated APIs and its own clients' addresses to the proxy.
 
-use crate::config::Spec;
+use crate::config::ClusterSpec;
 
 const PROXIES: [&str; 4] = ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"];
 /// Go reads the first of them that is not empty.
 const EXCEPTIONS: [&str; 2] = ["NO_PROXY", "no_proxy"];
 
 /// Adds the cluster's names and addresses to `NO_PROXY` if `environment` names a proxy. The result is sorted by name.
-pub(super) fn with_exceptions(mut environment: Vec<(String, String)>, spec: &Spec) -> Vec<(String, String)> {
+pub(super) fn with_exceptions(
+    mut environment: Vec<(String, String)>,
+    spec: &ClusterSpec,
+) -> Vec<(String, String)> {
     let value = |name: &str| {
         environment
             .iter()

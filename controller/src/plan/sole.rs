@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::{Disableable, KUBE_APISERVER, external_endpoint, last_value};
 use crate::config::release::Kubernetes;
-use crate::config::{ClusterConfig, FeatureGate, HostPort, join_host_port};
+use crate::config::{FeatureGate, HostPort, K0sConfig, join_host_port};
 
 const RECONCILER: &str = "endpoint-reconciler-type";
 const GATES: [&str; 2] = ["APIServerIdentity", "UnknownVersionInteroperabilityProxy"];
@@ -19,11 +19,7 @@ const DEPENDENTS: [&str; 5] =
     ["StorageVersionAPI", "CoordinatedLeaderElection", "AllAlpha", "AllBeta", "peer-"];
 
 /// The configuration with these settings.
-pub fn configured(
-    config: &ClusterConfig,
-    disabled: &BTreeSet<Disableable>,
-    kubernetes: Kubernetes,
-) -> ClusterConfig {
+pub fn configured(config: &K0sConfig, disabled: &BTreeSet<Disableable>, kubernetes: Kubernetes) -> K0sConfig {
     let (mut sole, api) = (config.clone(), &config.spec.api);
     if endpoint(config, disabled).is_some() {
         sole.spec.api.extra_args.insert(RECONCILER.to_owned(), "none".to_owned());
@@ -47,7 +43,7 @@ pub fn configured(
 }
 
 /// The API server's address, if k0s writes it to the endpoints of the service `kubernetes` in the server's place.
-pub fn endpoint(config: &ClusterConfig, disabled: &BTreeSet<Disableable>) -> Option<HostPort> {
+pub fn endpoint(config: &K0sConfig, disabled: &BTreeSet<Disableable>) -> Option<HostPort> {
     let api = &config.spec.api;
     let given = |name: &str| last_value(&api.raw_args, name).or(api.extra_args.get(name).map(String::as_str));
     let is_left_to_us =
@@ -70,7 +66,7 @@ mod tests {
 
     /// Whether k0s writes the endpoints, and whether it turns the gates off.
     fn savings(raw: &str, minor: u32) -> (bool, bool) {
-        let mut config = ClusterConfig::default();
+        let mut config = K0sConfig::default();
         config.spec.api.address = [192, 0, 2, 1].into();
         config.spec.api.raw_args.push(raw.to_owned());
         let spec = configured(&config, &BTreeSet::new(), Kubernetes { minor, patch: 0 }).spec;
@@ -79,7 +75,7 @@ mod tests {
 
     #[test]
     fn an_address_that_cannot_be_an_endpoint_is_left_to_the_server() {
-        let mut config = ClusterConfig::default();
+        let mut config = K0sConfig::default();
         for address in ["127.0.0.1", "169.254.0.7", "0.0.0.0", "2001:db8::1"] {
             config.spec.api.address = address.parse().unwrap();
             assert_eq!(endpoint(&config, &BTreeSet::new()), None, "{address}");

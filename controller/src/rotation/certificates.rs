@@ -10,7 +10,7 @@ use worker::host::files::{self, Access};
 use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
-use crate::operation::rotation_record::Record;
+use crate::operation::rotation_record::RotationRecord;
 use crate::os::blocking::blocking;
 use crate::pki::authorities::Signers;
 use crate::pki::certificate::Authority;
@@ -39,7 +39,7 @@ struct Source {
 
 /// One stage of a rotation on this controller.
 pub struct Change {
-    pub record: Record,
+    pub record: RotationRecord,
     /// The CAs whose certificates get new keys.
     pub new_leaves: BTreeSet<Key>,
 }

@@ -21,7 +21,7 @@ use crate::cluster::leases::Roster;
 use crate::cluster::nodes::worker_config::OF_NODES;
 use crate::datastore::secrets;
 use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, api, named};
-use crate::operation::rotation_record::{Phase, Record, Store};
+use crate::operation::rotation_record::{Phase, RotationRecord, RotationStore};
 use crate::pki::succession::{Key, certificates};
 
 /// API servers add their CAs to this ConfigMap and never remove one. Aggregated servers trust all of them.
@@ -34,7 +34,7 @@ const IDLE_LOOK_EVERY: Duration = Duration::from_secs(5);
 
 pub struct Certificates {
     cx: Context,
-    store: Store,
+    store: RotationStore,
     roster: Roster,
     published: Cache<BTreeMap<String, String>>,
 }
@@ -42,7 +42,7 @@ pub struct Certificates {
 impl Certificates {
     pub fn new(cx: Context, watches: &mut Watches) -> Certificates {
         Certificates {
-            store: Store::of(&cx.settings.paths, &cx.own.spec),
+            store: RotationStore::of(&cx.settings.paths, &cx.own.spec),
             roster: Roster::new(&cx.settings, cx.own.spec.api.address).with_witnesses(),
             published: watches.cache(cx.within::<ConfigMap>(SYSTEM), named(OF_NODES), |map| map.data),
             cx,
@@ -61,9 +61,9 @@ impl Certificates {
     }
 
     /// Does what must be done once, before the record enters its phase.
-    async fn prepare(&self, record: &Record) -> Result<(), Failure> {
+    async fn prepare(&self, record: &RotationRecord) -> Result<(), Failure> {
         if record.phase == Phase::Renew && record.replaces(Key::ServiceAccount) && !self.store.needs_api() {
-            secrets::Store::of(&self.cx.settings.paths)?.seal_anew().await?;
+            secrets::KeyringStore::of(&self.cx.settings.paths)?.seal_anew().await?;
         }
         for (kind, field) in
             [(Key::Cluster, "client-ca-file"), (Key::FrontProxy, "requestheader-client-ca-file")]

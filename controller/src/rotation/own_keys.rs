@@ -11,10 +11,10 @@ use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
 use super::certificates::{Certificates, Change};
-use crate::config::Spec;
+use crate::config::ClusterSpec;
 use crate::datastore::secrets;
 use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject};
-use crate::operation::rotation_record::{Phase, Record, SUBJECT, Store};
+use crate::operation::rotation_record::{Phase, RotationRecord, RotationStore, SUBJECT};
 use crate::pki::journal::{self, Id, Stage};
 use crate::pki::succession::Key;
 
@@ -33,7 +33,7 @@ pub enum Order {
 }
 
 pub struct OwnKeys {
-    store: Store,
+    store: RotationStore,
     paths: Paths,
     /// Name of this controller's lease.
     name: String,
@@ -44,7 +44,7 @@ pub struct OwnKeys {
 
 #[derive(Default)]
 pub struct Facts {
-    record: Record,
+    record: RotationRecord,
     name: String,
     is_applied: bool,
     has_journal: bool,
@@ -62,8 +62,8 @@ pub enum Step {
 }
 
 impl OwnKeys {
-    pub fn new(paths: &Paths, spec: &Spec, name: &str) -> (OwnKeys, mpsc::Receiver<Order>) {
-        let (store, (orders, taken)) = (Store::of(paths, spec), mpsc::channel(1));
+    pub fn new(paths: &Paths, spec: &ClusterSpec, name: &str) -> (OwnKeys, mpsc::Receiver<Order>) {
+        let (store, (orders, taken)) = (RotationStore::of(paths, spec), mpsc::channel(1));
         (
             OwnKeys {
                 store,
@@ -109,10 +109,10 @@ impl OwnKeys {
         })
     }
 
-    async fn prepare(&self, record: &Record) -> Result<Change, Failure> {
+    async fn prepare(&self, record: &RotationRecord) -> Result<Change, Failure> {
         if record.replaces(Key::ServiceAccount) && !self.store.needs_api() {
             // It may be sealed with the key that is about to be written.
-            let kept = secrets::Store::of(&self.paths)?.keep_seal().await;
+            let kept = secrets::KeyringStore::of(&self.paths)?.keep_seal().await;
             kept.or_else(
                 |error| if error.kind() == std::io::ErrorKind::InvalidData { Ok(()) } else { Err(error) },
             )?;
@@ -132,7 +132,7 @@ impl OwnKeys {
 
 impl Part for OwnKeys {
     type Facts = Facts;
-    type Step = (Step, Record);
+    type Step = (Step, RotationRecord);
 
     fn subject(&self) -> Subject {
         Subject::warning(SUBJECT)
@@ -147,7 +147,7 @@ impl Part for OwnKeys {
 
     fn decide(
         Facts { record, name, is_applied, has_journal, missed, now }: Facts,
-        decision: &mut Decision<(Step, Record)>,
+        decision: &mut Decision<(Step, RotationRecord)>,
     ) {
         let (phase, subject) = (record.phase, Subject::error("keys of this controller"));
         decision.again_after =
@@ -175,7 +175,7 @@ impl Part for OwnKeys {
         }
     }
 
-    async fn act(&self, (step, record): &(Step, Record)) -> Result<(), Failure> {
+    async fn act(&self, (step, record): &(Step, RotationRecord)) -> Result<(), Failure> {
         let (name, stage) = (&self.name, record.phase.stage());
         match step {
             Step::Apply => {
@@ -191,7 +191,7 @@ impl Part for OwnKeys {
                 self.store.update(record, |record| record.reached.extend([(name.clone(), stage)])).await?
             }
             Step::SignOfLife => {
-                let sign = |record: &mut Record| {
+                let sign = |record: &mut RotationRecord| {
                     if let Some((_, sign)) = record.controller.as_mut().filter(|(asked, _)| asked == name) {
                         *sign = Timestamp::now().as_second();
                     }

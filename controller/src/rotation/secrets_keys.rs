@@ -18,7 +18,7 @@ use worker::host::paths::Paths;
 
 use crate::cluster::leases::Roster;
 use crate::cluster::manifests::applier::summary;
-use crate::datastore::secrets::{KEYRING, Keyring, SUBJECT, Store};
+use crate::datastore::secrets::{KEYRING, Keyring, KeyringStore, SUBJECT};
 use crate::kubernetes::api_client;
 use crate::kubernetes::reconcile::{Decision, Driver, Failure, Memory, Part, Subject, api};
 use crate::{config, plan};
@@ -32,13 +32,13 @@ const METRIC: &str = "apiserver_encryption_config_controller_last_config_info{";
 /// Secrets that are rewritten at a time.
 const IN_FLIGHT: usize = 4;
 
-pub struct Rotation {
+pub struct SecretsKeys {
     paths: Paths,
     api: config::Api,
     /// Of kube-apiserver's files.
     owner: Option<Owner>,
     roster: Roster,
-    store: OnceCell<Store>,
+    store: OnceCell<KeyringStore>,
     waits_since: Memory<Option<Instant>>,
 }
 
@@ -77,7 +77,7 @@ fn digest(keyring: &Keyring) -> String {
     hex::encode(Sha256::digest(keyring.configuration()))
 }
 
-impl Part for Rotation {
+impl Part for SecretsKeys {
     type Facts = Facts;
     type Step = (Change, Stored);
 
@@ -142,17 +142,17 @@ impl Part for Rotation {
     }
 }
 
-impl Rotation {
-    pub fn new(paths: Paths, api: config::Api, owner: Option<Owner>, roster: Roster) -> Rotation {
-        Rotation { paths, api, owner, roster, store: OnceCell::new(), waits_since: Memory::default() }
+impl SecretsKeys {
+    pub fn new(paths: Paths, api: config::Api, owner: Option<Owner>, roster: Roster) -> SecretsKeys {
+        SecretsKeys { paths, api, owner, roster, store: OnceCell::new(), waits_since: Memory::default() }
     }
 
     pub async fn run(self, driver: &Driver) -> Infallible {
         driver.run("secrets", |_| self).await
     }
 
-    async fn store(&self) -> std::io::Result<&Store> {
-        self.store.get_or_try_init(|| async { Store::of(&self.paths) }).await
+    async fn store(&self) -> std::io::Result<&KeyringStore> {
+        self.store.get_or_try_init(|| async { KeyringStore::of(&self.paths) }).await
     }
 
     fn client(&self) -> Result<Client, String> {
@@ -193,7 +193,7 @@ impl Rotation {
 }
 
 /// Returns true if no Secret had another key than the writer. One that is refused keeps no other from being rewritten.
-async fn rewrite(store: &Store, keyring: &Keyring, client: &Client) -> Result<bool, Failure> {
+async fn rewrite(store: &KeyringStore, keyring: &Keyring, client: &Client) -> Result<bool, Failure> {
     let mut stale = Vec::new();
     store
         .secrets(|name, key| {
@@ -238,7 +238,7 @@ mod tests {
                 .iter()
                 .for_each(|stage| stage(&mut keyring));
             let facts = Facts { stored: (keyring, 1), has_file, loaded, waited: Duration::from_secs(waited) };
-            Decision::of::<Rotation>(facts).check(|(change, _)| format!("{change:?}"), expected);
+            Decision::of::<SecretsKeys>(facts).check(|(change, _)| format!("{change:?}"), expected);
         }
     }
 }

@@ -13,15 +13,15 @@ use std::time::Duration;
 use worker::host::logs;
 use worker::status::problems::{Reporter, Severity};
 
-use super::Options;
-use crate::config::{self, HostAddresses, Overrides, Source, Spec, StorageType};
+use super::ControllerOptions;
+use crate::config::{self, ClusterSpec, HostAddresses, Overrides, Source, StorageType};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// Looks in a row without the address after which it counts as lost. An interface that restarts has it back earlier.
 const LOOKS_MISSING_MAX: u32 = 3;
 
 /// Completes with the machine's new address when a new start is the remedy.
-pub(super) async fn changed(options: &Options) -> IpAddr {
+pub(super) async fn changed(options: &ControllerOptions) -> IpAddr {
     let reporter = Reporter::new("address");
     // One that the machine never had belongs to a router that translates it.
     let own = |address: &(_, IpAddr)| options.host.addresses.contains(&address.1);
@@ -56,13 +56,13 @@ pub(super) async fn changed(options: &Options) -> IpAddr {
     }
 }
 
-fn addresses(spec: &Spec) -> Vec<(&'static str, IpAddr)> {
+fn addresses(spec: &ClusterSpec) -> Vec<(&'static str, IpAddr)> {
     let peer = spec.storage.etcd.peer_address.parse().ok().filter(|_| spec.storage.is_managed_etcd());
     let peer = peer.map(|address| ("spec.storage.etcd.peerAddress", address));
     std::iter::once(("spec.api.address", spec.api.address)).chain(peer).collect()
 }
 
-fn a_start_finds_addresses(options: &Options, host: &HostAddresses) -> bool {
+fn a_start_finds_addresses(options: &ControllerOptions, host: &HostAddresses) -> bool {
     let Some(file) = options.config_file.as_deref().filter(|_| options.is_repeatable) else { return false };
     let source = Source::from_flag(Some(file).filter(|file| file.as_os_str() != config::DEFAULT_FILE));
     let default_storage =

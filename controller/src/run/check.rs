@@ -11,14 +11,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use worker::host::ports::PortClaim;
 
-use super::{Options, facts};
+use super::{ControllerOptions, facts};
 use crate::config::{Cidr, Datastore, PEER_PORT, Provider};
 use crate::os::accounts::Accounts;
 use crate::plan::check::{self, Findings};
 use crate::plan::{self, Facts, Konnectivity, Plan};
 
 /// Checks the configuration together with the flags.
-pub fn settings(options: &Options) -> Findings {
+pub fn settings(options: &ControllerOptions) -> Findings {
     let plan = plan_of(options);
     let mut findings = check::arguments(&options.config, &plan);
     findings.warnings.extend(ranges_with_own_address(options));
@@ -38,7 +38,7 @@ pub fn settings(options: &Options) -> Findings {
 }
 
 /// Pods cannot reach machines whose addresses are in a range of the cluster.
-fn ranges_with_own_address(options: &Options) -> Vec<String> {
+fn ranges_with_own_address(options: &ControllerOptions) -> Vec<String> {
     let (spec, address) = (&options.config.spec, options.config.spec.api.address);
     let Ok(own) = format!("{address}/{}", if address.is_ipv6() { 128 } else { 32 }).parse::<Cidr>() else {
         return Vec::new();
@@ -56,7 +56,7 @@ fn ranges_with_own_address(options: &Options) -> Vec<String> {
 }
 
 /// With dynamic configuration or other controllers, the profile may be defined elsewhere.
-fn unknown_profile(options: &Options) -> Option<String> {
+fn unknown_profile(options: &ControllerOptions) -> Option<String> {
     let name = &options.worker.as_ref().filter(|_| options.single && !options.has_dynamic_config)?.profile;
     let is_known =
         name == "default" || options.config.spec.worker_profiles.iter().any(|profile| profile.name == *name);
@@ -66,7 +66,7 @@ fn unknown_profile(options: &Options) -> Option<String> {
 }
 
 /// The plan without system users, and with konnectivity unless it is turned off.
-fn plan_of(options: &Options) -> Plan {
+fn plan_of(options: &ControllerOptions) -> Plan {
     let is_off = options.single || is_disabled(options, plan::KONNECTIVITY_SERVER);
     let konnectivity = (!is_off).then(|| Konnectivity { server_id: String::new(), servers: 1 });
     plan::control_plane(
@@ -75,12 +75,12 @@ fn plan_of(options: &Options) -> Plan {
     )
 }
 
-fn is_disabled(options: &Options, name: &str) -> bool {
+fn is_disabled(options: &ControllerOptions, name: &str) -> bool {
     options.disabled.iter().any(|component| component.name() == name)
 }
 
 /// The ports of the components and of this process.
-fn listeners(options: &Options, plan: &Plan) -> Vec<PortClaim> {
+fn listeners(options: &ControllerOptions, plan: &Plan) -> Vec<PortClaim> {
     let (api, mut claims) = (&options.config.spec.api, plan.ports.clone());
     if options.serves_join_api() {
         let (address, port) = (api.only_bind_to_address.then_some(api.address), api.k0s_api_port.get());
@@ -99,7 +99,7 @@ fn listeners(options: &Options, plan: &Plan) -> Vec<PortClaim> {
 }
 
 /// The ports of a node, as far as the configuration determines them.
-fn node_listeners(options: &Options) -> Vec<PortClaim> {
+fn node_listeners(options: &ControllerOptions) -> Vec<PortClaim> {
     let (spec, loopback) = (&options.config.spec, Some(IpAddr::from(Ipv4Addr::LOCALHOST)));
     let network = &spec.network;
     let mut claims = Vec::new();

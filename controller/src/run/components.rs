@@ -13,9 +13,9 @@ use worker::status::problems::{Reporter, Severity};
 use worker::supervise::{ComponentSpec, Group, StartError};
 
 use super::prepare::{Prepared, planned};
-use super::{Options, RunError};
+use super::{ControllerOptions, RunError};
 use crate::cluster;
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 use crate::datastore::InUse;
 use crate::kubernetes::election::Elections;
 use crate::moving::Route;
@@ -28,7 +28,7 @@ use crate::rotation::own_keys::Order;
 pub(super) async fn run(
     group: &mut Group,
     cluster: &mut cluster::Handle,
-    options: &Options,
+    options: &ControllerOptions,
     (prepared, mut orders, mut to_emulate): (Prepared, mpsc::Receiver<Order>, watch::Receiver<Option<u32>>),
     (ports, mut in_use, route): (
         &watch::Sender<Vec<PortClaim>>,
@@ -49,7 +49,7 @@ pub(super) async fn run(
     // The start may have finished a move.
     let peer = member(&in_use.borrow_and_update());
     certificates.set_member(peer).await;
-    let stages = |config: &ClusterConfig, facts: &Facts, emulated| {
+    let stages = |config: &K0sConfig, facts: &Facts, emulated| {
         let of = |config| planned(&emulation::configured(config, emulated), facts, &search);
         let mut stages = of(config)?.stages;
         // A mistake in the cluster-wide configuration must not take away the API that is needed to correct it.
@@ -138,7 +138,7 @@ pub(super) async fn run(
 }
 
 /// The configuration of a kube-apiserver that reaches its external etcd through the datastore's socket.
-fn on_socket(config: &ClusterConfig) -> ClusterConfig {
+fn on_socket(config: &K0sConfig) -> K0sConfig {
     let mut config = config.clone();
     if let Some(external) = config.spec.storage.etcd.external_cluster.take() {
         config.spec.api.extra_args.entry("etcd-prefix".to_owned()).or_insert(external.etcd_prefix);
@@ -163,7 +163,7 @@ async fn halt(group: &mut Group, reason: String) -> Result<Infallible, RunError>
 async fn start_api_server(
     group: &mut Group,
     stages: &[Vec<ComponentSpec>],
-    options: &Options,
+    options: &ControllerOptions,
 ) -> Result<(), StartError> {
     group.apply(stages[..1].to_vec()).await?;
     let seconds = options.started.elapsed().as_secs_f64();

@@ -14,9 +14,9 @@ use crate::pki::member::lifetime;
 use crate::pki::names::{ServerNameFacts, server_names};
 use crate::{backup, cluster, pki, plan};
 
-use super::Options;
+use super::ControllerOptions;
 
-pub fn of_plan(options: &Options, accounts: Accounts) -> plan::Facts {
+pub fn of_plan(options: &ControllerOptions, accounts: Accounts) -> plan::Facts {
     plan::Facts {
         paths: Paths::clone(&options.paths),
         accounts,
@@ -34,14 +34,14 @@ pub fn of_plan(options: &Options, accounts: Accounts) -> plan::Facts {
 }
 
 /// False if the file can't be read, too: kube-apiserver reports that.
-fn anonymous_by_file(options: &Options) -> bool {
+fn anonymous_by_file(options: &ControllerOptions) -> bool {
     let file = options.config.spec.api.extra_args.get("authentication-config");
     let text = file.and_then(|file| fs::read_to_string(options.paths.data_dir.join(file)).ok());
     let document: Option<serde_json::Value> = text.and_then(|text| serde_saphyr::from_str(&text).ok());
     document.is_some_and(|document| !document["anonymous"].is_null())
 }
 
-pub fn of_pki(options: &Options, accounts: Accounts) -> pki::Request {
+pub fn of_pki(options: &ControllerOptions, accounts: Accounts) -> pki::Request {
     let spec = &options.config.spec;
     let of_konnectivity =
         spec.konnectivity.external_address.as_ref().map(|external| external.host().to_owned());
@@ -66,7 +66,7 @@ pub fn of_pki(options: &Options, accounts: Accounts) -> pki::Request {
 
 /// konnectivity, unless it is turned off or its server is missing: directories with official Kubernetes executables have none.
 pub fn konnectivity(
-    options: &Options,
+    options: &ControllerOptions,
     search: &SearchPath,
 ) -> Result<Option<plan::Konnectivity>, MissingExecutable> {
     let is_disabled = options.disabled.iter().any(|component| component.name() == plan::KONNECTIVITY_SERVER);
@@ -84,9 +84,9 @@ pub fn konnectivity(
     Ok(Some(plan::Konnectivity { server_id: format!("{:032x}", rand::random::<u128>()), servers: 1 }))
 }
 
-pub fn of_cluster(options: &Options, facts: &plan::Facts) -> cluster::Settings {
+pub fn of_cluster(options: &ControllerOptions, facts: &plan::Facts) -> cluster::ControllerSettings {
     let host_name = rustix::system::uname().nodename().to_string_lossy().to_lowercase();
-    cluster::Settings {
+    cluster::ControllerSettings {
         paths: options.paths.clone(),
         disabled: options.disabled.clone(),
         has_peers: facts.has_peers,

@@ -10,14 +10,14 @@ use std::time::Duration;
 use time::OffsetDateTime;
 use worker::role::bootstrap::{certificate_dir, store_first_certificate};
 
-use super::Options;
+use super::ControllerOptions;
 use crate::pki::certificate::{Authority, LeafSpec, Subject};
 
 /// The default of kube-controller-manager.
 const LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Does nothing if the kubelet has run before, or the user has configured the signer. The kubelet then requests a certificate that it lacks.
-pub(super) fn provide(options: &Options, ca: &Authority) {
+pub(super) fn provide(options: &ControllerOptions, ca: &Authority) {
     let Some(kubelet) = options.worker.as_ref().map(|worker| &worker.kubelet) else { return };
     let manager = &options.config.spec.controller_manager;
     let mut arguments = manager

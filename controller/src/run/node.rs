@@ -26,7 +26,9 @@ use super::kubelet::Fitted;
 use super::prepare::{Prepared, authorities, prepare};
 use super::status::{invocation_id, status_source};
 use super::tasks::Tasks;
-use super::{Options, RunError, STOP_WITHIN, address, components, facts, kubelet_certificate, stopped};
+use super::{
+    ControllerOptions, RunError, STOP_WITHIN, address, components, facts, kubelet_certificate, stopped,
+};
 use crate::cluster::{Roster, Setup};
 use crate::config::{self, DatastoreKind};
 use crate::datastore::client::Client;
@@ -40,14 +42,14 @@ use crate::join::entry::Wanted;
 use crate::kubernetes::api_client;
 use crate::kubernetes::election::Elections;
 use crate::moving::{Keeper, Route, Site};
-use crate::operation::upgrade_record::Record;
+use crate::operation::upgrade_record::UpgradeRecord;
 use crate::os::accounts::{Account, Accounts};
 use crate::os::blocking::blocking;
 use crate::os::systemd::feed_watchdog;
 use crate::plan::programs::{self, Program};
 use crate::plan::{self, Plan};
 use crate::rotation::own_keys::OwnKeys;
-use crate::rotation::secrets_keys::Rotation;
+use crate::rotation::secrets_keys::SecretsKeys;
 use crate::upgrade::agent::Agent;
 use crate::upgrade::trial::probes::Prober;
 use crate::upgrade::trial::{self, Judge};
@@ -88,7 +90,7 @@ pub(super) struct Node {
 
 impl Node {
     /// From here on `k0s status` and `k0s stop` are answered, however long the start takes.
-    pub(super) fn open(options: &Options, lock: &RuntimeLock) -> Result<Node, RunError> {
+    pub(super) fn open(options: &ControllerOptions, lock: &RuntimeLock) -> Result<Node, RunError> {
         let mut vars = K0sVars::new(&options.paths, invocation_id(), options.config_file.as_deref());
         if let Some(worker) = &options.worker {
             vars.kubelet_root_dir = worker.kubelet.root_dir.clone();
@@ -150,7 +152,11 @@ impl Node {
     }
 
     /// Starts everything and keeps it running. When this is dropped, the next start completes what it has left.
-    pub(super) async fn run(&mut self, options: &Options, setup: Setup) -> Result<Infallible, RunError> {
+    pub(super) async fn run(
+        &mut self,
+        options: &ControllerOptions,
+        setup: Setup,
+    ) -> Result<Infallible, RunError> {
         let (are_ready, ready) = oneshot::channel();
         self.tasks.spawn("announcement", announcement(options).run(ready));
         if setup.is_witness {
@@ -234,7 +240,7 @@ impl Node {
         let (has_peers, owner) = (facts.has_peers, facts.accounts.owner(Account::KubeApiserver));
         let roster = Roster::new(&settings, config.spec.api.address);
         let (own_keys, orders) = OwnKeys::new(&options.paths, &config.spec, roster.own());
-        let rotation = Rotation::new(options.paths.clone(), config.spec.api.clone(), owner, roster);
+        let rotation = SecretsKeys::new(options.paths.clone(), config.spec.api.clone(), owner, roster);
         let (handle, reconciler) =
             cluster::with_setup(config, settings, setup, self.activity.clone(), crate::run::parts::table());
         self.tasks.spawn(CLUSTER, reconciler);
@@ -258,7 +264,8 @@ impl Node {
                 check_skew(&evidence, server, options)?;
             }
             // Otherwise the record rises at once.
-            if let Some(server) = server.as_ref().filter(|_| has_peers || Record::is_on_trial(&options.paths))
+            if let Some(server) =
+                server.as_ref().filter(|_| has_peers || UpgradeRecord::is_on_trial(&options.paths))
                 && let Some(minor) = evidence.to_emulate(server, &options.config.spec.api)
             {
                 tracing::info!(
@@ -307,7 +314,7 @@ impl Node {
 
     async fn start_datastore(
         &mut self,
-        options: &Options,
+        options: &ControllerOptions,
         setup: &Setup,
         accounts: &Accounts,
         place: Option<Place>,
@@ -336,7 +343,7 @@ impl Node {
 
     async fn serve_metrics(
         &mut self,
-        options: &Options,
+        options: &ControllerOptions,
         ports: watch::Receiver<Vec<ports::PortClaim>>,
     ) -> Result<(), RunError> {
         if let Some(port) = options.metrics_port {
@@ -360,9 +367,9 @@ impl Node {
     /// `configuration` is for the backup before an upgrade; `None` takes none.
     fn follow_upgrades(
         &mut self,
-        options: &Options,
-        config: &Arc<config::ClusterConfig>,
-        settings: &cluster::Settings,
+        options: &ControllerOptions,
+        config: &Arc<config::K0sConfig>,
+        settings: &cluster::ControllerSettings,
         configuration: Option<String>,
     ) {
         let prober = Prober { paths: options.paths.clone(), config: Arc::clone(config) };
@@ -404,7 +411,7 @@ impl Node {
 
 /// Runs the worker role, and waits for whatever ends the run of a controller or a witness.
 async fn beside(
-    options: &Options,
+    options: &ControllerOptions,
     worker: &mut Worker,
     kubelet: Option<&Fitted>,
     tasks: &mut Tasks,
@@ -441,14 +448,18 @@ async fn beside(
     }
 }
 
-fn check_skew(evidence: &Evidence, server: &Program, options: &Options) -> Result<(), DatastoreError> {
+fn check_skew(
+    evidence: &Evidence,
+    server: &Program,
+    options: &ControllerOptions,
+) -> Result<(), DatastoreError> {
     evidence
         .refusal_of_start(server, &options.config.spec.api)
         .map_or(Ok(()), |reason| Err(DatastoreError::skew(reason)))
 }
 
 /// Waits until the datastore answers. Its monitor reports why it does not.
-async fn stored_release(options: &Options) -> Evidence {
+async fn stored_release(options: &ControllerOptions) -> Evidence {
     loop {
         match Evidence::in_datastore(&options.paths).await {
             Ok(evidence) => return evidence,
@@ -458,7 +469,7 @@ async fn stored_release(options: &Options) -> Evidence {
 }
 
 /// The prefix that the cluster's keys had in an external etcd, and still have.
-async fn stored_prefix(options: &Options) -> Option<String> {
+async fn stored_prefix(options: &ControllerOptions) -> Option<String> {
     loop {
         match async {
             Client::of(&options.paths.datastore_socket())?.get(crate::operation::move_record::PREFIX).await
@@ -471,7 +482,7 @@ async fn stored_prefix(options: &Options) -> Option<String> {
     }
 }
 
-fn announcement(options: &Options) -> Announcement {
+fn announcement(options: &ControllerOptions) -> Announcement {
     Announcement {
         subject: if options.worker.is_some() { "node" } else { "controller" },
         started: options.started,
@@ -484,7 +495,7 @@ fn announcement(options: &Options) -> Announcement {
 }
 
 /// The API through which other controllers join this one's cluster.
-async fn join_api(options: &Options, elections: Elections) -> Result<JoinApi, RunError> {
+async fn join_api(options: &ControllerOptions, elections: Elections) -> Result<JoinApi, RunError> {
     let (paths, api) = (options.paths.clone(), options.config.spec.api.clone());
     let storage = options.datastore.kind();
     let settings = join::api::Settings {

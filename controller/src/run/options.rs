@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use worker::host::paths::Paths;
 use worker::role;
 
-use crate::config::{self, ClusterConfig};
+use crate::config::{self, K0sConfig};
 use crate::join::entry::TokenSource;
 use crate::plan::Disableable;
 use crate::plan::log_levels::LogLevels;
 
 /// Options of `k0s controller`.
 #[derive(Debug)]
-pub struct Options {
+pub struct ControllerOptions {
     pub paths: Paths,
-    pub config: ClusterConfig,
+    pub config: K0sConfig,
     /// The datastore that `config.spec.storage` describes.
     pub datastore: config::Datastore,
     /// Nice value of the datastore's threads that serve requests.
@@ -48,7 +48,7 @@ pub struct Options {
     pub is_repeatable: bool,
 }
 
-impl Options {
+impl ControllerOptions {
     /// True if other controllers can join this one.
     pub(super) fn serves_join_api(&self) -> bool {
         !self.single

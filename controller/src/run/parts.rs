@@ -40,7 +40,7 @@ fn runners(cx: &Context, fleet: &SharedFleet) -> Vec<Runner> {
     each.add("releases", with_fleet(fleet, drift::Releases::new), runs("autopilot"));
     each.add(
         "retreat",
-        with_fleet(fleet, crate::upgrade::rollback::cluster::Retreat::new),
+        with_fleet(fleet, crate::upgrade::rollback::cluster::ClusterRollback::new),
         runs("autopilot"),
     );
     each.add("relay", with_fleet(fleet, autopilot::Relay::new), runs("autopilot"));

@@ -12,9 +12,9 @@ use worker::host::ownership::{Directory, Purpose};
 use worker::host::paths::Paths;
 use worker::role;
 
-use super::{Options, RunError, facts};
+use super::{ControllerOptions, RunError, facts};
 use crate::backup;
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 use crate::datastore::members::Place;
 use crate::join::client::Joined;
 use crate::join::entry::{self, Wanted};
@@ -69,12 +69,12 @@ pub(super) struct Prepared {
     pub facts: Facts,
     pub search: SearchPath,
     /// The configuration of kube-apiserver, which is never the cluster-wide one.
-    pub of_api_server: ClusterConfig,
+    pub of_api_server: K0sConfig,
 }
 
 /// Origin of the authorities, and the place in the datastore of a controller that has just joined.
 pub(super) async fn authorities(
-    options: &Options,
+    options: &ControllerOptions,
     wanted: Wanted,
 ) -> Result<(Authorities, Option<Place>), RunError> {
     Ok(match entry::enter(options.token.as_ref(), &options.datastore, &options.paths, wanted).await? {
@@ -83,7 +83,10 @@ pub(super) async fn authorities(
     })
 }
 
-pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Result<Prepared, RunError> {
+pub(super) async fn prepare(
+    options: &ControllerOptions,
+    authorities: Authorities,
+) -> Result<Prepared, RunError> {
     options.worker.iter().try_for_each(claim_kubelet_directory)?;
     let accounts = Accounts::of_this_process(&options.config.spec.install_config.users)?;
     accounts.announce(&options.paths.data_dir);
@@ -115,7 +118,7 @@ pub(super) async fn prepare(options: &Options, authorities: Authorities) -> Resu
 }
 
 /// Gives kube-apiserver's user the private files in `pki` that its arguments name. A restore leaves them with root.
-fn open_own_files(config: &ClusterConfig, Facts { paths, accounts, .. }: &Facts) -> Result<(), FileError> {
+fn open_own_files(config: &K0sConfig, Facts { paths, accounts, .. }: &Facts) -> Result<(), FileError> {
     let raw = config.spec.api.raw_args.iter().filter_map(|argument| argument.rsplit('=').next());
     let named = config
         .spec
@@ -164,7 +167,7 @@ fn prepare_konnectivity(paths: &Paths, accounts: &Accounts) -> Result<(), FileEr
 
 /// The plan with the paths of its executables.
 pub(super) fn planned(
-    config: &ClusterConfig,
+    config: &K0sConfig,
     facts: &Facts,
     search: &SearchPath,
 ) -> Result<Plan, MissingExecutable> {

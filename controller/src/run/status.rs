@@ -12,13 +12,13 @@ use worker::status::server::StatusSource;
 use worker::status::{ConnectionStatus, Status};
 use worker::supervise::Group;
 
-use super::Options;
+use super::ControllerOptions;
 use crate::config::{self, release};
 use crate::datastore::condition::Condition;
 use crate::join::entry::TokenSource;
 
 pub(super) fn status_source(
-    options: &Options,
+    options: &ControllerOptions,
     vars: K0sVars,
     groups: [&Group; 2],
     worker: &Worker,

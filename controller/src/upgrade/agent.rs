@@ -16,7 +16,7 @@ use worker::host::causes::with_causes;
 use worker::host::paths::Paths;
 use worker::role::{self, profile};
 
-use self::own_release::Teller;
+use self::own_release::OwnRelease;
 use super::artifacts::bundles::Bundle;
 use super::artifacts::expected::Older;
 use super::artifacts::fetch::{Fetcher, Planned};
@@ -29,7 +29,7 @@ use crate::config::release::Release;
 use crate::kubernetes::reconcile::{
     Cache, Connect, Decision, Describe, Driver, Failure, Memory, Part, Subject, Watches, api, named,
 };
-use crate::operation::upgrade_record::{Record, State};
+use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 
 const SUBJECT: &str = "upgrade of this machine";
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -66,7 +66,7 @@ struct Follower {
 
 struct Facts {
     signal: Option<Signal>,
-    record: Result<Option<Record>, String>,
+    record: Result<Option<UpgradeRecord>, String>,
     /// True if this process has examined the signal's file, and has not begun a trial of it.
     is_prepared: bool,
 }
@@ -107,7 +107,7 @@ impl Part for Follower {
             }
             None => None,
         };
-        let record = Record::read(&self.agent.paths).map_err(|error| with_causes(&error));
+        let record = UpgradeRecord::read(&self.agent.paths).map_err(|error| with_causes(&error));
         let is_prepared = signal.as_ref().is_some_and(|signal| self.agent.has_prepared(signal));
         Ok(Facts { signal, record, is_prepared })
     }
@@ -174,14 +174,14 @@ impl Part for Follower {
     }
 }
 
-fn follow_trial(signal: Signal, record: Option<Record>) -> Option<Step> {
+fn follow_trial(signal: Signal, record: Option<UpgradeRecord>) -> Option<Step> {
     let file = signal.command.k0supdate.as_ref()?;
     let outcome = match record {
-        Some(Record { state: State::Trial, starts, to, .. }) => {
+        Some(UpgradeRecord { state: UpgradeState::Trial, starts, to, .. }) => {
             return (starts == 0).then_some(Step::Restart(to));
         }
-        Some(Record { state: State::Installed, .. }) => Ok(Some(Phase::UnCordoning)),
-        Some(Record { from, reason, .. }) => Err(failed(format!("went back to {from}: {reason}"))),
+        Some(UpgradeRecord { state: UpgradeState::Installed, .. }) => Ok(Some(Phase::UnCordoning)),
+        Some(UpgradeRecord { from, reason, .. }) => Err(failed(format!("went back to {from}: {reason}"))),
         None if Release::parse(signal.message()) == Some(Release::own()) => Ok(Some(Phase::UnCordoning)),
         None if Release::parse(&file.version) == Some(Release::own())
             || file.forceupdate && signal.attempt.is_empty() =>
@@ -265,7 +265,7 @@ impl Agent {
         };
         tokio::select! {
             never = driver.run("upgrade", new) => never,
-            never = driver.run("own-release", |watches| Teller::new(machine, watches)), if takes_k0s => never,
+            never = driver.run("own-release", |watches| OwnRelease::new(machine, watches)), if takes_k0s => never,
         }
     }
 
@@ -430,17 +430,26 @@ mod tests {
         signal.command.k0supdate = Some(File::default());
         let record = |(state, starts)| {
             let [from, to, reason] = ["old", "new", "ill"].map(str::to_owned);
-            Record { id: signal.id(), installed: "/k0s".into(), from, to, seconds: 1, starts, state, reason }
+            UpgradeRecord {
+                id: signal.id(),
+                installed: "/k0s".into(),
+                from,
+                to,
+                seconds: 1,
+                starts,
+                state,
+                reason,
+            }
         };
         for (phase, recorded, expected) in [
             (Phase::Downloading, None, &["Obey("][..]),
             (Phase::Cordoning, None, &[]),
             (Phase::ApplyingUpdate, None, &["Obey("]),
-            (Phase::ApplyingUpdate, Some((State::Installed, 1)), &["Report(Ok(Some(Restart))"]),
-            (Phase::Restart, Some((State::Trial, 0)), &["Restart(\"new\")"]),
-            (Phase::Restart, Some((State::Trial, 1)), &[]),
-            (Phase::Restart, Some((State::Installed, 1)), &["UnCordoning"]),
-            (Phase::Restart, Some((State::RolledBack, 1)), &["went back to old: ill"]),
+            (Phase::ApplyingUpdate, Some((UpgradeState::Installed, 1)), &["Report(Ok(Some(Restart))"]),
+            (Phase::Restart, Some((UpgradeState::Trial, 0)), &["Restart(\"new\")"]),
+            (Phase::Restart, Some((UpgradeState::Trial, 1)), &[]),
+            (Phase::Restart, Some((UpgradeState::Installed, 1)), &["UnCordoning"]),
+            (Phase::Restart, Some((UpgradeState::RolledBack, 1)), &["went back to old: ill"]),
             (Phase::Restart, None, &["it has no record"]),
             (Phase::Failed, None, &["Forget"]),
         ] {

@@ -30,7 +30,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 pub use self::channel::Channels;
-use self::facts::{Change, Facts, Machine, Record, Step};
+use self::facts::{Change, Facts, Machine, PlanChange, Step};
 pub use self::relay::Relay;
 use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, api, named};
 use crate::kubernetes::resources::plan::{self as resource, NAME, State, Status, TargetState};
@@ -210,7 +210,7 @@ impl Pilot {
     }
 
     /// Holds come before the status that lets their machines begin, and the attempt after the status that is about it.
-    async fn record(&self, Record { object, status, marks }: &Record) -> Result<(), Failure> {
+    async fn record(&self, PlanChange { object, status, marks }: &PlanChange) -> Result<(), Failure> {
         let (plan, mut version, relays) =
             (Plan::of(object), object.resource_version(), relay::urls(&self.cx)?);
         let mut annotations: BTreeMap<_, _> =

@@ -15,7 +15,7 @@ use crate::datastore::skew;
 use crate::kubernetes::api_servers::NODE;
 use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::control_node::ControlNode;
-use crate::operation::machine_release::Standing;
+use crate::operation::machine_release::MachineRelease;
 use crate::operation::rollout::{Rollout, Stage};
 
 /// Annotation of a ControlNode under our name and upstream's, and its value for a controller that runs pods.
@@ -36,7 +36,7 @@ pub struct Fleet(pub BTreeMap<Id, Member>);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Member {
     /// Its `runs` is empty for a worker of release 100 or of upstream k0s.
-    pub standing: Standing,
+    pub standing: MachineRelease,
     pub kubelet: Option<Kubernetes>,
     /// A worker whose kubelet is silent.
     pub is_off: bool,
@@ -45,7 +45,7 @@ pub struct Member {
     pub has_open_signal: bool,
     /// The attempt of its last signal.
     pub signalled: String,
-    pub is_ordered_back: bool,
+    pub has_rollback_order: bool,
     pub node: Option<String>,
     pub address: Option<IpAddr>,
     pub created: Timestamp,
@@ -68,12 +68,12 @@ pub fn named(names: impl IntoIterator<Item = impl ToString>) -> String {
 
 impl Member {
     fn of(object: &ObjectMeta) -> Member {
-        let (standing, is_ordered_back) = Standing::of(object);
+        let (standing, has_rollback_order) = MachineRelease::of(object);
         Member {
             standing: standing
                 .filter(|standing| Release::parse(&standing.runs).is_some())
                 .unwrap_or_default(),
-            is_ordered_back,
+            has_rollback_order,
             has_open_signal: object.labels.as_ref().is_some_and(|labels| labels.contains_key(OPEN)),
             signalled: Signal::of(object).unwrap_or_default().attempt,
             created: object.creation_timestamp.as_ref().map(|time| time.0).unwrap_or_default(),
@@ -103,7 +103,7 @@ impl Member {
         };
         if member.standing.runs != object.status.k0s_version {
             // Another release has left the annotation.
-            member.standing = Standing { runs: object.status.k0s_version, ..Standing::default() };
+            member.standing = MachineRelease { runs: object.status.k0s_version, ..MachineRelease::default() };
         }
         Some(member)
     }
@@ -158,14 +158,14 @@ impl Fleet {
         self.0.iter().filter(|(_, member)| rollout.covers(&member.standing.upgrade)).collect()
     }
 
-    /// The running machines that have still to go back.
-    pub fn returning(&self, rollout: &Rollout) -> Vec<(&Id, &Member)> {
+    /// The running machines that have still to roll back.
+    pub fn to_roll_back(&self, rollout: &Rollout) -> Vec<(&Id, &Member)> {
         let mut upgraded = self.upgraded(rollout);
-        upgraded.retain(|(_, member)| rollout.stage == Stage::Withdrawn && !member.is_off);
+        upgraded.retain(|(_, member)| rollout.stage == Stage::RollingBack && !member.is_off);
         upgraded
     }
 
-    /// The reason why the record's upgrades cannot be taken back.
+    /// The reason why the record's upgrades cannot be rolled back.
     pub async fn point_of_no_return(
         &self,
         client: &Client,

@@ -29,7 +29,7 @@ use self::before::Before;
 use super::{Installed, remove};
 use crate::datastore::level::LEVEL;
 pub use crate::datastore::level::datastore_level;
-use crate::operation::upgrade_record::{self, Record, State};
+use crate::operation::upgrade_record::{self, UpgradeRecord, UpgradeState};
 use crate::os::signals::{Request, Signals};
 use crate::os::systemd::{feed_watchdog, notify};
 
@@ -69,7 +69,8 @@ pub fn announce(paths: &Paths, is_repeatable: bool) -> Reporter {
         tracing::warn!("{}", with_causes(&error));
     }
     let problem = Reporter::new("upgrade");
-    if let Ok(Some(Record { state: State::RolledBack, from, to, reason, .. })) = Record::read(paths)
+    if let Ok(Some(UpgradeRecord { state: UpgradeState::RolledBack, from, to, reason, .. })) =
+        UpgradeRecord::read(paths)
         && from == crate::config::release::K0S
         && reason != upgrade_record::BY_HAND
     {
@@ -103,13 +104,13 @@ pub async fn run(paths: &Paths) -> io::Result<()> {
     if is_guarded() {
         return Ok(());
     }
-    let (Ok(Some(mut record)), Ok(own)) = (Record::read(paths), installed()) else { return Ok(()) };
+    let (Ok(Some(mut record)), Ok(own)) = (UpgradeRecord::read(paths), installed()) else { return Ok(()) };
     // A second k0s on these directories is refused later, and must not touch the trial of the first.
     if super::status(paths).await.is_some() {
         return Ok(());
     }
     if own.0 != record.installed {
-        if record.state == State::Trial {
+        if record.state == UpgradeState::Trial {
             // A Plan would otherwise restart k0s without end.
             let reason = format!(
                 "it was not tried, because k0s runs from {}, not from {}",
@@ -120,12 +121,12 @@ pub async fn run(paths: &Paths) -> io::Result<()> {
         }
         return Ok(());
     }
-    if record.state == State::Trial && worker::host::paths::same_file(&own.on_trial(), &own.0) {
+    if record.state == UpgradeState::Trial && worker::host::paths::same_file(&own.on_trial(), &own.0) {
         // The power has failed right after the trial.
-        record.state = State::Installed;
+        record.state = UpgradeState::Installed;
         record.write(paths).map_err(io::Error::other)?;
     }
-    if record.state == State::Trial {
+    if record.state == UpgradeState::Trial {
         let reason = try_new_file(paths, &own, &mut record).await;
         tracing::error!(
             "going back to {}, because {} has failed its trial: {reason}",
@@ -145,7 +146,7 @@ pub async fn run(paths: &Paths) -> io::Result<()> {
 }
 
 /// Returns only if the trial fails, with the reason.
-async fn try_new_file(paths: &Paths, own: &Installed, record: &mut Record) -> String {
+async fn try_new_file(paths: &Paths, own: &Installed, record: &mut UpgradeRecord) -> String {
     if record.starts >= STARTS_MAX {
         return format!("it was started {STARTS_MAX} times without becoming healthy");
     }
@@ -176,7 +177,7 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut Record) -> St
         }
     };
     // `k0s upgrade --rollback` may have ended the trial a moment ago.
-    let is_wanted = Record::read(paths).is_ok_and(|now| now.as_ref() == Some(record));
+    let is_wanted = UpgradeRecord::read(paths).is_ok_and(|now| now.as_ref() == Some(record));
     if is_wanted {
         let installed =
             verdict.and_then(|()| own.replace_by(&own.on_trial()).map_err(|error| with_causes(&error)));
@@ -184,7 +185,7 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut Record) -> St
             guard.end().await;
             return reason;
         }
-        record.state = State::Installed;
+        record.state = UpgradeState::Installed;
         match record.write(paths) {
             Ok(()) => tracing::info!("{} is healthy, and is now installed as {}", record.to, own.0.display()),
             Err(error) => tracing::error!("{}", with_causes(&error)),
@@ -196,7 +197,7 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut Record) -> St
     end_like(guard.wait().await, own)
 }
 
-async fn watch_health(paths: &Paths, record: &Record, has_answered: &mut bool) -> Result<(), String> {
+async fn watch_health(paths: &Paths, record: &UpgradeRecord, has_answered: &mut bool) -> Result<(), String> {
     let (started, within, before) =
         (Instant::now(), Duration::from_secs(record.seconds), Before::read(paths, &record.id));
     let mut healthy_since = None;

@@ -25,7 +25,7 @@ use crate::kubernetes::reconcile::Failure;
 use crate::operation::baseline;
 use crate::operation::probe::{Failed, Probe};
 use crate::operation::rollout::{Rollout, SYSTEM};
-use crate::operation::upgrade_record::{Record, State};
+use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// The check waits for pulls of the add-ons' images during this part of the trial's time.
@@ -42,10 +42,10 @@ pub enum Judge {
 
 /// Keeps a machine on trial from being ready, from this call on. The future never completes.
 pub fn follow(paths: Paths, judge: Judge) -> impl Future<Output = ()> {
-    let trial = Record::read(&paths)
+    let trial = UpgradeRecord::read(&paths)
         .ok()
         .flatten()
-        .filter(|record| record.state == State::Trial && super::guard::is_guarded());
+        .filter(|record| record.state == UpgradeState::Trial && super::guard::is_guarded());
     let problem = Reporter::new(TRIAL);
     if trial.is_some() {
         wait(&problem);
@@ -54,7 +54,7 @@ pub fn follow(paths: Paths, judge: Judge) -> impl Future<Output = ()> {
         if let Some(record) = trial {
             tokio::select! {
                 () = Box::pin(judge.run(&paths, &record, &problem)) => {}
-                () = async { while Record::is_on_trial(&paths) { sleep(LOOK_EVERY).await } } => {}
+                () = async { while UpgradeRecord::is_on_trial(&paths) { sleep(LOOK_EVERY).await } } => {}
             }
         }
         drop(problem);
@@ -77,7 +77,7 @@ impl Judge {
     }
 
     /// A controller is checked again when the add-ons change.
-    async fn run(&self, paths: &Paths, record: &Record, problem: &Reporter) {
+    async fn run(&self, paths: &Paths, record: &UpgradeRecord, problem: &Reporter) {
         let (before, begun) = (Before::read(paths, &record.id), Instant::now());
         let mut request =
             Request { upgrade: record.id.clone(), baseline: before.baseline.clone(), ..Request::default() };

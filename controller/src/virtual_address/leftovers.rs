@@ -9,13 +9,13 @@ use tokio::time::timeout;
 use worker::host::executables::SearchPath;
 use worker::host::paths::Paths;
 
-use crate::config::Spec;
+use crate::config::ClusterSpec;
 
 const RULES_MAX: usize = 10_000;
 const COMMAND_WITHIN: Duration = Duration::from_secs(10);
 
 /// `proxy::report_silence` shows a rule that stays.
-pub async fn remove_redirects(spec: Spec, paths: Paths) {
+pub async fn remove_redirects(spec: ClusterSpec, paths: Paths) {
     let Some(settings) = spec.network.keepalived() else { return };
     let (search, port, to) =
         (SearchPath::of(&paths), spec.api.port.get(), settings.user_space_proxy_bind_port.get());

@@ -20,7 +20,7 @@ use worker::role::load_balancer::{First, LoadBalancer};
 use worker::status::problems::{Reporter, Severity};
 
 use super::servers::ServerList;
-use crate::config::{Spec, join_host_port};
+use crate::config::{ClusterSpec, join_host_port};
 use crate::kubernetes::api_client::readyz;
 use crate::kubernetes::reconcile::Driver;
 use crate::os::accounts::{Account, Accounts};
@@ -66,7 +66,7 @@ pub async fn report_silence(
 }
 
 pub async fn run(
-    spec: Spec,
+    spec: ClusterSpec,
     paths: Paths,
     mut is_ready: watch::Receiver<bool>,
     driver: Driver,
@@ -97,7 +97,7 @@ pub async fn run(
     join3(health, list, join_all(balancers)).await.0
 }
 
-async fn listen_patiently(address: SocketAddr, spec: &Spec) -> TcpListener {
+async fn listen_patiently(address: SocketAddr, spec: &ClusterSpec) -> TcpListener {
     let problem = Reporter::new(format!("load balancer on {address}"));
     loop {
         match listen(address, spec) {
@@ -113,7 +113,7 @@ async fn listen_patiently(address: SocketAddr, spec: &Spec) -> TcpListener {
 }
 
 /// Listens on an address that this machine may not have yet.
-fn listen(address: SocketAddr, spec: &Spec) -> io::Result<TcpListener> {
+fn listen(address: SocketAddr, spec: &ClusterSpec) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
     socket.set_reuse_address(true)?;
     socket.set_reuse_port(true)?;

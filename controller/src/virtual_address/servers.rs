@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use worker::host::paths::Paths;
 use worker::role::load_balancer::Servers;
 
-use crate::config::Spec;
+use crate::config::ClusterSpec;
 use crate::kubernetes::reconcile::{Cache, Connect, Decision, Failure, Part, Subject, Watches, named};
 use crate::kubernetes::{api_client, api_servers};
 
@@ -29,7 +29,7 @@ pub struct Facts {
 
 impl ServerList {
     pub fn new(
-        spec: &Spec,
+        spec: &ClusterSpec,
         paths: &Paths,
         of_proxy: watch::Sender<Servers>,
         watches: &mut Watches,

@@ -19,7 +19,7 @@ use rustls_pki_types::pem::PemObject;
 use super::Pieces;
 use super::credentials::{self, variable};
 use super::requests::{ANSWER_WITHIN, Retries, explained, within};
-use crate::config::{self, LaterS3, S3};
+use crate::config::{self, LaterS3, S3Spec};
 use crate::os::blocking::blocking;
 use crate::os::https;
 
@@ -57,7 +57,7 @@ impl Bucket {
     pub fn open(
         name: &str,
         prefix: &str,
-        (s3, later): (&S3, &LaterS3),
+        (s3, later): (&S3Spec, &LaterS3),
         patience: Duration,
     ) -> io::Result<Bucket> {
         let authorities =

@@ -12,7 +12,7 @@ use worker::status::problems::Severity;
 
 use crate::backup::catalog::{Choice, Detail};
 use crate::backup::names::PINS;
-use crate::backup::record::Record;
+use crate::backup::record::BackupRecord;
 use crate::cli::instance::Located;
 use crate::cli::target::TargetFlags;
 use crate::cli::{print, runtime, status};
@@ -93,7 +93,7 @@ fn save(located: &Located, adopts: bool) -> anyhow::Result<String> {
         let datastore = Client::of(&located.paths.datastore_socket())?;
         // Noting the wish makes this revision, or a later one.
         let revision = datastore.revision().await? + 1;
-        Record::update(&datastore, |record| {
+        BackupRecord::update(&datastore, |record| {
             record.wanted_revision = record.wanted_revision.max(revision);
             record.wants_adoption |= adopts;
         })
@@ -101,7 +101,7 @@ fn save(located: &Located, adopts: bool) -> anyhow::Result<String> {
         let saved = until_saved(&datastore, revision).await;
         if saved.is_err() && adopts {
             // The target may be another one by the time that it answers.
-            Record::update(&datastore, |record| record.wants_adoption = false).await?;
+            BackupRecord::update(&datastore, |record| record.wants_adoption = false).await?;
         }
         saved
     })?;
@@ -116,7 +116,7 @@ async fn until_saved(datastore: &Client, revision: i64) -> anyhow::Result<String
     let (_bar, begun) = (worker::host::progress::waiting("saving an archive"), Instant::now());
     let mut last_sound = begun;
     while begun.elapsed() < SAVED_WITHIN {
-        let record = Record::read(datastore).await?;
+        let record = BackupRecord::read(datastore).await?;
         if record.saved.revision >= revision && !record.wants_adoption {
             return Ok(record.saved.name);
         }

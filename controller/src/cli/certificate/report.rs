@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use super::Controller;
-use crate::operation::rotation_record::{Phase, Record};
+use crate::operation::rotation_record::{Phase, RotationRecord};
 use crate::pki::succession::Key;
 use crate::rotation::leader::survey::{self, Dependents};
 
@@ -37,7 +37,7 @@ pub struct Report {
 }
 
 impl Report {
-    pub(super) async fn of(controller: &Controller, record: &Record) -> anyhow::Result<Report> {
+    pub(super) async fn of(controller: &Controller, record: &RotationRecord) -> anyhow::Result<Report> {
         let has_ended_leaves = record.phase == Phase::Done && record.keys.is_empty() && record.id.number > 0;
         let dependents = match record.phase == Phase::Waiting || has_ended_leaves {
             true => survey::dependents(&controller.client()?, record)

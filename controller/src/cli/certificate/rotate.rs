@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 use worker::host::text;
 
 use super::Controller;
-use crate::config::{Datastore, Spec};
+use crate::config::{ClusterSpec, Datastore};
 use crate::datastore::{client, existing, secrets};
 use crate::operation::move_record::Board;
 use crate::operation::rotation_record::{self, Phase};
@@ -79,7 +79,7 @@ impl Rotate {
             "--ca=datastore: only raft has this CA, and this cluster has another storage: leave it out"
         );
         ensure!(
-            !crate::operation::upgrade_record::Record::is_on_trial(paths),
+            !crate::operation::upgrade_record::UpgradeRecord::is_on_trial(paths),
             "this machine is trying an upgrade: wait for its end"
         );
         if let Some(reason) =
@@ -88,7 +88,7 @@ impl Rotate {
             bail!(reason);
         }
         if self.service_account && !store.needs_api() {
-            secrets::Store::of(paths)?.read().await?;
+            secrets::KeyringStore::of(paths)?.read().await?;
         }
         let mut successors = BTreeMap::new();
         for kind in kinds {
@@ -187,7 +187,7 @@ fn read(file: &Path) -> anyhow::Result<String> {
 }
 
 /// Refuses a key that a component does not take from `pki`.
-fn check_arguments(kind: Key, spec: &Spec) -> anyhow::Result<()> {
+fn check_arguments(kind: Key, spec: &ClusterSpec) -> anyhow::Result<()> {
     let flags: &[&str] = match kind {
         Key::Cluster => &[
             "client-ca-file",

@@ -35,7 +35,7 @@ impl Export {
             "etcd needs the addresses and the CA of a raft group: first run `k0s datastore move --to raft`"
         );
         board.refuse_in_flight().await?;
-        let keyring = secrets::Store::of(paths)?.read().await?;
+        let keyring = secrets::KeyringStore::of(paths)?.read().await?;
         ensure!(
             keyring.is_none_or(|(keyring, _)| keyring.writer.is_none() && keyring.is_settled()),
             "upstream's k0s could not read the Secrets: first run `k0s secrets-encrypt disable`"

@@ -19,7 +19,7 @@ use crate::datastore::moves::Target;
 use crate::kubernetes::api_client;
 use crate::kubernetes::resources::etcd_member::EtcdMember;
 use crate::moving::Site;
-use crate::operation::move_record::{Board, Record, Secrets, State, Step};
+use crate::operation::move_record::{Board, MoveRecord, MoveState, Secrets, Step};
 use crate::operation::rotation_record;
 use crate::pki::member;
 use crate::rotation::leader::survey;
@@ -62,7 +62,7 @@ impl Move {
             let id = in_flight.context("no move is in flight")?.id;
             let ended = board.end(id, "it was cancelled".to_owned()).await?;
             ensure!(
-                ended.is_some_and(|record| matches!(record.state, State::Failed(_))),
+                ended.is_some_and(|record| matches!(record.state, MoveState::Failed(_))),
                 "the cluster has switched already"
             );
             return print("The move is cancelled.\n");
@@ -71,7 +71,8 @@ impl Move {
         let (old, new) = (spec.datastore(&paths.data_dir)?, target.datastore(&spec.storage, paths)?);
         let (is_upstream, place) = (existing::runs_etcd(&old, paths), existing::place(&new, paths));
         let to = if target.data_source.is_empty() { new.kind().to_string() } else { place.clone() };
-        let arrived = seen.record.as_ref().filter(|record| record.state == State::Arrived && record.to == to);
+        let arrived =
+            seen.record.as_ref().filter(|record| record.state == MoveState::Arrived && record.to == to);
         let id = if let Some(record) = in_flight {
             ensure!(
                 (&record.to, record.is_dry_run) == (&to, self.dry_run),
@@ -91,9 +92,9 @@ impl Move {
             let is_raft = matches!(new, Datastore::Raft { .. });
             // Upstream's etcd keeps its CA, which all controllers have.
             let ca = is_raft.then(|| member::authority(&paths.pki_dir(), &spec.storage.etcd)).transpose()?;
-            let record = Record {
+            let record = MoveRecord {
                 id: rand::random(),
-                state: State::Running,
+                state: MoveState::Running,
                 from: seen.cluster_id,
                 to: to.clone(),
                 leader: Site::name_with(spec),
@@ -186,14 +187,14 @@ impl Move {
             "SQLite is for one controller, and the cluster has {}: remove the others first",
             controllers.join(", ")
         );
-        let (rotation, version) = rotation_record::Store::of(paths, spec).read().await?;
+        let (rotation, version) = rotation_record::RotationStore::of(paths, spec).read().await?;
         ensure!(
             rotation.phase == rotation_record::Phase::Done,
             "keys are being rotated: end that first, as `k0s certificate status` shows"
         );
         if is_external && version > 0 && !self.dry_run {
             // Our storages keep this record under a key, not in a Secret.
-            let store = rotation_record::Store::in_datastore(paths);
+            let store = rotation_record::RotationStore::in_datastore(paths);
             store.replace(store.read().await?.1, &rotation).await?;
         }
         Ok(controllers)
@@ -219,10 +220,10 @@ async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
         );
         outstanding = "the controllers do not go on".to_owned();
         let (work, done, total) = match record.state {
-            State::Failed(reason) => bail!("the old datastore stays in use: {reason}"),
-            State::Checked => return Ok(()),
-            State::Arrived if late.is_empty() => return Ok(()),
-            State::Arrived => {
+            MoveState::Failed(reason) => bail!("the old datastore stays in use: {reason}"),
+            MoveState::Checked => return Ok(()),
+            MoveState::Arrived if late.is_empty() => return Ok(()),
+            MoveState::Arrived => {
                 outstanding =
                     format!("the cluster uses {}, but {} has yet to follow", record.to, late.join(", "));
                 ("switched; retiring the old store".to_owned(), 0, 0)

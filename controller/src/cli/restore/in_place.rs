@@ -9,7 +9,7 @@ use crate::backup::{self, replaced};
 use crate::cli::instance;
 use crate::config::{self, Datastore, HostAddresses, Overrides, Source, StorageType};
 use crate::machine::service::{self, Service};
-use crate::operation::upgrade_record::{Record, State};
+use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 
 pub struct Controller {
     pub paths: Paths,
@@ -38,7 +38,7 @@ impl Controller {
             }
         }
         ensure!(
-            !Record::is_on_trial(&paths),
+            !UpgradeRecord::is_on_trial(&paths),
             "an upgrade is on trial, and the next start would continue it on the restored data: end it with `k0s upgrade --rollback`, \
              and repeat this command"
         );
@@ -76,7 +76,8 @@ impl Controller {
             "if the cluster has other controllers, run `k0s restore --rejoin` on each before it starts; otherwise they continue with the \
              old data"
         );
-        if let Some(Record { state: State::Installed, from, .. }) = Record::read(&self.paths)?
+        if let Some(UpgradeRecord { state: UpgradeState::Installed, from, .. }) =
+            UpgradeRecord::read(&self.paths)?
             && release.as_ref() == Some(&from)
         {
             eprintln!(

@@ -1,4 +1,4 @@
-//! `k0s upgrade --rollback --cluster`: withdraws the last upgrade, and watches the controllers take it back.
+//! `k0s upgrade --rollback --cluster`: records the rollback of the last upgrade, and watches the controllers carry it out.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use worker::host::progress;
 use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::plan::{self as resource, State};
 use crate::operation::rollout::{Rollout, Stage};
-use crate::operation::upgrade_record::{BY_HAND, Record};
+use crate::operation::upgrade_record::{BY_HAND, UpgradeRecord};
 use crate::upgrade::Installed;
 use crate::upgrade::fleet::{self, Fleet};
 use crate::upgrade::plan::Plan;
@@ -33,13 +33,13 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
     )?;
     let object =
         api::optional(resource::Plan::api(&client).get(crate::kubernetes::resources::plan::NAME).await)?;
-    if fleet.returning(&rollout).is_empty() {
-        rollout = withdrawal(&fleet, &rollout, object.as_ref()).context(REFUSED)?;
+    if fleet.to_roll_back(&rollout).is_empty() {
+        rollout = rollback_record(&fleet, &rollout, object.as_ref()).context(REFUSED)?;
         if let Some(reason) = fleet.point_of_no_return(&client, &rollout).await? {
             bail!("{REFUSED}: {reason}");
         }
-        if Record::read(&prober.paths)?.is_some_and(|own| {
-            own.state == crate::operation::upgrade_record::State::Installed && rollout.covers(&own.id)
+        if UpgradeRecord::read(&prober.paths)?.is_some_and(|own| {
+            own.state == crate::operation::upgrade_record::UpgradeState::Installed && rollout.covers(&own.id)
         }) {
             machine::examine(&prober.paths, installed).await.map_err(anyhow::Error::msg).context(REFUSED)?;
         }
@@ -55,7 +55,8 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
             continue;
         };
         let in_flight = fleet.0.iter().filter(|(_, member)| member.has_open_signal);
-        let now = fleet::named(fleet.returning(&rollout).into_iter().chain(in_flight).map(|(id, _)| &id.1));
+        let now =
+            fleet::named(fleet.to_roll_back(&rollout).into_iter().chain(in_flight).map(|(id, _)| &id.1));
         has_upgraded |= !fleet.upgraded(&rollout).is_empty();
         if now.is_empty() {
             match fleet::named(fleet.upgraded(&rollout).iter().map(|(id, _)| &id.1)).as_str() {
@@ -77,8 +78,12 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
     bail!("the cluster goes on without this command, but still waits for {left}: see `k0s status` there")
 }
 
-/// The record that withdraws a running Plan, or else the upgrades that have brought the newest release.
-fn withdrawal(fleet: &Fleet, last: &Rollout, object: Option<&resource::Plan>) -> anyhow::Result<Rollout> {
+/// The record that rolls back a running Plan, or else the upgrades that have brought the newest release.
+fn rollback_record(
+    fleet: &Fleet,
+    last: &Rollout,
+    object: Option<&resource::Plan>,
+) -> anyhow::Result<Rollout> {
     ensure!(
         fleet.of_role(Role::Controller).next().is_some(),
         "it runs without Autopilot: run `k0s upgrade --rollback` on each machine"
@@ -105,7 +110,7 @@ fn withdrawal(fleet: &Fleet, last: &Rollout, object: Option<&resource::Plan>) ->
         }
         ensure!(!fleet.upgraded(&next).is_empty(), "no machine has an upgrade that it could take back");
     }
-    Ok(Rollout { stage: Stage::Withdrawn, reason: BY_HAND.to_owned(), ..next })
+    Ok(Rollout { stage: Stage::RollingBack, reason: BY_HAND.to_owned(), ..next })
 }
 
 /// A leader of release 100 does not read the record.

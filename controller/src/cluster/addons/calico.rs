@@ -8,7 +8,7 @@ mod rights;
 use serde_json::{Value, json};
 
 use super::Inputs;
-use crate::config::{Calico, CalicoMode, Spec};
+use crate::config::{Calico, CalicoMode, ClusterSpec};
 pub use definitions::definitions;
 
 /// Name of the DaemonSet.
@@ -47,12 +47,12 @@ fn node_name(name: &str) -> Value {
 }
 
 /// The range of the pods in one address family.
-fn pool(spec: &Spec, is_ipv6: bool) -> Option<String> {
+fn pool(spec: &ClusterSpec, is_ipv6: bool) -> Option<String> {
     spec.pod_cidrs().iter().find(|cidr| cidr.is_ipv6() == is_ipv6).map(ToString::to_string)
 }
 
 /// The installer fills in the words between underscores.
-fn cni_configuration(spec: &Spec, calico: &Calico) -> String {
+fn cni_configuration(spec: &ClusterSpec, calico: &Calico) -> String {
     let assigns = |is_ipv6| pool(spec, is_ipv6).is_some().to_string();
     let plugins = json!([
         {
@@ -73,7 +73,7 @@ fn cni_configuration(spec: &Spec, calico: &Calico) -> String {
 }
 
 /// Variables of calico-node, the user's in place of ours.
-fn node_variables(spec: &Spec, calico: &Calico) -> Vec<Value> {
+fn node_variables(spec: &ClusterSpec, calico: &Calico) -> Vec<Value> {
     let is_vxlan = calico.mode == CalicoMode::Vxlan;
     let (ipv4, ipv6) = (pool(spec, false), pool(spec, true));
     let overlay = |is_used| if is_used { calico.overlay.as_str() } else { "Never" };
@@ -129,7 +129,7 @@ fn liveness_probe(command: &[&str]) -> Value {
     json!({"exec": {"command": command}, "periodSeconds": 10, "initialDelaySeconds": 10, "failureThreshold": 6, "timeoutSeconds": 10})
 }
 
-fn daemon_set(spec: &Spec, calico: &Calico) -> Value {
+fn daemon_set(spec: &ClusterSpec, calico: &Calico) -> Value {
     let images = &spec.images;
     let check = |felix, bird| match calico.mode {
         CalicoMode::Vxlan => vec![NODE_PROGRAM, felix],
@@ -216,7 +216,7 @@ fn daemon_set(spec: &Spec, calico: &Calico) -> Value {
     })
 }
 
-fn deployment(spec: &Spec) -> Value {
+fn deployment(spec: &ClusterSpec) -> Value {
     const CHECK: &str = "/usr/bin/check-status";
     let images = &spec.images;
     let labels = json!({"k8s-app": CONTROLLERS});

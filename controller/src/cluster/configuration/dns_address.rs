@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::Service;
 
 use crate::cluster::context::{Context, SYSTEM};
-use crate::config::{ClusterConfig, Network};
+use crate::config::{K0sConfig, Network};
 
-pub async fn of(cx: &Context, config: &ClusterConfig) -> kube::Result<IpAddr> {
+pub async fn of(cx: &Context, config: &K0sConfig) -> kube::Result<IpAddr> {
     let plain = config.spec.network.dns_address().expect("the rules refuse a range without this address");
     let Some(primary) =
         Network::dns_address_in(config.spec.service_cidrs()[0]).filter(|primary| *primary != plain)

@@ -9,7 +9,7 @@ use kube::runtime::wait::{Condition, conditions};
 use super::{NAME, SUBJECT, objects};
 use crate::cluster::context::Context;
 use crate::cluster::helm::passwords;
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 use crate::kubernetes::reconcile::{
     Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, named,
 };
@@ -57,7 +57,7 @@ impl Part for FirstConfiguration {
     async fn act(&self, (): &()) -> Result<(), Failure> {
         let objects = objects(&self.cx.client);
         if objects.get_opt(NAME).await.describe("cannot read it")?.is_none() {
-            let mut config = ClusterConfig::clone(&self.cx.own);
+            let mut config = K0sConfig::clone(&self.cx.own);
             passwords::move_out(&self.cx, &mut config.spec.extensions.helm)
                 .await
                 .describe("cannot store its passwords")?;

@@ -13,7 +13,7 @@ use worker::status::problems::Severity;
 
 use crate::cluster::context::Context;
 use crate::cluster::desired::ObjectState;
-use crate::config::{Cidr, ClusterConfig};
+use crate::config::{Cidr, K0sConfig};
 use crate::kubernetes::reconcile::{Decision, Describe, Failure, Part, Subject, Watches, api};
 use crate::plan::joined;
 
@@ -26,7 +26,7 @@ const POD_RANGE_ARGUMENTS: [&str; 2] = ["allocate-node-cidrs", "cluster-cidr"];
 pub struct Ranges(Context);
 
 pub struct Facts {
-    config: Arc<ClusterConfig>,
+    config: Arc<K0sConfig>,
     /// Names of the arguments in `--kube-controller-manager-extra-args`.
     arguments: Vec<String>,
     /// The name and the ranges of each node.

@@ -21,7 +21,7 @@ use crate::cluster::{helm, objects};
 use crate::health::monitoring::Activity;
 use crate::kubernetes::reconcile::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting};
 use crate::kubernetes::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api};
-use crate::operation::upgrade_record::Record;
+use crate::operation::upgrade_record::UpgradeRecord;
 use crate::virtual_address::SEVERAL_HOLDERS;
 
 const SUBJECT: &str = "lease of this controller";
@@ -88,7 +88,7 @@ impl Controllers {
         let (machine, charts) = (self.cx.machine(), helm::summary(&self.cx.own.spec.extensions.helm));
         let mut annotations =
             BTreeMap::from([(leases::KEY, self.cx.key()), (NODE, machine.node), (helm::ANNOTATION, charts)]);
-        annotations.insert(ON_TRIAL, Record::is_on_trial(&self.cx.settings.paths).to_string());
+        annotations.insert(ON_TRIAL, UpgradeRecord::is_on_trial(&self.cx.settings.paths).to_string());
         let Activity { holders, components, .. } = &self.cx.activity;
         let report =
             Report::of(report::all_problems(components.iter().flat_map(|board| board.snapshot()).collect()));

@@ -23,7 +23,7 @@ use crate::kubernetes::reconcile::{
     Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api, named,
 };
 use crate::operation::rollout::{Rollout, Stage};
-use crate::operation::upgrade_record::Record;
+use crate::operation::upgrade_record::UpgradeRecord;
 
 /// Annotation of a Node: the system images that it has, separated by commas, the preferred ones first.
 pub const ANNOTATION: &str = "k0s.k0sproject.io/system-images";
@@ -260,7 +260,11 @@ impl ImageNames {
         if !due.is_empty() || self.trials.get().is_watching() {
             let pods = api::list(&self.cx.within::<Pod>(SYSTEM), ListParams::default(), Use::of).await?;
             let has_plan = Rollout::read(&self.cx.client).await?.stage == Stage::Running;
-            self.trials.get().follow(due, &pods, has_plan || Record::is_on_trial(&self.cx.settings.paths));
+            self.trials.get().follow(
+                due,
+                &pods,
+                has_plan || UpgradeRecord::is_on_trial(&self.cx.settings.paths),
+            );
         }
         let trials = self.trials.get();
         (facts.taken_back, facts.has_trials) = (trials.failed.clone(), trials.is_watching());

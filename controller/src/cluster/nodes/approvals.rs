@@ -21,7 +21,7 @@ use x509_parser::prelude::FromDer;
 
 use crate::cluster::context::Context;
 use crate::cluster::leases::{self, Machine};
-use crate::config::Spec;
+use crate::config::ClusterSpec;
 use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
 use crate::pki::names::Name;
 
@@ -41,7 +41,7 @@ pub struct Reserved {
 }
 
 impl Reserved {
-    pub fn new(spec: &Spec, own: Machine) -> Reserved {
+    pub fn new(spec: &ClusterSpec, own: Machine) -> Reserved {
         let service = "kubernetes.default";
         let domain = &spec.network.cluster_domain;
         let names = [service.to_owned(), format!("{service}.svc"), format!("{service}.svc.{domain}")];
@@ -312,7 +312,7 @@ mod tests {
             usages: Some(wanted.usages.iter().map(|usage| (*usage).to_owned()).collect()),
             ..CertificateSigningRequestSpec::default()
         };
-        let mut config = Spec::default();
+        let mut config = ClusterSpec::default();
         config.api.external_address = Some("lb.example.com".parse().unwrap());
         config.api.sans = vec!["API.example.com".to_owned()];
         let machine =

@@ -18,7 +18,7 @@ use crate::cluster::manifests::Content;
 use crate::cluster::manifests::applier::{Applier, summary};
 use crate::cluster::objects::{self, CHECKSUM, Manifest, STACK};
 use crate::config::release::Kubernetes;
-use crate::config::{ClusterConfig, Provider};
+use crate::config::{K0sConfig, Provider};
 use crate::kubernetes::api_servers;
 use crate::kubernetes::reconcile::{Cache, Decision, Failure, Memory, Part, Subject, Watches, all, named};
 use crate::plan::CIPHER_SUITES;
@@ -54,7 +54,7 @@ pub struct WorkerConfig {
 
 #[derive(Default)]
 pub struct Facts {
-    config: ClusterConfig,
+    config: K0sConfig,
     /// `None` is that of `serviceCIDR`.
     dns: Option<IpAddr>,
     minor: u32,
@@ -153,7 +153,7 @@ impl Part for WorkerConfig {
 }
 
 fn objects(
-    config: &ClusterConfig,
+    config: &K0sConfig,
     dns: Option<IpAddr>,
     api_servers: &[String],
     has_konnectivity: bool,
@@ -211,7 +211,7 @@ struct Profile {
     pause_image: Value,
 }
 
-fn profiles(config: &ClusterConfig, dns: Option<IpAddr>) -> BTreeMap<String, Profile> {
+fn profiles(config: &K0sConfig, dns: Option<IpAddr>) -> BTreeMap<String, Profile> {
     let images = &config.spec.images;
     let linux = || Profile {
         kubelet: kubelet_configuration(config, dns),
@@ -234,7 +234,7 @@ fn profiles(config: &ClusterConfig, dns: Option<IpAddr>) -> BTreeMap<String, Pro
     profiles
 }
 
-fn kubelet_configuration(config: &ClusterConfig, dns: Option<IpAddr>) -> Value {
+fn kubelet_configuration(config: &K0sConfig, dns: Option<IpAddr>) -> Value {
     let network = &config.spec.network;
     let gates = config.spec.feature_gates.iter().filter(|gate| gate.applies_to("kubelet"));
     let gates: BTreeMap<&str, bool> = gates.map(|gate| (gate.name.as_str(), gate.enabled)).collect();
@@ -273,7 +273,7 @@ fn kubelet_configuration(config: &ClusterConfig, dns: Option<IpAddr>) -> Value {
 
 /// The entries of a ConfigMap: each is JSON, and those without meaning are left out.
 fn data(
-    config: &ClusterConfig,
+    config: &K0sConfig,
     api_servers: &[String],
     has_konnectivity: bool,
     profile: &Profile,
@@ -324,7 +324,7 @@ mod tests {
 
     #[test]
     fn profiles_change_the_defaults_and_nodes_may_read_them_all() {
-        let mut config = ClusterConfig::default();
+        let mut config = K0sConfig::default();
         let profile = |name: &str, values| WorkerProfile { name: name.to_owned(), values };
         config.spec.worker_profiles = vec![
             profile("big", json!({"maxPods": 250, "evictionHard": {"memory.available": "1Gi"}})),
@@ -345,7 +345,7 @@ mod tests {
 
     #[test]
     fn entries_have_upstreams_form() {
-        let objects = objects(&ClusterConfig::default(), None, &["192.0.2.1:6443".to_owned()], true, 34);
+        let objects = objects(&K0sConfig::default(), None, &["192.0.2.1:6443".to_owned()], true, 34);
         for (key, expected) in [
             ("apiServerAddresses", json!(["192.0.2.1:6443"])),
             ("konnectivity", json!({"enabled": true, "agentPort": 8132})),

@@ -16,7 +16,7 @@ use tower::BoxError;
 use worker::host::causes::with_causes;
 
 use super::{FILE_BYTES_MAX, Options, containerd_files, entries, redact, tail};
-use crate::config::{ClusterConfig, HIDDEN};
+use crate::config::{HIDDEN, K0sConfig};
 use crate::kubernetes::api_client;
 use crate::kubernetes::reconcile::api;
 
@@ -91,7 +91,7 @@ pub async fn known(options: &Options, pid: Option<u64>) -> BTreeSet<String> {
 }
 
 /// The configuration without its secrets, and without the free texts that may have some.
-pub fn shown(config: &ClusterConfig) -> Value {
+pub fn shown(config: &K0sConfig) -> Value {
     fn hide(value: &mut Value) {
         match value {
             Value::Array(items) => items.iter_mut().for_each(hide),

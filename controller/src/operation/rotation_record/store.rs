@@ -8,8 +8,8 @@ use kube::Api;
 use kube::api::{ObjectMeta, PostParams};
 use worker::host::paths::Paths;
 
-use super::Record;
-use crate::config::{self, Spec};
+use super::RotationRecord;
+use crate::config::{self, ClusterSpec};
 use crate::datastore::client::Client;
 use crate::datastore::moves::Moves;
 use crate::kubernetes::reconcile::api;
@@ -23,27 +23,27 @@ const ATTEMPTS_MAX: usize = 10;
 /// Revision of the record's last change; 0 if there is none.
 pub type Version = i64;
 
-pub struct Store {
+pub struct RotationStore {
     paths: Paths,
     /// Set with an external etcd.
     api: Option<config::Api>,
 }
 
-impl Store {
-    pub fn of(paths: &Paths, spec: &Spec) -> Store {
+impl RotationStore {
+    pub fn of(paths: &Paths, spec: &ClusterSpec) -> RotationStore {
         let is_external = matches!(spec.datastore(&paths.data_dir), Ok(config::Datastore::ExternalEtcd(_)));
-        Store { paths: paths.clone(), api: is_external.then(|| spec.api.clone()) }
+        RotationStore { paths: paths.clone(), api: is_external.then(|| spec.api.clone()) }
     }
 
-    pub fn in_datastore(paths: &Paths) -> Store {
-        Store { paths: paths.clone(), api: None }
+    pub fn in_datastore(paths: &Paths) -> RotationStore {
+        RotationStore { paths: paths.clone(), api: None }
     }
 
     pub fn needs_api(&self) -> bool {
         self.api.is_some() && Moves::in_use(&self.paths).is_none()
     }
 
-    pub async fn read(&self) -> io::Result<(Record, Version)> {
+    pub async fn read(&self) -> io::Result<(RotationRecord, Version)> {
         let stored = match self.secrets()? {
             None => {
                 self.datastore()?.get(KEY).await?.map(|stored| (stored.value.to_vec(), stored.mod_revision))
@@ -59,7 +59,7 @@ impl Store {
     }
 
     /// Returns false if the record was changed after `version`.
-    pub async fn replace(&self, version: Version, record: &Record) -> io::Result<bool> {
+    pub async fn replace(&self, version: Version, record: &RotationRecord) -> io::Result<bool> {
         let text = serde_json::to_vec(record)?;
         let Some(secrets) = self.secrets()? else {
             return self.datastore()?.replace(KEY, version, text).await;
@@ -81,7 +81,11 @@ impl Store {
     }
 
     /// Changes the record, unless it has left the rotation or the stage of `seen`.
-    pub async fn update(&self, seen: &Record, change: impl Fn(&mut Record)) -> io::Result<()> {
+    pub async fn update(
+        &self,
+        seen: &RotationRecord,
+        change: impl Fn(&mut RotationRecord),
+    ) -> io::Result<()> {
         for _ in 0..ATTEMPTS_MAX {
             let (mut record, version) = self.read().await?;
             if (record.id, record.phase.stage()) != (seen.id, seen.phase.stage()) {

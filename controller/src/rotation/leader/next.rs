@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::workloads::{Node, Workloads};
 use crate::cluster::leases::PREFIX;
-use crate::operation::rotation_record::{Phase, Record, Replaced, Version};
+use crate::operation::rotation_record::{Phase, Replaced, RotationRecord, Version};
 use crate::pki::journal::Stage;
 
 /// Seconds without a lease or a sign of life after which a controller loses its turn.
@@ -17,7 +17,7 @@ const NODE_WITHIN: i64 = 120;
 
 #[derive(Default)]
 pub struct Facts {
-    pub record: Record,
+    pub record: RotationRecord,
     pub version: Version,
     /// This controller's `ca.crt`.
     pub cas: String,
@@ -33,9 +33,9 @@ pub struct Facts {
 
 #[derive(Debug)]
 pub enum Step {
-    Save(Record, Version),
+    Save(RotationRecord, Version),
     /// Saves a record that has entered its next phase.
-    Enter(Record, Version),
+    Enter(RotationRecord, Version),
     Publish(BTreeMap<&'static str, String>),
     Delete(String),
 }
@@ -45,7 +45,7 @@ pub fn step(facts: &Facts) -> Option<Step> {
     if record.phase == Phase::Done {
         return publish(facts, None);
     }
-    let save = |mut record: Record, activity| {
+    let save = |mut record: RotationRecord, activity| {
         record.activity = activity;
         (record != facts.record).then_some(Step::Save(record, facts.version))
     };
@@ -94,7 +94,7 @@ fn publish(facts: &Facts, step: Option<String>) -> Option<Step> {
 }
 
 /// A controller whose components do not come back keeps its turn, so a fault takes down no second one.
-fn controller_in_turn(record: &mut Record, running: &[String], now: i64) -> Option<String> {
+fn controller_in_turn(record: &mut RotationRecord, running: &[String], now: i64) -> Option<String> {
     let lags = |name: &String| !record.has_reached(name, record.phase.stage());
     let is_at_work = |(name, sign): &(String, i64)| {
         lags(name) && (running.contains(name) || now - sign < CONTROLLER_SILENT_MAX)
@@ -105,7 +105,7 @@ fn controller_in_turn(record: &mut Record, running: &[String], now: i64) -> Opti
 }
 
 /// The replacement of a pod that was not ready is not awaited.
-fn pod_in_turn(record: &mut Record, facts: &Facts) -> Option<Replaced> {
+fn pod_in_turn(record: &mut RotationRecord, facts: &Facts) -> Option<Replaced> {
     let is_alive = |node: &String| facts.nodes.get(node).is_some_and(|node| node.is_alive);
     let is_in_flight = |old: &Replaced| {
         let Some(pods) = facts.workloads.get(&old.workload).filter(|_| is_alive(&old.node)) else {
@@ -124,7 +124,7 @@ fn pod_in_turn(record: &mut Record, facts: &Facts) -> Option<Replaced> {
     record.pod.clone()
 }
 
-fn node_in_turn(record: &mut Record, step: &String, facts: &Facts) -> Option<String> {
+fn node_in_turn(record: &mut RotationRecord, step: &String, facts: &Facts) -> Option<String> {
     let lags = |node: &Node| node.is_alive && node.can_follow && node.step.as_ref() != Some(step);
     record.nodes.retain(|name, _| facts.nodes.get(name).is_some_and(lags));
     if let Some((name, _)) = record.nodes.iter().find(|(_, since)| facts.now - **since < NODE_WITHIN) {

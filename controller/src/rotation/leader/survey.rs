@@ -15,7 +15,7 @@ use crate::cluster::leases::{self, NODE, ON_TRIAL, PREFIX};
 use crate::kubernetes::reconcile::api;
 use crate::kubernetes::reconcile::leadership::{LEASE, NAMESPACE};
 use crate::kubernetes::resources::plan::Plan;
-use crate::operation::rotation_record::Record;
+use crate::operation::rotation_record::RotationRecord;
 use crate::pki::journal::Stage;
 use crate::pki::succession::Key;
 
@@ -58,7 +58,7 @@ pub async fn obstacle(client: &Client) -> kube::Result<Option<String>> {
     }))
 }
 
-pub async fn dependents(client: &Client, record: &Record) -> kube::Result<Dependents> {
+pub async fn dependents(client: &Client, record: &RotationRecord) -> kube::Result<Dependents> {
     let all = leases::with_witnesses(&Api::namespaced(client.clone(), NAMESPACE)).await?;
     let mut found = Dependents::default();
     for lease in &all {

@@ -25,7 +25,7 @@ use crate::datastore::{self, DatastoreError, Standing};
 use crate::join::entry::{EntryError, TokenSource};
 use crate::pki::authorities;
 use crate::plan::{self, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
-use crate::run::Options;
+use crate::run::ControllerOptions;
 
 /// Time for a running datastore to list its members.
 const MEMBERS_WITHIN: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ const MEMBERS_WITHIN: Duration = Duration::from_secs(5);
 const OF_K0S: [&str; 5] = ["k0s", "kube-", "konnectivity", "etcd", "kine"];
 
 /// Everything but the pre-flight checks. `token` is the one that the start will have.
-pub async fn controller(options: &Options, token: Option<&TokenSource>) -> Vec<String> {
+pub async fn controller(options: &ControllerOptions, token: Option<&TokenSource>) -> Vec<String> {
     let mut problems = addresses(options);
     problems.extend(directories(&options.paths));
     problems.extend(ports_in_use(options));
@@ -71,7 +71,7 @@ pub fn doubts(paths: &Paths, is_controller: bool) -> Option<String> {
 }
 
 /// The addresses that the configuration makes k0s listen on, and that this machine does not have.
-pub fn addresses(options: &Options) -> Vec<String> {
+pub fn addresses(options: &ControllerOptions) -> Vec<String> {
     let is_missing = |address: &IpAddr| {
         TcpListener::bind((*address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
     };
@@ -107,7 +107,7 @@ fn directories(paths: &Paths) -> Vec<String> {
     problems
 }
 
-fn ports_in_use(options: &Options) -> Vec<String> {
+fn ports_in_use(options: &ControllerOptions) -> Vec<String> {
     if !matches!(instance::of_running_instance(&options.paths), Ok(Instance::NotRunning)) {
         return Vec::new();
     }
@@ -118,7 +118,7 @@ fn ports_in_use(options: &Options) -> Vec<String> {
 }
 
 /// Files that a component is told to read, except for those in the directories of k0s, which a start makes.
-fn missing_files(options: &Options) -> Vec<String> {
+fn missing_files(options: &ControllerOptions) -> Vec<String> {
     let (paths, mut problems) = (&options.paths, Vec::new());
     for spec in plan_of(options).stages.iter().flatten() {
         let flags = spec.args.iter().filter_map(|argument| argument.strip_prefix("--")?.split('=').next());
@@ -146,7 +146,7 @@ fn missing_files(options: &Options) -> Vec<String> {
 }
 
 /// The decisions of `join::entry` and of the datastore's start.
-fn store(options: &Options, token: Option<&TokenSource>) -> Result<(), String> {
+fn store(options: &ControllerOptions, token: Option<&TokenSource>) -> Result<(), String> {
     let (datastore, paths) = (&options.datastore, &options.paths);
     match (datastore::standing(datastore, paths).map_err(text)?, token) {
         (Standing::Left, _) => Err(text(EntryError::HasLeft { data_dir: paths.data_dir.clone() })),
@@ -158,7 +158,7 @@ fn store(options: &Options, token: Option<&TokenSource>) -> Result<(), String> {
 }
 
 /// Asks the running datastore whether it has members that the new options would leave behind.
-async fn other_members(options: &Options) -> Option<String> {
+async fn other_members(options: &ControllerOptions) -> Option<String> {
     let is_raft = matches!(options.datastore, Datastore::Raft { .. });
     if is_raft && !options.single || !matches!(existing::Held::read(&options.paths), Ok(existing::Held::Raft))
     {

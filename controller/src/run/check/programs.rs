@@ -16,11 +16,11 @@ use super::plan_of;
 use crate::datastore::skew::Evidence;
 use crate::plan::programs::Program;
 use crate::plan::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
-use crate::run::Options;
+use crate::run::ControllerOptions;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
-pub async fn controller(options: &Options) -> Vec<String> {
+pub async fn controller(options: &ControllerOptions) -> Vec<String> {
     let (spec, mut problems) = (&options.config.spec, Vec::new());
     for component in plan_of(options).stages.iter().flatten() {
         let name = component.name.as_str();
@@ -49,7 +49,7 @@ pub async fn controller(options: &Options) -> Vec<String> {
 }
 
 /// Compares kube-apiserver with the data of the k0s that runs here, or that has run here.
-async fn skew(options: &Options) -> Option<String> {
+async fn skew(options: &ControllerOptions) -> Option<String> {
     let mut evidence = Evidence::before_start(&options.datastore, &options.paths).ok()?;
     // The run directory may be that of a cluster with another data directory.
     if let Ok(Instance::Running(running)) = instance::of_running_instance(&options.paths)

@@ -7,12 +7,12 @@ use worker::host::routes;
 use worker::preflight;
 
 use super::{listeners, plan_of, ranges_with_own_address};
-use crate::config::{Cidr, Provider, Spec};
-use crate::run::Options;
+use crate::config::{Cidr, ClusterSpec, Provider};
+use crate::run::ControllerOptions;
 
 pub const KUBELET_PORT: u16 = 10250;
 
-pub fn warnings(options: &Options) -> Vec<String> {
+pub fn warnings(options: &ControllerOptions) -> Vec<String> {
     let (data_dir, is_node) = (&options.paths.data_dir, options.worker.is_some());
     let is_for_others = |setting: &str| {
         ["spec.api.", "spec.konnectivity.agentPort"].iter().any(|start| setting.starts_with(start))
@@ -27,7 +27,7 @@ pub fn warnings(options: &Options) -> Vec<String> {
 }
 
 /// The routes of the user's own pod network cannot be told from others.
-pub fn overlap(spec: &Spec) -> Option<String> {
+pub fn overlap(spec: &ClusterSpec) -> Option<String> {
     let texts = |ranges: Vec<Cidr>| ranges.iter().map(Cidr::to_string).collect::<Vec<_>>();
     let pods = if spec.network.provider == Provider::Custom { Vec::new() } else { spec.pod_cidrs() };
     Some(format!("{}; {}", routes::overlap(&texts(pods), &texts(spec.service_cidrs()))?, routes::REMEDY))

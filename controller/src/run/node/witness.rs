@@ -30,7 +30,7 @@ use crate::rotation::certificates::Certificates;
 use crate::rotation::own_keys::{Order, OwnKeys};
 use crate::run::kubelet::Fitted;
 use crate::run::prepare::{authorities, claim_kubelet_directory};
-use crate::run::{Options, RunError, facts, kubelet_certificate};
+use crate::run::{ControllerOptions, RunError, facts, kubelet_certificate};
 
 /// No API server reads here.
 const CACHE_BYTES: usize = 256 << 10;
@@ -42,11 +42,11 @@ const ADVERTISED: &str = "/registry/masterleases/";
 impl Node {
     pub(super) async fn run_as_witness(
         &mut self,
-        options: &Options,
+        options: &ControllerOptions,
         setup: Setup,
         is_ready: oneshot::Sender<()>,
     ) -> Result<Infallible, RunError> {
-        let (Options { paths, .. }, spec) = (options, &options.config.spec);
+        let (ControllerOptions { paths, .. }, spec) = (options, &options.config.spec);
         let config::Datastore::Raft { peer_address, .. } = &options.datastore else {
             unreachable!("the flags were checked")
         };

@@ -1,6 +1,6 @@
-//! A machine tells the cluster its release and its way back, and takes that way when its upgrade was withdrawn.
+//! A machine tells the cluster its release and the previous one, and rolls back when the cluster does.
 //!
-//! Invariant: the order on the machine's object only wakes it. It goes back if the cluster's record, which those who may change a Node
+//! Invariant: the order on the machine's object only wakes it. It rolls back if the cluster's record, which those who may change a Node
 //! cannot write, names the upgrade in its own record.
 
 use std::future::pending;
@@ -16,9 +16,9 @@ use crate::config::release;
 use crate::kubernetes::reconcile::{
     Cache, Connect, Decision, Describe, Failure, Part, Subject, Watches, api, named,
 };
-use crate::operation::machine_release::{GO_BACK, STANDING, Standing};
+use crate::operation::machine_release::{MachineRelease, RELEASE, ROLLBACK_ORDER};
 use crate::operation::rollout::Rollout;
-use crate::operation::upgrade_record::{Record, State};
+use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 use crate::upgrade::rollback::machine;
 use crate::upgrade::signal::Role;
 use crate::upgrade::{Installed, guard};
@@ -27,19 +27,19 @@ const SUBJECT: &str = "release of this machine";
 const TRIAL_CHECKED_EVERY: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(120));
 
-impl Standing {
+impl MachineRelease {
     /// `None` during a trial: release 100 would leave the annotation as it is.
-    fn own(paths: &Paths) -> Option<Standing> {
+    fn own(paths: &Paths) -> Option<MachineRelease> {
         let runs = release::K0S.to_owned();
-        match Record::read(paths).ok().flatten() {
-            Some(Record { state: State::Trial, .. }) => None,
-            Some(Record { state: State::Installed, id, from, to, installed, .. })
+        match UpgradeRecord::read(paths).ok().flatten() {
+            Some(UpgradeRecord { state: UpgradeState::Trial, .. }) => None,
+            Some(UpgradeRecord { state: UpgradeState::Installed, id, from, to, installed, .. })
                 if (to == runs || guard::is_guarded())
                     && Installed(installed.clone()).previous().is_file() =>
             {
-                Some(Standing { runs, upgrade: id, previous: from })
+                Some(MachineRelease { runs, upgrade: id, previous: from })
             }
-            _ => Some(Standing { runs, ..Standing::default() }),
+            _ => Some(MachineRelease { runs, ..MachineRelease::default() }),
         }
     }
 }
@@ -51,33 +51,33 @@ pub struct Machine {
     pub connect: Connect,
 }
 
-pub struct Teller {
+pub struct OwnRelease {
     machine: Machine,
-    told: Cache<(Option<Standing>, bool)>,
+    told: Cache<(Option<MachineRelease>, bool)>,
 }
 
 #[derive(Debug)]
 pub enum Step {
-    Tell(Standing),
-    GoBack(Standing),
+    Tell(MachineRelease),
+    RollBack(MachineRelease),
 }
 
-impl Teller {
-    pub fn new(machine: Machine, watches: &mut Watches) -> Teller {
+impl OwnRelease {
+    pub fn new(machine: Machine, watches: &mut Watches) -> OwnRelease {
         let (role, connect) = (machine.role, Arc::clone(&machine.connect));
         let told = watches.reconnecting(
             connect,
             move |client| role.objects(&client),
             named(&machine.name),
-            |object| Some(Standing::of(&object.metadata)),
+            |object| Some(MachineRelease::of(&object.metadata)),
         );
-        Teller { machine, told }
+        OwnRelease { machine, told }
     }
 }
 
-impl Part for Teller {
+impl Part for OwnRelease {
     /// The machine's own standing, and that of its object.
-    type Facts = (Option<Standing>, (Option<Standing>, bool));
+    type Facts = (Option<MachineRelease>, (Option<MachineRelease>, bool));
     type Step = Step;
     const WITHIN: Duration = Duration::from_secs(900);
 
@@ -86,17 +86,17 @@ impl Part for Teller {
     }
 
     async fn observe(&self) -> Result<Self::Facts, Failure> {
-        Ok((Standing::own(&self.machine.paths), self.told.only()?.ok_or(Failure::Unknown)?))
+        Ok((MachineRelease::own(&self.machine.paths), self.told.only()?.ok_or(Failure::Unknown)?))
     }
 
-    fn decide((own, (told, is_ordered)): Self::Facts, decision: &mut Decision<Step>) {
+    fn decide((own, (told, has_rollback_order)): Self::Facts, decision: &mut Decision<Step>) {
         match own {
             None => decision.again_after = Some(TRIAL_CHECKED_EVERY),
             Some(own) if told.as_ref() != Some(&own) => {
                 _ = decision.step(Subject::warning(SUBJECT), Step::Tell(own))
             }
-            Some(own) if is_ordered => {
-                _ = decision.step(Subject::warning(SUBJECT), Step::GoBack(own)).retry(RETRY)
+            Some(own) if has_rollback_order => {
+                _ = decision.step(Subject::warning(SUBJECT), Step::RollBack(own)).retry(RETRY)
             }
             Some(_) => {}
         }
@@ -108,21 +108,21 @@ impl Part for Teller {
             .await
             .ok_or_else(|| Failure::Transient("this machine has no credentials".to_owned()))?;
         let objects = role.objects(&client);
-        let tell = |standing: &Standing| {
+        let tell = |standing: &MachineRelease| {
             api::merge(
                 &objects,
                 name,
-                json!({"metadata": {"annotations": {STANDING: json!(standing).to_string(), GO_BACK: null}}}),
+                json!({"metadata": {"annotations": {RELEASE: json!(standing).to_string(), ROLLBACK_ORDER: null}}}),
             )
         };
-        let (Step::Tell(own) | Step::GoBack(own)) = step;
+        let (Step::Tell(own) | Step::RollBack(own)) = step;
         let rollout = match step {
-            Step::GoBack(_) => {
+            Step::RollBack(_) => {
                 Some(Rollout::read(&client).await.describe("cannot confirm the order to go back")?)
             }
             Step::Tell(_) => None,
         };
-        let Some(Rollout { reason, .. }) = rollout.filter(|rollout| rollout.withdraws(&own.upgrade)) else {
+        let Some(Rollout { reason, .. }) = rollout.filter(|rollout| rollout.rolls_back(&own.upgrade)) else {
             return tell(own).await.map(drop).describe("cannot tell it to the cluster");
         };
         let failure = format!("cannot go back to {}", own.previous);
@@ -135,7 +135,7 @@ impl Part for Teller {
             .describe(&failure)?;
         // Release 100 would not. A controller counts as back only when it runs again, and its ControlNode shows that in any release.
         if *role == Role::Worker {
-            tell(&Standing { runs: own.previous.clone(), ..Standing::default() }).await.ok();
+            tell(&MachineRelease { runs: own.previous.clone(), ..MachineRelease::default() }).await.ok();
         }
         crate::upgrade::restart(std::process::id()).describe("cannot restart")?;
         pending().await

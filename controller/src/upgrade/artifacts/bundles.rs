@@ -119,7 +119,7 @@ impl Bundle {
         }
         if expected::release_in(&self.name, BUNDLE).is_some() {
             let previous =
-                upgrade_record::Record::read(paths)?.and_then(|record| Release::parse(&record.from));
+                upgrade_record::UpgradeRecord::read(paths)?.and_then(|record| Release::parse(&record.from));
             remove_of(paths, |release| release < Release::own() && Some(release) != previous)?;
             upgrade_record::make_directory(paths)?;
             files::ensure_directory(&marks(paths), Access::new(0o700))?;

@@ -28,7 +28,7 @@ pub struct Expected {
 }
 
 impl Older {
-    /// A Plan asks for a way back by its `version`.
+    /// A Plan asks for a downgrade by its `version`.
     pub fn by_version(version: &str) -> Older {
         if Release::parse(version).is_some_and(|named| named < Release::own()) {
             Older::Allowed

@@ -52,7 +52,7 @@ pub struct Machine {
 
 #[derive(Debug)]
 pub enum Step {
-    Record(Box<Record>),
+    Record(Box<PlanChange>),
     /// Replaces the first signal of the machine by the second.
     Machine(Change, Id, Box<(Option<Signal>, Signal)>),
     /// Checks the cluster for these steps, and begins the rollout of this release.
@@ -72,7 +72,7 @@ pub enum Change {
 
 /// A change of the Plan's object.
 #[derive(Debug)]
-pub struct Record {
+pub struct PlanChange {
     pub object: resource::Plan,
     pub status: Status,
     /// Annotations that get the attempt as their value before the status is written.

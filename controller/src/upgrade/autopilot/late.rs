@@ -16,7 +16,7 @@ use crate::upgrade::signal::Role;
 
 /// Pause before a late worker that has failed gets its signal again. It does not repeat a trial.
 const AGAIN_AFTER: Duration = Duration::from_secs(3600);
-const WITHDRAWN: &str = "its upgrade was taken back";
+const ROLLED_BACK: &str = "its upgrade was taken back";
 
 /// `None` if the Plan brings only images.
 fn release(facts: &Facts, plan: &Plan) -> Option<Release> {
@@ -45,8 +45,8 @@ pub fn newcomers<'a>(facts: &'a Facts, plan: &Plan) -> Vec<&'a String> {
 
 /// Returns true if the Plan runs again.
 pub fn reopen(facts: &Facts, plan: &Plan, status: &mut Status, decision: &mut Decision<Step>) -> bool {
-    if facts.rollout.withdraws(&plan.upgrade()) {
-        status.describe(State::Completed, WITHDRAWN.to_owned());
+    if facts.rollout.rolls_back(&plan.upgrade()) {
+        status.describe(State::Completed, ROLLED_BACK.to_owned());
         return false;
     }
     let (to, fleet) = (release(facts, plan), &facts.fleet.0);

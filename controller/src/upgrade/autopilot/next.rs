@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! targets ─► `staging` ─► `turns` ─┬─► check of the add-ons ─► Completed ─► `late` ─► `turns`
-//!                                  └─► failure ─► `retreat` ─► ApplyFailed
+//!                                  └─► failure ─► `rollback::cluster` ─► ApplyFailed
 //! ```
 //! Invariant: nothing advances while a signal of another Plan is open, and a Plan's last state says where the cluster has ended.
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use kube::ResourceExt;
 
-use super::facts::{self, Change, Facts, Record, SUBJECT, Step, change};
+use super::facts::{self, Change, Facts, PlanChange, SUBJECT, Step, change};
 use super::{late, staging, targets, turns};
 use crate::kubernetes::reconcile::{Decision, Subject};
 use crate::kubernetes::resources::plan::{self as resource, State, Status};
@@ -20,7 +20,7 @@ use crate::upgrade::plan::{self, ATTEMPT, Plan};
 use crate::upgrade::signal::Phase;
 
 const ROUND_EVERY: Duration = Duration::from_secs(2);
-/// A Plan that has failed gets its last state after this time, also if machines have still to go back.
+/// A Plan that has failed gets its last state after this time, also if machines have still to roll back.
 const BACK_WITHIN: Duration = Duration::from_secs(600);
 
 /// The place of the command that runs.
@@ -57,7 +57,7 @@ pub fn decide(facts: &Facts, decision: &mut Decision<Step>) {
     if Some(&status) != stored.as_ref() || object.annotations().get(ATTEMPT) != Some(&plan.attempt) {
         decision.step(
             Subject::warning(SUBJECT),
-            Step::Record(Box::new(Record { object: object.clone(), status, marks })),
+            Step::Record(Box::new(PlanChange { object: object.clone(), status, marks })),
         );
     }
 }
@@ -74,7 +74,7 @@ fn advance(
         return Vec::new();
     };
     let mut holds = Vec::new();
-    if facts.rollout.withdraws(&plan.upgrade()) {
+    if facts.rollout.rolls_back(&plan.upgrade()) {
         status.describe(State::ApplyFailed, facts.rollout.reason.clone());
     } else if !facts.discovered.is_empty() {
         for (at, discovered) in facts.discovered.clone() {
@@ -104,20 +104,20 @@ fn advance(
     holds
 }
 
-/// Gives the Plan the state of its failed command when `retreat` has done its work.
+/// Gives the Plan the state of its failed command when `rollback::cluster` has done its work.
 fn end_failure(facts: &Facts, plan: &Plan, status: &mut Status) {
     let Facts { fleet, rollout, .. } = facts;
     let is_undecided = rollout.stage == Stage::Running
         || rollout.attempt != plan.attempt
             && !fleet.upgraded(&rollout.continued_by(&plan.attempt, plan.upgrade())).is_empty();
-    if (is_undecided || !fleet.returning(rollout).is_empty()) && facts.waited < BACK_WITHIN {
+    if (is_undecided || !fleet.to_roll_back(rollout).is_empty()) && facts.waited < BACK_WITHIN {
         return;
     }
     let upgraded = fleet::named(fleet.upgraded(rollout).iter().map(|(id, _)| &id.1));
     let outcome = match rollout.stage {
         _ if rollout.attempt != plan.attempt => String::new(),
         _ if upgraded.is_empty() => "; all machines have their old release".to_owned(),
-        Stage::Withdrawn => format!("; the cluster goes back to its old release, and waits for {upgraded}"),
+        Stage::RollingBack => format!("; the cluster goes back to its old release, and waits for {upgraded}"),
         _ => format!("; the new release stays on {upgraded}, because {}", rollout.reason),
     };
     let failed = status

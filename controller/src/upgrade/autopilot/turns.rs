@@ -14,7 +14,7 @@ use crate::upgrade::signal::{Phase, Role, Signal};
 const OFF: &str = "it is off";
 
 /// How a machine stands whose turn it is.
-enum Standing {
+enum TurnState {
     /// With what it does or waits for.
     InFlight(Option<String>),
     /// It has failed, and its signal is being closed.
@@ -55,9 +55,9 @@ pub fn advance(
                 notes.push(format!("{}: waits, because the Plan has the annotation {}", id.1, plan::PAUSED));
                 continue;
             }
-            None if role == Role::Worker => Standing::Off,
-            None => Standing::Ended(Err("its object was deleted".to_owned())),
-            Some((_, None)) => Standing::Ended(Err("the Plan has no file for its platform".to_owned())),
+            None if role == Role::Worker => TurnState::Off,
+            None => TurnState::Ended(Err("its object was deleted".to_owned())),
+            Some((_, None)) => TurnState::Ended(Err("the Plan has no file for its platform".to_owned())),
             Some((machine, _))
                 if left_out.contains(&id)
                     || facts.fleet.is_off(&id) && !has_restarted(machine, is_pending) =>
@@ -90,7 +90,7 @@ pub fn advance(
             }
             Some(_) if is_pending => {
                 holds.push(plan::hold(role, &target.name));
-                Standing::InFlight(None)
+                TurnState::InFlight(None)
             }
             Some((machine, Some(planned))) => {
                 let (standing, next) = follow((role, machine), planned, progress, &facts.now);
@@ -100,17 +100,17 @@ pub fn advance(
                 standing
             }
         };
-        has_failed |= matches!(standing, Standing::Failing | Standing::Ended(Err(_)));
+        has_failed |= matches!(standing, TurnState::Failing | TurnState::Ended(Err(_)));
         let state = match standing {
-            Standing::InFlight(_) | Standing::Failing => TargetState::SignalSent,
-            Standing::Ended(Ok(())) => TargetState::SignalCompleted,
-            Standing::Ended(Err(_)) => TargetState::SignalApplyFailed,
-            Standing::Off => TargetState::SignalMissingNode,
+            TurnState::InFlight(_) | TurnState::Failing => TargetState::SignalSent,
+            TurnState::Ended(Ok(())) => TargetState::SignalCompleted,
+            TurnState::Ended(Err(_)) => TargetState::SignalApplyFailed,
+            TurnState::Off => TargetState::SignalMissingNode,
         };
         progress.set(&id, state, &facts.now);
         match standing {
-            Standing::InFlight(Some(note)) => notes.push(format!("{}: {note}", id.1)),
-            Standing::Ended(Err(reason)) => progress.fail(&id.1, &reason),
+            TurnState::InFlight(Some(note)) => notes.push(format!("{}: {note}", id.1)),
+            TurnState::Ended(Err(reason)) => progress.fail(&id.1, &reason),
             _ => {}
         }
     }
@@ -140,32 +140,32 @@ fn follow(
     planned: Signal,
     progress: &Progress,
     now: &str,
-) -> (Standing, Option<(Change, Signal)>) {
+) -> (TurnState, Option<(Change, Signal)>) {
     let Some(signal) = machine.signal.as_ref().filter(|signal| signal.asks_the_same_as(&planned)) else {
         return (
-            Standing::InFlight(None),
+            TurnState::InFlight(None),
             Some((Change::Open, Signal { created: now.to_owned(), ..planned })),
         );
     };
     let is_closed = !machine.is_open && matches!(signal.phase(), Some(Phase::Completed | Phase::Failed));
     let obstacle = machine.obstacle.as_ref();
     match plan::next(signal, machine.waited) {
-        Action::Wait => (Standing::InFlight(signal.phase().map(|phase| format!("{phase:?}"))), None),
+        Action::Wait => (TurnState::InFlight(signal.phase().map(|phase| format!("{phase:?}"))), None),
         Action::Clear => {
             let controllers = progress.targets(role).iter().filter(|_| role == Role::Controller);
             let clear = Change::Clear(controllers.map(|target| target.name.clone()).collect());
             let note = obstacle.map(|obstacle| format!("waits, because {obstacle}"));
-            (Standing::InFlight(note), Some((clear, signal.in_phase_at(Phase::ApplyingUpdate, "", now))))
+            (TurnState::InFlight(note), Some((clear, signal.in_phase_at(Phase::ApplyingUpdate, "", now))))
         }
-        Action::Complete if is_closed => (Standing::Ended(Ok(())), None),
+        Action::Complete if is_closed => (TurnState::Ended(Ok(())), None),
         Action::Complete => {
-            (Standing::InFlight(None), Some((Change::Close, signal.in_phase_at(Phase::Completed, "", now))))
+            (TurnState::InFlight(None), Some((Change::Close, signal.in_phase_at(Phase::Completed, "", now))))
         }
-        Action::Fail(reason) if is_closed && reason == OFF => (Standing::Off, None),
-        Action::Fail(reason) if is_closed => (Standing::Ended(Err(reason)), None),
+        Action::Fail(reason) if is_closed && reason == OFF => (TurnState::Off, None),
+        Action::Fail(reason) if is_closed => (TurnState::Ended(Err(reason)), None),
         Action::Fail(reason) => {
             let reason = obstacle.map_or(reason.clone(), |obstacle| format!("{reason}: {obstacle}"));
-            (Standing::Failing, Some((Change::Close, signal.in_phase_at(Phase::Failed, &reason, now))))
+            (TurnState::Failing, Some((Change::Close, signal.in_phase_at(Phase::Failed, &reason, now))))
         }
     }
 }

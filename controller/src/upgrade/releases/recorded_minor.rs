@@ -25,7 +25,7 @@ use crate::kubernetes::reconcile::{
     Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api, named,
 };
 use crate::operation::rollout::Rollout;
-use crate::operation::upgrade_record::{Record, State};
+use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 use crate::upgrade::context::Context;
 use crate::upgrade::signal::Role;
 
@@ -125,13 +125,13 @@ impl Part for RecordedRelease {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let record = Record::read(&self.cx.settings.paths).ok().flatten();
-        // A controller whose upgrade was withdrawn is about to go back.
+        let record = UpgradeRecord::read(&self.cx.settings.paths).ok().flatten();
+        // A controller whose upgrade is being rolled back is about to restart.
         let is_on_trial = match record {
-            Some(Record { state: State::Installed, id, .. }) => {
-                Rollout::read(&self.cx.client).await?.withdraws(&id)
+            Some(UpgradeRecord { state: UpgradeState::Installed, id, .. }) => {
+                Rollout::read(&self.cx.client).await?.rolls_back(&id)
             }
-            other => other.is_some_and(|record| record.state == State::Trial),
+            other => other.is_some_and(|record| record.state == UpgradeState::Trial),
         };
         Ok(Facts {
             minor: self.minor,

@@ -1,4 +1,4 @@
-//! Takes the cluster back when a Plan has failed or was deleted half way: the workers first, then one controller at a time.
+//! Rolls the cluster back when a Plan has failed or was deleted half way: the workers first, then one controller at a time.
 //!
 //! Every controller runs this, because the leader may by then be of a release that cannot. They come to the same decisions, and each
 //! gives only itself the order, when the others are healthy. No node is drained: its pods keep running.
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::config::release::Release;
 use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, api, named};
 use crate::kubernetes::resources::plan::{self as resource, State};
-use crate::operation::machine_release::GO_BACK;
+use crate::operation::machine_release::ROLLBACK_ORDER;
 use crate::operation::rollout::{self, Rollout, Stage};
 use crate::upgrade::autopilot::{checks, events, rights};
 use crate::upgrade::context::Context;
@@ -23,19 +23,19 @@ use crate::upgrade::signal::Role;
 const SUBJECT: &str = "upgrade of the cluster";
 /// Time for a deleted Plan to be made again, as upstream's must be for every change.
 const REPLACED_WITHIN: Duration = Duration::from_secs(20);
-/// Time after which the controllers no longer wait for workers that cannot go back.
+/// Time after which the controllers no longer wait for workers that cannot roll back.
 const WORKERS_BACK_WITHIN: Duration = Duration::from_secs(300);
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Workers that get the order in one round.
 const ORDERS_MAX: usize = 5;
 
-pub struct Retreat {
+pub struct ClusterRollback {
     cx: Context,
     plans: Api<resource::Plan>,
     seen: Memory<Option<(Progress, Instant)>>,
 }
 
-/// The progress of a retreat: whether the Plan exists, the stage, and the number of returning machines.
+/// The progress of a rollback: whether the Plan exists, the stage, and the number of machines to roll back.
 type Progress = (bool, Stage, usize);
 
 pub struct Facts {
@@ -50,31 +50,31 @@ pub struct Facts {
 
 #[derive(Debug)]
 pub enum Step {
-    /// A withdrawal becomes an end if it is too late for it.
+    /// A rollback becomes an end if it is too late for it.
     Record(Box<Rollout>),
     /// With the id of the machine's upgrade.
     Order(Id, String),
 }
 
-impl Retreat {
-    pub fn new(cx: Context, watches: &mut Watches) -> Retreat {
+impl ClusterRollback {
+    pub fn new(cx: Context, watches: &mut Watches) -> ClusterRollback {
         let plans = cx.define(watches);
         watches.changes(plans.clone(), named(crate::kubernetes::resources::plan::NAME));
         watches.changes(Rollout::api(&cx.client), named(rollout::NAME));
         watches.value(&cx.fleet);
-        Retreat { cx, plans, seen: Memory::default() }
+        ClusterRollback { cx, plans, seen: Memory::default() }
     }
 
     async fn record(&self, mut rollout: Rollout) -> Result<(), Failure> {
         let (cx, fleet) = (&self.cx, Fleet::read(&self.cx.client).await?);
-        if rollout.stage == Stage::Withdrawn
+        if rollout.stage == Stage::RollingBack
             && let Some(reason) = fleet.point_of_no_return(&cx.client, &rollout).await?
         {
             (rollout.stage, rollout.reason) = (Stage::Ended, reason);
         }
         rollout.write(&cx.client).await?;
         let upgraded = fleet::named(fleet.upgraded(&rollout).iter().map(|(id, _)| &id.1));
-        let (reason, what) = if rollout.stage == Stage::Withdrawn {
+        let (reason, what) = if rollout.stage == Stage::RollingBack {
             ("GoingBack", "is taken back")
         } else {
             ("Kept", "stays")
@@ -96,9 +96,9 @@ impl Retreat {
 fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Rollout> {
     let is_running = rollout.stage == Stage::Running;
     let ended = |rollout, reason: String| Rollout { stage: Stage::Ended, reason, ..rollout };
-    let withdrawn = |rollout: Rollout, reason| match rollout.keeps {
+    let rolled_back = |rollout: Rollout, reason| match rollout.keeps {
         true => ended(rollout, format!("the Plan has the annotation {KEEP}")),
-        false => Rollout { stage: Stage::Withdrawn, reason, ..rollout },
+        false => Rollout { stage: Stage::RollingBack, reason, ..rollout },
     };
     let Some(object) = object else {
         let mut targets =
@@ -106,7 +106,7 @@ fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Ro
         let is_done = targets.all(|(_, member)| member.release() == Release::parse(&rollout.to));
         return (is_running && *waited >= REPLACED_WITHIN).then(|| match is_done {
             true => ended(rollout.clone(), "every machine had it when the Plan was deleted".to_owned()),
-            false => withdrawn(rollout.clone(), "the Plan was deleted".to_owned()),
+            false => rolled_back(rollout.clone(), "the Plan was deleted".to_owned()),
         });
     };
     let plan = Plan::of(object);
@@ -119,7 +119,7 @@ fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Ro
         rollout.attempt != plan.attempt && !plan.is_reopened && !fleet.upgraded(&own).is_empty();
     match status.failure() {
         Some(failure) => {
-            (is_running || is_unrecorded).then(|| withdrawn(own, format!("the Plan {} {failure}", plan.id)))
+            (is_running || is_unrecorded).then(|| rolled_back(own, format!("the Plan {} {failure}", plan.id)))
         }
         None => {
             (is_running && status.state == State::Completed).then(|| ended(rollout.clone(), String::new()))
@@ -127,7 +127,7 @@ fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Ro
     }
 }
 
-impl Part for Retreat {
+impl Part for ClusterRollback {
     type Facts = Facts;
     type Step = Step;
 
@@ -142,16 +142,16 @@ impl Part for Retreat {
             self.plans.get_opt(crate::kubernetes::resources::plan::NAME).await?,
         );
         let (fleet, mut seen) = (self.cx.fleet()?, self.seen.get());
-        let now = (object.is_some(), rollout.stage, fleet.returning(&rollout).len());
+        let now = (object.is_some(), rollout.stage, fleet.to_roll_back(&rollout).len());
         seen.take_if(|(last, _)| *last != now || fleet.0.values().any(|member| member.has_open_signal));
         let waited = seen.get_or_insert((now, Instant::now())).1.elapsed();
         Ok(Facts { object, rollout, fleet, own: self.cx.settings.control_node(), waited })
     }
 
     fn decide(facts: Facts, decision: &mut Decision<Step>) {
-        let (subject, returning) = (Subject::warning(SUBJECT), facts.fleet.returning(&facts.rollout));
+        let (subject, to_roll_back) = (Subject::warning(SUBJECT), facts.fleet.to_roll_back(&facts.rollout));
         let is_deleted = facts.object.is_none() && facts.rollout.stage == Stage::Running;
-        decision.again_after = (is_deleted || !returning.is_empty()).then_some(LOOK_EVERY);
+        decision.again_after = (is_deleted || !to_roll_back.is_empty()).then_some(LOOK_EVERY);
         if facts.fleet.0.values().any(|member| member.has_open_signal) {
             return;
         }
@@ -159,22 +159,23 @@ impl Part for Retreat {
             decision.step(subject, Step::Record(Box::new(next)));
             return;
         }
-        if !returning.is_empty() {
-            let names = fleet::named(returning.iter().map(|(id, _)| &id.1));
+        if !to_roll_back.is_empty() {
+            let names = fleet::named(to_roll_back.iter().map(|(id, _)| &id.1));
             let remedy = "`k0s status` on a machine says what it waits for";
             decision.problem(subject.clone().remedy(remedy), format!("it is being taken back on {names}"));
         }
         let (controllers, mut due): (Vec<_>, Vec<_>) =
-            returning.into_iter().partition(|(id, _)| id.0 == Role::Controller);
+            to_roll_back.into_iter().partition(|(id, _)| id.0 == Role::Controller);
         if due.is_empty() || facts.waited > WORKERS_BACK_WITHIN {
-            let first = controllers.into_iter().min_by_key(|(_, member)| !member.is_ordered_back);
+            let first = controllers.into_iter().min_by_key(|(_, member)| !member.has_rollback_order);
             due.extend(first.filter(|(id, _)| id.1 == facts.own));
         }
         // No controller may be left to give the order when such a worker is switched on.
-        let withdrawn =
-            facts.fleet.0.iter().filter(|(_, member)| facts.rollout.withdraws(&member.standing.upgrade));
-        due.extend(withdrawn.filter(|(_, member)| member.is_off));
-        for (id, member) in due.into_iter().filter(|(_, member)| !member.is_ordered_back).take(ORDERS_MAX) {
+        let rolled_back =
+            facts.fleet.0.iter().filter(|(_, member)| facts.rollout.rolls_back(&member.standing.upgrade));
+        due.extend(rolled_back.filter(|(_, member)| member.is_off));
+        for (id, member) in due.into_iter().filter(|(_, member)| !member.has_rollback_order).take(ORDERS_MAX)
+        {
             decision.step(
                 subject.clone().key(format!("{id:?}")),
                 Step::Order(id.clone(), member.standing.upgrade.clone()),
@@ -200,8 +201,12 @@ impl Part for Retreat {
                 return Err(Failure::Transient(format!("this controller cannot go back while {reason}")));
             }
         }
-        api::merge(&role.objects(&cx.client), name, json!({"metadata": {"annotations": {GO_BACK: upgrade}}}))
-            .await?;
+        api::merge(
+            &role.objects(&cx.client),
+            name,
+            json!({"metadata": {"annotations": {ROLLBACK_ORDER: upgrade}}}),
+        )
+        .await?;
         Ok(())
     }
 }
@@ -209,7 +214,7 @@ impl Part for Retreat {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::operation::machine_release::Standing;
+    use crate::operation::machine_release::MachineRelease;
     use crate::upgrade::fleet::Member;
 
     /// The view of `c1` after the Plan was deleted.
@@ -222,7 +227,10 @@ mod tests {
             let role = if name == "w" { Role::Worker } else { Role::Controller };
             (
                 (role, name.clone()),
-                Member { standing: Standing { runs, upgrade, ..Standing::default() }, ..Member::default() },
+                Member {
+                    standing: MachineRelease { runs, upgrade, ..MachineRelease::default() },
+                    ..Member::default()
+                },
             )
         };
         let fleet = Fleet(machines.iter().map(member).collect());
@@ -239,20 +247,20 @@ mod tests {
     #[test]
     fn half_an_upgrade_goes_back_with_the_workers_first_and_the_controllers_in_turn() {
         for (stage, upgraded, expected) in [
-            (Stage::Running, &["c0"][..], &["stage: Withdrawn"][..]),
+            (Stage::Running, &["c0"][..], &["stage: RollingBack"][..]),
             (Stage::Running, &["c0", "c1", "w"], &["stage: Ended"]),
             (Stage::Ended, &["c1"], &[]),
-            (Stage::Withdrawn, &["c1", "w"], &["Order((Worker", "on c1, w"]),
-            (Stage::Withdrawn, &["c0", "c1"], &["on c0, c1"]),
-            (Stage::Withdrawn, &["c1"], &["Order((Controller", "on c1"]),
-            (Stage::Withdrawn, &[], &[]),
+            (Stage::RollingBack, &["c1", "w"], &["Order((Worker", "on c1, w"]),
+            (Stage::RollingBack, &["c0", "c1"], &["on c0, c1"]),
+            (Stage::RollingBack, &["c1"], &["Order((Controller", "on c1"]),
+            (Stage::RollingBack, &[], &[]),
         ] {
-            Decision::of::<Retreat>(facts(stage, upgraded)).assert(expected);
+            Decision::of::<ClusterRollback>(facts(stage, upgraded)).assert(expected);
         }
-        Decision::of::<Retreat>(Facts { waited: Duration::ZERO, ..facts(Stage::Running, &["c0"]) })
+        Decision::of::<ClusterRollback>(Facts { waited: Duration::ZERO, ..facts(Stage::Running, &["c0"]) })
             .assert(&[]);
         let mut kept = facts(Stage::Running, &["c0"]);
         kept.rollout.keeps = true;
-        Decision::of::<Retreat>(kept).assert(&["stage: Ended"]);
+        Decision::of::<ClusterRollback>(kept).assert(&["stage: Ended"]);
     }
 }

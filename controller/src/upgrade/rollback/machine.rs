@@ -5,7 +5,7 @@ use worker::host::paths::Paths;
 use crate::config::release::Kubernetes;
 use crate::datastore::moves::Moves;
 use crate::datastore::skew::Evidence;
-use crate::operation::upgrade_record::Record;
+use crate::operation::upgrade_record::UpgradeRecord;
 use crate::plan::programs::Program;
 use crate::upgrade::Installed;
 use crate::upgrade::artifacts::examine;
@@ -13,7 +13,7 @@ use crate::upgrade::artifacts::expected::{Expected, Older};
 
 /// The reason why the previous file or its Kubernetes would not start on the data of the controller that runs here.
 async fn skew(paths: &Paths) -> Option<String> {
-    let Record { from, installed, .. } = Record::read(paths).ok()??;
+    let UpgradeRecord { from, installed, .. } = UpgradeRecord::read(paths).ok()??;
     if let Some(target) = Moves::in_use(paths) {
         return Some(format!(
             "{from} may not follow the move of the datastore: {}; then restart k0s",
@@ -27,12 +27,13 @@ async fn skew(paths: &Paths) -> Option<String> {
     Evidence::in_datastore(paths).await.ok()?.refusal(&previous)
 }
 
-/// The reason why it would certainly not start. An operator who goes back by hand may accept other risks.
+/// The reason why it would certainly not start. An operator who rolls back by hand may accept other risks.
 pub async fn refusal(paths: &Paths, installed: &Installed) -> Option<String> {
     if let Some(reason) = skew(paths).await {
         return Some(reason);
     }
-    let file = Some(installed.previous()).filter(|file| file.is_file() && !Record::is_on_trial(paths))?;
+    let file =
+        Some(installed.previous()).filter(|file| file.is_file() && !UpgradeRecord::is_on_trial(paths))?;
     let reason = examine::configuration(&file, paths)
         .await
         .err()

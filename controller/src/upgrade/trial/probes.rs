@@ -17,7 +17,7 @@ use worker::host::paths::Paths;
 use worker::role::readiness::diagnosis::CHECK_LABEL;
 
 use crate::cluster::context::Context;
-use crate::config::ClusterConfig;
+use crate::config::K0sConfig;
 use crate::datastore::skew;
 use crate::health::check::{self, Summary};
 use crate::kubernetes::reconcile::{Failure, api};
@@ -44,7 +44,7 @@ pub type AddOns = BTreeMap<String, i64>;
 #[derive(Clone)]
 pub struct Prober {
     pub paths: Paths,
-    pub config: Arc<ClusterConfig>,
+    pub config: Arc<K0sConfig>,
 }
 
 #[derive(Clone)]

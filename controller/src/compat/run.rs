@@ -1,0 +1,3 @@
+//! Released items of `controller::run`.
+
+pub use crate::run::ControllerOptions as Options;
