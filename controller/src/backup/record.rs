@@ -8,10 +8,9 @@ use worker::status::Reach;
 use worker::status::problems::Problem;
 
 use crate::datastore::client::Client;
+use crate::operation::record::Record;
 
 pub const KEY: &str = "/k0s/backup/record";
-/// Attempts to change a record that others change, too.
-const ATTEMPTS_MAX: usize = 10;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -67,25 +66,12 @@ pub struct Report {
 
 impl BackupRecord {
     pub async fn read(datastore: &Client) -> io::Result<BackupRecord> {
-        Ok(BackupRecord::with_version(datastore).await?.0)
-    }
-
-    async fn with_version(datastore: &Client) -> io::Result<(BackupRecord, i64)> {
-        let Some(stored) = datastore.get(KEY).await? else { return Ok(Default::default()) };
-        Ok((serde_json::from_slice(&stored.value)?, stored.mod_revision))
+        Ok(Record::in_datastore(datastore.clone(), KEY).read().await?.0)
     }
 
     /// Writes nothing if `change` changes nothing.
     pub async fn update<T>(datastore: &Client, change: impl Fn(&mut BackupRecord) -> T) -> io::Result<T> {
-        for _ in 0..ATTEMPTS_MAX {
-            let (old, version) = BackupRecord::with_version(datastore).await?;
-            let mut new = old.clone();
-            let outcome = change(&mut new);
-            if new == old || datastore.replace(KEY, version, serde_json::to_vec(&new)?).await? {
-                return Ok(outcome);
-            }
-        }
-        Err(io::Error::other("other controllers keep changing the record of the backups"))
+        Record::in_datastore(datastore.clone(), KEY).update(change).await
     }
 
     /// Notes that the target has the link of a series. Returns false if that is not the pending one.

@@ -28,6 +28,13 @@ const PAGE_KEYS: i64 = 16;
 #[derive(Debug, Clone)]
 pub struct Client(Channel);
 
+/// The condition of a write that a key was last changed at this revision, which is 0 if it does not exist.
+#[derive(Debug, Clone, Copy)]
+pub struct Unchanged {
+    pub key: &'static str,
+    pub revision: i64,
+}
+
 pub fn failed(status: Status) -> io::Error {
     io::Error::other(format!("the datastore does not answer: {}", status.message()))
 }
@@ -100,19 +107,29 @@ impl Client {
 
     /// Writes the key if it was last changed at `revision`, which is 0 for a new one. Returns true if it did.
     pub async fn replace(&self, key: &str, revision: i64, value: Vec<u8>) -> io::Result<bool> {
-        let key = Bytes::from(key.to_owned());
-        let unchanged = Compare {
-            key: key.clone(),
+        self.replace_if(key, revision, value, &[]).await
+    }
+
+    /// As `replace`, in one transaction that also compares the keys in `others`.
+    pub(crate) async fn replace_if(
+        &self,
+        key: &str,
+        revision: i64,
+        value: Vec<u8>,
+        others: &[Unchanged],
+    ) -> io::Result<bool> {
+        let compare = |key: &str, revision| Compare {
+            key: key.to_owned().into(),
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
             target_union: Some(TargetUnion::ModRevision(revision)),
             ..Compare::default()
         };
-        let put =
-            request_op::Request::RequestPut(PutRequest { key, value: value.into(), ..PutRequest::default() });
+        let others = others.iter().map(|other| compare(other.key, other.revision));
+        let put = PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() };
         let request = TxnRequest {
-            compare: vec![unchanged],
-            success: vec![RequestOp { request: Some(put) }],
+            compare: others.chain([compare(key, revision)]).collect(),
+            success: vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }],
             failure: Vec::new(),
         };
         Ok(self.keys().txn(request).await.map_err(failed)?.into_inner().succeeded)

@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 use worker::host::paths::Paths;
 
+use super::record::Record;
 use crate::config::Datastore;
-use crate::datastore::client::{Client, failed};
+use crate::datastore::client::{Client, Unchanged, failed};
 use crate::datastore::members::Place;
 use crate::datastore::moves::Target;
 pub use crate::datastore::moves::{KEY, MoveState};
@@ -100,7 +101,7 @@ pub struct Report {
 pub struct Seen {
     pub record: Option<MoveRecord>,
     /// Of the record's last change; 0 if there is none.
-    version: i64,
+    pub version: i64,
     /// Those for this record, by controller.
     pub reports: BTreeMap<String, Report>,
     pub revision: i64,
@@ -185,9 +186,10 @@ impl Board {
         }
     }
 
-    /// Returns false if the record has changed since it was seen.
-    pub async fn replace(&self, seen: &Seen, record: &MoveRecord) -> Result<bool> {
-        Ok(answer(self.client.replace(KEY, seen.version, serde_json::to_vec(record)?)).await??)
+    /// Returns false if the record has changed since it was seen, or if one of `others` has changed.
+    pub async fn replace(&self, seen: &Seen, record: &MoveRecord, others: &[Unchanged]) -> Result<bool> {
+        let stored = Record::in_datastore(self.client.clone(), KEY);
+        Ok(answer(stored.replace(seen.version, record, others)).await??)
     }
 
     /// Changes the state of a move if it is still in flight. Returns the store's record afterwards.
@@ -210,7 +212,7 @@ impl Board {
                 state => state.clone(),
             };
             let record = MoveRecord { state, ..record };
-            if self.replace(&seen, &record).await? {
+            if self.replace(&seen, &record, &[]).await? {
                 return Ok(Some(record));
             }
         }

@@ -20,7 +20,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use worker::host::causes::with_causes;
 
-pub use self::store::{RotationStore, Version};
+pub use self::store::{KEY, RotationStore};
 use crate::pki::journal::{Id, Journal, Stage};
 use crate::pki::seal::Seal;
 use crate::pki::succession::{Key, Successor, fingerprint};

@@ -104,7 +104,7 @@ impl Move {
                 sealed: Secrets { target: target.clone(), ca: ca.map(|ca| [ca.pem.certificate, ca.pem.key]) }
                     .seal(paths)?,
             };
-            ensure!(board.replace(&seen, &record).await?, "another move has begun at the same moment");
+            ensure!(board.replace(&seen, &record, &[]).await?, "another move has begun at the same moment");
             record.id
         };
         watch(board, id).await?;

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use super::workloads::{Node, Workloads};
 use crate::cluster::leases::PREFIX;
-use crate::operation::rotation_record::{Phase, Replaced, RotationRecord, Version};
+use crate::operation::record::Version;
+use crate::operation::rotation_record::{Phase, Replaced, RotationRecord};
 use crate::pki::journal::Stage;
 
 /// Seconds without a lease or a sign of life after which a controller loses its turn.
