@@ -7,4 +7,5 @@ pub(crate) mod probe;
 pub(crate) mod record;
 pub(crate) mod rollout;
 pub(crate) mod rotation_record;
+pub(crate) mod turns;
 pub(crate) mod upgrade_record;

@@ -16,6 +16,7 @@ pub use crate::kubernetes::resources::plan::ATTEMPT;
 use crate::kubernetes::resources::plan::{
     self as resource, Platforms, Progress, Roles, State, Status, Target, TargetState,
 };
+use crate::operation::turns::{self, Turn};
 use crate::upgrade::HEALTHY_WITHIN;
 use crate::upgrade::download::Source;
 use crate::upgrade::preflight::Kind;
@@ -259,12 +260,6 @@ impl Command {
     }
 }
 
-impl State {
-    pub fn is_final(self) -> bool {
-        !matches!(self, State::SchedulableWait | State::Schedulable)
-    }
-}
-
 impl Status {
     pub fn settle(&mut self) {
         let mut states =
@@ -341,23 +336,31 @@ impl Progress {
 
     /// The targets that are in flight or may begin, by their place.
     pub fn due(&self, concurrent: usize, is_reopened: bool) -> Vec<(Role, usize)> {
-        let is_open =
-            |target: &Target| matches!(target.state, TargetState::SignalPending | TargetState::SignalSent);
-        let (role, room) = match self.targets(Role::Controller).iter().any(is_open) {
-            _ if self.state.is_final() => return Vec::new(),
-            true => (Role::Controller, 1),
-            false => (Role::Worker, concurrent),
+        if self.state.is_final() {
+            return Vec::new();
+        }
+        let may_begin = is_reopened || !self.has(TargetState::SignalApplyFailed);
+        let controllers = self.targets(Role::Controller).iter().enumerate().map(|(n, target)| {
+            let progress = match target.state {
+                TargetState::SignalPending => turns::Progress::Waiting,
+                TargetState::SignalSent => turns::Progress::Restarting,
+                _ => turns::Progress::Done,
+            };
+            turns::Controller::new((Role::Controller, n), progress)
+        });
+        match turns::next(controllers) {
+            Turn::Taken(place) => return vec![place],
+            Turn::Next(place) if may_begin => return vec![place],
+            Turn::Next(_) | Turn::Blocked(_) => return Vec::new(),
+            Turn::Finished => {}
+        }
+        let workers = |state| {
+            let all = self.targets(Role::Worker).iter().enumerate();
+            all.filter(move |(_, target)| target.state == state).map(|(n, _)| (Role::Worker, n))
         };
-        let places = |state| {
-            self.targets(role)
-                .iter()
-                .enumerate()
-                .filter(move |(_, target)| target.state == state)
-                .map(move |(n, _)| (role, n))
-        };
-        let mut due: Vec<_> = places(TargetState::SignalSent).collect();
-        if is_reopened || !self.has(TargetState::SignalApplyFailed) {
-            due.extend(places(TargetState::SignalPending).take(room.saturating_sub(due.len())));
+        let mut due: Vec<_> = workers(TargetState::SignalSent).collect();
+        if may_begin {
+            due.extend(workers(TargetState::SignalPending).take(concurrent.saturating_sub(due.len())));
         }
         due
     }

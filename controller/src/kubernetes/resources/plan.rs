@@ -188,3 +188,9 @@ pub enum TargetState {
     #[serde(other)]
     SignalApplyFailed,
 }
+
+impl State {
+    pub fn is_final(self) -> bool {
+        !matches!(self, State::SchedulableWait | State::Schedulable)
+    }
+}

@@ -9,6 +9,7 @@ use super::workloads::{Node, Workloads};
 use crate::cluster::leases::PREFIX;
 use crate::operation::record::Version;
 use crate::operation::rotation_record::{Phase, Replaced, RotationRecord};
+use crate::operation::turns::{self, Controller, Progress, Rank, Turn};
 use crate::pki::journal::Stage;
 
 /// Seconds without a lease or a sign of life after which a controller loses its turn.
@@ -100,8 +101,16 @@ fn controller_in_turn(record: &mut RotationRecord, running: &[String], now: i64)
     let is_at_work = |(name, sign): &(String, i64)| {
         lags(name) && (running.contains(name) || now - sign < CONTROLLER_SILENT_MAX)
     };
-    let next = running.iter().find(|name| lags(name)).map(|name| (name.clone(), now));
-    record.controller = record.controller.clone().filter(is_at_work).or(next);
+    let at_work = record.controller.clone().filter(is_at_work);
+    let restarting = at_work.iter().map(|(name, _)| Controller::new(name, Progress::Restarting));
+    let waiting = running.iter().filter(|name| lags(name)).map(|name| Controller {
+        rank: if running.last() == Some(name) { Rank::Last } else { Rank::Ordinary },
+        ..Controller::new(name, Progress::Waiting)
+    });
+    record.controller = match turns::next(restarting.chain(waiting)) {
+        Turn::Next(name) => Some((name.clone(), now)),
+        Turn::Taken(_) | Turn::Blocked(_) | Turn::Finished => at_work,
+    };
     Some(record.controller.clone()?.0)
 }
 

@@ -79,6 +79,7 @@ fn advance(
     } else if !facts.discovered.is_empty() {
         for (at, discovered) in facts.discovered.clone() {
             targets::enter(discovered, &plan.commands[at], &mut status.commands[at], &facts.now);
+            targets::order_controllers(&plan.commands[at], &facts.fleet, &mut status.commands[at]);
         }
     } else if staging::is_due(plan, status, &facts.rollout) {
         staging::advance(facts, (object, plan), status, decision);

@@ -9,7 +9,8 @@ use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::plan::{
     Discovery, Machines, Progress, State, Target, TargetState, Targets,
 };
-use crate::upgrade::fleet;
+use crate::operation::turns::Rank;
+use crate::upgrade::fleet::{self, Fleet};
 use crate::upgrade::plan::Command;
 use crate::upgrade::signal::Role;
 
@@ -24,6 +25,18 @@ pub fn platform(machine: &ObjectMeta) -> String {
     let label =
         |name: &str| machine.labels.as_ref().and_then(|labels| labels.get(name)).map_or("", String::as_str);
     format!("{}-{}", label("kubernetes.io/os"), label("kubernetes.io/arch"))
+}
+
+/// Puts the controllers into the order of their turns: that of the Plan's own list, or else by name with a witness last.
+pub fn order_controllers(command: &Command, fleet: &Fleet, progress: &mut Progress) {
+    let discovery = command.targets.controllers.as_ref().map(|controllers| &controllers.discovery);
+    let listed = discovery.and_then(|discovery| discovery.r#static.as_ref()?.nodes.as_ref());
+    progress.targets_mut(Role::Controller).sort_by_cached_key(|target| {
+        let place = listed.and_then(|names| names.iter().position(|name| *name == target.name));
+        let is_witness =
+            fleet.0.get(&(Role::Controller, target.name.clone())).is_some_and(|member| member.is_witness);
+        (place, if is_witness { Rank::Last } else { Rank::Ordinary })
+    });
 }
 
 pub async fn discover(client: &Client, command: &Command) -> kube::Result<Discovered> {
@@ -118,4 +131,32 @@ pub async fn list(client: &Client, role: Role, selection: ListParams) -> kube::R
         ..machine.metadata
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+    use crate::upgrade::fleet::Member;
+    use crate::upgrade::plan::Plan;
+
+    #[test]
+    fn controllers_follow_the_plans_list_or_else_a_witness_comes_last() {
+        let witness = Member { is_witness: true, ..Member::default() };
+        let fleet = Fleet([((Role::Controller, "a".to_owned()), witness)].into());
+        for (discovery, expected) in
+            [(json!({"selector": {}}), "bca"), (json!({"static": {"nodes": ["c", "a", "b"]}}), "cab")]
+        {
+            let update = json!({"targets": {"controllers": {"discovery": discovery}}});
+            let plan = Plan::of(&from_value(json!({"spec": {"commands": [{"k0supdate": update}]}})).unwrap());
+            let found = json!({"k0supdate": {"controllers": [{"name": "a"}, {"name": "b"}, {"name": "c"}]}});
+            let mut progress: Progress = from_value(found).unwrap();
+            order_controllers(&plan.commands[0], &fleet, &mut progress);
+            assert_eq!(
+                String::from_iter(progress.targets(Role::Controller).iter().map(|target| &*target.name)),
+                expected
+            );
+        }
+    }
 }

@@ -4,19 +4,19 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::ConfigMap;
-use tokio::time::{Instant, sleep};
 
 use crate::cluster::context::{Context, SYSTEM};
 use crate::datastore::skew;
 use crate::kubernetes::api_servers;
 use crate::kubernetes::reconcile::{Cache, Decision, Failure, Part, Subject, Watches, named};
+use crate::operation::turns::{self, Controller, Patience, Progress};
 use crate::plan::emulation::Served;
 
 const SUBJECT: &str = "emulated release";
-/// Time for another controller's turn. It may be down.
-const TURN_WITHIN: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const PATIENCE: Patience =
+    Patience { turn_within: Duration::from_secs(120), look_every: Duration::from_secs(2) };
 
 pub struct EmulationEnd {
     cx: Context,
@@ -36,7 +36,7 @@ impl EmulationEnd {
 impl Part for EmulationEnd {
     type Facts = bool;
     type Step = ();
-    const WITHIN: Duration = TURN_WITHIN.saturating_mul(30);
+    const WITHIN: Duration = PATIENCE.turn_within.saturating_mul(30);
 
     fn subject(&self) -> Subject {
         Subject::warning(SUBJECT)
@@ -53,15 +53,17 @@ impl Part for EmulationEnd {
     }
 
     async fn act(&self, (): &()) -> Result<(), Failure> {
-        let (cx, own) = (&self.cx, &self.cx.own.spec.api);
-        for (_, url) in api_servers::urls(&cx.client, own).await?.range(..own.address) {
-            let end = Instant::now() + TURN_WITHIN;
-            while Served::at(&cx.settings.paths, url).await.is_none_or(Served::emulates)
-                && Instant::now() < end
-            {
-                sleep(LOOK_EVERY).await;
-            }
-        }
+        let cx = &self.cx;
+        let own = cx.own.spec.api.address;
+        let servers = api_servers::urls(&cx.client, &cx.own.spec.api).await?;
+        let look = || {
+            join_all(servers.range(..=own).map(|(address, url)| async move {
+                let has_ended =
+                    Served::at(&cx.settings.paths, url).await.is_some_and(|served| !served.emulates());
+                Controller::new(*address, if has_ended { Progress::Done } else { Progress::Waiting })
+            }))
+        };
+        turns::wait(&own, PATIENCE, look).await;
         tracing::info!("all controllers have the new release: restarting the components without emulation");
         cx.setup.emulated.send_replace(None);
         Ok(())

@@ -1,7 +1,7 @@
 //! Rolls the cluster back when a Plan has failed or was deleted half way: the workers first, then one controller at a time.
 //!
 //! Every controller runs this, because the leader may by then be of a release that cannot. They come to the same decisions, and each
-//! gives only itself the order, when the others are healthy. No node is drained: its pods keep running.
+//! gives the order only to itself or to a witness, when the others are healthy. No node is drained: its pods keep running.
 
 use std::time::Duration;
 
@@ -14,10 +14,11 @@ use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Wat
 use crate::kubernetes::resources::plan::{self as resource, State};
 use crate::operation::machine_release::ROLLBACK_ORDER;
 use crate::operation::rollout::{self, Rollout, Stage};
+use crate::operation::turns::{self, Rank};
 use crate::upgrade::autopilot::{checks, events, rights};
 use crate::upgrade::context::Context;
-use crate::upgrade::fleet::{self, Fleet, Id};
-use crate::upgrade::plan::{KEEP, Plan};
+use crate::upgrade::fleet::{self, Fleet, Id, Member};
+use crate::upgrade::plan::{self, KEEP, Plan};
 use crate::upgrade::signal::Role;
 
 const SUBJECT: &str = "upgrade of the cluster";
@@ -127,6 +128,22 @@ fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Ro
     }
 }
 
+/// The controller to which this one gives the order now: itself, or a witness, which does not run this part. A witness comes first,
+/// because the previous release may give it no order.
+fn controller_in_turn<'a>(controllers: Vec<(&'a Id, &'a Member)>, own: &str) -> Option<(&'a Id, &'a Member)> {
+    let described = controllers.into_iter().map(|(id, member)| turns::Controller {
+        name: (id, member),
+        progress: if member.has_rollback_order {
+            turns::Progress::Restarting
+        } else {
+            turns::Progress::Waiting
+        },
+        rank: if member.is_witness { Rank::Ordinary } else { Rank::Last },
+        fault: None,
+    });
+    turns::next(described).holder().filter(|(id, member)| id.1 == own || member.is_witness)
+}
+
 impl Part for ClusterRollback {
     type Facts = Facts;
     type Step = Step;
@@ -167,8 +184,7 @@ impl Part for ClusterRollback {
         let (controllers, mut due): (Vec<_>, Vec<_>) =
             to_roll_back.into_iter().partition(|(id, _)| id.0 == Role::Controller);
         if due.is_empty() || facts.waited > WORKERS_BACK_WITHIN {
-            let first = controllers.into_iter().min_by_key(|(_, member)| !member.has_rollback_order);
-            due.extend(first.filter(|(id, _)| id.1 == facts.own));
+            due.extend(controller_in_turn(controllers, &facts.own));
         }
         // No controller may be left to give the order when such a worker is switched on.
         let rolled_back =
@@ -215,7 +231,6 @@ impl Part for ClusterRollback {
 mod tests {
     use super::*;
     use crate::operation::machine_release::MachineRelease;
-    use crate::upgrade::fleet::Member;
 
     /// The view of `c1` after the Plan was deleted.
     fn facts(stage: Stage, upgraded: &[&str]) -> Facts {
@@ -262,5 +277,16 @@ mod tests {
         let mut kept = facts(Stage::Running, &["c0"]);
         kept.rollout.keeps = true;
         Decision::of::<ClusterRollback>(kept).assert(&["stage: Ended"]);
+    }
+
+    #[test]
+    fn a_witness_gets_its_order_from_the_controllers_before_they_roll_back() {
+        let mut facts = facts(Stage::RollingBack, &["c1"]);
+        let controller = facts.fleet.0[&(Role::Controller, "c1".to_owned())].clone();
+        facts
+            .fleet
+            .0
+            .insert((Role::Controller, "witness".to_owned()), Member { is_witness: true, ..controller });
+        Decision::of::<ClusterRollback>(facts).assert(&["Order((Controller, \"witness\")", "on c1, witness"]);
     }
 }
