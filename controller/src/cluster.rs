@@ -39,7 +39,7 @@ use crate::kubernetes::reconcile::{self, Memory};
 use context::{Context, Controller};
 pub use desired::Desired;
 use desired::{Census, ObjectState};
-pub(crate) use leases::{Roster, all_running};
+pub(crate) use leases::{Roster, all_running, too_old};
 pub use settings::ControllerSettings;
 pub(crate) use settings::Setup;
 

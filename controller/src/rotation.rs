@@ -2,6 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | `begin` | Checks whether a rotation may begin, makes the new keys, and writes the record. |
 //! | `leader` | Gives each controller, system pod and node its turn in a rotation of certificates and CAs. |
 //! | `own_keys` | Takes this controller's turn. |
 //! | `certificates` | Issues this controller's certificates, and renews them before they expire. |
@@ -9,6 +10,7 @@
 //!
 //! `operation::rotation_record` has the phases and their invariant, and `pki` has the files.
 
+pub(crate) mod begin;
 pub(crate) mod certificates;
 pub(crate) mod leader;
 pub(crate) mod own_keys;

@@ -10,6 +10,7 @@
 pub mod agent;
 pub(crate) mod artifacts;
 pub(crate) mod autopilot;
+pub(crate) mod by_hand;
 pub(crate) mod context;
 pub mod download;
 pub(crate) mod fleet;
@@ -153,20 +154,6 @@ pub struct Upgrade {
 
 impl Upgrade {
     /// Gets the new file and examines it. Nothing that runs is changed.
-    pub async fn prepare(
-        paths: &Paths,
-        installed: Installed,
-        wanted: &Wanted,
-    ) -> Result<Upgrade, UpgradeError> {
-        Upgrade::prepare_with(
-            &Fetcher::direct(paths),
-            installed,
-            wanted,
-            Older::by_version(wanted.version.as_deref().unwrap_or_default()),
-        )
-        .await
-    }
-
     pub(crate) async fn prepare_with(
         fetcher: &Fetcher<'_>,
         installed: Installed,
@@ -174,7 +161,7 @@ impl Upgrade {
         older: Older,
     ) -> Result<Upgrade, UpgradeError> {
         let paths = fetcher.paths;
-        let lock = lock(&installed, paths)?;
+        let lock = lock(&installed)?;
         if UpgradeRecord::read(paths)?.is_some_and(|record| record.state == UpgradeState::Trial) {
             return Err(UpgradeError::Refused(
                 "another upgrade is on trial: wait for its end, or end it with `k0s upgrade --rollback`"
@@ -264,12 +251,17 @@ impl Drop for Upgrade {
     }
 }
 
-fn lock(installed: &Installed, paths: &Paths) -> Result<File, UpgradeError> {
+/// For callers that have not passed the gate: a program that uses this crate, and a machine whose Plan is led by an earlier release.
+pub(crate) fn refuse_own_rotation(paths: &Paths) -> Result<(), UpgradeError> {
     if paths.pki(crate::pki::journal::FILE).exists() {
         return Err(UpgradeError::Refused(
             "a rotation of keys is in flight: end it first, as `k0s certificate status` shows".to_owned(),
         ));
     }
+    Ok(())
+}
+
+fn lock(installed: &Installed) -> Result<File, UpgradeError> {
     let file = File::open(&installed.0).map_err(FileError::on("open", &installed.0))?;
     file.try_lock().map_err(|_| {
         UpgradeError::Refused(
@@ -278,27 +270,6 @@ fn lock(installed: &Installed, paths: &Paths) -> Result<File, UpgradeError> {
         )
     })?;
     Ok(file)
-}
-
-/// Ends a trial, or else puts the previous file back. A running k0s must be restarted afterwards.
-pub fn roll_back(paths: &Paths, installed: &Installed) -> Result<(), UpgradeError> {
-    roll_back_because(paths, installed, upgrade_record::BY_HAND.to_owned())
-}
-
-fn roll_back_because(paths: &Paths, installed: &Installed, reason: String) -> Result<(), UpgradeError> {
-    let _lock = lock(installed, paths)?;
-    let record = UpgradeRecord::read(paths)?;
-    if let Some(UpgradeRecord { state: UpgradeState::RolledBack, from, to, .. }) = &record {
-        return Err(UpgradeError::Refused(format!("this machine has already gone back from {to} to {from}")));
-    }
-    if record.as_ref().is_none_or(|record| record.state != UpgradeState::Trial) {
-        let previous = installed.previous();
-        if !previous.is_file() {
-            return Err(UpgradeError::Refused(format!("there is no {} to go back to", previous.display())));
-        }
-        rename(&previous, &installed.0)?;
-    }
-    Ok(record.map_or(Ok(()), |record| note_rollback(paths, record, reason))?)
 }
 
 fn note_rollback(paths: &Paths, record: UpgradeRecord, reason: String) -> Result<(), FileError> {

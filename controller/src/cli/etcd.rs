@@ -17,6 +17,9 @@ use super::{LogFlags, PathFlags};
 use crate::config::{self, Datastore, Source};
 use crate::datastore::members::{Alarm, Group, Member, Members, MembersError, Progress};
 use crate::datastore::{self, Standing};
+use crate::operation::gate::Operation;
+use crate::operation::permit;
+use crate::operation::survey::Surveyor;
 
 /// Time for this controller to notice that it was removed.
 const LEFT_WITHIN: Duration = Duration::from_secs(5);
@@ -133,8 +136,8 @@ impl Etcd {
     pub fn run(self) -> anyhow::Result<()> {
         self.logs.install();
         let located = instance::locate(self.paths.choices())?;
-        let storage = located.config(&Source::Default)?.spec.storage;
-        let datastore = storage.datastore(&located.paths.data_dir)?;
+        let spec = located.config(&Source::Default)?.spec;
+        let datastore = spec.datastore(&located.paths.data_dir)?;
         let own_address = match &datastore {
             Datastore::Raft { peer_address, .. } => peer_address.clone(),
             Datastore::ExternalEtcd(_) => bail!("command 'k0s etcd' does not support external etcd cluster"),
@@ -156,7 +159,9 @@ impl Etcd {
                 EtcdCommand::MemberList { output } => member_list(&members, output).await,
                 EtcdCommand::Leave { peer_address } => {
                     let address = peer_address.unwrap_or(own_address);
-                    leave(&members, &address, &datastore, &located.paths).await
+                    let remove = |_| leave(&members, &address, &datastore, &located.paths);
+                    members.status().await.map_err(|error| unanswered(&located, error.into()))?;
+                    permit::with(&Surveyor::of(&located.paths, &spec), Operation::Leave, remove).await?
                 }
                 EtcdCommand::Reconnect { addresses } => reconnect(&members, &addresses, &located.paths).await,
                 EtcdCommand::Status { output } => status(&members, output).await,

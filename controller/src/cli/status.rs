@@ -1,5 +1,7 @@
 //! `k0s status` and `k0s status components`.
 
+use std::time::Duration;
+
 use anyhow::Context;
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
@@ -9,6 +11,12 @@ use worker::status::{self, client};
 
 use super::instance::{self, Located};
 use super::{LogFlags, PathFlags};
+use crate::config::Source;
+use crate::operation::gate::InFlight;
+use crate::operation::survey::Surveyor;
+
+/// The status must come soon also from a cluster that hangs.
+const OPERATIONS_READ_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub struct Status {
@@ -39,6 +47,15 @@ pub enum Format {
     Yaml,
 }
 
+/// The output of `k0s status`.
+#[derive(Serialize)]
+struct Document {
+    #[serde(flatten)]
+    status: status::Extended,
+    #[serde(rename = "Operations", skip_serializing_if = "Vec::is_empty")]
+    operations: Vec<InFlight>,
+}
+
 impl Status {
     pub fn run(self) -> anyhow::Result<()> {
         self.logs.install();
@@ -50,11 +67,22 @@ impl Status {
 }
 
 fn node(paths: PathFlags, format: Option<Format>) -> anyhow::Result<()> {
-    let status = extended(&instance::locate(paths.choices())?)?;
+    let located = instance::locate(paths.choices())?;
+    let status = extended(&located)?;
+    let operations = if status.status.role == "controller" { operations(&located)? } else { Vec::new() };
+    let status = Document { status, operations };
     super::print(&match format {
         None => plain(&status),
         Some(format) => format.write(&status)?,
     })
+}
+
+/// The operations in flight, as far as their records can be read at once. The status names the part that does not answer.
+fn operations(located: &Located) -> anyhow::Result<Vec<InFlight>> {
+    // The running k0s may be of another release, whose configuration this one refuses.
+    let Ok(config) = located.config(&Source::Default) else { return Ok(Vec::new()) };
+    let surveyor = Surveyor::of(&located.paths, &config.spec);
+    Ok(super::runtime()?.block_on(surveyor.read(OPERATIONS_READ_WITHIN)).running)
 }
 
 /// Status of the k0s that was located.
@@ -71,7 +99,8 @@ fn ask(located: &Located, path: &str) -> anyhow::Result<Bytes> {
     answer.map_err(|error| located.unanswered(error))
 }
 
-fn plain(status::Extended { status, holders, reach }: &status::Extended) -> String {
+fn plain(Document { status, operations }: &Document) -> String {
+    let status::Extended { status, holders, reach } = status;
     let mut text = format!(
         "Version: {}\nProcess ID: {}\nRole: {}\nWorkloads: {}\nSingleNode: {}\n",
         status.version, status.pid, status.role, status.workloads, status.single_node
@@ -88,6 +117,7 @@ fn plain(status::Extended { status, holders, reach }: &status::Extended) -> Stri
     text.extend(
         holders.iter().map(|(address, holder)| format!("Virtual address: {address} is held by {holder}\n")),
     );
+    text.extend(operations.iter().map(|operation| format!("Operation: {operation}\n")));
     text += &status.ready.map(|ready| format!("Ready: {ready}\n")).unwrap_or_default();
     text + &status.problems.iter().map(problem).collect::<String>()
 }

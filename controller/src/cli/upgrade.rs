@@ -16,14 +16,17 @@ use super::instance::{self, Located};
 use super::{LogFlags, PathFlags};
 use crate::backup;
 use crate::config::release::Kubernetes;
-use crate::config::{GoDuration, HostAddresses, release};
-use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
+use crate::config::{self, GoDuration, HostAddresses, release};
+use crate::operation::survey::Surveyor;
+use crate::operation::upgrade_record::{BY_HAND, UpgradeRecord, UpgradeState};
 use crate::upgrade::artifacts::bundles::Bundle;
 use crate::upgrade::artifacts::expected::Older;
 use crate::upgrade::artifacts::fetch::Fetcher;
+use crate::upgrade::by_hand::{ByHand, Change};
 use crate::upgrade::download::Source;
 use crate::upgrade::preflight::Kind;
 use crate::upgrade::rollback::machine;
+use crate::upgrade::trial::probes::Prober;
 use crate::upgrade::{self, Installed, Wanted, guard};
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -60,8 +63,11 @@ pub struct Upgrade {
     /// Go on in spite of these findings
     #[arg(long, value_name = "CHECK,…", value_delimiter = ',')]
     ignore: Vec<Kind>,
+    /// Upgrade this controller although another one is being upgraded; the datastore may lose its quorum meanwhile
+    #[arg(long)]
+    force: bool,
     /// Go back to the k0s from before the last upgrade
-    #[arg(long, conflicts_with_all = ["source", "sha256", "no_trial", "images", "dry_run", "ignore"])]
+    #[arg(long, conflicts_with_all = ["source", "sha256", "no_trial", "images", "dry_run", "ignore", "force"])]
     rollback: bool,
     /// With --rollback, on a controller: take all machines back
     #[arg(long, requires = "rollback", conflicts_with = "source")]
@@ -97,14 +103,7 @@ impl Upgrade {
                     let within = super::controller::positive("--timeout", self.timeout)?;
                     cluster::roll_back(&checks::prober(&located)?, &installed, within).await
                 }
-                None => {
-                    if let Some(reason) = machine::refusal(&located.paths, &installed).await {
-                        bail!(reason);
-                    }
-                    upgrade::roll_back(&located.paths, &installed)?;
-                    eprintln!("{} is the k0s from before the last upgrade again", installed.0.display());
-                    restart(&located.paths, running).await
-                }
+                None => roll_back(&located, &installed, running).await,
             }
         })
     }
@@ -129,9 +128,12 @@ impl Upgrade {
             }
             None => upgrade.images(&fetcher, &new.source).await?,
         };
+        let change = if self.force { Change::ForcedUpgrade } else { Change::Upgrade };
+        let by_hand = by_hand(located, running.as_ref(), change);
         if upgrade.is_installed() {
-            return self.repeat(&installed, &version, bundle, paths, running).await;
+            return self.repeat(&installed, &version, bundle, &by_hand, running).await;
         }
+        by_hand.check().await?;
         let is_checked = running.is_some() && !self.no_trial;
         let is_controller = running.as_ref().is_some_and(|status| status.role == "controller");
         let prober = (is_checked && is_controller).then(|| checks::prober(located)).transpose()?;
@@ -150,19 +152,27 @@ impl Upgrade {
             bundle.install().await?;
         }
         if self.no_trial || !paths.data_dir.exists() {
-            upgrade.install_without_trial()?;
-            eprintln!("installed {version} as {}", installed.0.display());
-            return restart(paths, running).await;
-        }
-        if let Some(prober) = &prober {
-            match backup::configuration(&prober.config, &HostAddresses::detect()?, &paths.data_dir) {
-                Some(configuration) => upgrade.take_backup(configuration).await?,
-                None => tracing::warn!("no backup is taken of an external etcd"),
-            }
+            let install = async {
+                upgrade.install_without_trial()?;
+                eprintln!("installed {version} as {}", installed.0.display());
+                restart(paths, running).await
+            };
+            return by_hand.carry_out(install).await?;
         }
         let id = format!("command {:016x}", rand::random::<u64>());
-        before.write(paths, &id)?;
-        upgrade.begin_trial(&id, within)?;
+        let begin_trial = async {
+            if let Some(prober) = &prober {
+                match backup::configuration(&prober.config, &HostAddresses::detect()?, &paths.data_dir) {
+                    Some(configuration) => upgrade.take_backup(configuration).await?,
+                    None => tracing::warn!("no backup is taken of an external etcd"),
+                }
+            }
+            before.write(paths, &id)?;
+            upgrade.begin_trial(&id, within)?;
+            by_hand.publish_trial().await;
+            anyhow::Ok(())
+        };
+        by_hand.carry_out(begin_trial).await??;
         let Some(running) = running else {
             eprintln!(
                 "k0s is not running: its next start tries {version}, and installs it when it is healthy"
@@ -175,43 +185,20 @@ impl Upgrade {
             self.timeout,
             release::K0S
         );
-        let _bar = progress::waiting("waiting for the end of the trial");
-        let deadline = Instant::now() + within + 2 * RESTART_WITHIN;
-        loop {
-            sleep(LOOK_EVERY).await;
-            match UpgradeRecord::read(paths)?
-                .filter(|record| record.id == id)
-                .context("another upgrade has replaced this one")?
-            {
-                UpgradeRecord { state: UpgradeState::Trial, .. } if Instant::now() < deadline => {}
-                UpgradeRecord { state: UpgradeState::Trial, .. } => {
-                    bail!("the trial has not ended: see `k0s status`; it goes on when k0s starts")
-                }
-                UpgradeRecord { state: UpgradeState::RolledBack, from, reason, .. } => {
-                    wait_for_answer(paths, None).await?;
-                    bail!("{version} has failed its trial, and {from} runs again: {reason}");
-                }
-                UpgradeRecord { state: UpgradeState::Installed, .. } => {
-                    let is_new_minor = Kubernetes::parse(&version)
-                        .is_some_and(|new| new.minor > Kubernetes::default().minor);
-                    if is_new_minor && let Some(prober) = &prober {
-                        prober.await_end_of_emulation(RESTART_WITHIN).await;
-                        let end = Instant::now() + RESTART_WITHIN;
-                        while upgrade::status(paths).await.as_ref().and_then(upgrade::illness).is_some()
-                            && Instant::now() < end
-                        {
-                            sleep(LOOK_EVERY).await;
-                        }
-                        eprintln!(
-                            "upgraded to {version}; once all controllers have it, a rollback needs `k0s restore --replace` with the backup from before the upgrade"
-                        );
-                    } else {
-                        eprintln!("upgraded to {version}; `k0s upgrade --rollback` goes back");
-                    }
-                    return Ok(());
-                }
+        wait_for_trial(paths, &id, within).await?;
+        by_hand.publish_trial().await;
+        let is_new_minor =
+            Kubernetes::parse(&version).is_some_and(|new| new.minor > Kubernetes::default().minor);
+        match prober.filter(|_| is_new_minor) {
+            Some(prober) => {
+                wait_for_end_of_emulation(&prober).await;
+                eprintln!(
+                    "upgraded to {version}; once all controllers have it, a rollback needs `k0s restore --replace` with the backup from before the upgrade"
+                );
             }
+            None => eprintln!("upgraded to {version}; `k0s upgrade --rollback` goes back"),
         }
+        Ok(())
     }
 
     /// Does what may be left to do for a binary that is already installed: its images, and the restart of a k0s of another release.
@@ -220,7 +207,7 @@ impl Upgrade {
         installed: &Installed,
         version: &str,
         bundle: Option<Bundle>,
-        paths: &Paths,
+        by_hand: &ByHand<'_>,
         running: Option<Status>,
     ) -> anyhow::Result<()> {
         eprintln!(
@@ -234,11 +221,67 @@ impl Upgrade {
             bundle.install().await?;
             eprintln!("installed the images");
         }
-        let outdated = running.filter(|running| running.version != version);
-        if let Some(running) = &outdated {
-            eprintln!("restarting k0s, which still runs {}", running.version);
+        let Some(outdated) = running.filter(|running| running.version != version) else { return Ok(()) };
+        eprintln!("k0s still runs {}, so it must restart", outdated.version);
+        by_hand.carry_out(restart(by_hand.paths, Some(outdated))).await?
+    }
+}
+
+async fn roll_back(located: &Located, installed: &Installed, running: Option<Status>) -> anyhow::Result<()> {
+    let paths = &located.paths;
+    let by_hand = by_hand(located, running.as_ref(), Change::Rollback);
+    let roll_back = async {
+        if let Some(reason) = machine::refusal(paths, installed).await {
+            bail!(reason);
         }
-        restart(paths, outdated).await
+        machine::roll_back(paths, installed, BY_HAND.to_owned())?;
+        eprintln!("{} is the k0s from before the last upgrade again", installed.0.display());
+        restart(paths, running).await
+    };
+    // This cancels an operation, and begins none.
+    if UpgradeRecord::is_on_trial(paths) {
+        return roll_back.await;
+    }
+    by_hand.carry_out(roll_back).await?
+}
+
+fn by_hand<'a>(located: &'a Located, running: Option<&Status>, change: Change) -> ByHand<'a> {
+    let controller = running.filter(|status| status.role == "controller");
+    let config = controller.and_then(|_| located.config(&config::Source::Default).ok());
+    ByHand {
+        paths: &located.paths,
+        change,
+        surveyor: config.map(|config| Surveyor::of(&located.paths, &config.spec)),
+    }
+}
+
+/// Fails unless the trial with this id passes.
+async fn wait_for_trial(paths: &Paths, id: &str, within: Duration) -> anyhow::Result<()> {
+    let _bar = progress::waiting("waiting for the end of the trial");
+    let deadline = Instant::now() + within + 2 * RESTART_WITHIN;
+    while Instant::now() < deadline {
+        sleep(LOOK_EVERY).await;
+        let record = UpgradeRecord::read(paths)?.filter(|record| record.id == id);
+        match record.context("another upgrade has replaced this one")? {
+            UpgradeRecord { state: UpgradeState::Trial, .. } => {}
+            UpgradeRecord { state: UpgradeState::Installed, .. } => return Ok(()),
+            UpgradeRecord { state: UpgradeState::RolledBack, from, to, reason, .. } => {
+                wait_for_answer(paths, None).await?;
+                bail!("{to} has failed its trial, and {from} runs again: {reason}");
+            }
+        }
+    }
+    bail!("the trial has not ended: see `k0s status`; it goes on when k0s starts")
+}
+
+/// The components restart once more when all controllers have the new minor release.
+async fn wait_for_end_of_emulation(prober: &Prober) {
+    prober.await_end_of_emulation(RESTART_WITHIN).await;
+    let end = Instant::now() + RESTART_WITHIN;
+    while upgrade::status(&prober.paths).await.as_ref().and_then(upgrade::illness).is_some()
+        && Instant::now() < end
+    {
+        sleep(LOOK_EVERY).await;
     }
 }
 

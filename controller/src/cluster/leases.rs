@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -13,9 +12,9 @@ use tokio::time::Instant;
 
 use super::desired::Census;
 use super::settings::ControllerSettings;
-pub use crate::kubernetes::api_servers::{ADDRESS, LABELS, NODE, PREFIX};
-use crate::kubernetes::api_servers::{is_in_use, was_renewed_lately};
-use crate::kubernetes::reconcile::leadership::{NAMESPACE, Sighting, WATCH_FOR, holder};
+use crate::kubernetes::api_servers::{self, WITH_WITNESSES, is_in_use, was_renewed_lately};
+pub use crate::kubernetes::api_servers::{ADDRESS, LABELS, NODE, ON_TRIAL, PREFIX};
+use crate::kubernetes::reconcile::leadership::{LEASE, NAMESPACE, Sighting, WATCH_FOR, holder};
 use crate::kubernetes::reconcile::{Memory, api};
 
 /// Upstream's name of the lease whose holder leads; its first user was the endpoint reconciler.
@@ -26,15 +25,12 @@ pub const BACKUP: &str = "k0s-backup";
 pub const WORKER_CONFIG: &str = "k0s-worker-config-1.";
 /// Annotation of a lease whose controller has seen another one run.
 pub const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
-/// Annotation that says whether the controller is trying an upgrade. Release 100 does not write it.
-pub const ON_TRIAL: &str = "k0s.k0sproject.io/on-trial";
 
 /// Annotation with the result of [`lease`] for the controller that has, or last had, the lease.
 pub const KEY: &str = "k0s.k0sproject.io/controller";
 
 /// The component in the labels of a witness's lease, which keeps it from those who look for API servers.
 pub const WITNESS: &str = "witness";
-const WITH_WITNESSES: &str = "app.kubernetes.io/component in (controller,witness),app.kubernetes.io/name=k0s";
 
 /// The machine of a controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,8 +117,10 @@ impl Roster {
         if !self.has_peers {
             return Ok(Some(Vec::new()));
         }
-        let (mut all, now) =
-            (selected(&Api::namespaced(client.clone(), NAMESPACE), self.selector).await?, Instant::now());
+        let (mut all, now) = (
+            api_servers::leases(&Api::namespaced(client.clone(), NAMESPACE), self.selector).await?,
+            Instant::now(),
+        );
         // A machine that has changed its role has two, of which the later counts.
         all.sort_by_key(|lease| {
             std::cmp::Reverse(lease.spec.as_ref().and_then(|spec| Some(spec.renew_time.as_ref()?.0)))
@@ -138,24 +136,48 @@ impl Roster {
 }
 
 pub async fn list(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
-    selected(leases, LABELS).await
+    api_servers::leases(leases, LABELS).await
 }
 
 /// The leases of all machines that have the cluster's keys.
 pub async fn with_witnesses(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
-    selected(leases, WITH_WITNESSES).await
+    api_servers::leases(leases, WITH_WITNESSES).await
 }
 
 /// The leases of the controllers of upstream's k0s that have run in the last minutes. They may have no labels.
 pub async fn of_upstream(client: &Client) -> kube::Result<Vec<Lease>> {
-    let mut all = selected(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
+    let mut all = api_servers::leases(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
     all.retain(|lease| !lease.annotations().contains_key(NODE) && was_renewed_lately(lease));
     Ok(all)
 }
 
+/// The reason why a running controller could not take part in a rotation or a move.
+pub async fn too_old(client: &Client) -> kube::Result<Option<String>> {
+    if let Some(machine) = of_upstream(client).await?.iter().find_map(machine) {
+        return Ok(Some(format!(
+            "the controller {} runs upstream's k0s, or an old release: upgrade it first",
+            machine.node
+        )));
+    }
+    let all = with_witnesses(&Api::namespaced(client.clone(), NAMESPACE)).await?;
+    let runs = |lease: &Lease| {
+        let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
+        renewed.is_some_and(|renewed| Timestamp::now() < renewed.0 + LEASE)
+    };
+    // A sole controller does not renew its lease, and is of the command's release.
+    let old =
+        all.iter().find(|lease| all.len() > 1 && runs(lease) && !lease.annotations().contains_key(ON_TRIAL));
+    Ok(old.map(|lease| {
+        format!(
+            "the controller {} has a release that cannot take part: upgrade it first",
+            lease.name_any().trim_start_matches(PREFIX)
+        )
+    }))
+}
+
 /// The names of all controllers, upstream's too. Fails if one is stopped.
 pub async fn all_running(client: &Client) -> anyhow::Result<Vec<String>> {
-    let all = selected(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
+    let all = api_servers::leases(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
     let (running, stopped): (Vec<_>, Vec<_>) = all.iter().partition(|lease| is_in_use(lease));
     // A machine whose address has changed has several leases, and a sole controller does not renew its own.
     let node = |lease: &Lease| lease.annotations().get(NODE).cloned().unwrap_or_else(|| lease.name_any());
@@ -169,12 +191,6 @@ pub async fn all_running(client: &Client) -> anyhow::Result<Vec<String>> {
         );
     }
     Ok(running.into_iter().map(node).collect())
-}
-
-async fn selected(leases: &Api<Lease>, selector: &str) -> kube::Result<Vec<Lease>> {
-    let labelled = leases.list(&ListParams::default().labels(selector)).await?;
-    // A node can give its own lease these labels, but not such a name.
-    Ok(labelled.into_iter().filter(|lease| lease.name_any().starts_with(PREFIX)).collect())
 }
 
 /// Counts this controller and those with a lease in force. `others` has their leases as they were seen before.
@@ -243,7 +259,6 @@ pub fn machine(lease: &Lease) -> Option<Machine> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kubernetes::reconcile::leadership::LEASE;
 
     fn held(identity: &str, renewed: i64) -> Lease {
         let renewed = format!("{:.6}", Timestamp::from_second(renewed).unwrap());

@@ -62,6 +62,11 @@ impl Release {
         self.number < Some(100)
     }
 
+    /// `+k0s.101` is the first release that takes part in a rotation of keys.
+    pub(crate) fn follows_rotations(self) -> bool {
+        self.number >= Some(101)
+    }
+
     pub fn parse(text: &str) -> Option<Release> {
         let text = text.trim().trim_start_matches('v');
         let (version, build) = text.split_once('+').unwrap_or((text, ""));

@@ -33,6 +33,9 @@ use crate::datastore::InUse;
 use crate::datastore::members::{Members, MembersError, Place};
 use crate::kubernetes::api_client::ClientError;
 use crate::kubernetes::election::Elections;
+use crate::operation::gate::Operation;
+use crate::operation::permit;
+use crate::operation::survey::Surveyor;
 use crate::os::https::{self, PerAddress};
 use crate::pki::{Bundle, leaves};
 
@@ -85,10 +88,17 @@ pub struct JoinApi {
 
 struct Service {
     settings: Settings,
-    /// Replaces the storage and the members of `settings`, which a move changes.
-    in_use: OnceLock<(watch::Receiver<InUse>, Members)>,
+    controller: OnceLock<Controller>,
     /// Held while a member is added. It remembers a member that has not started yet, and when it was first seen so.
     addition: tokio::sync::Mutex<Option<(u64, Instant)>>,
+}
+
+/// The running controller behind the join API.
+pub(crate) struct Controller {
+    /// Replaces the storage of the settings, which a move changes.
+    pub in_use: watch::Receiver<InUse>,
+    pub members: Members,
+    pub surveyor: Surveyor,
 }
 
 /// Reason for which no member was added.
@@ -102,12 +112,12 @@ impl JoinApi {
         let port = settings.port;
         let listener =
             https::listen(settings.address, port).await.map_err(|source| ListenError { port, source })?;
-        let service = Service { settings, in_use: OnceLock::new(), addition: Default::default() };
+        let service = Service { settings, controller: OnceLock::new(), addition: Default::default() };
         Ok(JoinApi { listener, service: Arc::new(service) })
     }
 
-    pub(crate) fn following(self, in_use: watch::Receiver<InUse>, members: Members) -> JoinApi {
-        self.service.in_use.get_or_init(|| (in_use, members));
+    pub(crate) fn following(self, controller: Controller) -> JoinApi {
+        self.service.controller.get_or_init(|| controller);
         self
     }
 
@@ -145,8 +155,8 @@ impl Service {
     }
 
     async fn answer(&self, request: Request<Incoming>, client: SocketAddr) -> Response<Full<Bytes>> {
-        let (storage, members, is_upstream) = match self.in_use.get() {
-            Some((in_use, members)) => {
+        let (storage, members, is_upstream) = match self.controller.get() {
+            Some(Controller { in_use, members, .. }) => {
                 let in_use = in_use.borrow();
                 (in_use.datastore.kind(), in_use.is_raft().then_some(members), in_use.is_upstream)
             }
@@ -183,18 +193,26 @@ impl Service {
                 return plain(StatusCode::SERVICE_UNAVAILABLE, "the Kubernetes API does not answer yet");
             }
         }
-        if members.is_none() && !is_upstream && storage.is_shared() && self.in_use.get().is_some() {
+        if members.is_none() && !is_upstream && storage.is_shared() && self.controller.get().is_some() {
             // The only member of a raft group held none before its move.
             self.settings.elections.require().await;
         }
-        match members {
-            _ if is_upstream => plain(
+        if is_upstream {
+            return plain(
                 StatusCode::CONFLICT,
                 "the datastore is still upstream's etcd: first run `k0s datastore move --to raft`",
-            ),
-            Some(members) if expected == Method::POST => self.add_member(members, request, client).await,
-            _ => self.authorities(storage, &token, client),
+            );
         }
+        let admit = async {
+            match members {
+                Some(members) if expected == Method::POST => self.add_member(members, request, client).await,
+                _ => self.authorities(storage, &token, client),
+            }
+        };
+        let Some(controller) = self.controller.get() else { return admit.await };
+        // With this status, the joining controller tries again.
+        let admitted = permit::with(&controller.surveyor, Operation::Join, |_| admit).await;
+        admitted.unwrap_or_else(|refusal| plain(StatusCode::SERVICE_UNAVAILABLE, &refusal.to_string()))
     }
 
     fn authorities(

@@ -14,14 +14,26 @@ use crate::kubernetes::reconcile::leadership::{NAMESPACE, holder};
 
 /// Selects the lease that each controller has of its own.
 pub const LABELS: &str = "app.kubernetes.io/component=controller,app.kubernetes.io/name=k0s";
+/// Selects the leases of witnesses, too.
+pub const WITH_WITNESSES: &str =
+    "app.kubernetes.io/component in (controller,witness),app.kubernetes.io/name=k0s";
 /// Upstream's prefix of the leases' names.
 pub const PREFIX: &str = "k0s-ctrl-";
 /// Annotations with the name that the controller's machine has as a node, and with its `spec.api.address`.
 pub const NODE: &str = "k0s.k0sproject.io/node";
 pub const ADDRESS: &str = "k0s.k0sproject.io/address";
+/// Annotation that says whether the controller is trying an upgrade. Release 100 does not write it.
+pub const ON_TRIAL: &str = "k0s.k0sproject.io/on-trial";
 
 /// Leaves room for clocks that differ.
 const UNUSED_AFTER: Duration = Duration::from_secs(300);
+
+/// The controllers' leases that match a label selector.
+pub async fn leases(all: &Api<Lease>, selector: &str) -> kube::Result<Vec<Lease>> {
+    let labelled = all.list(&ListParams::default().labels(selector)).await?;
+    // A node can give its own lease these labels, but not such a name.
+    Ok(labelled.into_iter().filter(|lease| lease.name_any().starts_with(PREFIX)).collect())
+}
 
 /// False if the controller has given it up, or has not renewed it for minutes.
 pub fn is_in_use(lease: &Lease) -> bool {

@@ -238,3 +238,21 @@ pub async fn with_newest_client<F: Future<Output = Infallible>>(
         }
     }
 }
+
+/// Repeats `attempt` until it succeeds, for work outside of a part. Its failures are shown by the same rule as those of a part.
+pub async fn until_ok<T, F: Future<Output = Result<T, Failure>>>(
+    subject: Subject,
+    attempt: impl Fn() -> F,
+) -> T {
+    let mut failures = Streak::new(subject, RETRY);
+    loop {
+        let begun = Instant::now();
+        match attempt().await {
+            Ok(result) => {
+                failures.end();
+                return result;
+            }
+            Err(failure) => sleep(failures.add(&failure, begun)).await,
+        }
+    }
+}

@@ -41,7 +41,8 @@ use crate::join::api::JoinApi;
 use crate::join::entry::Wanted;
 use crate::kubernetes::api_client;
 use crate::kubernetes::election::Elections;
-use crate::moving::{Keeper, Route, Site};
+use crate::moving::{self, Keeper, Route, Site};
+use crate::operation::survey::Surveyor;
 use crate::operation::upgrade_record::UpgradeRecord;
 use crate::os::accounts::{Account, Accounts};
 use crate::os::blocking::blocking;
@@ -225,9 +226,13 @@ impl Node {
         let settings = facts::of_cluster(options, facts);
         let elections = settings.elections.clone();
         if options.serves_join_api() && !is_sole {
-            let (api, members) =
-                (join_api(options, elections.clone()).await?, Members::of(&options.paths.datastore_socket()));
-            self.tasks.spawn("join API", api.following(self.in_use.subscribe(), members).run());
+            let controller = join::api::Controller {
+                in_use: self.in_use.subscribe(),
+                members: Members::of(&options.paths.datastore_socket()),
+                surveyor: Surveyor::of(&options.paths, &options.config.spec),
+            };
+            let api = join_api(options, elections.clone()).await?;
+            self.tasks.spawn("join API", api.following(controller).run());
         }
 
         let config = Arc::new(options.config.clone());

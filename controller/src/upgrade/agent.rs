@@ -372,6 +372,7 @@ impl Agent {
         tracing::info!("getting {} for the Plan {}", file.version, signal.plan_id);
         let (fetcher, wanted) = (self.fetcher(signal).await, Agent::wanted(file, &self.paths)?);
         let prepare = async {
+            super::refuse_own_rotation(&self.paths)?;
             let upgrade =
                 Upgrade::prepare_with(&fetcher, installed, &wanted, Older::by_version(&file.version)).await?;
             if let Some(bundle) = upgrade.images(&fetcher, &wanted.source).await? {

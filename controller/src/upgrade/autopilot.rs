@@ -105,7 +105,12 @@ impl Part for Pilot {
                     .filter(|(_, id, _)| id.0 == Role::Controller)
                     .map(|(_, id, _)| id.1)
                     .collect();
-                facts.unready = checks::unhealthy_controller(&self.cx, &names).await?;
+                if staging::restarts_controllers(&facts.fleet, plan, status) {
+                    facts.unready = checks::conflict_of_plan(&self.cx).await?;
+                }
+                if facts.unready.is_none() {
+                    facts.unready = checks::unhealthy_controller(&self.cx, &names).await?;
+                }
             }
             self.recall(plan, status, &mut facts);
         }
@@ -276,7 +281,8 @@ impl Pilot {
                     .map(|file| &file.version));
                 let unready = match (role, release) {
                     (Role::Worker, Some(release)) => checks::older_server(&self.cx, id, release).await?,
-                    _ => checks::unhealthy_controller(&self.cx, controllers).await?,
+                    (Role::Worker, None) => None,
+                    (Role::Controller, _) => checks::obstacle_to_turn(&self.cx, name, controllers).await?,
                 };
                 let obstacle = match (unready, node) {
                     (None, Some(node)) => self.drain(id, &node, new.healthy_within()).await?,

@@ -21,6 +21,7 @@ mod monitoring;
 mod moves;
 mod node_names;
 mod one_file;
+mod operations;
 mod ordinary_user;
 mod parts;
 mod pods;

@@ -24,7 +24,7 @@ pub fn sha256(file: &Path) -> String {
 }
 
 /// A file that passes every check before the switch, and then runs this command instead of a node.
-fn broken(dir: &Path, name: &str, command: &str) -> PathBuf {
+pub fn broken(dir: &Path, name: &str, command: &str) -> PathBuf {
     let file = dir.join(name);
     fs::write(
         &file,

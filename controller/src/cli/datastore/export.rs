@@ -14,7 +14,10 @@ use crate::config::{Datastore, peer_url};
 use crate::datastore::client::Client;
 use crate::datastore::members::Members;
 use crate::datastore::{existing, secrets};
+use crate::operation::gate::Operation;
 use crate::operation::move_record::PREFIX;
+use crate::operation::permit;
+use crate::operation::survey::Surveyor;
 use crate::os::blocking::blocking;
 
 #[derive(Debug, Args)]
@@ -34,7 +37,8 @@ impl Export {
             matches!(datastore, Datastore::Raft { .. }),
             "etcd needs the addresses and the CA of a raft group: first run `k0s datastore move --to raft`"
         );
-        board.refuse_in_flight().await?;
+        let surveyor = Surveyor::of(paths, spec);
+        permit::check(&surveyor, Operation::Export).await?;
         let keyring = secrets::KeyringStore::of(paths)?.read().await?;
         ensure!(
             keyring.is_none_or(|(keyring, _)| keyring.writer.is_none() && keyring.is_settled()),
@@ -56,7 +60,7 @@ impl Export {
         ensure!(!self.file.exists(), "{file} exists: name a new file");
         let mut partial =
             tempfile::NamedTempFile::new_in(directory).with_context(|| format!("cannot write {file}"))?;
-        board.fence().await?;
+        permit::with(&surveyor, Operation::Export, |_| board.fence()).await??;
         let save = async {
             backup::check_current(paths).await?;
             let partial = blocking(move || {

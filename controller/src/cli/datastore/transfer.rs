@@ -6,23 +6,26 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use tokio::time::{Instant, sleep};
+use worker::host::paths::Paths;
 use worker::host::progress;
 
 use super::Controller;
 use crate::cli::instance::Located;
 use crate::cli::print;
 use crate::cluster;
-use crate::config::{Datastore, Kine, PEER_PORT, Secret, Source, StorageType, hidden_in};
+use crate::config::{ClusterSpec, Datastore, Kine, PEER_PORT, Secret, Source, StorageType, hidden_in};
 use crate::datastore::existing;
 use crate::datastore::members::Members;
 use crate::datastore::moves::Target;
 use crate::kubernetes::api_client;
 use crate::kubernetes::resources::etcd_member::EtcdMember;
 use crate::moving::Site;
+use crate::operation::gate::Operation;
 use crate::operation::move_record::{Board, MoveRecord, MoveState, Secrets, Step};
-use crate::operation::rotation_record;
+use crate::operation::permit::{self, Permit};
+use crate::operation::rotation_record::RotationStore;
+use crate::operation::survey::Surveyor;
 use crate::pki::member;
-use crate::rotation::leader::survey;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Longer than the controllers wait for each other.
@@ -73,14 +76,12 @@ impl Move {
         let to = if target.data_source.is_empty() { new.kind().to_string() } else { place.clone() };
         let arrived =
             seen.record.as_ref().filter(|record| record.state == MoveState::Arrived && record.to == to);
-        let id = if let Some(record) = in_flight {
-            ensure!(
-                (&record.to, record.is_dry_run) == (&to, self.dry_run),
-                "a move to {} is in flight: wait for its end, or give --cancel",
-                record.to
-            );
+        let is_moving = in_flight.is_some();
+        let id = if let Some(record) =
+            in_flight.filter(|record| (&record.to, record.is_dry_run) == (&to, self.dry_run))
+        {
             record.id
-        } else if existing::place(&old, paths) == place && !is_upstream {
+        } else if existing::place(&old, paths) == place && !is_upstream && !is_moving {
             let Some(record) =
                 arrived.filter(|_| seen.reports.values().any(|report| report.step != Step::Done))
             else {
@@ -88,6 +89,8 @@ impl Move {
             };
             record.id
         } else {
+            let surveyor = Surveyor::of(paths, spec);
+            permit::check(&surveyor, Operation::Move).await?;
             let controllers = self.check(controller, &old, &new).await?;
             let is_raft = matches!(new, Datastore::Raft { .. });
             // Upstream's etcd keeps its CA, which all controllers have.
@@ -104,7 +107,16 @@ impl Move {
                 sealed: Secrets { target: target.clone(), ca: ca.map(|ca| [ca.pem.certificate, ca.pem.key]) }
                     .seal(paths)?,
             };
-            ensure!(board.replace(&seen, &record, &[]).await?, "another move has begun at the same moment");
+            let write = async |permit: Permit| {
+                if matches!(old, Datastore::ExternalEtcd(_)) && !self.dry_run {
+                    copy_rotation_record(paths, spec).await?;
+                }
+                board.replace(&seen, &record, &permit.unchanged).await
+            };
+            if !permit::with(&surveyor, Operation::Move, write).await?? {
+                permit::check(&surveyor, Operation::Move).await?;
+                bail!("another operation has begun at the same moment: repeat the command");
+            }
             record.id
         };
         watch(board, id).await?;
@@ -161,7 +173,7 @@ impl Move {
             "the external etcd takes no writes after the move: confirm with --no-other-clients that only this cluster uses it"
         );
         let client = api_client::admin(paths, &spec.api)?;
-        if let Some(reason) = survey::obstacle(&client).await.context("the Kubernetes API must answer")? {
+        if let Some(reason) = cluster::too_old(&client).await.context("the Kubernetes API must answer")? {
             bail!(reason);
         }
         let controllers = match old {
@@ -187,18 +199,18 @@ impl Move {
             "SQLite is for one controller, and the cluster has {}: remove the others first",
             controllers.join(", ")
         );
-        let (rotation, version) = rotation_record::RotationStore::of(paths, spec).read().await?;
-        ensure!(
-            rotation.phase == rotation_record::Phase::Done,
-            "keys are being rotated: end that first, as `k0s certificate status` shows"
-        );
-        if is_external && version > 0 && !self.dry_run {
-            // Our storages keep this record under a key, not in a Secret.
-            let store = rotation_record::RotationStore::in_datastore(paths);
-            store.replace(store.read().await?.1, &rotation).await?;
-        }
         Ok(controllers)
     }
+}
+
+/// Our storages keep the record of the last rotation under a key, and an external etcd has it in a Secret.
+async fn copy_rotation_record(paths: &Paths, spec: &ClusterSpec) -> anyhow::Result<()> {
+    let (rotation, version) = RotationStore::of(paths, spec).read().await?;
+    if version > 0 {
+        let store = RotationStore::in_datastore(paths);
+        store.replace(store.read().await?.1, &rotation).await?;
+    }
+    Ok(())
 }
 
 /// Shows the progress until the move has ended on all controllers.

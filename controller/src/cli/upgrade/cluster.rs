@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -10,18 +10,15 @@ use worker::host::progress;
 
 use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::plan::{self as resource, State};
-use crate::operation::rollout::{Rollout, Stage};
-use crate::operation::upgrade_record::{BY_HAND, UpgradeRecord};
+use crate::operation::rollout::Rollout;
+use crate::operation::upgrade_record::BY_HAND;
 use crate::upgrade::Installed;
 use crate::upgrade::fleet::{self, Fleet};
 use crate::upgrade::plan::Plan;
-use crate::upgrade::rollback::machine;
-use crate::upgrade::signal::Role;
+use crate::upgrade::rollback::begin;
 use crate::upgrade::trial::probes::Prober;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A node may name any id, and a shorter one would be the beginning of other machines' ids.
-const ID_BYTES_MIN: usize = 24;
 const REFUSED: &str = "the cluster cannot go back, and nothing was changed";
 
 /// `within` is the time for each machine.
@@ -31,19 +28,8 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
     let (fleet, mut rollout) = read.context(
         "this controller's API does not answer: use another, or leave out --cluster on each machine",
     )?;
-    let object =
-        api::optional(resource::Plan::api(&client).get(crate::kubernetes::resources::plan::NAME).await)?;
     if fleet.to_roll_back(&rollout).is_empty() {
-        rollout = rollback_record(&fleet, &rollout, object.as_ref()).context(REFUSED)?;
-        if let Some(reason) = fleet.point_of_no_return(&client, &rollout).await? {
-            bail!("{REFUSED}: {reason}");
-        }
-        if UpgradeRecord::read(&prober.paths)?.is_some_and(|own| {
-            own.state == crate::operation::upgrade_record::UpgradeState::Installed && rollout.covers(&own.id)
-        }) {
-            machine::examine(&prober.paths, installed).await.map_err(anyhow::Error::msg).context(REFUSED)?;
-        }
-        rollout.write(&client).await.context("cannot record it: run this again")?;
+        rollout = begin::record_rollback(prober, installed, &fleet, &rollout).await.context(REFUSED)?;
     }
     let _bar = progress::waiting("taking the cluster back");
     let (mut left, mut since) = (String::new(), Instant::now());
@@ -76,41 +62,6 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
         }
     }
     bail!("the cluster goes on without this command, but still waits for {left}: see `k0s status` there")
-}
-
-/// The record that rolls back a running Plan, or else the upgrades that have brought the newest release.
-fn rollback_record(
-    fleet: &Fleet,
-    last: &Rollout,
-    object: Option<&resource::Plan>,
-) -> anyhow::Result<Rollout> {
-    ensure!(
-        fleet.of_role(Role::Controller).next().is_some(),
-        "it runs without Autopilot: run `k0s upgrade --rollback` on each machine"
-    );
-    let plan = object.map(Plan::of);
-    let mut next =
-        plan.as_ref().map_or(last.clone(), |plan| last.continued_by(&plan.attempt, plan.upgrade()));
-    let is_running =
-        object.is_some_and(|object| object.status.as_ref().is_none_or(|status| !status.state.is_final()));
-    if !is_running || plan.is_some_and(|plan| plan.is_reopened) {
-        let newest = fleet.0.values().filter_map(|member| member.release()).max();
-        if fleet.upgraded(&next).iter().any(|(_, member)| member.release() != newest) {
-            next.upgrades.clear();
-        }
-        for ((role, name), member) in fleet.0.iter().filter(|(_, member)| member.release() == newest) {
-            let stays = format!("{name} has no upgrade to {} that it could take back", member.standing.runs);
-            match (member.standing.upgrade.as_str(), role) {
-                ("", Role::Controller) => bail!("{stays}: apply a Plan for the earlier release"),
-                ("", Role::Worker) => tracing::warn!("{stays}"),
-                (upgrade, _) if upgrade.len() < ID_BYTES_MIN => tracing::warn!("{stays}"),
-                (upgrade, _) if next.covers(upgrade) => {}
-                (upgrade, _) => next.upgrades.push(upgrade.to_owned()),
-            }
-        }
-        ensure!(!fleet.upgraded(&next).is_empty(), "no machine has an upgrade that it could take back");
-    }
-    Ok(Rollout { stage: Stage::RollingBack, reason: BY_HAND.to_owned(), ..next })
 }
 
 /// A leader of release 100 does not read the record.

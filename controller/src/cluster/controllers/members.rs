@@ -19,6 +19,9 @@ use crate::kubernetes::reconcile::{Decision, Describe, Failure, Part, Subject, W
 use crate::kubernetes::resources::control_node::ControlNode;
 use crate::kubernetes::resources::etcd_member::{EtcdMember, Spec, Status};
 use crate::kubernetes::resources::now;
+use crate::operation::gate::Operation;
+use crate::operation::permit;
+use crate::operation::survey::Surveyor;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 const SUCCESS: &str = "Success";
@@ -29,6 +32,7 @@ pub struct EtcdMembers {
     control_nodes: Api<ControlNode>,
     leases: Api<Lease>,
     members: Members,
+    surveyor: Surveyor,
 }
 
 pub struct Facts {
@@ -129,6 +133,7 @@ impl EtcdMembers {
             control_nodes: ControlNode::api(&cx.client),
             leases: cx.within(NAMESPACE),
             members: Members::of(&cx.settings.paths.datastore_socket()),
+            surveyor: Surveyor::of(&cx.settings.paths, &cx.own.spec),
         }
     }
 
@@ -157,7 +162,9 @@ impl EtcdMembers {
         if member.id == status.leader {
             self.members.wait_for_other_leader(member.id).await.ok();
         }
-        self.members.remove(member.id).await.map_err(failure)?;
+        let removed_now =
+            permit::with(&self.surveyor, Operation::Leave, |_| self.members.remove(member.id)).await;
+        removed_now.map_err(|refusal| Failure::Transient(refusal.to_string()))?.map_err(failure)?;
         tracing::info!("removed the controller {} from the datastore, as its EtcdMember asks", member.name);
         Ok(self.record_removal(object, &removed(object, &now())).await?)
     }

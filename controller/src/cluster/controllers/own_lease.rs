@@ -25,6 +25,8 @@ use crate::operation::upgrade_record::UpgradeRecord;
 use crate::virtual_address::SEVERAL_HOLDERS;
 
 const SUBJECT: &str = "lease of this controller";
+/// Other operations wait until the lease shows that the trial has ended.
+const TRIAL_RENEWED_EVERY: Duration = Duration::from_secs(1);
 
 pub struct Controllers {
     cx: Context,
@@ -40,6 +42,7 @@ pub struct Facts {
     census: Census,
     published: Option<Census>,
     are_elections_spared: bool,
+    is_on_trial: bool,
     /// A virtual address of this controller, and another machine that holds it.
     rival: Option<(String, String)>,
 }
@@ -118,6 +121,7 @@ impl Part for Controllers {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
+        let is_on_trial = UpgradeRecord::is_on_trial(&self.cx.settings.paths);
         if self.cx.setup.is_witness {
             // Nothing here depends on the number of controllers.
             let census = Census { running: 0, has_had_several: false };
@@ -127,6 +131,7 @@ impl Part for Controllers {
                 census,
                 published: Some(census),
                 are_elections_spared: false,
+                is_on_trial,
                 rival: None,
             });
         }
@@ -144,11 +149,12 @@ impl Part for Controllers {
             rival: self.rival(&all),
             published: self.cx.desired.borrow().census,
             are_elections_spared: self.cx.settings.elections.are_spared(),
+            is_on_trial,
         })
     }
 
     fn decide(
-        Facts { name, census, published, are_elections_spared, rival }: Facts,
+        Facts { name, census, published, are_elections_spared, is_on_trial, rival }: Facts,
         decision: &mut Decision<Step>,
     ) {
         if let Some((address, other)) = rival {
@@ -165,7 +171,8 @@ impl Part for Controllers {
         if are_elections_spared {
             decision.step(Subject::warning("leases of the components"), Step::Announce);
         }
-        decision.again_after = (!are_elections_spared || census.running > 1).then_some(RENEW_EVERY);
+        let pause = if is_on_trial { TRIAL_RENEWED_EVERY } else { RENEW_EVERY };
+        decision.again_after = (!are_elections_spared || census.running > 1).then_some(pause);
     }
 
     async fn act(&self, step: &Step) -> Result<(), Failure> {
@@ -197,6 +204,7 @@ mod tests {
             (2, true, &["Publish", "Renew", "Announce"], true),
         ] {
             let decision = Decision::of::<Controllers>(Facts {
+                is_on_trial: false,
                 name: String::new(),
                 rival: None,
                 census: census(running),

@@ -1,9 +1,7 @@
-//! Asks the cluster what stands in the way of a rotation, and what still depends on the old keys. Only reads.
+//! Asks the cluster what still depends on the old keys. Only reads.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use jiff::Timestamp;
-use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
@@ -11,10 +9,9 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::workloads;
-use crate::cluster::leases::{self, NODE, ON_TRIAL, PREFIX};
+use crate::cluster::leases::{self, NODE};
 use crate::kubernetes::reconcile::api;
-use crate::kubernetes::reconcile::leadership::{LEASE, NAMESPACE};
-use crate::kubernetes::resources::plan::Plan;
+use crate::kubernetes::reconcile::leadership::NAMESPACE;
 use crate::operation::rotation_record::RotationRecord;
 use crate::pki::journal::Stage;
 use crate::pki::succession::Key;
@@ -28,34 +25,6 @@ pub struct Dependents {
     pub nodes: Vec<String>,
     pub pods: Vec<String>,
     pub token_secrets: Vec<String>,
-}
-
-/// The reason why no rotation may begin now.
-pub async fn obstacle(client: &Client) -> kube::Result<Option<String>> {
-    let plan = api::optional(Plan::api(client).get(crate::kubernetes::resources::plan::NAME).await)?;
-    if plan.is_some_and(|plan| plan.status.is_none_or(|status| !status.state.is_final())) {
-        return Ok(Some("a Plan is upgrading the cluster: wait for its end, or delete it".to_owned()));
-    }
-    if let Some(machine) = leases::of_upstream(client).await?.iter().find_map(leases::machine) {
-        return Ok(Some(format!(
-            "the controller {} runs upstream's k0s, or an old release: upgrade it first",
-            machine.node
-        )));
-    }
-    let runs = |lease: &&Lease| {
-        let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
-        renewed.is_some_and(|renewed| Timestamp::now() < renewed.0 + LEASE)
-    };
-    let all = leases::with_witnesses(&Api::namespaced(client.clone(), NAMESPACE)).await?;
-    // A sole controller does not renew its lease, and the command looks at its own machine.
-    Ok(all.iter().filter(runs).filter(|_| all.len() > 1).find_map(|lease| {
-        let reason = match lease.annotations().get(ON_TRIAL).map(String::as_str) {
-            None => "has a release that cannot take part: upgrade it first",
-            Some("true") => "is trying an upgrade: wait for its end",
-            Some(_) => return None,
-        };
-        Some(format!("the controller {} {reason}", lease.name_any().trim_start_matches(PREFIX)))
-    }))
 }
 
 pub async fn dependents(client: &Client, record: &RotationRecord) -> kube::Result<Dependents> {

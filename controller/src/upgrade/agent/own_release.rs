@@ -130,7 +130,7 @@ impl Part for OwnRelease {
             guard::announced(paths).ok_or("this k0s cannot restart".to_owned()).describe(&failure)?;
         machine::examine(paths, &installed).await.describe(&failure)?;
         tracing::warn!("going back to {}, because {reason}", own.previous);
-        crate::upgrade::roll_back_because(paths, &installed, reason)
+        machine::roll_back(paths, &installed, reason)
             .map_err(|error| with_causes(&error))
             .describe(&failure)?;
         // Release 100 would not. A controller counts as back only when it runs again, and its ControlNode shows that in any release.

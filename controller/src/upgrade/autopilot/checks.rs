@@ -17,7 +17,10 @@ use crate::kubernetes::api_client;
 use crate::kubernetes::reconcile::Failure;
 use crate::kubernetes::resources::plan::{self as resource, State};
 use crate::operation::baseline;
+use crate::operation::gate::{self, InFlight, Operation};
 use crate::operation::rollout::{Rollout, Stage};
+use crate::operation::survey::{ANSWER_WITHIN, Surveyor};
+use crate::operation::turns::{self, Controller, Progress, Turn};
 use crate::upgrade::context::Context;
 use crate::upgrade::fleet::Id;
 use crate::upgrade::plan::{IGNORE, Plan};
@@ -112,18 +115,42 @@ pub async fn conclude(cx: &Context, object: &resource::Plan) -> Result<Objection
     Ok(None)
 }
 
-/// The reason why no controller may restart while it needs these.
+/// The reason why the gate does not let a Plan begin that restarts controllers. The Plan itself keeps later operations out.
+pub async fn conflict_of_plan(cx: &Context) -> Result<Option<String>, Failure> {
+    let refusal = gate::may_begin(Operation::Plan.into(), &in_flight(cx).await?).err();
+    Ok(refusal.map(|refusal| refusal.running.to_string()))
+}
+
+/// The reason why the controller `due` may not restart yet. Those in `needed` must be healthy.
+pub async fn obstacle_to_turn(cx: &Context, due: &str, needed: &[String]) -> Result<Option<String>, Failure> {
+    let address = cx.fleet()?.0.get(&(Role::Controller, due.to_owned())).and_then(|member| member.address);
+    let mut controllers = vec![Controller::new(due.to_owned(), Progress::Waiting)];
+    for running in in_flight(cx).await? {
+        if running.operation != Operation::Plan
+            && address.is_some_and(|address| running.restarts_other_than(address))
+        {
+            controllers.push(Controller::new(running.to_string(), Progress::Restarting));
+        }
+    }
+    let fault = unhealthy_controller(cx, needed).await?;
+    controllers.push(Controller { fault, ..Controller::new(needed.join(", "), Progress::Done) });
+    Ok(match turns::next(controllers) {
+        Turn::Taken(reason) | Turn::Blocked(reason) => Some(reason),
+        Turn::Next(_) | Turn::Finished => None,
+    })
+}
+
+async fn in_flight(cx: &Context) -> Result<Vec<InFlight>, Failure> {
+    let survey = Surveyor::of(&cx.settings.paths, &cx.own.spec).read(ANSWER_WITHIN).await;
+    survey.unread.clone().map_or_else(|| Ok(survey.in_flight()), |reason| Err(Failure::Transient(reason)))
+}
+
+/// The first fault of these controllers or of their datastore.
 pub async fn unhealthy_controller(cx: &Context, names: &[String]) -> Result<Option<String>, Failure> {
     let fleet = cx.fleet()?;
     for name in names {
-        let Some(address) = fleet
-            .0
-            .get(&(Role::Controller, name.clone()))
-            .filter(|member| !member.is_witness)
-            .and_then(|member| member.address)
-        else {
-            continue;
-        };
+        let member = fleet.0.get(&(Role::Controller, name.clone())).filter(|member| !member.is_witness);
+        let Some(address) = member.and_then(|member| member.address) else { continue };
         let url = format!("https://{}", join_host_port(address, cx.own.spec.api.port.get()));
         if !PACE.is_healthy(&mut api_client::readyz(&cx.settings.paths, url)).await {
             return Ok(Some(format!("the API of the controller {name} is not ready")));

@@ -28,7 +28,7 @@ pub struct Facts {
     pub rollout: Rollout,
     /// In the first phase: the cluster still has the rights of upstream's agents.
     pub is_from_upstream: bool,
-    /// Before the first signal: the reason why a controller of the Plan is not ready.
+    /// Before the first signal: a conflicting operation, or the reason why a controller of the Plan is not ready.
     pub unready: Option<String>,
     /// The state and its reason, if a check of the cluster has not passed.
     pub objection: Option<(State, String)>,

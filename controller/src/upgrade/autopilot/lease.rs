@@ -2,20 +2,17 @@
 //!
 //! The leader does that work. Beside upstream's controllers, which elect by this lease, it must hold it, too.
 
-use std::time::Duration;
-
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::json;
 
 use crate::cluster::context::Context;
 use crate::cluster::leases::{self, PREFIX};
-use crate::kubernetes::reconcile::api;
 use crate::kubernetes::reconcile::leadership::Leadership;
+use crate::kubernetes::reconcile::{Describe, Subject, api, until_ok};
 
 const NAMESPACE: &str = "k0s-autopilot";
 const NAME: &str = "k0s-autopilot-controller";
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// Label with the holder's name, which says that the holder drains the nodes.
 const DRAINS: &str = "autopilot.k0sproject.io/central-cordoning";
 const LABEL_BYTES_MAX: usize = 63;
@@ -32,16 +29,12 @@ pub fn leadership(cx: &Context) -> Leadership {
 /// True if a controller of upstream's k0s runs Autopilot, or may do so again.
 pub async fn is_contested(cx: &Context) -> bool {
     let has_etcd = cx.setup.datastore.as_ref().is_some_and(|in_use| in_use.borrow().is_upstream);
-    let ask = async || {
+    let ask = || async {
         let exists = cx.settings.has_peers && cx.within::<Lease>(NAMESPACE).get_opt(NAME).await?.is_some();
         kube::Result::<bool>::Ok(exists && (has_etcd || !leases::of_upstream(&cx.client).await?.is_empty()))
     };
-    loop {
-        match ask().await {
-            Ok(is_contested) => return is_contested,
-            Err(_) => tokio::time::sleep(ASK_AGAIN_AFTER).await,
-        }
-    }
+    until_ok(Subject::warning("lease of Autopilot"), || async { ask().await.describe("cannot read it") })
+        .await
 }
 
 /// No Plan depends on the lease, so a failure is only logged.

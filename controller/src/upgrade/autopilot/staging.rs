@@ -9,8 +9,8 @@ use crate::config::release::{Kubernetes, Release};
 use crate::kubernetes::reconcile::Decision;
 use crate::kubernetes::resources::plan::{self as resource, State, Status, TargetState};
 use crate::operation::rollout::Rollout;
-use crate::upgrade::fleet;
-use crate::upgrade::plan::{self, ANSWER_WITHIN, Action, Plan};
+use crate::upgrade::fleet::{self, Fleet};
+use crate::upgrade::plan::{self, ANSWER_WITHIN, Action, Command, Plan};
 use crate::upgrade::signal::{Phase, Role, Signal};
 
 /// Workers that download at a time. Controllers do so alone, so that the first one's file serves the others.
@@ -26,6 +26,17 @@ pub fn is_due(plan: &Plan, status: &Status, rollout: &Rollout) -> bool {
         && !plan.is_reopened
         && has(TargetState::SignalPending)
         && !has(TargetState::SignalSent)
+}
+
+/// False for a Plan that changes only workers, which conflicts with no other operation.
+pub fn restarts_controllers(fleet: &Fleet, plan: &Plan, status: &Status) -> bool {
+    status.targets().any(|(at, id, state)| {
+        let runs = fleet.0.get(&id).and_then(|member| member.release());
+        let changes = |command: &Command| command.is_forced || runs != Release::parse(&command.version);
+        id.0 == Role::Controller
+            && state == TargetState::SignalPending
+            && plan.commands.get(at).is_some_and(changes)
+    })
 }
 
 pub fn advance(

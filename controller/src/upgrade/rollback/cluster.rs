@@ -213,8 +213,10 @@ impl Part for ClusterRollback {
                 .map(|(other, _)| other.clone())
                 .filter(|other| other != name)
                 .collect();
-            if let Some(reason) = checks::unhealthy_controller(cx, &others).await? {
-                return Err(Failure::Transient(format!("this controller cannot go back while {reason}")));
+            if let Some(reason) = checks::obstacle_to_turn(cx, name, &others).await? {
+                return Err(Failure::Transient(format!(
+                    "the controller {name} cannot roll back while {reason}"
+                )));
             }
         }
         api::merge(

@@ -1,15 +1,32 @@
-//! Finds out whether this machine's previous file can run again.
+//! Puts this machine's previous binary back, and finds out beforehand whether it can run again.
 
 use worker::host::paths::Paths;
 
-use crate::config::release::Kubernetes;
+use crate::config::release::{Kubernetes, Release};
 use crate::datastore::moves::Moves;
 use crate::datastore::skew::Evidence;
-use crate::operation::upgrade_record::UpgradeRecord;
+use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 use crate::plan::programs::Program;
-use crate::upgrade::Installed;
 use crate::upgrade::artifacts::examine;
 use crate::upgrade::artifacts::expected::{Expected, Older};
+use crate::upgrade::{Installed, UpgradeError, lock, note_rollback, refuse_own_rotation, rename};
+
+/// Ends a trial, or else puts the previous binary back. A running k0s must be restarted afterwards.
+pub fn roll_back(paths: &Paths, installed: &Installed, reason: String) -> Result<(), UpgradeError> {
+    let _lock = lock(installed)?;
+    let record = UpgradeRecord::read(paths)?;
+    if let Some(UpgradeRecord { state: UpgradeState::RolledBack, from, to, .. }) = &record {
+        return Err(UpgradeError::Refused(format!("this machine has already gone back from {to} to {from}")));
+    }
+    if record.as_ref().is_none_or(|record| record.state != UpgradeState::Trial) {
+        let previous = installed.previous();
+        if !previous.is_file() {
+            return Err(UpgradeError::Refused(format!("there is no {} to go back to", previous.display())));
+        }
+        rename(&previous, &installed.0)?;
+    }
+    Ok(record.map_or(Ok(()), |record| note_rollback(paths, record, reason))?)
+}
 
 /// The reason why the previous file or its Kubernetes would not start on the data of the controller that runs here.
 async fn skew(paths: &Paths) -> Option<String> {
@@ -44,6 +61,11 @@ pub async fn refusal(paths: &Paths, installed: &Installed) -> Option<String> {
 /// Examines the previous file as a new one is: no trial follows, and nobody may be there.
 pub async fn examine(paths: &Paths, installed: &Installed) -> Result<(), String> {
     skew(paths).await.map_or(Ok(()), Err)?;
+    // A command without the gate may have begun a rotation. The rollback wins, unless the previous release could not finish that.
+    let previous = UpgradeRecord::read(paths).ok().flatten().and_then(|record| Release::parse(&record.from));
+    if !previous.is_some_and(Release::follows_rotations) {
+        refuse_own_rotation(paths).map_err(|error| error.to_string())?;
+    }
     let (file, any) = (installed.previous(), Expected { releases: Vec::new(), older: Older::Allowed });
     examine::new_file(&file, &any, paths)
         .await

@@ -1,0 +1,140 @@
+//! Takes an operation through the gate: claims it, reads the other operations' records, and lets it write its own.
+//!
+//! Invariant: of two conflicting operations that begin at the same instant, the one with the later claim is refused. The commands of
+//! `+k0s.101` write no claim, so a record in the datastore is also written only if the others are unchanged.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::claim::{self, Claim};
+use super::gate::{self, Operation, Refusal, Wanted};
+use super::survey::{ANSWER_WITHIN, Survey, Surveyor};
+use crate::datastore::client::Unchanged;
+use crate::kubernetes::reconcile::api;
+
+/// Time for the API server to take a claim, and to delete it.
+const WRITE_WITHIN: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// Shows that the gate has let an operation pass.
+#[derive(Debug)]
+pub struct Permit {
+    /// The conditions for the write of the operation's record.
+    pub unchanged: Vec<Unchanged>,
+    /// Set if the operation goes ahead although not all records could be read.
+    unread: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum GateError {
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error("cannot find out whether another operation is in flight, because {0}; see `k0s status`")]
+    Unread(String),
+}
+
+/// Runs `begin` if the gate lets the operation pass. `begin` must write the operation's record, and should then return soon.
+pub async fn with<T, F: Future<Output = T>>(
+    surveyor: &Surveyor,
+    wanted: impl Into<Wanted>,
+    begin: impl FnOnce(Permit) -> F,
+) -> Result<T, GateError> {
+    let wanted = wanted.into();
+    let claim = write_claim(surveyor, wanted.operation).await;
+    let pass = async {
+        let permit =
+            decide_after_earlier_claims(surveyor, wanted, claim.as_ref().ok().and_then(Claim::order)).await?;
+        // A datastore that refuses writes must not prevent the repair.
+        if let Some(reason) = permit.unread.as_ref().or(claim.as_ref().err()) {
+            tracing::warn!(
+                "going ahead without making sure that no other operation is in flight, because {reason}"
+            );
+        }
+        Ok(begin(permit).await)
+    };
+    let Ok(claim) = &claim else { return pass.await };
+    let passed = tokio::select! {
+        passed = pass => passed,
+        never = claim.keep() => match never {},
+    };
+    // The operation may have stopped the API server, or ended all writes.
+    if !matches!(timeout(WRITE_WITHIN, claim.release()).await, Ok(Ok(()))) {
+        tracing::debug!("the claim of this operation stays for {:?}", claim::LASTS);
+    }
+    passed
+}
+
+/// Asks the gate without a claim: for a dry run, or to refuse before long preparations.
+pub async fn check(surveyor: &Surveyor, wanted: impl Into<Wanted>) -> Result<(), GateError> {
+    decide(wanted.into(), surveyor.read(ANSWER_WITHIN).await).map(drop)
+}
+
+async fn write_claim(surveyor: &Surveyor, operation: Operation) -> Result<Claim, String> {
+    let written =
+        timeout(WRITE_WITHIN, Claim::write(surveyor.client()?, operation, surveyor.address())).await;
+    let written = written.map_err(|_| "the Kubernetes API does not answer".to_owned())?;
+    written.map_err(|error| format!("the Kubernetes API takes no lease: {}", api::reason(&error)))
+}
+
+/// An earlier claim soon ends, because its operation is refused or has written its record. Waiting for that gives the true answer.
+async fn decide_after_earlier_claims(
+    surveyor: &Surveyor,
+    wanted: Wanted,
+    own: Option<u64>,
+) -> Result<Permit, GateError> {
+    let mut waiting_since = None;
+    loop {
+        let survey = surveyor.read_before(own, ANSWER_WITHIN).await;
+        let earlier = gate::may_begin(wanted, &survey.beginning);
+        let permit = decide(wanted, survey)?;
+        let Err(refusal) = earlier else { return Ok(permit) };
+        let since = waiting_since.get_or_insert_with(|| {
+            tracing::info!("waiting for another operation: {}", refusal.running.progress);
+            Instant::now()
+        });
+        if since.elapsed() > claim::LASTS {
+            return Err(refusal.into());
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+fn decide(wanted: Wanted, Survey { running, unread, unchanged, .. }: Survey) -> Result<Permit, GateError> {
+    gate::may_begin(wanted, &running)?;
+    match unread {
+        Some(reason) if !may_be_the_repair(wanted.operation) => Err(GateError::Unread(reason)),
+        unread => Ok(Permit { unchanged, unread }),
+    }
+}
+
+/// These concern one machine or save the data, and must work in a cluster that does not answer.
+fn may_be_the_repair(operation: Operation) -> bool {
+    match operation {
+        Operation::Upgrade | Operation::Rollback | Operation::Export | Operation::Join | Operation::Leave => {
+            true
+        }
+        Operation::Plan | Operation::ClusterRollback | Operation::Rotation | Operation::Move => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::in_flight;
+    use super::super::rotation_record::RotationRecord;
+    use super::*;
+
+    #[test]
+    fn only_a_possible_repair_passes_a_silent_cluster_and_none_passes_a_known_conflict() {
+        let silent = || Survey { unread: Some("the API does not answer".to_owned()), ..Survey::default() };
+        for operation in [Operation::Upgrade, Operation::Rollback] {
+            assert!(decide(operation.into(), silent()).unwrap().unread.is_some());
+            let rotation: RotationRecord = serde_json::from_str(r#"{"phase": "Issue"}"#).unwrap();
+            let rotating = Survey { running: Vec::from_iter(in_flight::rotation(&rotation)), ..silent() };
+            assert!(matches!(decide(operation.into(), rotating), Err(GateError::Refused(_))));
+        }
+        for operation in [Operation::Rotation, Operation::Move, Operation::Plan] {
+            assert!(matches!(decide(operation.into(), silent()), Err(GateError::Unread(_))));
+        }
+    }
+}
