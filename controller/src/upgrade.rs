@@ -176,7 +176,7 @@ impl Upgrade {
             _lock: lock,
         };
         let (file, old) = (upgrade.installed.downloaded(), &upgrade.installed.0);
-        fetcher.get(&wanted.source, wanted.sha256.as_deref(), &file).await?;
+        fetcher.get(&wanted.source, wanted.sha256.as_deref(), &file).await.map_err(DownloadError::from)?;
         let mode = fs::metadata(old).map_err(FileError::on("read", old))?.permissions();
         fs::set_permissions(&file, mode).map_err(FileError::on("write", &file))?;
         let releases = wanted

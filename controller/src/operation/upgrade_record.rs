@@ -14,6 +14,7 @@ const DIRECTORY: Access = Access::new(0o700);
 /// The file is filled up with blanks to this size, so that it can be rewritten in its place when the disk is full.
 const FILE_BYTES: usize = 4096;
 const REASON_BYTES_MAX: usize = 1024;
+/// The stored reason of a rollback by hand. Other releases compare it, so it must not be reworded.
 pub const BY_HAND: &str = "`k0s upgrade --rollback` was run";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -62,13 +62,29 @@ pub(super) fn pieces_of(file: File) -> impl Stream<Item = io::Result<Bytes>> {
     })
 }
 
-impl DownloadError {
-    /// True if the file or its signature has not arrived, so that nothing is known against it.
-    pub(super) fn is_unavailable(&self) -> bool {
-        match self {
-            DownloadError::Signature { reason, .. } => reason.starts_with("cannot get"),
-            other => matches!(other, DownloadError::Get { .. }),
+/// A [`DownloadError`], with whether another source is worth asking.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    /// The file or its signature has not arrived, so nothing is known against it.
+    #[error(transparent)]
+    Unavailable(DownloadError),
+    #[error(transparent)]
+    Failed(DownloadError),
+}
+
+impl From<DownloadError> for FetchError {
+    fn from(error: DownloadError) -> FetchError {
+        match error {
+            DownloadError::Get { .. } => FetchError::Unavailable(error),
+            _ => FetchError::Failed(error),
         }
+    }
+}
+
+impl From<FetchError> for DownloadError {
+    fn from(error: FetchError) -> DownloadError {
+        let (FetchError::Unavailable(error) | FetchError::Failed(error)) = error;
+        error
     }
 }
 
@@ -235,7 +251,7 @@ pub async fn verified(
     key: &Path,
     to: &Path,
 ) -> Result<(), DownloadError> {
-    verified_by(&Route::Direct, source, sha256, key, to).await
+    Ok(verified_by(&Route::Direct, source, sha256, key, to).await?)
 }
 
 pub(super) async fn verified_by(
@@ -244,7 +260,7 @@ pub(super) async fn verified_by(
     sha256: Option<&str>,
     key: &Path,
     to: &Path,
-) -> Result<(), DownloadError> {
+) -> Result<(), FetchError> {
     let result = copy_and_check(route, source, sha256, key, to).await;
     if result.is_err() {
         fs::remove_file(to).await.ok();
@@ -258,11 +274,11 @@ async fn copy_and_check(
     sha256: Option<&str>,
     key: &Path,
     to: &Path,
-) -> Result<(), DownloadError> {
+) -> Result<(), FetchError> {
     let unsigned = |reason| DownloadError::Signature { key: key.to_owned(), reason };
     let signed = match fs::read(key).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound && !key.is_symlink() => None,
-        Err(error) => return Err(FileError::on("read", key)(error).into()),
+        Err(error) => return Err(DownloadError::from(FileError::on("read", key)(error)).into()),
         Ok(text) => {
             let keys = Keys::parse(&text).ok_or_else(|| DownloadError::Key(key.to_owned()))?;
             Some((
@@ -271,25 +287,25 @@ async fn copy_and_check(
                     .with_suffix(".sig")
                     .read_by(route, None)
                     .await
-                    .map_err(|error| unsigned(error.to_string()))?,
+                    .map_err(|error| FetchError::Unavailable(unsigned(error.to_string())))?,
             ))
         }
     };
     let digest = source.copy_to(route, to, sha256.is_none() && signed.is_none()).await?;
     let found = hex::encode(&digest);
     if let Some(expected) = sha256.map(str::trim).filter(|expected| !expected.eq_ignore_ascii_case(&found)) {
-        return Err(DownloadError::Checksum {
+        return Err(FetchError::Failed(DownloadError::Checksum {
             from: source.to_string(),
             found,
             expected: expected.to_owned(),
-        });
+        }));
     }
     match signed.is_none_or(|(keys, signature)| keys.have_signed(&digest, &signature)) {
         true => Ok(()),
-        false => Err(unsigned(format!(
+        false => Err(FetchError::Failed(unsigned(format!(
             "{} is not a signature of that file by this key (P-256, P-384 or RSA)",
             source.with_suffix(".sig")
-        ))),
+        )))),
     }
 }
 

@@ -18,7 +18,7 @@ use super::expected::{self, BUNDLE};
 use super::fetch::Fetcher;
 use crate::config::release::Release;
 use crate::operation::upgrade_record;
-use crate::upgrade::download::Source;
+use crate::upgrade::download::{DownloadError, FetchError, Source};
 use crate::upgrade::{UpgradeError, Wanted, remove};
 
 /// Content of the mark of a bundle that came with a k0s. It comes with the next attempt, too, because it may have been corrected.
@@ -55,13 +55,23 @@ pub fn beside(k0s: &Source) -> Option<Source> {
 
 impl Bundle {
     pub async fn get(fetcher: &Fetcher<'_>, wanted: &Wanted) -> Result<Bundle, UpgradeError> {
-        let (paths, source) = (fetcher.paths, &wanted.source);
-        let bundle = Bundle { paths: paths.clone(), name: name_of(source), mark: b"" };
-        files::ensure_directory(&paths.images_dir(), Access::new(0o755))?;
-        fetcher.get(source, wanted.sha256.as_deref(), &bundle.partial()).await?;
-        let version = wanted.version.as_deref().unwrap_or_default();
-        expected::bundle(source, &bundle.partial(), version, paths).await.map_err(UpgradeError::Refused)?;
+        Bundle::download(fetcher, wanted).await.map_err(DownloadError::from)?.examine(wanted).await
+    }
+
+    async fn download(fetcher: &Fetcher<'_>, wanted: &Wanted) -> Result<Bundle, FetchError> {
+        let bundle = Bundle { paths: fetcher.paths.clone(), name: name_of(&wanted.source), mark: b"" };
+        files::ensure_directory(&bundle.paths.images_dir(), Access::new(0o755))
+            .map_err(DownloadError::from)?;
+        fetcher.get(&wanted.source, wanted.sha256.as_deref(), &bundle.partial()).await?;
         Ok(bundle)
+    }
+
+    async fn examine(self, wanted: &Wanted) -> Result<Bundle, UpgradeError> {
+        let version = wanted.version.as_deref().unwrap_or_default();
+        expected::bundle(&wanted.source, &self.partial(), version, &self.paths)
+            .await
+            .map_err(UpgradeError::Refused)?;
+        Ok(self)
     }
 
     /// The bundle beside the source of the k0s in `file`, on a node that has its images from bundles and lacks this one.
@@ -79,16 +89,17 @@ impl Bundle {
         };
         let is_needed = |source: &Source| uses_bundles && !has_them_inside && !is_given(name_of(source));
         let Some(source) = beside(k0s).filter(is_needed) else { return Ok(None) };
-        let reason = match source.is_protected() || paths.release_key().exists() {
-            true => match Bundle::get(fetcher, &Wanted { source, sha256: None, version: None }).await {
-                Err(UpgradeError::Download(error)) if error.is_unavailable() => error.to_string(),
-                ended => {
-                    let mut bundle = ended?;
+        let wanted = Wanted { source, sha256: None, version: None };
+        let reason = match wanted.source.is_protected() || paths.release_key().exists() {
+            true => match Bundle::download(fetcher, &wanted).await {
+                Ok(mut bundle) => {
                     bundle.mark = BESIDE;
-                    return Ok(Some(bundle));
+                    return bundle.examine(&wanted).await.map(Some);
                 }
+                Err(FetchError::Unavailable(error)) => error.to_string(),
+                Err(FetchError::Failed(error)) => return Err(error.into()),
             },
-            false => format!("{source} needs https or a release key"),
+            false => format!("{} needs https or a release key", wanted.source),
         };
         tracing::warn!(
             "the upgrade brings no images, so the add-ons keep theirs until the nodes get the new ones: {reason}"

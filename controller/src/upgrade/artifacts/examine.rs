@@ -33,11 +33,21 @@ pub async fn new_file(file: &Path, expected: &Expected, paths: &Paths) -> Result
     let version = version.map_err(|reason| format!("does not run on this machine: {reason}"))?;
     expected.check(&version, Release::own())?;
     check_room(paths, unpacked_bytes.unwrap_or(0) + SPARE_BYTES)?;
-    configuration(file, paths).await.map(|()| version)
+    configuration(file, paths).await.map(|()| version).map_err(|error| error.to_string())
+}
+
+/// The messages are the end of a sentence about the file.
+#[derive(Debug, thiserror::Error)]
+pub enum ValidationError {
+    /// This says nothing about the configuration.
+    #[error("cannot be tried: {0}")]
+    NotTried(String),
+    #[error("refuses this controller's configuration: {0}")]
+    Refused(String),
 }
 
 /// Has the file validate the configuration of the controller that runs here.
-pub async fn configuration(file: &Path, paths: &Paths) -> Result<(), String> {
+pub async fn configuration(file: &Path, paths: &Paths) -> Result<(), ValidationError> {
     if let Ok(Instance::Running(running)) = instance::of_running_instance(paths)
         && !running.node_config.is_null()
     {
@@ -45,12 +55,16 @@ pub async fn configuration(file: &Path, paths: &Paths) -> Result<(), String> {
         let configured = std::fs::read(&running.k0s_vars.startup_config_path);
         let mut validate = Command::new(file);
         validate.args(["config", "validate", "--config=-", "--data-dir"]).arg(&paths.data_dir);
+        if let Ok(Some(payload)) = Payload::open(file) {
+            let room = check_room(paths, payload.unpacked_bytes());
+            room.map_err(|reason| ValidationError::NotTried(format!("it {reason}")))?;
+        }
         // The programs of the new release would be unpacked there once more.
-        let cache =
-            tempfile::tempdir_in(&paths.data_dir).map_err(|error| format!("cannot be tried: {error}"))?;
+        let cache = tempfile::tempdir_in(&paths.data_dir)
+            .map_err(|error| ValidationError::NotTried(error.to_string()))?;
         validate.env("XDG_CACHE_HOME", cache.path());
         let validated = run(&mut validate, &configured.unwrap_or_default()).await;
-        validated.map_err(|reason| format!("refuses this controller's configuration: {reason}"))?;
+        validated.map_err(ValidationError::Refused)?;
     }
     Ok(())
 }

@@ -7,7 +7,8 @@ use worker::host::paths::Paths;
 
 use super::relay;
 use crate::kubernetes::resources::plan::Plan;
-use crate::upgrade::download::{self, DownloadError, Route, Source};
+use crate::upgrade::download::{self, DownloadError, FetchError, Route, Source};
+use crate::upgrade::plan;
 use crate::upgrade::signal::Role;
 
 pub struct Fetcher<'a> {
@@ -27,11 +28,11 @@ impl Fetcher<'_> {
     }
 
     /// As [`download::verified`].
-    pub async fn get(&self, source: &Source, sha256: Option<&str>, to: &Path) -> Result<(), DownloadError> {
+    pub async fn get(&self, source: &Source, sha256: Option<&str>, to: &Path) -> Result<(), FetchError> {
         // The relay may have a link to it.
-        crate::upgrade::remove(to)?;
+        crate::upgrade::remove(to).map_err(DownloadError::from)?;
         let (paths, key) = (self.paths, self.paths.release_key());
-        let direct = download::verified(source, sha256, &key, to).await;
+        let direct = download::verified_by(&Route::Direct, source, sha256, &key, to).await;
         let Some(planned) = &self.planned else { return direct };
         let name = relay::name(planned.attempt, source);
         match &direct {
@@ -39,7 +40,7 @@ impl Fetcher<'_> {
                 // On another file system, the relay gets the file itself when it is asked.
                 relay::place(paths, &name).map(|copy| std::fs::hard_link(to, copy)).ok();
             }
-            Err(error) if error.is_unavailable() => {
+            Err(FetchError::Unavailable(error)) => {
                 let cas = [paths.pki("ca.crt"), paths.kubelet_run_dir().join("ca.crt")];
                 let route = Route::Relay(
                     cas.iter().flat_map(|file| tls_setup::certificates(file)).flatten().collect(),
@@ -47,7 +48,7 @@ impl Fetcher<'_> {
                 for relay in planned.relays().await.unwrap_or_default() {
                     tracing::info!("{error}; asking the controller at {relay}");
                     match download::verified_by(&route, &relay.child(&name), sha256, &key, to).await {
-                        Err(error) if error.is_unavailable() => {
+                        Err(FetchError::Unavailable(error)) => {
                             tracing::warn!("{}", error.to_string().replace(&name, ""))
                         }
                         ended => return ended,

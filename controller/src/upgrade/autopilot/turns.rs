@@ -10,7 +10,7 @@ use crate::upgrade::fleet;
 use crate::upgrade::plan::{self, Action, Plan};
 use crate::upgrade::signal::{Phase, Role, Signal};
 
-/// The reason in the closed signal of a worker that was passed over.
+/// The stored reason in the closed signal of a worker that was passed over. Leaders of other releases compare it, so it must not be reworded.
 const OFF: &str = "it is off";
 
 /// How a machine stands whose turn it is.

@@ -7,7 +7,7 @@ use crate::datastore::moves::Moves;
 use crate::datastore::skew::Evidence;
 use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 use crate::plan::programs::Program;
-use crate::upgrade::artifacts::examine;
+use crate::upgrade::artifacts::examine::{self, ValidationError};
 use crate::upgrade::artifacts::expected::{Expected, Older};
 use crate::upgrade::{Installed, UpgradeError, lock, note_rollback, refuse_own_rotation, rename};
 
@@ -51,11 +51,13 @@ pub async fn refusal(paths: &Paths, installed: &Installed) -> Option<String> {
     }
     let file =
         Some(installed.previous()).filter(|file| file.is_file() && !UpgradeRecord::is_on_trial(paths))?;
-    let reason = examine::configuration(&file, paths)
-        .await
-        .err()
-        .filter(|reason| reason.starts_with("refuses") && !reason.contains("cannot unpack"))?;
-    Some(format!("{} {reason}; correct that, or go back all the same after `k0s stop`", file.display()))
+    match examine::configuration(&file, paths).await {
+        Err(refusal @ ValidationError::Refused(_)) => Some(format!(
+            "{} {refusal}; correct that, or go back all the same after `k0s stop`",
+            file.display()
+        )),
+        Ok(()) | Err(ValidationError::NotTried(_)) => None,
+    }
 }
 
 /// Examines the previous file as a new one is: no trial follows, and nobody may be there.
