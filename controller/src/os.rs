@@ -4,6 +4,7 @@
 
 pub(crate) mod accounts;
 pub(crate) mod blocking;
+pub(crate) mod failure_log;
 pub(crate) mod https;
 pub(crate) mod signals;
 pub(crate) mod systemd;

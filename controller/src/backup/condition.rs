@@ -16,6 +16,7 @@ use super::record::{BackupRecord, Report};
 use super::route::Point;
 use crate::config::BackupSpec;
 use crate::datastore::client::Client;
+use crate::os::failure_log::FailureLog;
 
 /// Of problems.
 pub const SUBJECT: &str = "backup";
@@ -188,12 +189,16 @@ impl Monitor {
     pub async fn share(self, paths: Paths) {
         let (mut of_other, mut written) = (Vec::new(), Instant::now());
         self.lock().get_or_insert_default();
-        let datastore = Client::of(&paths.datastore_socket());
-        loop {
-            // The datastore's monitor reports that it does not answer.
-            if let Ok(datastore) = &datastore {
-                self.exchange(datastore, &mut of_other, &mut written).await.ok();
+        let datastore = match Client::of(&paths.datastore_socket()) {
+            Ok(datastore) => datastore,
+            Err(error) => {
+                tracing::error!("cannot share the state of the backups: {error}");
+                return std::future::pending().await;
             }
+        };
+        let mut failures = FailureLog::new("cannot share the state of the backups");
+        loop {
+            failures.note(self.exchange(&datastore, &mut of_other, &mut written).await);
             sleep(SHARE_EVERY).await;
         }
     }

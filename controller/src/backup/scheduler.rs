@@ -15,6 +15,7 @@ use super::scheduled::{Job, Scheduled};
 use super::term::Term;
 use super::{archiver, files, recorder};
 use crate::config::Location;
+use crate::os::failure_log::FailureLog;
 
 /// Far below the five minutes of changes that the datastore keeps.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(10));
@@ -82,10 +83,9 @@ impl Job {
     }
 
     async fn until_adopted(&self) {
-        while !async { BackupRecord::read(&self.datastore()?).await }
-            .await
-            .is_ok_and(|record| record.wants_adoption)
-        {
+        let mut failures = FailureLog::new("cannot read the record of the backups");
+        let read = || async { BackupRecord::read(&self.datastore()?).await };
+        while !failures.note(read().await).is_some_and(|record| record.wants_adoption) {
             sleep(ADOPTION_EVERY).await;
         }
     }

@@ -14,6 +14,7 @@ use worker::host::paths::Paths;
 
 use super::members::Members;
 use crate::config::{self, Datastore};
+use crate::os::failure_log::FailureLog;
 
 const READ_EVERY: Duration = Duration::from_secs(2);
 
@@ -29,8 +30,10 @@ pub fn suggest(paths: &Paths, peer_urls: &[String]) -> Result<(), FileError> {
 /// Hands suggested addresses to the datastore.
 pub async fn pass_on(paths: &Paths, suggestions: &Suggestions) -> Infallible {
     let mut passed = String::new();
+    let mut failures = FailureLog::new(format!("cannot read {}", file(paths).display()));
     loop {
-        if let Some(urls) = fs::read_to_string(file(paths)).ok().filter(|urls| *urls != passed) {
+        let read = file(paths).exists().then(|| fs::read_to_string(file(paths))).transpose();
+        if let Some(urls) = failures.note(read).flatten().filter(|urls| *urls != passed) {
             tracing::info!("looking for the other controllers at {}", urls.replace('\n', ", "));
             suggestions.replace(urls.lines().map(|url| (None, url.to_owned())).collect());
             passed = urls;

@@ -35,6 +35,7 @@ use tower::{BoxError, ServiceExt};
 use worker::host::causes::with_causes;
 
 use crate::config::ExternalCluster;
+use crate::os::failure_log::FailureLog;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// etcd closes a connection with more than one ping in five seconds.
@@ -128,16 +129,17 @@ impl Etcd {
         let (listener, etcd) = (UnixListener::from_std(listener)?, self.clone());
         Ok(tokio::spawn(async move {
             let mut connections = JoinSet::new();
+            let mut failures = FailureLog::new("the datastore's socket cannot accept a connection");
             loop {
                 tokio::select! {
                     biased;
                     () = is_true(closed.clone()) => break,
                     Some(_) = connections.join_next() => {}
-                    accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                        Ok((client, _)) => {
+                    accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match failures.note(accepted) {
+                        Some((client, _)) => {
                             connections.spawn(Relay { etcd: etcd.channel(), closed: closed.clone() }.serve(client));
                         }
-                        Err(_) => sleep(ACCEPT_AGAIN_AFTER).await,
+                        None => sleep(ACCEPT_AGAIN_AFTER).await,
                     },
                 }
             }

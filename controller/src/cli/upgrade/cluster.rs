@@ -12,6 +12,7 @@ use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::plan::{self as resource, State};
 use crate::operation::rollout::Rollout;
 use crate::operation::upgrade_record::BY_HAND;
+use crate::os::failure_log::FailureLog;
 use crate::upgrade::Installed;
 use crate::upgrade::fleet::{self, Fleet};
 use crate::upgrade::plan::Plan;
@@ -34,12 +35,12 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
     let _bar = progress::waiting("taking the cluster back");
     let (mut left, mut since) = (String::new(), Instant::now());
     let mut has_upgraded = !fleet.upgraded(&rollout).is_empty();
+    let mut failures = FailureLog::new("cannot follow the rollback");
     while since.elapsed() < within {
         sleep(LOOK_EVERY).await;
         // This controller restarts, too.
-        let (Ok(()), Ok(fleet)) = (stop_plan(&client, &rollout).await, Fleet::read(&client).await) else {
-            continue;
-        };
+        let look = async { stop_plan(&client, &rollout).await.and(Fleet::read(&client).await) };
+        let Some(fleet) = failures.note(look.await) else { continue };
         let in_flight = fleet.0.iter().filter(|(_, member)| member.has_open_signal);
         let now =
             fleet::named(fleet.to_roll_back(&rollout).into_iter().chain(in_flight).map(|(id, _)| &id.1));

@@ -17,6 +17,7 @@ use super::{repository, values, workloads};
 use crate::config::{GoDuration, Repository};
 use crate::kubernetes::reconcile::{Describe, Failure, api};
 use crate::kubernetes::resources::chart::{Chart, Status};
+use crate::os::failure_log::FailureLog;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -131,9 +132,11 @@ async fn deploy(
     tracing::info!("deploying the release {} of the chart {}", release.name, chart.name_any());
     let mut obstacle = None;
     let watch = async {
+        let mut failures =
+            FailureLog::new(format!("cannot read the workloads of the release {}", release.name));
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            if let Ok(found) = workloads::obstacle(client, &chart.release()).await {
+            if let Some(found) = failures.note(workloads::obstacle(client, &chart.release()).await) {
                 note(&|attempts| attempts.obstacle.clone_from(&found));
                 obstacle = found;
             }

@@ -15,6 +15,7 @@ use worker::status::report::{LINKS, Linking, Report};
 use super::api::SYSTEM;
 use super::{AGAIN_AFTER, Check, Fault, SERVERS_BY, clocks, in_pod, name};
 use crate::operation::probe::Probe;
+use crate::os::failure_log::FailureLog;
 use crate::plan::KUBE_SCHEDULER;
 
 const SYSTEM_IMAGES: &str = "k0s.k0sproject.io/system-images";
@@ -194,9 +195,11 @@ impl Check<'_> {
                 && pod["status"]["phase"] != "Failed"
                 && !warning(warnings, pod, "FailedMount").is_some_and(|message| message.contains(LINKS))
         };
+        let mut failures = FailureLog::new("cannot list the pods of the check");
         while found.iter().flatten().any(|pod| is_awaited(pod, &warnings)) && Instant::now() < self.by(by) {
             sleep(AGAIN_AFTER).await;
-            let Ok(listed) = self.api.list(&self.objects.pods_path()).await else { continue };
+            let listed = self.api.list(&self.objects.pods_path()).await.map_err(|fault| fault.cause);
+            let Some(listed) = failures.note(listed) else { continue };
             let mut listed: BTreeMap<_, _> =
                 listed.into_iter().map(|pod| (name(&pod).to_owned(), pod)).collect();
             for pod in found.iter_mut().flatten() {

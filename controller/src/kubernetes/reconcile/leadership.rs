@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::api;
 use super::failure::{Describe, RETRY, Streak, Subject};
 use crate::kubernetes::election::Elections;
+use crate::os::failure_log::FailureLog;
 
 /// Namespace of upstream k0s' leases.
 pub const NAMESPACE: &str = "kube-node-lease";
@@ -134,12 +135,15 @@ impl Leadership {
     /// Tries until the lease is renewed, and returns when that request began. `None` if another controller has it.
     async fn renew(&self, pause: Duration, seen: &mut Option<Sighting>) -> Option<Instant> {
         sleep(pause).await;
+        let mut failures = FailureLog::new(format!("cannot renew the lease {}", self.name));
         loop {
             let began = Instant::now();
-            match timeout(REQUEST_WITHIN, self.try_hold(seen)).await {
-                Ok(Ok(is_held)) => return is_held.then_some(began),
-                Ok(Err(error)) => tracing::debug!("cannot renew the lease {}: {error}", self.name),
-                Err(_) => tracing::debug!("cannot renew the lease {}: no answer", self.name),
+            let held = match timeout(REQUEST_WITHIN, self.try_hold(seen)).await {
+                Ok(held) => held.map_err(|error| error.to_string()),
+                Err(_) => Err("no answer".to_owned()),
+            };
+            if let Some(is_held) = failures.note(held) {
+                return is_held.then_some(began);
             }
             sleep(RETRY_EVERY).await;
         }

@@ -15,6 +15,7 @@ use super::probes::{FIRST_WITHIN, FURTHER_WITHIN};
 use crate::kubernetes::reconcile::api::{self, annotation};
 use crate::operation::baseline::Baseline;
 use crate::operation::probe::Failed;
+use crate::os::failure_log::FailureLog;
 
 /// Also a label, so that the controller need not watch all nodes.
 pub const REQUEST: &str = "k0s.k0sproject.io/check-request";
@@ -62,9 +63,11 @@ impl Request {
         let patch = |request: Option<String>| json!({"metadata": {"labels": {REQUEST: request.as_ref().map(|_| "true")}, "annotations": {REQUEST: request, ANSWER: Value::Null}}});
         api::merge(&nodes, node, patch(Some(json!(self).to_string()))).await?;
         let mut answer = None;
+        let mut failures = FailureLog::new("cannot read the result of this node's check");
         while answer.is_none() && Instant::now() < end {
             sleep(LOOK_EVERY).await;
-            answer = nodes.get_metadata(node).await.ok().and_then(|node| self.answer_in(&node.metadata));
+            answer =
+                failures.note(nodes.get_metadata(node).await).and_then(|node| self.answer_in(&node.metadata));
         }
         api::merge(&nodes, node, patch(None)).await.map(|_| answer)
     }

@@ -25,6 +25,7 @@ use crate::kubernetes::{api_client, api_servers};
 use crate::operation::baseline::{self, Baseline};
 use crate::operation::probe::{Failed, Probe};
 use crate::operation::rollout::SYSTEM;
+use crate::os::failure_log::FailureLog;
 use crate::plan::emulation::Served;
 
 /// Time of a first check, and of further ones, which a slow machine needs. Each node adds a second.
@@ -226,8 +227,9 @@ impl Prober {
                 || !all.iter().any(|server| server.emulates())
         };
         let wait = async {
+            let mut failures = FailureLog::new("cannot list the API servers");
             while skew::emulated_minor(&self.config.spec.api).is_none()
-                && !self.servers().await.is_ok_and(has_ended)
+                && !failures.note(self.servers().await).is_some_and(has_ended)
             {
                 sleep(LOOK_EVERY).await;
             }
