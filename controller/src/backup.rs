@@ -51,14 +51,16 @@ mod term;
 mod tests;
 mod unpack;
 
+pub use crate::compat::backup::{Scheduled, configuration};
 pub(crate) use fetch::fetch;
 pub(crate) use origin::Origin;
 pub(crate) use replace::{prepare_to_rejoin, replace};
 pub(crate) use restore::Destination;
 pub use restore::{Interrupted, Restore, RestoreError, check_complete};
 pub(crate) use scheduled::Job;
-pub use scheduled::Scheduled;
-pub use take::{BackupError, check_current, configuration, write, write_without_images};
+
+pub(crate) use take::saved_configuration;
+pub use take::{BackupError, check_current, write, write_without_images};
 pub use unpack::UnpackError;
 pub(crate) use unpack::unpack;
 

@@ -1,13 +1,17 @@
 //! The paths and types that earlier releases have made public, on top of the living code.
 //!
 //! Invariant: the product never uses anything from here. A module that still has its released name re-exports its child of this module,
-//! and `lib.rs` re-exports the others. `xtask/api/promised/controller.txt` lists what must keep working.
+//! and `lib.rs` re-exports the others. A frozen type is converted into its private successor at the boundary, by `to_living` and `of`.
+//! `xtask/api/promised/controller.txt` lists what must keep working.
 
+pub mod backup;
 pub mod cluster;
 pub mod config;
 pub mod datastore;
+pub mod plan;
 pub mod run;
 pub mod upgrade;
+mod virtual_address;
 
 /// The accounts that a controller's processes run as and its files belong to.
 pub mod accounts {
@@ -16,9 +20,17 @@ pub mod accounts {
 
 /// Collects images for nodes without a registry.
 pub mod airgap {
+    use std::collections::BTreeSet;
+
+    use super::config::ClusterConfig;
     pub use crate::machine::airgap::{
-        AirgapError, Download, LoginError, Logins, Security, bundle, bundle_with_logins, full_name, images,
+        AirgapError, Download, LoginError, Logins, Security, bundle, bundle_with_logins, full_name,
     };
+
+    /// The images that the configuration uses, or with `all` those of every choice.
+    pub fn images(config: &ClusterConfig, all: bool) -> BTreeSet<String> {
+        crate::machine::airgap::images(&config.to_living(), all)
+    }
 }
 
 /// Client of this node's own kube-apiserver, as the cluster's administrator.

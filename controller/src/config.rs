@@ -1,6 +1,6 @@
 //! The cluster configuration: `ClusterConfig` of `k0s.k0sproject.io/v1beta1`, as upstream k0s reads and writes it.
 //!
-//! Invariant: a [`K0sConfig`] that came out of [`load`] keeps every rule upstream has for it and asks for nothing
+//! Invariant: a [`K0sConfig`] that came out of [`LoadedConfig::load`] keeps every rule upstream has for it and asks for nothing
 //! that this release does not do; whatever is wrong is reported at once, with the path of each field. Called by the
 //! command line; the plan, the certificates and the kubeconfigs read the result. Nothing here touches the system except
 //! [`Source::read`] and [`HostAddresses::detect`]: what the defaults depend on comes in as a [`HostAddresses`].
@@ -24,7 +24,7 @@ pub(crate) mod generated_page;
 mod images;
 mod kube_proxy;
 mod kubelet;
-mod later;
+
 mod load_balancing;
 mod network;
 mod patches;
@@ -48,12 +48,13 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-pub use crate::compat::config::*;
+pub use crate::compat::config::{Backup, ClusterConfig, Loaded, S3, Spec, load, parse};
 pub use address::{Cidr, HostPort, Port, is_host, join_host_port};
 pub use api::{Api, CUSTOM_CERTIFICATE, CertificateAuthority};
-pub use backup::{BackupSpec, Keep, Location, S3Spec, endpoint as s3_endpoint};
-pub(crate) use backup::{LaterBackup, LaterS3};
+pub(crate) use backup::{BackupSpec, S3Spec};
+pub use backup::{Keep, Location, endpoint as s3_endpoint};
 pub use cluster_wide::definition;
+pub(crate) use cluster_wide::without_defaults;
 pub use cni::{Calico, CalicoMode, Hairpin, KubeRouter, Overlay, Provider};
 pub use components::{
     ControllerManager, InstallConfig, Konnectivity, MetricsServer, Scheduler, SystemUsers, Telemetry,
@@ -85,13 +86,15 @@ pub use virtual_address::{
 pub use worker::host::addresses::{HostAddresses, HostError, Interface, InterfaceAddress};
 pub use worker_profiles::WorkerProfile;
 
-use field::{Field, choice, section};
-use later::Later;
-pub(crate) use later::{registries_in, with_registries_of};
-use problem::{Report, rendered};
+pub(crate) use field::Field;
+use field::{choice, section};
+pub(crate) use problem::Report;
+use problem::rendered;
+use registries::Registry;
+pub(crate) use registries::{registries_in, with_registries_of};
 
 section! {
-    pub struct K0sConfig: rules {
+    pub(crate) struct K0sConfig: rules {
         api_version "apiVersion" (zero_is_default): ApiVersion = ApiVersion::V1Beta1,
         kind "kind" (zero_is_default): Kind = Kind::ClusterConfig,
         metadata "metadata": Metadata = Metadata::default(),
@@ -138,7 +141,7 @@ section! {
 }
 
 section! {
-    pub struct ClusterSpec: rules {
+    pub(crate) struct ClusterSpec: rules {
         api "api": Api = Api::default(),
         controller_manager "controllerManager": ControllerManager = ControllerManager::default(),
         scheduler "scheduler": Scheduler = Scheduler::default(),
@@ -157,6 +160,16 @@ section! {
         metrics_server "metricsServer": Option<MetricsServer> = None,
         /// Backups that k0s takes by itself.
         backup "backup": Option<BackupSpec> = None,
+        /// `cis` applies the settings of the CIS Kubernetes Benchmark. The same on all controllers.
+        hardening "hardening" (zero_is_default): Option<Hardening> = None,
+        /// Mirrors, CAs and logins of registries, for all nodes. A change needs no restart.
+        registries "registries": Vec<Registry> = Vec::new(),
+    }
+}
+
+choice! {
+    pub enum Hardening {
+        Cis = "cis",
     }
 }
 
@@ -173,7 +186,7 @@ pub struct Overrides<'a> {
 
 /// A configuration that is fit to run.
 #[derive(Debug)]
-pub struct LoadedConfig {
+pub(crate) struct LoadedConfig {
     pub config: K0sConfig,
     /// One line of the log each.
     pub warnings: Vec<String>,
@@ -194,34 +207,6 @@ pub enum LoadError {
     Flags { source: Problems },
 }
 
-/// Reads, merges over the defaults, and checks.
-///
-/// # Errors
-/// If the source cannot be read, is no YAML, breaks a rule, or asks for what is not built yet.
-pub fn load(
-    source: &Source,
-    overrides: &Overrides<'_>,
-    host: &HostAddresses,
-) -> Result<LoadedConfig, LoadError> {
-    let text = source.read().map_err(|error| LoadError::Read { origin: source.clone(), source: error })?;
-    let is_file = text.is_some();
-    let file = source.path().filter(|_| is_file);
-    let text = text.unwrap_or_default();
-    let mut loaded = parse(&text, overrides, host).map_err(|error| match error {
-        ParseError::Document(error) => LoadError::Document { origin: source.clone(), source: error },
-        ParseError::Invalid(problems) if is_file => {
-            LoadError::Invalid { origin: source.clone(), source: problems }
-        }
-        ParseError::Invalid(problems) => LoadError::Flags { source: problems },
-    })?;
-    if is_file && document::parse(&text).is_ok_and(|document| document.root.is_null()) {
-        loaded
-            .warnings
-            .push(format!("{source} is empty, so the defaults apply: `k0s config create` prints them"));
-    }
-    Ok(LoadedConfig { file, ..loaded })
-}
-
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
     #[error(transparent)]
@@ -230,39 +215,67 @@ pub enum ParseError {
     Invalid(#[from] Problems),
 }
 
-/// [`load`] without the file.
-///
-/// # Errors
-/// See [`load`].
-pub fn parse(
-    text: &[u8],
-    overrides: &Overrides<'_>,
-    host: &HostAddresses,
-) -> Result<LoadedConfig, ParseError> {
-    let mut document = document::parse(text)?;
-    let mut default = K0sConfig::default_on(host);
-    if overrides.storage.is_none() {
-        default.spec.storage.kind = overrides.default_storage;
+impl LoadedConfig {
+    /// Reads, merges over the defaults, and checks.
+    ///
+    /// # Errors
+    /// If the source cannot be read, is no YAML, breaks a rule, or asks for what is not built yet.
+    pub fn load(
+        source: &Source,
+        overrides: &Overrides<'_>,
+        host: &HostAddresses,
+    ) -> Result<LoadedConfig, LoadError> {
+        let text =
+            source.read().map_err(|error| LoadError::Read { origin: source.clone(), source: error })?;
+        let is_file = text.is_some();
+        let file = source.path().filter(|_| is_file);
+        let text = text.unwrap_or_default();
+        let mut loaded = LoadedConfig::parse(&text, overrides, host).map_err(|error| match error {
+            ParseError::Document(error) => LoadError::Document { origin: source.clone(), source: error },
+            ParseError::Invalid(problems) if is_file => {
+                LoadError::Invalid { origin: source.clone(), source: problems }
+            }
+            ParseError::Invalid(problems) => LoadError::Flags { source: problems },
+        })?;
+        if is_file && document::parse(&text).is_ok_and(|document| document.root.is_null()) {
+            loaded
+                .warnings
+                .push(format!("{source} is empty, so the defaults apply: `k0s config create` prints them"));
+        }
+        Ok(LoadedConfig { file, ..loaded })
     }
-    let mut config = default.clone();
-    let mut report = Report::default();
-    if document.is_followed {
-        report.warn("only the first YAML document was read; what follows the second `---` was not");
+
+    /// [`LoadedConfig::load`] without the file.
+    pub fn parse(
+        text: &[u8],
+        overrides: &Overrides<'_>,
+        host: &HostAddresses,
+    ) -> Result<LoadedConfig, ParseError> {
+        let document = document::parse(text)?;
+        let mut default = K0sConfig::default_on(host);
+        if overrides.storage.is_none() {
+            default.spec.storage.kind = overrides.default_storage;
+        }
+        let mut config = default.clone();
+        let mut report = Report::default();
+        if document.is_followed {
+            report.warn("only the first YAML document was read; what follows the second `---` was not");
+        }
+        let root = FieldPath::root();
+
+        config.read(document.root, &root, &mut report);
+
+        config.spec.network.settle();
+        config.spec.extensions.helm.repositories.iter_mut().for_each(Repository::settle);
+        config.spec.api.settle(&mut report);
+        if let Some(storage) = overrides.storage {
+            config.spec.storage.choose(storage, &FieldPath::from("spec.storage"), &mut report);
+        }
+        config.check(&root, &mut report);
+        support::check(&config, &default, overrides.data_dir, &mut report);
+        let warnings = report.finish()?;
+        Ok(LoadedConfig { config, warnings, file: None })
     }
-    let root = FieldPath::root();
-    let later = document.root.get_mut("spec").map(|spec| Later::take(spec, &mut report));
-    config.read(document.root, &root, &mut report);
-    config.set_later(&later.unwrap_or_default());
-    config.spec.network.settle();
-    config.spec.extensions.helm.repositories.iter_mut().for_each(Repository::settle);
-    config.spec.api.settle(&mut report);
-    if let Some(storage) = overrides.storage {
-        config.spec.storage.choose(storage, &FieldPath::from("spec.storage"), &mut report);
-    }
-    config.check(&root, &mut report);
-    support::check(&config, &default, overrides.data_dir, &mut report);
-    let warnings = report.finish()?;
-    Ok(LoadedConfig { config, warnings, file: None })
 }
 
 /// `--include-images` of `config create`.
@@ -286,14 +299,18 @@ impl K0sConfig {
         config
     }
 
+    pub fn is_hardened(&self) -> bool {
+        self.spec.hardening.is_some()
+    }
+
     /// As a JSON document with every default filled in. Contains secrets if the configuration does.
     pub fn to_document(&self) -> Value {
-        self.write_all()
+        self.write()
     }
 
     /// Like `to_document`, with every secret hidden.
     pub fn to_shown_document(&self) -> Value {
-        let mut document = self.write_all();
+        let mut document = self.write();
         secret::hide(&mut document, &Self::schema());
         document
     }
@@ -317,7 +334,7 @@ impl K0sConfig {
 
     /// As a file, keys in alphabetical order as upstream prints them. Contains secrets if the configuration does.
     pub fn to_yaml(&self, images: ShowImages) -> String {
-        let mut config = self.write_all();
+        let mut config = self.write();
         if images == ShowImages::No {
             images::without_images(&mut config);
         }
@@ -328,7 +345,7 @@ impl K0sConfig {
     /// Contains secrets if the configuration does.
     pub fn to_portable_yaml(&self, host: &HostAddresses) -> String {
         let default = Self::default_on(host).write();
-        let changed = cluster_wide::without_defaults(&self.write_all(), &default).unwrap_or_default();
+        let changed = cluster_wide::without_defaults(&self.write(), &default).unwrap_or_default();
         let mut document = changed.as_object().cloned().unwrap_or_default();
         document.insert("apiVersion".to_owned(), self.api_version.as_str().into());
         document.insert("kind".to_owned(), self.kind.as_str().into());
@@ -388,6 +405,7 @@ impl ClusterSpec {
     }
 
     fn rules(&self, at: &FieldPath, report: &mut Report) {
+        registries::refuse_duplicates(&self.registries, &at.child("registries"), report);
         if let Some(shared) = &self.network.control_plane_load_balancing {
             shared.rules_in_use(self.api.address, report);
         }
@@ -437,7 +455,7 @@ mod tests {
             let source = std::error::Error::source(&error).expect("every error of loading has a source");
             format!("{error}: {source}").replace(&file.display().to_string(), "FILE")
         };
-        load(&Source::File(file.clone()), &overrides, &host("192.0.2.10"))
+        LoadedConfig::load(&Source::File(file.clone()), &overrides, &host("192.0.2.10"))
             .map(|loaded| loaded.config)
             .map_err(shown)
     }
@@ -456,7 +474,7 @@ mod tests {
         let missing = Source::File("/nonexistent/k0s.yaml".into());
         let overrides =
             Overrides { storage: None, default_storage: StorageType::Etcd, data_dir: Path::new("/data") };
-        let error = load(&missing, &overrides, &host("192.0.2.10")).unwrap_err();
+        let error = LoadedConfig::load(&missing, &overrides, &host("192.0.2.10")).unwrap_err();
         assert_eq!(error.to_string(), "cannot read the configuration from /nonexistent/k0s.yaml");
     }
 
@@ -476,7 +494,12 @@ mod tests {
         let datastore = |storage| {
             let data_dir = Path::new("/data");
             let overrides = Overrides { storage, default_storage: StorageType::Kine, data_dir };
-            parse(b"", &overrides, &host("192.0.2.10")).unwrap().config.spec.datastore(data_dir).unwrap()
+            LoadedConfig::parse(b"", &overrides, &host("192.0.2.10"))
+                .unwrap()
+                .config
+                .spec
+                .datastore(data_dir)
+                .unwrap()
         };
         assert!(matches!(datastore(None), Datastore::Sqlite { .. }));
         assert!(matches!(datastore(Some(StorageType::Raft)), Datastore::Raft { .. }));

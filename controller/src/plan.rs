@@ -33,6 +33,7 @@ use crate::config::{ClusterSpec, HostPort, K0sConfig};
 use crate::os::accounts::{Account, Accounts};
 use log_levels::LogLevels;
 
+pub use crate::compat::plan::{control_plane, external_endpoint};
 pub use konnectivity_server::{NAME as KONNECTIVITY_SERVER, egress_configuration};
 pub use kube_apiserver::{CIPHER_SUITES, KONNECTIVITY_AUDIENCE, NAME as KUBE_APISERVER};
 pub use kube_controller_manager::{NAME as KUBE_CONTROLLER_MANAGER, signing_certificate};
@@ -143,7 +144,7 @@ struct Process {
     files_generation: u64,
 }
 
-pub fn control_plane(config: &K0sConfig, facts: &Facts) -> Plan {
+pub(crate) fn of_control_plane(config: &K0sConfig, facts: &Facts) -> Plan {
     let mut overridden = Vec::new();
     let api_server = kube_apiserver::process(config, facts, &mut overridden);
     let mut clients = Vec::new();
@@ -164,7 +165,7 @@ pub fn control_plane(config: &K0sConfig, facts: &Facts) -> Plan {
 }
 
 /// The address that the service `kubernetes` leads to instead of the API server's own. `cluster` keeps its endpoints then.
-pub fn external_endpoint<'a>(
+pub(crate) fn reconciled_endpoint<'a>(
     config: &'a K0sConfig,
     disabled: &BTreeSet<Disableable>,
 ) -> Option<&'a HostPort> {

@@ -35,31 +35,26 @@ use ::worker::host::paths::Paths;
 use ::worker::supervise::StopError;
 use sd_notify::NotifyState;
 
-use crate::cluster::Setup;
-pub use crate::compat::run::*;
+pub use crate::compat::run::{Options, initialise, until_signal};
 use crate::join::entry::Wanted;
 use crate::os::signals::{Request, Signals};
 use crate::os::systemd::notify;
 use crate::upgrade::guard;
 pub use error::RunError;
 use node::Node;
-pub use options::ControllerOptions;
+pub(crate) use options::ControllerOptions;
 use prepare::{authorities, claim_directories, prepare};
 
 /// Time for everything to stop after a signal.
 const STOP_WITHIN: Duration = Duration::from_secs(30);
 
 /// Runs a controller until a signal asks it to stop. That is the only way to return without an error.
-pub async fn until_signal(options: &ControllerOptions) -> Result<(), RunError> {
-    with_setup(options, Setup::default()).await
-}
-
-pub(crate) async fn with_setup(options: &ControllerOptions, setup: Setup) -> Result<(), RunError> {
+pub(crate) async fn controller(options: &ControllerOptions) -> Result<(), RunError> {
     guard::run(&options.paths).await.map_err(RunError::Upgrade)?;
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
     let lock = claim_directories(&options.paths, options.is_repeatable)?;
     let _last_upgrade = guard::announce(&options.paths, options.is_repeatable);
-    let ended = until_stopped(options, setup, &lock, &mut signals).await;
+    let ended = until_stopped(options, &lock, &mut signals).await;
     finish(ended, lock, &options.paths)
 }
 
@@ -78,14 +73,13 @@ fn finish(ended: Result<(), RunError>, lock: RuntimeLock, paths: &Paths) -> Resu
 
 async fn until_stopped(
     options: &ControllerOptions,
-    setup: Setup,
     lock: &RuntimeLock,
     signals: &mut Signals,
 ) -> Result<(), RunError> {
     crate::moving::files::complete_switch(&options.paths)
         .map_err(crate::datastore::DatastoreError::of_move)?;
     let node = Node::open(options, lock)?;
-    serve(Controller { node, options, setup }, signals).await
+    serve(Controller { node, options }, signals).await
 }
 
 /// Everything that runs in a k0s process. Dropping it kills its components.
@@ -98,12 +92,11 @@ trait Serves {
 struct Controller<'a> {
     node: Node,
     options: &'a ControllerOptions,
-    setup: Setup,
 }
 
 impl Serves for Controller<'_> {
     async fn run(&mut self) -> Result<Infallible, RunError> {
-        self.node.run(self.options, self.setup.clone()).await
+        self.node.run(self.options).await
     }
 
     async fn stop(&mut self) -> Result<(), RunError> {
@@ -143,7 +136,7 @@ async fn serve(mut node: impl Serves, signals: &mut Signals) -> Result<(), RunEr
 }
 
 /// `--init-only`: makes directories, certificates and kubeconfigs, and checks that every executable exists.
-pub async fn initialise(options: &ControllerOptions) -> Result<(), RunError> {
+pub(crate) async fn init_only(options: &ControllerOptions) -> Result<(), RunError> {
     let _lock = claim_directories(&options.paths, options.is_repeatable)?;
     let (authorities, _) = authorities(options, Wanted::Authorities).await?;
     prepare(options, authorities).await.map(drop)

@@ -81,10 +81,6 @@ impl Holders {
 
 impl VirtualAddresses {
     /// Starts nothing if the configuration has no such address. Errors are reported as problems, and tried again.
-    pub fn start(spec: &ClusterSpec, paths: &Paths) -> VirtualAddresses {
-        VirtualAddresses::start_on(spec, paths, Driver::default(), &Holders::default())
-    }
-
     pub(crate) fn start_on(
         spec: &ClusterSpec,
         paths: &Paths,

@@ -20,7 +20,7 @@ use super::record::{BackupRecord, Restored, Saved};
 use super::retention::Retention;
 use super::route::Point;
 use super::{archiver, new_life, reader};
-use crate::config::{Keep, LaterBackup};
+use crate::config::{BackupSpec, Keep};
 
 const CLUSTER: &str = "c0ffee00";
 const DAY: Duration = Duration::from_hours(24);
@@ -189,13 +189,11 @@ impl World {
     }
 
     fn prune(&mut self, cluster: &Cluster) {
-        let (outline, later) = (
-            self.catalog(Detail::Outline),
-            LaterBackup { keep_weekly: 3, keep_monthly: 3, ..LaterBackup::default() },
-        );
+        let outline = self.catalog(Detail::Outline);
+        let settings =
+            BackupSpec { keep: self.keep, keep_weekly: 3, keep_monthly: 3, ..BackupSpec::default() };
         let retention = Retention {
-            keep: self.keep,
-            later: &later,
+            settings: &settings,
             pins: &outline.pins,
             now: self.now + cluster.clock_error,
             uptime: cluster.uptime,

@@ -23,16 +23,10 @@ pub async fn run(
     cluster: &str,
     (saved, uptime): (&Saved, Duration),
 ) -> io::Result<bool> {
-    let Some(lineage) = catalog.clusters.get(cluster).filter(|_| !job.later.append_only) else {
+    let Some(lineage) = catalog.clusters.get(cluster).filter(|_| !job.settings.append_only) else {
         return Ok(false);
     };
-    let retention = Retention {
-        keep: job.settings.keep,
-        later: &job.later,
-        pins: &catalog.pins,
-        now: Timestamp::now(),
-        uptime,
-    };
+    let retention = Retention { settings: &job.settings, pins: &catalog.pins, now: Timestamp::now(), uptime };
     let (expired, mut changes) = (retention.expired(lineage, &saved.name), Vec::new());
     let note = |name, size| {
         changes.extend(

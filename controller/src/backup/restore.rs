@@ -378,7 +378,9 @@ fn check_contents(directory: &Path) -> Result<Option<Vec<u8>>, RestoreError> {
     };
     if let (Some(text), Ok(host)) = (&configuration, HostAddresses::detect()) {
         let overrides = Overrides { storage: None, default_storage: StorageType::Etcd, data_dir: directory };
-        match config::parse(text, &overrides, &host).map(|loaded| loaded.config.spec.datastore(directory)) {
+        match config::LoadedConfig::parse(text, &overrides, &host)
+            .map(|loaded| loaded.config.spec.datastore(directory))
+        {
             Err(ParseError::Document(error)) => problems.push(format!("{CONFIGURATION} is damaged: {error}")),
             Err(ParseError::Invalid(_)) => tracing::warn!(
                 "{CONFIGURATION} has settings that this k0s refuses: `k0s config validate` names them, correct them before the start"

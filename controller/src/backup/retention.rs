@@ -10,15 +10,14 @@ use jiff::Timestamp;
 
 use super::lineage::Lineage;
 use super::names::{Archive, Changes};
-use crate::config::{Keep, LaterBackup};
+use crate::config::{BackupSpec, Keep};
 
 const DAY: Duration = Duration::from_hours(24);
 /// The default of `keepAtLeast`.
 const ARCHIVES_MIN: i32 = 3;
 
 pub struct Retention<'a> {
-    pub keep: Keep,
-    pub later: &'a LaterBackup,
+    pub settings: &'a BackupSpec,
     pub pins: &'a BTreeSet<String>,
     pub now: Timestamp,
     pub uptime: Duration,
@@ -47,10 +46,10 @@ impl Retention<'_> {
         };
         own.truncate(newest + 1);
         let ages: Vec<_> = own.iter().map(|(place, archive)| self.age(lineage, *place, archive)).collect();
-        let first = match self.keep {
+        let first = match self.settings.keep {
             Keep::Count(count) => own.len().saturating_sub(count.max(1) as usize),
             Keep::Age(window) => {
-                let least = self.later.keep_at_least.unwrap_or(ARCHIVES_MIN).max(1) as usize;
+                let least = self.settings.keep_at_least.unwrap_or(ARCHIVES_MIN).max(1) as usize;
                 // The window's beginning is restored from the archive before it.
                 let older = ages.iter().take_while(|age| **age > window).count();
                 older.saturating_sub(1).min(own.len().saturating_sub(least))
@@ -101,7 +100,7 @@ impl Retention<'_> {
 
     /// True for the first archive of a day, a week or a month in UTC, for as long as such ones are kept.
     fn is_step(&self, before: Option<&Archive>, archive: &Archive, age: Duration) -> bool {
-        let LaterBackup { keep_daily, keep_weekly, keep_monthly, .. } = *self.later;
+        let BackupSpec { keep_daily, keep_weekly, keep_monthly, .. } = *self.settings;
         [(keep_daily, 1, "%F"), (keep_weekly, 7, "%G %V"), (keep_monthly, 31, "%Y %m")].into_iter().any(
             |(count, days, format)| {
                 let period = |archive: &Archive| archive.time.strftime(format).to_string();
@@ -122,13 +121,18 @@ mod tests {
         let link = "lineage/c-000001-0_founded__0_20270101T000000.000Z_0_0000000000000000";
         let (start, mut names): (Timestamp, _) =
             ("2027-01-01T00:00:00Z".parse().unwrap(), vec![link.to_owned()]);
-        let later = LaterBackup { keep_daily: 4, keep_weekly: 2, keep_monthly: 2, ..LaterBackup::default() };
+        let settings = BackupSpec {
+            keep: Keep::Age(DAY / 4),
+            keep_daily: 4,
+            keep_weekly: 2,
+            keep_monthly: 2,
+            ..BackupSpec::default()
+        };
         for n in 0..200 {
             let (uptime, now) = (DAY * n / 2, start + DAY * n / 2);
             names.push(Archive::name(ARCHIVE, now, "c-000001-0", n.into(), &[0; 8], false));
             let catalog = Catalog::of(names.iter().cloned(), Detail::Outline);
-            let retention =
-                Retention { keep: Keep::Age(DAY / 4), later: &later, pins: &catalog.pins, now, uptime };
+            let retention = Retention { settings: &settings, pins: &catalog.pins, now, uptime };
             assert!(retention.expired(&catalog.clusters["c"], "one that is missing").names.is_empty());
             let expired = retention.expired(&catalog.clusters["c"], &names[names.len() - 1]);
             names.retain(|name| !expired.names.contains(name));

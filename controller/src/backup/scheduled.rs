@@ -10,7 +10,7 @@ use worker::host::paths::Paths;
 use super::catalog::Catalog;
 use super::names::checksum;
 use super::target::Target;
-use crate::config::{self, BackupSpec, HostAddresses, LaterBackup, Location};
+use crate::config::{self, BackupSpec, HostAddresses, Location};
 use crate::datastore::client::Client;
 
 /// Key of the cluster's name in the datastore.
@@ -18,30 +18,15 @@ const IDENTITY: &str = "/k0s/identity";
 
 /// Everything that a controller needs to take backups.
 #[derive(Debug, Clone)]
-pub struct Scheduled {
+pub struct Job {
     pub paths: Paths,
     pub settings: BackupSpec,
     /// The file `k0s.yaml` of each archive.
     pub configuration: String,
-}
-
-/// [`Scheduled`] with the fields that it cannot gain, because it is public.
-#[derive(Debug, Clone)]
-pub struct Job {
-    pub scheduled: Scheduled,
-    pub later: LaterBackup,
     /// Its `spec.registries` changes without a restart.
     pub config_file: Option<PathBuf>,
     /// Stacks that k0s writes from the configuration.
     pub own_stacks: Vec<&'static str>,
-}
-
-impl std::ops::Deref for Job {
-    type Target = Scheduled;
-
-    fn deref(&self) -> &Scheduled {
-        &self.scheduled
-    }
 }
 
 impl Job {
@@ -51,11 +36,7 @@ impl Job {
 
     /// Reads the credentials anew.
     pub(super) fn target(&self) -> io::Result<Target> {
-        Target::open(
-            &self.location()?,
-            (&self.settings.s3, &self.later.s3.clone().unwrap_or_default()),
-            Duration::ZERO,
-        )
+        Target::open(&self.location()?, &self.settings.s3, Duration::ZERO)
     }
 
     pub(super) fn datastore(&self) -> io::Result<Client> {

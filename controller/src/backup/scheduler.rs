@@ -11,7 +11,7 @@ use worker::status::problems::{Reporter, Severity};
 use super::condition::{InCharge, Monitor, SUBJECT};
 use super::ownership::Refusal;
 use super::record::BackupRecord;
-use super::scheduled::{Job, Scheduled};
+use super::scheduled::Job;
 use super::term::Term;
 use super::{archiver, files, recorder};
 use crate::config::Location;
@@ -22,18 +22,6 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(
 /// Pause between two listings of a target that belongs to another cluster.
 const FOREIGN_EVERY: Duration = Duration::from_secs(600);
 const ADOPTION_EVERY: Duration = Duration::from_secs(1);
-
-impl Scheduled {
-    pub async fn run(&self) -> Infallible {
-        let job = Job {
-            scheduled: self.clone(),
-            later: Default::default(),
-            config_file: None,
-            own_stacks: Vec::new(),
-        };
-        job.run(&Monitor::default()).await
-    }
-}
 
 impl Job {
     pub async fn run(&self, monitor: &Monitor) -> Infallible {

@@ -78,7 +78,7 @@ pub fn write_without_images(
 }
 
 /// The configuration as a backup has it. `None` for an external etcd, which k0s can't save.
-pub fn configuration(config: &K0sConfig, host: &HostAddresses, data_dir: &Path) -> Option<String> {
+pub fn saved_configuration(config: &K0sConfig, host: &HostAddresses, data_dir: &Path) -> Option<String> {
     let mut config = config.clone();
     match config.spec.datastore(data_dir).ok()? {
         Datastore::ExternalEtcd(_) => return None,

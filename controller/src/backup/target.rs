@@ -20,7 +20,7 @@ use tokio::io::AsyncReadExt;
 use worker::host::causes::with_causes;
 use worker::host::files::{self, Access, FileError};
 
-use crate::config::{LaterS3, Location, S3Spec};
+use crate::config::{Location, S3Spec};
 use crate::os::blocking::blocking;
 use bucket::Bucket;
 
@@ -59,7 +59,7 @@ async fn write(
 
 impl Target {
     /// Reads the files that `s3` names, and sends no request. Reads of a bucket are repeated for the time of `patience`.
-    pub fn open(location: &Location, s3: (&S3Spec, &LaterS3), patience: Duration) -> io::Result<Target> {
+    pub fn open(location: &Location, s3: &S3Spec, patience: Duration) -> io::Result<Target> {
         match location {
             Location::Directory(path) => Ok(Target::Directory(path.clone())),
             Location::Bucket { name, prefix } => {

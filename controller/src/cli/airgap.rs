@@ -96,7 +96,7 @@ impl Airgap {
                             data_dir: &located.paths.data_dir,
                         };
                         let source = Source::from_flag(Some(&file));
-                        config::load(&source, &overrides, &HostAddresses::detect()?)?.config
+                        config::LoadedConfig::load(&source, &overrides, &HostAddresses::detect()?)?.config
                     }
                     None => located.config(&Source::Default)?,
                 };

@@ -80,9 +80,10 @@ impl Backup {
         ensure!(role == "controller", "backup command must be run on the controller node, have `{role}`");
         let config = located.config(&Source::Default)?;
         let configuration =
-            backup::configuration(&config, &HostAddresses::detect()?, &located.paths.data_dir).context(
-                "command 'k0s backup' does not support external etcd cluster: back that up with etcdctl",
-            )?;
+            backup::saved_configuration(&config, &HostAddresses::detect()?, &located.paths.data_dir)
+                .context(
+                    "command 'k0s backup' does not support external etcd cluster: back that up with etcdctl",
+                )?;
         match super::runtime()?.block_on(backup::check_current(&located.paths)) {
             Err(error @ BackupError::NotCurrent(_)) if self.without_quorum => {
                 tracing::warn!("the backup may lack the newest writes: {error}");

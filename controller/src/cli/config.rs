@@ -94,9 +94,9 @@ impl Config {
 fn validate(config: &Path, paths: PathFlags) -> anyhow::Result<()> {
     let warn = |warning: &str| eprintln!("Warning: {warning}");
     let options = controller_with(config, paths)?.read(Instant::now(), warn)?;
-    let Findings { mut errors, mut warnings } = check::settings(&options);
+    let Findings { mut errors, mut warnings } = check::of_settings(&options);
     let runtime = super::runtime()?;
-    errors.extend(runtime.block_on(check::programs::controller(&options)));
+    errors.extend(runtime.block_on(check::programs::of_controller(&options)));
     errors.extend(
         existing::check_etcd_members(&options.datastore, &options.paths).err().map(|error| error.to_string()),
     );
@@ -105,9 +105,9 @@ fn validate(config: &Path, paths: PathFlags) -> anyhow::Result<()> {
         |found: Metadata| super::is_root() || found.uid() == rustix::process::geteuid().as_raw();
     match options.paths.data_dir.metadata().map_or(true, is_readable) {
         true => {
-            warnings.extend(runtime.block_on(check::machine::controller(&options, options.token.as_ref())))
+            warnings.extend(runtime.block_on(check::machine::of_controller(&options, options.token.as_ref())))
         }
-        false => warnings.extend(check::machine::addresses(&options)),
+        false => warnings.extend(check::machine::missing_addresses(&options)),
     }
     warnings.extend(check::surroundings::warnings(&options));
     let roles = Roles { controller: true, worker: options.worker.is_some() };

@@ -14,7 +14,7 @@ use worker::role::bootstrap::Join;
 use super::feature_gates::FeatureGates;
 use super::worker::{NodeFlags, STDIN, token_source};
 use super::{LongRunningLogFlags, PathFlags};
-use crate::cluster::Setup;
+
 use crate::config::{self, GoDuration, HostAddresses, Overrides, Source, StorageType};
 use crate::datastore::existing;
 use crate::health::monitoring;
@@ -119,21 +119,13 @@ impl Controller {
         self.logs.install();
         let init_only = self.init_only;
         let ignore_checks = self.ignore_pre_flight_checks;
-        let mut setup = Setup {
-            has_strict_node_names: self.strict_node_names,
-            has_selinux: self.node.selinux,
-            is_sole: self.sole_controller,
-            is_witness: self.witness,
-            ..Setup::default()
-        };
-        let (options, has_moved) = self.read_after_moves(started, |warning| tracing::warn!("{warning}"))?;
-        setup.has_old_storage = has_moved;
-        let mut problems = run::check::settings(&options).errors;
+        let options = self.options(started)?;
+        let mut problems = run::check::of_settings(&options).errors;
         // The files of `--init-only` may be made for another machine.
         if !init_only {
-            problems.extend(run::check::machine::addresses(&options));
+            problems.extend(run::check::machine::missing_addresses(&options));
         }
-        if setup.is_witness
+        if options.is_witness
             && options.token.is_none()
             && crate::datastore::standing(&options.datastore, &options.paths)?
                 == crate::datastore::Standing::New
@@ -141,13 +133,13 @@ impl Controller {
             problems.push("--witness cannot create a cluster: give it a token from `k0s token create --role=controller`".to_owned());
         }
         refuse(&problems)?;
-        let roles = Roles { controller: !setup.is_witness, worker: options.worker.is_some() };
+        let roles = Roles { controller: !options.is_witness, worker: options.worker.is_some() };
         preflight::before_start(roles, &options.paths.data_dir, ignore_checks)?;
         run::check::surroundings::warnings(&options).iter().for_each(|warning| tracing::warn!("{warning}"));
         super::long_running(async {
             match init_only {
-                true => run::initialise(&options).await,
-                false => run::with_setup(&options, setup).await,
+                true => run::init_only(&options).await,
+                false => run::controller(&options).await,
             }
         })
     }
@@ -163,15 +155,7 @@ impl Controller {
     }
 
     pub(super) fn read(self, started: Instant, warn: impl Fn(&str)) -> anyhow::Result<ControllerOptions> {
-        Ok(self.read_after_moves(started, warn)?.0)
-    }
-
-    /// Also returns whether the cluster has moved away from the configured storage. The options have the new one then.
-    fn read_after_moves(
-        self,
-        started: Instant,
-        warn: impl Fn(&str),
-    ) -> anyhow::Result<(ControllerOptions, bool)> {
+        let has_selinux = self.node.selinux;
         let taint = self.taint();
         let token = token_source(self.join_token, self.token_file)?;
         ensure!(
@@ -192,7 +176,7 @@ impl Controller {
         // One machine needs no replication. A file that chooses a datastore is followed, as upstream does.
         let default_storage = if self.single { StorageType::Kine } else { StorageType::Etcd };
         let overrides = Overrides { storage: self.storage, default_storage, data_dir: &paths.data_dir };
-        let mut loaded = config::load(&source, &overrides, &host)?;
+        let mut loaded = config::LoadedConfig::load(&source, &overrides, &host)?;
         // A witness relays the API on loopback, whose name is in the certificates of the controllers.
         loaded.config.spec.api.only_bind_to_address &= !self.witness;
 
@@ -252,8 +236,13 @@ impl Controller {
                 "--witness is a voter among controllers on raft: leave it out with another storage, --single, --sole-controller or force-new-cluster"
             );
         }
-        let options = ControllerOptions {
+        Ok(ControllerOptions {
             single: self.single,
+            is_sole: self.sole_controller,
+            is_witness: self.witness,
+            has_strict_node_names: self.strict_node_names,
+            has_selinux,
+            has_old_storage: moved.is_some(),
             worker,
             datastore,
             config: loaded.config,
@@ -276,8 +265,7 @@ impl Controller {
             is_repeatable: !matches!(source, Source::Stdin) && !matches!(token, Some(TokenSource::Stdin)),
             token,
             paths,
-        };
-        Ok((options, moved.is_some()))
+        })
     }
 }
 

@@ -133,11 +133,11 @@ fn check_start(
     let (runtime, mut problems) = (super::runtime()?, Vec::new());
     let paths = match (controller, node) {
         (Some(options), _) => {
-            let settings = check::settings(options);
+            let settings = check::of_settings(options);
             settings.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
             problems.extend(settings.errors);
-            problems.extend(runtime.block_on(check::machine::controller(options, token.as_ref())));
-            problems.extend(runtime.block_on(check::programs::controller(options)));
+            problems.extend(runtime.block_on(check::machine::of_controller(options, token.as_ref())));
+            problems.extend(runtime.block_on(check::programs::of_controller(options)));
             &options.paths
         }
         (None, Some(node)) => {

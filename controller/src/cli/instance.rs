@@ -96,7 +96,7 @@ impl Located {
     pub fn config(&self, source: &Source) -> anyhow::Result<K0sConfig> {
         let Some(running) = &self.running else { return self.config_of(source) };
         let document = serde_json::to_vec(&running.node_config).context("cannot copy the configuration")?;
-        let loaded = config::parse(&document, &self.overrides(), &HostAddresses::detect()?);
+        let loaded = config::LoadedConfig::parse(&document, &self.overrides(), &HostAddresses::detect()?);
         let mut config = loaded.context("cannot read the configuration of the running k0s")?.config;
         if let Some(target) = Moves::in_use(&self.paths) {
             config.spec.storage = target.applied_to(&config.spec.storage);
@@ -115,7 +115,7 @@ impl Located {
 
     /// The configuration of a file, whatever runs.
     pub fn config_of(&self, source: &Source) -> anyhow::Result<K0sConfig> {
-        Ok(config::load(source, &self.overrides(), &HostAddresses::detect()?)?.config)
+        Ok(config::LoadedConfig::load(source, &self.overrides(), &HostAddresses::detect()?)?.config)
     }
 
     fn overrides(&self) -> Overrides<'_> {

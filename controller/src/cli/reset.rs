@@ -94,7 +94,7 @@ fn system_users(file: Option<&Path>, data_dir: &Path) -> SystemUsers {
     let source = Source::from_flag(file);
     let loaded = HostAddresses::detect()
         .map_err(anyhow::Error::from)
-        .and_then(|host| Ok(config::load(&source, &overrides, &host)?.config));
+        .and_then(|host| Ok(config::LoadedConfig::load(&source, &overrides, &host)?.config));
     match loaded {
         Ok(config) => config.spec.install_config.users,
         Err(error) => {

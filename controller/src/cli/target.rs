@@ -98,7 +98,7 @@ impl TargetFlags {
                 config => Some(config?),
             },
         };
-        let later = configured.as_ref().and_then(|config| config.later_backup().s3).unwrap_or_default();
+
         let BackupSpec { target, mut s3, .. } =
             configured.and_then(|config| config.spec.backup).unwrap_or_default();
         let target = given.unwrap_or(&target);
@@ -120,7 +120,7 @@ impl TargetFlags {
         s3.path_style = self.s3_path_style.or(s3.path_style);
         s3.use_metadata_service |= self.s3_use_metadata_service;
         let failed = || format!("cannot read {location}");
-        let target = Target::open(&location, (&s3, &later), PATIENCE).with_context(failed)?;
+        let target = Target::open(&location, &s3, PATIENCE).with_context(failed)?;
         let reader = Reader {
             runtime: super::runtime()?,
             target,

@@ -162,7 +162,8 @@ impl Upgrade {
         let id = format!("command {:016x}", rand::random::<u64>());
         let begin_trial = async {
             if let Some(prober) = &prober {
-                match backup::configuration(&prober.config, &HostAddresses::detect()?, &paths.data_dir) {
+                match backup::saved_configuration(&prober.config, &HostAddresses::detect()?, &paths.data_dir)
+                {
                     Some(configuration) => upgrade.take_backup(configuration).await?,
                     None => tracing::warn!("no backup is taken of an external etcd"),
                 }

@@ -16,11 +16,12 @@ use worker::role::kubelet::{KubeletOptions, Taint};
 use worker::role::{self, labels};
 
 use super::{LongRunningLogFlags, PathFlags};
-use crate::cluster::Setup;
+
 use crate::config::{Image, Images, release};
 use crate::join::entry::TokenSource;
 use crate::plan::log_levels::{ComponentLevel, LogLevels};
 use crate::run;
+use crate::run::worker::WorkerOptions;
 
 /// Upstream's variable for a join token.
 const TOKEN_VARIABLE: &str = "K0S_TOKEN";
@@ -102,8 +103,6 @@ impl Worker {
         self.logs.install();
         worker::host::files::use_usual_umask();
         let ignore_checks = self.ignore_pre_flight_checks;
-        let worker_metrics_port = self.enable_metrics_scraper.then_some(self.metrics_port);
-        let setup = Setup { has_selinux: self.node.selinux, worker_metrics_port, ..Setup::default() };
         let token = token_source(self.join_token.take(), self.token_file.take())?;
         let mut options = self.options(started)?;
         let has_joined = options.role.paths.kubelet_kubeconfig().exists();
@@ -116,17 +115,19 @@ impl Worker {
         options.token = token;
         let roles = Roles { controller: false, worker: true };
         preflight::before_start(roles, &options.role.paths.data_dir, ignore_checks)?;
-        super::long_running(run::worker::with_setup(&options, setup))
+        super::long_running(run::worker::until_signal(&options))
     }
 
     /// Reads everything that a start is decided by, except for the join token: a service may be installed before its token exists.
-    pub(super) fn options(self, started: Instant) -> anyhow::Result<run::worker::Options> {
+    pub(super) fn options(self, started: Instant) -> anyhow::Result<WorkerOptions> {
         ensure!(super::is_root(), "this command must be run as root");
         let choices = PathChoices { bin_dir: self.bin_dir, ..self.paths.choices() };
         let paths = Paths::resolve(choices, super::is_root())?;
         let levels = LogLevels::with(self.logging);
+        let has_selinux = self.node.selinux;
         let role = self.node.options(paths, Join::Cluster(None), &Images::default().pause, &levels)?;
-        Ok(run::worker::Options { role, token: None, started })
+        let metrics_port = self.enable_metrics_scraper.then_some(self.metrics_port);
+        Ok(WorkerOptions { role, has_selinux, metrics_port, token: None, started })
     }
 }
 

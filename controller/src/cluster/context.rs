@@ -9,15 +9,16 @@ use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Resource, ResourceExt};
 use tokio::sync::watch;
 
-use super::addons;
 use super::addons::image_choice::Chosen;
 use super::desired::Desired;
 use super::leases::{self, Machine};
 use super::manifests::backlog::Backlog;
-use super::settings::{ControllerSettings, Setup};
-use crate::config::{K0sConfig, Provider};
+use super::settings::ControllerSettings;
+use crate::config::K0sConfig;
+use crate::datastore::InUse;
 use crate::datastore::members::Members;
 use crate::health::monitoring::Activity;
+use crate::kubernetes::election::Elections;
 use crate::kubernetes::reconcile::Watches;
 use crate::kubernetes::resources::{Kind, Object};
 
@@ -26,8 +27,13 @@ pub const SYSTEM: &str = "kube-system";
 /// Lasts as long as the process.
 pub struct Controller {
     pub settings: ControllerSettings,
-    pub setup: Setup,
     pub activity: Activity,
+    pub elections: Elections,
+    /// The earlier minor release that k0s has the components emulate.
+    pub emulated: watch::Sender<Option<u32>>,
+    pub in_use: watch::Receiver<InUse>,
+    /// Parts call [`Controller::members`], because a move may have replaced the raft group.
+    pub(super) members: Members,
     /// This controller's configuration as its file has it.
     pub own: Arc<K0sConfig>,
     pub desired: watch::Sender<Desired>,
@@ -58,16 +64,9 @@ impl Controller {
         leases::lease(&self.identity())
     }
 
-    /// The stacks that k0s writes from the configuration.
-    pub fn own_stacks(&self) -> Vec<&'static str> {
-        let calico = (self.own.spec.network.provider == Provider::Calico).then_some(addons::CALICO);
-        addons::STACKS.into_iter().chain(calico).collect()
-    }
-
     /// `None` unless the datastore is our raft group.
     pub fn members(&self) -> Option<Members> {
-        let Some(in_use) = &self.setup.datastore else { return self.settings.members.clone() };
-        in_use.borrow().is_raft().then(|| Members::of(&self.settings.paths.datastore_socket()))
+        self.in_use.borrow().is_raft().then(|| self.members.clone())
     }
 
     pub fn machine(&self) -> Machine {

@@ -80,7 +80,7 @@ impl Runner {
 
     fn leadership(&self, cx: &Context) -> Option<Leadership> {
         let lease = self.lease.as_ref().filter(|_| cx.settings.has_peers)?;
-        Some(Leadership::new(&cx.client, lease, &cx.identity(), cx.settings.elections.clone()))
+        Some(Leadership::new(&cx.client, lease, &cx.identity(), cx.elections.clone()))
     }
 
     async fn run(&self, cx: &Context) -> Infallible {

@@ -90,7 +90,7 @@ impl Stacks {
         watches.value(&cx.backlog.stacks);
         Stacks {
             directory: cx.settings.paths.manifests_dir(),
-            own: cx.own_stacks(),
+            own: crate::cluster::own_stacks(&cx.own),
             backlog: cx.backlog,
             turn: Mutex::default(),
         }

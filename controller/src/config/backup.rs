@@ -15,7 +15,7 @@ use super::recipients::encryptor;
 use super::schedule::Schedule;
 
 section! {
-    pub struct BackupSpec: rules {
+    pub(crate) struct BackupSpec: rules {
         /// Times of the archives, as cron writes them, or `@daily`, or `@every 2h`.
         schedule "schedule" (zero_is_default): String = "0 */6 * * *".to_owned(),
         /// A number of archives, or the time that a restore can go back, such as `30d`.
@@ -27,11 +27,21 @@ section! {
         /// Public keys of `age`. The private key of any of them opens the backups.
         encrypt_to "encryptTo": Vec<String> = Vec::new(),
         s3 "s3": S3Spec = S3Spec::default(),
+        /// Archives that stay when `keep` is a time. By default 3.
+        keep_at_least "keepAtLeast": Option<i32> = None,
+        /// Days for which the first archive of each day stays.
+        keep_daily "keepDaily": i32 = 0,
+        /// Likewise, weeks.
+        keep_weekly "keepWeekly": i32 = 0,
+        /// Likewise, months.
+        keep_monthly "keepMonthly": i32 = 0,
+        /// Delete nothing, because the bucket expires old files.
+        append_only "appendOnly": bool = false,
     }
 }
 
 section! {
-    pub struct S3Spec: rules {
+    pub(crate) struct S3Spec: rules {
         /// URL of the server. By default `$AWS_ENDPOINT_URL`, else Amazon's.
         endpoint "endpoint": String = String::new(),
         /// By default `$AWS_REGION`, else us-east-1.
@@ -44,28 +54,6 @@ section! {
         credentials_file "credentialsFile": String = String::new(),
         /// Get the credentials from the cloud's metadata service.
         use_metadata_service "useMetadataService": bool = false,
-    }
-}
-
-section! {
-    /// The fields of `spec.backup` that the public [`BackupSpec`] cannot gain.
-    pub struct LaterBackup: rules {
-        /// Archives that stay when `keep` is a time. By default 3.
-        keep_at_least "keepAtLeast": Option<i32> = None,
-        /// Days for which the first archive of each day stays.
-        keep_daily "keepDaily": i32 = 0,
-        /// Likewise, weeks.
-        keep_weekly "keepWeekly": i32 = 0,
-        /// Likewise, months.
-        keep_monthly "keepMonthly": i32 = 0,
-        /// Delete nothing, because the bucket expires old files.
-        append_only "appendOnly": bool = false,
-        s3 "s3": Option<LaterS3> = None,
-    }
-}
-
-section! {
-    pub struct LaterS3: rules {
         /// For a bucket whose policy demands it.
         encryption "serverSideEncryption" (zero_is_default): Option<ServerSideEncryption> = None,
         /// The key for `aws:kms`. By default the bucket's.
@@ -167,6 +155,16 @@ pub fn endpoint(text: &str) -> Result<Url, &'static str> {
 
 impl BackupSpec {
     fn rules(&self, at: &FieldPath, report: &mut Report) {
+        for (name, number, least) in [
+            ("keepAtLeast", self.keep_at_least.unwrap_or(1), 1),
+            ("keepDaily", self.keep_daily, 0),
+            ("keepWeekly", self.keep_weekly, 0),
+            ("keepMonthly", self.keep_monthly, 0),
+        ] {
+            if number < least {
+                report.invalid(&at.child(name), number.to_string(), format!("must be at least {least}"));
+            }
+        }
         if let Err(detail) = self.schedule.parse::<Schedule>() {
             report.invalid(&at.child("schedule"), quoted(&self.schedule), detail);
         }
@@ -190,22 +188,7 @@ impl BackupSpec {
     }
 }
 
-impl LaterBackup {
-    fn rules(&self, at: &FieldPath, report: &mut Report) {
-        for (name, number, least) in [
-            ("keepAtLeast", self.keep_at_least.unwrap_or(1), 1),
-            ("keepDaily", self.keep_daily, 0),
-            ("keepWeekly", self.keep_weekly, 0),
-            ("keepMonthly", self.keep_monthly, 0),
-        ] {
-            if number < least {
-                report.invalid(&at.child(name), number.to_string(), format!("must be at least {least}"));
-            }
-        }
-    }
-}
-
-impl LaterS3 {
+impl S3Spec {
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         if !self.kms_key_id.is_empty() && matches!(self.encryption, None | Some(ServerSideEncryption::S3)) {
             report.invalid(
@@ -214,11 +197,6 @@ impl LaterS3 {
                 "needs serverSideEncryption: aws:kms",
             );
         }
-    }
-}
-
-impl S3Spec {
-    fn rules(&self, at: &FieldPath, report: &mut Report) {
         if let Some(Err(detail)) = (!self.endpoint.is_empty()).then(|| endpoint(&self.endpoint)) {
             let shown =
                 if self.endpoint.contains('@') { super::HIDDEN.to_owned() } else { quoted(&self.endpoint) };

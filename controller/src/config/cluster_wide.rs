@@ -6,7 +6,7 @@
 use serde_json::{Map, Value, json};
 
 use super::field::Field;
-use super::later::Later;
+
 use super::problem::{FieldPath, Report};
 use super::{ClusterSpec, DualStack, K0sConfig, Repository};
 
@@ -32,12 +32,11 @@ pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig
         remove(&mut spec, path);
     }
     let mut config = K0sConfig::default();
-    let (later, hardening) = (Later::take(&mut spec, report), own.later().hardening);
-    if ![None, hardening].contains(&later.hardening) {
+    config.spec.read(spec, &FieldPath::from("spec"), report);
+    if ![None, own.spec.hardening].contains(&config.spec.hardening) {
         report.warn("spec.hardening is read from the file of each controller, not from this object");
     }
-    config.set_later(&Later { hardening, backup: own.later().backup, ..later });
-    config.spec.read(spec, &FieldPath::from("spec"), report);
+    config.spec.hardening = own.spec.hardening;
     let ClusterSpec { api, storage, install_config, network, backup, .. } = own.spec.clone();
     config.spec.backup = backup;
     config.spec.extensions.helm.repositories.iter_mut().for_each(Repository::settle);
@@ -59,8 +58,7 @@ pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig
 }
 
 pub fn object(config: &K0sConfig) -> Value {
-    let mut spec = config.spec.write();
-    json_patch::merge(&mut spec, &Later { hardening: None, ..config.later() }.write());
+    let mut spec = ClusterSpec { hardening: None, ..config.spec.clone() }.write();
     for path in NODE_OWN {
         remove(&mut spec, path);
     }
@@ -81,7 +79,7 @@ fn remove(spec: &mut Value, path: &str) {
 }
 
 /// Everything that the default does not say already.
-pub(super) fn without_defaults(value: &Value, default: &Value) -> Option<Value> {
+pub fn without_defaults(value: &Value, default: &Value) -> Option<Value> {
     match (value, default) {
         (value, default) if value == default => None,
         (Value::Object(map), Value::Object(defaults)) => {
@@ -98,8 +96,6 @@ pub(super) fn without_defaults(value: &Value, default: &Value) -> Option<Value> 
 
 /// The CustomResourceDefinition of the object.
 pub fn definition() -> Value {
-    let mut spec = ClusterSpec::schema();
-    json_patch::merge(&mut spec, &Later::schema());
     json!({
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
@@ -124,7 +120,7 @@ pub fn definition() -> Value {
                         "apiVersion": {"type": "string"},
                         "kind": {"type": "string"},
                         "metadata": {"type": "object"},
-                        "spec": spec,
+                        "spec": ClusterSpec::schema(),
                         "status": {"type": "object"},
                     },
                 }},
@@ -138,14 +134,14 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::{HostAddresses, Overrides, StorageType, parse};
+    use crate::config::{HostAddresses, LoadedConfig, Overrides, StorageType};
 
     fn own(text: &str) -> K0sConfig {
         let address = "192.0.2.10".parse().unwrap();
         let host = HostAddresses { address, addresses: vec![address] };
         let default_storage = StorageType::Etcd;
         let overrides = Overrides { storage: None, default_storage, data_dir: Path::new("/data") };
-        parse(text.as_bytes(), &overrides, &host).unwrap().config
+        LoadedConfig::parse(text.as_bytes(), &overrides, &host).unwrap().config
     }
 
     #[test]
@@ -171,7 +167,7 @@ mod tests {
             let host = HostAddresses { address, addresses: vec![address] };
             let overrides =
                 Overrides { storage: None, default_storage: StorageType::Etcd, data_dir: Path::new("/data") };
-            (parse(text.as_bytes(), &overrides, &host).unwrap().config, host)
+            (LoadedConfig::parse(text.as_bytes(), &overrides, &host).unwrap().config, host)
         };
         let text = "spec: {api: {port: 7443}, storage: {type: kine, kine: {dataSource: 'postgres://u:secret@db/k'}}}";
         let (config, host) = on("192.0.2.10", text);

@@ -60,13 +60,13 @@ pub struct Described {
 macro_rules! section {
     (
         $(#[$meta:meta])*
-        pub struct $name:ident $(: $rules:ident)? {
+        $visibility:vis struct $name:ident $(: $rules:ident)? {
             $( $(#[doc = $doc:literal])* $field:ident $key:literal $(($mode:ident))? : $type:ty = $default:expr ),* $(,)?
         }
     ) => {
         $(#[$meta])*
         #[derive(Clone, Debug, PartialEq)]
-        pub struct $name {
+        $visibility struct $name {
             $( $(#[doc = $doc])* pub $field: $type, )*
         }
 

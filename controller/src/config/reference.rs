@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::ClusterSpec;
 use super::field::{Described, Field};
-use super::later::Later;
+
 use super::support::{NEED_KEEPALIVED, WITHOUT_EFFECT};
 use crate::config::generated_page::{self, inline};
 
@@ -34,6 +34,19 @@ const OF_THE_HOST: [&str; 2] = ["spec.api.address", "spec.storage.etcd.peerAddre
 /// A section with the same fields as the one before it.
 const TRAEFIK: &str = "spec.network.nodeLocalLoadBalancing.traefik";
 
+/// Fields that the last table of the page lists, with the fields below them.
+const FURTHER: [&str; 9] = [
+    "spec.hardening",
+    "spec.registries",
+    "spec.backup.keepAtLeast",
+    "spec.backup.keepDaily",
+    "spec.backup.keepWeekly",
+    "spec.backup.keepMonthly",
+    "spec.backup.appendOnly",
+    "spec.backup.s3.serverSideEncryption",
+    "spec.backup.s3.kmsKeyID",
+];
+
 #[test]
 fn the_reference_of_the_configuration_is_up_to_date() {
     let mut fields = Vec::new();
@@ -46,9 +59,12 @@ fn the_reference_of_the_configuration_is_up_to_date() {
     let is_below =
         |path: &str, parent: &str| path.strip_prefix(parent).is_some_and(|rest| rest.starts_with(['.', '[']));
 
+    let is_within = |field: &Described, parent: &str| field.path == parent || is_below(&field.path, parent);
+    let usual = fields.iter().filter(|field| !FURTHER.iter().any(|further| is_within(field, further)));
+
     let mut page = INTRODUCTION.to_owned();
     let mut section = "";
-    for field in fields.iter().filter(|field| !closed.iter().any(|parent| is_below(&field.path, parent))) {
+    for field in usual.filter(|field| !closed.iter().any(|parent| is_below(&field.path, parent))) {
         if is_below(&field.path, section) {
             page += &row(field, field.path[section.len()..].trim_start_matches('.'));
         } else {
@@ -58,10 +74,12 @@ fn the_reference_of_the_configuration_is_up_to_date() {
                 &format!("\n## {section}\n\n{doc}| field | type | default | meaning |\n|---|---|---|---|\n");
         }
     }
-    let mut later = Vec::new();
-    Later::default().describe("spec", &mut later);
+
     page += "\n## Further fields of spec\n\n| field | type | default | meaning |\n|---|---|---|---|\n";
-    page.extend(later.iter().map(|field| row(field, field.path.trim_start_matches("spec."))));
+    for further in FURTHER {
+        let listed = fields.iter().filter(|field| is_within(field, further));
+        page.extend(listed.map(|field| row(field, field.path.trim_start_matches("spec."))));
+    }
     generated_page::check("k0s-yaml.md", &page);
 }
 

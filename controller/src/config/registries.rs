@@ -4,9 +4,10 @@ use reqwest::Url;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
-use super::field::section;
+use super::field::{Field, section};
 use super::problem::{FieldPath, Report, quoted};
 use super::secret::{HIDDEN, hidden_in};
+use super::{ParseError, document};
 
 /// Stands for every registry.
 pub const ANY: &str = "*";
@@ -30,6 +31,40 @@ section! {
         /// Connects without TLS.
         plain_http "plainHTTP": bool = false,
     }
+}
+
+pub(super) fn refuse_duplicates(registries: &[Registry], at: &FieldPath, report: &mut Report) {
+    for (n, Registry { host, .. }) in registries.iter().enumerate() {
+        if registries[..n].iter().any(|earlier| earlier.host == *host) {
+            report.duplicate(&at.index(n).child("host"), host);
+        }
+    }
+}
+
+/// `spec.registries` of a file, whatever its other fields are. `None` for an empty file, as an editor leaves it for a moment.
+pub fn registries_in(text: &[u8]) -> Result<Option<Vec<Registry>>, ParseError> {
+    let root = document::parse(text)?.root;
+    let at = FieldPath::from("spec.registries");
+    let mut registries: Vec<Registry> = Vec::new();
+    let mut report = Report::default();
+    let mut fields = root["spec"].as_object().into_iter().flatten();
+    if let Some((_, given)) =
+        fields.find(|(name, value)| name.eq_ignore_ascii_case("registries") && !value.is_null())
+    {
+        registries.read(given.clone(), &at, &mut report);
+    }
+    registries.check(&at, &mut report);
+    refuse_duplicates(&registries, &at, &mut report);
+    report.finish()?;
+    Ok((!root.is_null()).then_some(registries))
+}
+
+/// A configuration with the `spec.registries` of a file. `None` if it has them already, or if they are not valid.
+pub fn with_registries_of(configuration: &str, file: &[u8]) -> Option<String> {
+    let [old, new] = [configuration.as_bytes(), file].map(|text| registries_in(text).ok().flatten());
+    let mut root = document::parse(configuration.as_bytes()).ok().filter(|_| old != new)?.root;
+    root["spec"]["registries"] = new?.write();
+    root.as_object().map(document::write)
 }
 
 /// Host and port of a mirror, as its URL has them.

@@ -64,7 +64,7 @@ pub enum AirgapError {
 }
 
 /// The images that a cluster with this configuration runs; with `all` also those of parts that it has turned off.
-pub fn images(config: &K0sConfig, all: bool) -> BTreeSet<String> {
+pub(crate) fn images(config: &K0sConfig, all: bool) -> BTreeSet<String> {
     let (images, network) = (&config.spec.images, &config.spec.network);
     let has_kube_router = all || network.provider == Provider::KubeRouter;
     let has_calico = all || network.provider == Provider::Calico;

@@ -9,6 +9,7 @@ use worker::host::ports::PortClaim;
 
 use super::kube_controller_manager::{NODE_BITS_MAX, NODE_MASKS};
 use super::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER, Plan, last_value};
+pub use crate::compat::plan::arguments;
 use crate::config::{Cidr, K0sConfig, Provider, PullPolicy};
 
 /// Messages that name a setting and its remedy.
@@ -18,7 +19,7 @@ pub struct Findings {
     pub warnings: Vec<String>,
 }
 
-pub fn arguments(config: &K0sConfig, plan: &Plan) -> Findings {
+pub(crate) fn of_arguments(config: &K0sConfig, plan: &Plan) -> Findings {
     let mut findings = Findings::default();
     for spec in plan.stages.iter().flatten() {
         match spec.name.as_str() {

@@ -166,7 +166,7 @@ fn arguments(config: &K0sConfig, facts: &Facts) -> Arguments {
             set.set("egress-selector-config-file", facts.paths.konnectivity_config().display());
         }
     }
-    if super::external_endpoint(config, &facts.disabled).is_some() {
+    if super::reconciled_endpoint(config, &facts.disabled).is_some() {
         set.set("endpoint-reconciler-type", "none");
     }
 

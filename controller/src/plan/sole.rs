@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{Disableable, KUBE_APISERVER, external_endpoint, last_value};
+use super::{Disableable, KUBE_APISERVER, last_value, reconciled_endpoint};
 use crate::config::release::Kubernetes;
 use crate::config::{FeatureGate, HostPort, K0sConfig, join_host_port};
 
@@ -49,7 +49,7 @@ pub fn endpoint(config: &K0sConfig, disabled: &BTreeSet<Disableable>) -> Option<
     let is_left_to_us =
         [RECONCILER, "advertise-address", "secure-port"].into_iter().all(|name| given(name).is_none())
             && !disabled.contains(&Disableable("endpoint-reconciler"))
-            && external_endpoint(config, disabled).is_none();
+            && reconciled_endpoint(config, disabled).is_none();
     // With its own reconciler, kube-apiserver refuses an address that cannot be an endpoint, and says why.
     let is_link_local = match api.address {
         IpAddr::V4(address) => address.is_link_local(),

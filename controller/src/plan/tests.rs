@@ -41,7 +41,7 @@ fn plan_with(config: &str, change: impl FnOnce(&mut Facts)) -> Plan {
     let host = HostAddresses { address, addresses: vec![address] };
     let overrides =
         Overrides { storage: None, default_storage: StorageType::Kine, data_dir: Path::new(DATA_DIR) };
-    let loaded = config::parse(config.as_bytes(), &overrides, &host).unwrap();
+    let loaded = config::LoadedConfig::parse(config.as_bytes(), &overrides, &host).unwrap();
     let choices = PathChoices { data_dir: Some(DATA_DIR.into()), ..Default::default() };
     let mut facts = Facts {
         paths: Paths::resolve(choices, true).unwrap(),
@@ -61,7 +61,7 @@ fn plan_with(config: &str, change: impl FnOnce(&mut Facts)) -> Plan {
         konnectivity: Some(Konnectivity { server_id: "4ff352c10b9c6f1b7574ae4b51c75869".into(), servers: 1 }),
     };
     change(&mut facts);
-    control_plane(&loaded.config, &facts)
+    of_control_plane(&loaded.config, &facts)
 }
 
 fn plan(config: &str) -> Plan {
@@ -292,7 +292,7 @@ fn size_of_a_nodes_range_fits_the_pod_range_unless_the_user_has_chosen_it() {
             "spec: {{network: {{dualStack: {{enabled: true, IPv6podCIDR: 'fd00::/{prefix}', IPv6serviceCIDR: 'fd01::/108'}}}}}}"
         ));
         assert_eq!(value(&plan, KUBE_CONTROLLER_MANAGER, "node-cidr-mask-size-ipv6"), Some(mask));
-        assert_eq!(check::arguments(&ClusterConfig::default(), &plan).errors, [""; 0]);
+        assert_eq!(check::of_arguments(&K0sConfig::default(), &plan).errors, [""; 0]);
     }
     for (flag, expected) in [("node-cidr-mask-size", Some("25")), ("node-cidr-mask-size-ipv4", None)] {
         let plan =

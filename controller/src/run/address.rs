@@ -68,7 +68,7 @@ fn a_start_finds_addresses(options: &ControllerOptions, host: &HostAddresses) ->
     let default_storage =
         if options.config.spec.storage.is_managed_etcd() { StorageType::Etcd } else { StorageType::Kine };
     let overrides = Overrides { storage: None, default_storage, data_dir: &options.paths.data_dir };
-    let loaded = config::load(&source, &overrides, host);
+    let loaded = config::LoadedConfig::load(&source, &overrides, host);
     loaded.is_ok_and(|loaded| {
         addresses(&loaded.config.spec).iter().all(|(_, address)| host.addresses.contains(address))
     })

@@ -1,7 +1,7 @@
 //! Finds what would make a start fail, without starting anything.
 //!
 //! Tools call `config validate` and `install` while they can still go back to the old k0s, so the checks work while one runs and change
-//! nothing in its directories. [`settings`] holds on every machine; `machine` looks at this one; `programs` asks the components.
+//! nothing in its directories. `of_settings` holds on every machine; `machine` looks at this one; `programs` asks the components.
 
 pub mod machine;
 pub mod programs;
@@ -12,15 +12,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use worker::host::ports::PortClaim;
 
 use super::{ControllerOptions, facts};
+pub use crate::compat::run::check::settings;
 use crate::config::{Cidr, Datastore, PEER_PORT, Provider};
 use crate::os::accounts::Accounts;
 use crate::plan::check::{self, Findings};
 use crate::plan::{self, Facts, Konnectivity, Plan};
 
 /// Checks the configuration together with the flags.
-pub fn settings(options: &ControllerOptions) -> Findings {
+pub(crate) fn of_settings(options: &ControllerOptions) -> Findings {
     let plan = plan_of(options);
-    let mut findings = check::arguments(&options.config, &plan);
+    let mut findings = check::of_arguments(&options.config, &plan);
     findings.warnings.extend(ranges_with_own_address(options));
     findings.errors.extend(unknown_profile(options));
     let (own, of_node) = (listeners(options, &plan), node_listeners(options));
@@ -69,7 +70,7 @@ fn unknown_profile(options: &ControllerOptions) -> Option<String> {
 fn plan_of(options: &ControllerOptions) -> Plan {
     let is_off = options.single || is_disabled(options, plan::KONNECTIVITY_SERVER);
     let konnectivity = (!is_off).then(|| Konnectivity { server_id: String::new(), servers: 1 });
-    plan::control_plane(
+    plan::of_control_plane(
         &options.config,
         &Facts { konnectivity, ..facts::of_plan(options, Accounts::default()) },
     )

@@ -27,7 +27,7 @@ use crate::rotation::own_keys::Order;
 /// Starts kube-apiserver, then its clients with the cluster's configuration, calls `ready`, and applies every change from then on.
 pub(super) async fn run(
     group: &mut Group,
-    cluster: &mut cluster::Handle,
+    cluster: &mut cluster::task::Handle,
     options: &ControllerOptions,
     (prepared, mut orders, mut to_emulate): (Prepared, mpsc::Receiver<Order>, watch::Receiver<Option<u32>>),
     (ports, mut in_use, route): (
@@ -76,7 +76,7 @@ pub(super) async fn run(
     ready();
     let stuck = Reporter::new("emulated release");
     loop {
-        ports.send_replace(plan::control_plane(&config, &facts).ports);
+        ports.send_replace(plan::of_control_plane(&config, &facts).ports);
         let (mut wanted, mut next_emulated) = (config.clone(), emulated);
         tokio::select! {
             () = certificates.renewed() => {
@@ -175,7 +175,7 @@ async fn start_api_server(
 /// those of this controller's file if there are none. Returns true if they run as wanted.
 async fn change(
     group: &mut Group,
-    cluster: &cluster::Handle,
+    cluster: &cluster::task::Handle,
     wanted: Vec<Vec<ComponentSpec>>,
     last: Option<Vec<Vec<ComponentSpec>>>,
 ) -> Result<bool, StartError> {

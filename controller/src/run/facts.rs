@@ -7,8 +7,8 @@ use worker::host::memory;
 use worker::host::paths::Paths;
 
 use crate::config::Datastore;
-use crate::datastore::members::Members;
-use crate::kubernetes::election::Elections;
+use crate::config::release::Kubernetes;
+
 use crate::os::accounts::Accounts;
 use crate::pki::member::lifetime;
 use crate::pki::names::{ServerNameFacts, server_names};
@@ -84,13 +84,22 @@ pub fn konnectivity(
     Ok(Some(plan::Konnectivity { server_id: format!("{:032x}", rand::random::<u128>()), servers: 1 }))
 }
 
-pub fn of_cluster(options: &ControllerOptions, facts: &plan::Facts) -> cluster::ControllerSettings {
+/// `kubernetes` is the release that kube-apiserver has named.
+pub fn of_cluster(
+    options: &ControllerOptions,
+    facts: &plan::Facts,
+    kubernetes: Option<Kubernetes>,
+) -> cluster::ControllerSettings {
     let host_name = rustix::system::uname().nodename().to_string_lossy().to_lowercase();
     cluster::ControllerSettings {
         paths: options.paths.clone(),
         disabled: options.disabled.clone(),
         has_peers: facts.has_peers,
-        elections: Elections::default(),
+        is_sole: options.is_only_controller(),
+        is_witness: options.is_witness,
+        has_strict_node_names: options.has_strict_node_names,
+        kubernetes,
+        config_file: options.config_file.clone(),
         has_konnectivity: facts.konnectivity.is_some(),
         has_dynamic_config: options.has_dynamic_config,
         metrics_port: options.metrics_port,
@@ -99,12 +108,16 @@ pub fn of_cluster(options: &ControllerOptions, facts: &plan::Facts) -> cluster::
         host_name,
         backup: options.config.spec.backup.clone().and_then(|settings| {
             let configuration =
-                backup::configuration(&options.config, &options.host, &options.paths.data_dir)?;
-            Some(backup::Scheduled { paths: options.paths.clone(), settings, configuration })
+                backup::saved_configuration(&options.config, &options.host, &options.paths.data_dir)?;
+            Some(backup::Job {
+                paths: options.paths.clone(),
+                settings,
+                configuration,
+                config_file: options.config_file.clone(),
+                own_stacks: cluster::own_stacks(&options.config),
+            })
         }),
         runs_pods: options.worker.is_some(),
-        members: matches!(options.datastore, Datastore::Raft { .. })
-            .then(|| Members::of(&options.paths.datastore_socket())),
         controller_manager_arguments: options.controller_manager_extra_args.keys().cloned().collect(),
     }
 }

@@ -14,7 +14,6 @@ use worker::host::paths::same_file;
 use worker::role;
 use worker::status::problems::{Reporter, Severity};
 
-use crate::cluster::Setup;
 use crate::config::release::Kubernetes;
 use crate::plan::programs::{self, DEFAULT_CONTAINERD_SOCKET, KUBELET, Program};
 
@@ -28,20 +27,19 @@ pub(super) struct Fitted {
 }
 
 impl Fitted {
-    pub async fn new(given: &role::Options, setup: &Setup) -> Fitted {
-        let mut config = role::Config::from(given.clone());
+    pub async fn new(mut config: role::Config) -> Fitted {
         config.k0s_number = Some(crate::config::release::NUMBER.parse().expect("it is a number"));
-        config.has_selinux = setup.has_selinux;
-        let program = Program::ask(&given.paths, KUBELET).await;
+        let program = Program::ask(&config.paths, KUBELET).await;
         let mut link = None;
         if let Some(kubelet @ Program { file, release }) = &program {
-            for warning in programs::absence(&given.paths, KUBELET, file).into_iter().chain(kubelet.doubt()) {
+            for warning in programs::absence(&config.paths, KUBELET, file).into_iter().chain(kubelet.doubt())
+            {
                 tracing::warn!("{warning}");
             }
             let (is_ours, socket) =
-                (same_file(file, &file.with_file_name("k0s-decode")), given.paths.containerd_socket());
+                (same_file(file, &file.with_file_name("k0s-decode")), config.paths.containerd_socket());
             match release.unwrap_or_default().minor {
-                _ if is_ours || given.own_runtime.is_some() => {}
+                _ if is_ours || config.own_runtime.is_some() => {}
                 ..=FLAG_UNTIL_MINOR => drop(
                     config
                         .kubelet

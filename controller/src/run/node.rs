@@ -29,7 +29,7 @@ use super::tasks::Tasks;
 use super::{
     ControllerOptions, RunError, STOP_WITHIN, address, components, facts, kubelet_certificate, stopped,
 };
-use crate::cluster::{Roster, Setup};
+use crate::cluster::Roster;
 use crate::config::{self, DatastoreKind};
 use crate::datastore::client::Client;
 use crate::datastore::condition::Condition;
@@ -83,7 +83,7 @@ pub(super) struct Node {
     /// For a member of upstream's etcd, until the datastore takes it.
     etcd: Option<Group>,
     stop_datastore: Option<oneshot::Sender<Duration>>,
-    cluster: Option<cluster::Handle>,
+    cluster: Option<cluster::task::Handle>,
     virtual_addresses: VirtualAddresses,
     stop_within: Duration,
     starting: Reporter,
@@ -153,30 +153,19 @@ impl Node {
     }
 
     /// Starts everything and keeps it running. When this is dropped, the next start completes what it has left.
-    pub(super) async fn run(
-        &mut self,
-        options: &ControllerOptions,
-        setup: Setup,
-    ) -> Result<Infallible, RunError> {
+    pub(super) async fn run(&mut self, options: &ControllerOptions) -> Result<Infallible, RunError> {
         let (are_ready, ready) = oneshot::channel();
         self.tasks.spawn("announcement", announcement(options).run(ready));
-        if setup.is_witness {
-            return Box::pin(self.run_as_witness(options, setup, are_ready)).await;
+        if options.is_witness {
+            return Box::pin(self.run_as_witness(options, are_ready)).await;
         }
         let (server, kubelet) = tokio::join!(
             Program::ask(&options.paths, plan::KUBE_APISERVER),
-            OptionFuture::from(options.worker.as_ref().map(|role| Fitted::new(role, &setup)))
+            OptionFuture::from(options.worker_config().map(Fitted::new))
         );
-        let given = setup.clone();
-        let is_sole = setup.is_sole || !options.datastore.kind().is_shared();
-        let setup = Setup {
-            is_sole,
-            kubernetes: server.as_ref().and_then(|server| server.release),
-            config_file: options.config_file.clone(),
-            datastore: Some(self.in_use.subscribe()),
-            ..setup
-        };
-        let (mut evidence, emulated) = (Evidence::default(), setup.emulated.clone());
+        let is_sole = options.is_only_controller();
+        let kubernetes = server.as_ref().and_then(|server| server.release);
+        let mut evidence = Evidence::default();
         if let Some(server) = &server {
             let (datastore, paths) = (options.datastore.clone(), options.paths.clone());
             evidence = blocking(move || Evidence::before_start(&datastore, &paths)).await?;
@@ -191,11 +180,8 @@ impl Node {
         let mut prepared = prepare(options, authorities).await?;
         if is_sole {
             prepared.facts.has_peers = false;
-            prepared.of_api_server = plan::sole::configured(
-                &options.config,
-                &options.disabled,
-                setup.kubernetes.unwrap_or_default(),
-            );
+            prepared.of_api_server =
+                plan::sole::configured(&options.config, &options.disabled, kubernetes.unwrap_or_default());
         }
         let Prepared { plan, facts, .. } = &prepared;
         for overridden in &plan.overridden {
@@ -214,7 +200,7 @@ impl Node {
             self.activity.driver.clone(),
             &self.activity.holders,
         );
-        self.start_datastore(options, &given, &facts.accounts, place, Default::default()).await?;
+        self.start_datastore(options, &facts.accounts, place, Default::default()).await?;
         let (paths, url, board) =
             (options.paths.clone(), options.config.spec.api.local_url(), self.group.board());
         let restarts = InUse::each(self.in_use.subscribe(), move |in_use| {
@@ -223,8 +209,10 @@ impl Node {
         self.tasks.spawn("monitor of kube-apiserver's datastore", restarts);
         let (ports, ports_in_use) = watch::channel(plan.ports.clone());
         self.serve_metrics(options, ports_in_use).await?;
-        let settings = facts::of_cluster(options, facts);
-        let elections = settings.elections.clone();
+        let settings = facts::of_cluster(options, facts, kubernetes);
+        let shared = self.shared(options);
+        let elections = shared.elections.clone();
+        let emulated = shared.emulated.clone();
         if options.serves_join_api() && !is_sole {
             let controller = join::api::Controller {
                 in_use: self.in_use.subscribe(),
@@ -240,14 +228,13 @@ impl Node {
             options,
             &config,
             &settings,
-            backup::configuration(&config, &options.host, &options.paths.data_dir),
+            backup::saved_configuration(&config, &options.host, &options.paths.data_dir),
         );
         let (has_peers, owner) = (facts.has_peers, facts.accounts.owner(Account::KubeApiserver));
         let roster = Roster::new(&settings, config.spec.api.address);
         let (own_keys, orders) = OwnKeys::new(&options.paths, &config.spec, roster.own());
         let rotation = SecretsKeys::new(options.paths.clone(), config.spec.api.clone(), owner, roster);
-        let (handle, reconciler) =
-            cluster::with_setup(config, settings, setup, self.activity.clone(), crate::run::parts::table());
+        let (handle, reconciler) = cluster::task::new(config, settings, shared, crate::run::parts::table());
         self.tasks.spawn(CLUSTER, reconciler);
 
         let Node { group, worker, tasks, cluster, activity, starting, in_use, route, .. } = self;
@@ -317,10 +304,20 @@ impl Node {
         }
     }
 
+    fn shared(&self, options: &ControllerOptions) -> cluster::task::Shared {
+        cluster::task::Shared {
+            activity: self.activity.clone(),
+            elections: Elections::default(),
+            emulated: watch::Sender::default(),
+            in_use: self.in_use.subscribe(),
+            members: Members::of(&options.paths.datastore_socket()),
+        }
+    }
+
     async fn start_datastore(
         &mut self,
         options: &ControllerOptions,
-        setup: &Setup,
+
         accounts: &Accounts,
         place: Option<Place>,
         base: kine_rs::config::Config,
@@ -329,10 +326,10 @@ impl Node {
             paths: options.paths.clone(),
             accounts: accounts.clone(),
             spec: options.config.spec.clone(),
-            configured: (!setup.has_old_storage)
+            configured: (!options.has_old_storage)
                 .then(|| datastore::existing::place(&options.datastore, &options.paths)),
-            is_single: options.single || setup.is_sole,
-            is_sole: setup.is_sole,
+            is_single: options.single || options.is_sole,
+            is_sole: options.is_sole,
             base: kine_rs::config::Config { serving_nice: options.datastore_nice, ..base },
             route: self.route.clone(),
         };

@@ -14,11 +14,13 @@ use crate::plan::log_levels::LogLevels;
 
 /// Options of `k0s controller`.
 #[derive(Debug)]
-pub struct ControllerOptions {
+pub(crate) struct ControllerOptions {
     pub paths: Paths,
     pub config: K0sConfig,
     /// The datastore that `config.spec.storage` describes.
     pub datastore: config::Datastore,
+    /// The cluster has moved away from the storage that the file names. `config` and `datastore` have the new storage.
+    pub has_old_storage: bool,
     /// Nice value of the datastore's threads that serve requests.
     pub datastore_nice: i32,
     /// The configuration file, also the default one if it does not exist; `None` for standard input.
@@ -30,6 +32,14 @@ pub struct ControllerOptions {
     pub api_server_stop_timeout: Option<Duration>,
     /// True if no other node can join.
     pub single: bool,
+    /// `--sole-controller`.
+    pub is_sole: bool,
+    /// `--witness`.
+    pub is_witness: bool,
+    /// `--strict-node-names`.
+    pub has_strict_node_names: bool,
+    /// `--selinux`.
+    pub has_selinux: bool,
     /// `None` runs no pods on this machine.
     pub worker: Option<role::Options>,
     /// `--enable-dynamic-config`.
@@ -49,6 +59,18 @@ pub struct ControllerOptions {
 }
 
 impl ControllerOptions {
+    /// `None` runs no pods on this machine.
+    pub(super) fn worker_config(&self) -> Option<role::Config> {
+        let mut config = role::Config::from(self.worker.clone()?);
+        config.has_selinux = self.has_selinux;
+        Some(config)
+    }
+
+    /// True if no second controller can exist.
+    pub(super) fn is_only_controller(&self) -> bool {
+        self.is_sole || !self.datastore.kind().is_shared()
+    }
+
     /// True if other controllers can join this one.
     pub(super) fn serves_join_api(&self) -> bool {
         !self.single

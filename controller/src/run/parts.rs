@@ -31,7 +31,7 @@ fn runners(cx: &Context, fleet: &SharedFleet) -> Vec<Runner> {
     each.add("definitions", definitions::Definitions::new, true);
     each.add("controllers", own_lease::Controllers::new, settings.has_peers);
     each.add("control-node", control_node::OwnControlNode::new, runs("autopilot"));
-    if cx.setup.is_witness {
+    if settings.is_witness {
         return vec![each];
     }
     each.add("configuration", configuration::Configuration::new, true);
@@ -48,9 +48,9 @@ fn runners(cx: &Context, fleet: &SharedFleet) -> Vec<Runner> {
     each.add(
         "release",
         with_fleet(fleet, recorded_minor::RecordedRelease::new),
-        cx.setup.kubernetes.is_some(),
+        settings.kubernetes.is_some(),
     );
-    each.add("emulation", emulation_end::EmulationEnd::new, cx.setup.emulated.borrow().is_some());
+    each.add("emulation", emulation_end::EmulationEnd::new, cx.emulated.borrow().is_some());
     leader.add("first-configuration", configuration::FirstConfiguration::new, settings.has_dynamic_config);
     leader.add("endpoints", endpoints::ApiEndpoints::new, endpoints::address(cx).is_some());
     leader.add("images", selection::ImageNames::new, true);
@@ -87,7 +87,7 @@ fn runners(cx: &Context, fleet: &SharedFleet) -> Vec<Runner> {
     leader.add("metrics-service", metrics_service::MetricsService::new, settings.metrics_port.is_some());
 
     let mut runners = vec![each, leader];
-    for minor in worker_config::minors(cx.setup.kubernetes) {
+    for minor in worker_config::minors(settings.kubernetes) {
         let mut holder = Runner::holder_of(&worker_config::lease(minor));
         holder.add(
             "worker-config",
@@ -101,13 +101,7 @@ fn runners(cx: &Context, fleet: &SharedFleet) -> Vec<Runner> {
         );
         runners.push(holder);
     }
-    if let Some(scheduled) = settings.backup.clone() {
-        let job = crate::backup::Job {
-            scheduled,
-            later: cx.own.later_backup(),
-            config_file: cx.setup.config_file.clone(),
-            own_stacks: cx.own_stacks(),
-        };
+    if let Some(job) = settings.backup.clone() {
         let mut holder = Runner::holder_of(leases::BACKUP);
         holder.work(move |cx| {
             let job = job.clone();

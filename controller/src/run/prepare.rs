@@ -108,7 +108,7 @@ pub(super) async fn prepare(
     {
         files::ensure(file, content.to_string().as_bytes(), Access::new(CONFIGURATION_MODE))?;
     }
-    for warning in super::check::settings(options).warnings {
+    for warning in super::check::of_settings(options).warnings {
         tracing::warn!("{warning}");
     }
     if facts.konnectivity.is_some() {
@@ -171,7 +171,7 @@ pub(super) fn planned(
     facts: &Facts,
     search: &SearchPath,
 ) -> Result<Plan, MissingExecutable> {
-    let mut plan = plan::control_plane(config, facts);
+    let mut plan = plan::of_control_plane(config, facts);
     for spec in plan.stages.iter_mut().flatten() {
         spec.executable = search.find(&spec.name)?;
     }

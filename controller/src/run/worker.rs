@@ -18,7 +18,7 @@ use super::prepare::claim_directories;
 use super::status::{self, invocation_id};
 use super::tasks::Tasks;
 use super::{RunError, STOP_WITHIN, Serves};
-use crate::cluster::Setup;
+pub use crate::compat::run::worker::{Options, run};
 use crate::health::monitoring::{Machine, MetricsPort};
 use crate::join::entry::TokenSource;
 use crate::os::signals::Signals;
@@ -28,8 +28,12 @@ use crate::upgrade::guard;
 use crate::upgrade::trial::{self, Judge};
 
 #[derive(Debug)]
-pub struct Options {
+pub(crate) struct WorkerOptions {
     pub role: role::Options,
+    /// `--selinux`.
+    pub has_selinux: bool,
+    /// `None` serves no metrics.
+    pub metrics_port: Option<u16>,
     /// Source of the join token, which the status must not show.
     pub token: Option<TokenSource>,
     /// When the process began, to log how long the start took.
@@ -39,16 +43,11 @@ pub struct Options {
 struct Alone<'a> {
     worker: Worker,
     tasks: Tasks,
-    options: &'a Options,
-    setup: Setup,
+    options: &'a WorkerOptions,
 }
 
 /// Runs a worker until a signal asks it to stop. That is the only way to return without an error.
-pub async fn run(options: &Options) -> Result<(), RunError> {
-    with_setup(options, Setup::default()).await
-}
-
-pub(crate) async fn with_setup(options: &Options, setup: Setup) -> Result<(), RunError> {
+pub(crate) async fn until_signal(options: &WorkerOptions) -> Result<(), RunError> {
     let (paths, is_repeatable) = (&options.role.paths, !matches!(options.token, Some(TokenSource::Stdin)));
     guard::run(paths).await.map_err(RunError::Upgrade)?;
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
@@ -67,7 +66,7 @@ pub(crate) async fn with_setup(options: &Options, setup: Setup) -> Result<(), Ru
     let status = StatusServer::bind(&paths.status_socket)?;
     tasks.spawn("status socket", status.run(status_source(options, k0s_vars, &worker)));
     tasks.spawn("monitor of the disks", worker::host::disk::follow(paths.clone()));
-    if let Some(port) = setup.worker_metrics_port {
+    if let Some(port) = options.metrics_port {
         let machine = Machine::Worker {
             paths: paths.clone(),
             kubelet_dir: options.role.kubelet.root_dir.clone(),
@@ -78,13 +77,13 @@ pub(crate) async fn with_setup(options: &Options, setup: Setup) -> Result<(), Ru
     if let Some(timeout) = sd_notify::watchdog_enabled() {
         tasks.spawn("watchdog", feed_watchdog(timeout));
     }
-    let ended = super::serve(Alone { worker, tasks, options, setup }, &mut signals).await;
+    let ended = super::serve(Alone { worker, tasks, options }, &mut signals).await;
     super::finish(ended, lock, paths)
 }
 
 impl Serves for Alone<'_> {
     async fn run(&mut self) -> Result<Infallible, RunError> {
-        let Alone { worker, tasks, options, setup } = self;
+        let Alone { worker, tasks, options } = self;
         let (are_ready, components) = oneshot::channel();
         let announcement = Announcement {
             subject: "node",
@@ -100,7 +99,9 @@ impl Serves for Alone<'_> {
             are_ready.send(()).ok();
             tracing::info!("all components are ready after {:.1} s", options.started.elapsed().as_secs_f64());
         };
-        let kubelet = Fitted::new(&options.role, setup).await;
+        let mut config = role::Config::from(options.role.clone());
+        config.has_selinux = options.has_selinux;
+        let kubelet = Fitted::new(config).await;
         tokio::select! {
             ended = worker.run_with(&kubelet.config, ready) => Ok(ended?),
             never = kubelet.compare_with_server() => match never {},
@@ -115,7 +116,7 @@ impl Serves for Alone<'_> {
     }
 }
 
-fn status_source(options: &Options, k0s_vars: K0sVars, worker: &Worker) -> StatusSource {
+fn status_source(options: &WorkerOptions, k0s_vars: K0sVars, worker: &Worker) -> StatusSource {
     let source = status::of_process("worker", options.token.as_ref(), k0s_vars, worker);
     let kubeconfig = Some(options.role.paths.kubelet_kubeconfig_in_use());
     StatusSource { status: Status { workloads: true, ..source.status }, kubeconfig, ..source }

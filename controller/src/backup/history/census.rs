@@ -121,7 +121,7 @@ async fn count_where(
 fn arguments(restore: &Restore<'_>, data_dir: &Path) -> anyhow::Result<Vec<String>> {
     let Some(text) = &restore.configuration else { return Ok(Vec::new()) };
     let overrides = Overrides { storage: None, default_storage: StorageType::Etcd, data_dir };
-    let spec = config::parse(text, &overrides, &HostAddresses::detect()?)
+    let spec = config::LoadedConfig::parse(text, &overrides, &HostAddresses::detect()?)
         .context("this k0s refuses the restored configuration")?
         .config
         .spec;

@@ -19,7 +19,7 @@ use rustls_pki_types::pem::PemObject;
 use super::Pieces;
 use super::credentials::{self, variable};
 use super::requests::{ANSWER_WITHIN, Retries, explained, within};
-use crate::config::{self, LaterS3, S3Spec};
+use crate::config::{self, S3Spec};
 use crate::os::blocking::blocking;
 use crate::os::https;
 
@@ -54,12 +54,7 @@ fn given(field: &str, variables: &[&str]) -> Option<String> {
 }
 
 impl Bucket {
-    pub fn open(
-        name: &str,
-        prefix: &str,
-        (s3, later): (&S3Spec, &LaterS3),
-        patience: Duration,
-    ) -> io::Result<Bucket> {
+    pub fn open(name: &str, prefix: &str, s3: &S3Spec, patience: Duration) -> io::Result<Bucket> {
         let authorities =
             given(&s3.ca_file, &["AWS_CA_BUNDLE"]).map(|file| authorities(&file)).transpose()?;
         let client = https::client(authorities.unwrap_or_default(), CONNECT_WITHIN);
@@ -103,9 +98,9 @@ impl Bucket {
             }
             builder = builder.with_credentials(Arc::new(object_store::StaticCredentialProvider::new(keys)));
         }
-        let encryption = later.encryption.map_or("", |kind| kind.as_str());
+        let encryption = s3.encryption.map_or("", |kind| kind.as_str());
         for (key, value) in
-            [("aws_server_side_encryption", encryption), ("aws_sse_kms_key_id", &later.kms_key_id)]
+            [("aws_server_side_encryption", encryption), ("aws_sse_kms_key_id", &s3.kms_key_id)]
         {
             if !value.is_empty() {
                 builder = builder.with_config(key.parse().map_err(explained)?, value);
@@ -246,9 +241,11 @@ mod tests {
         let overrides =
             Overrides { storage: None, default_storage: StorageType::Etcd, data_dir: keys.path() };
         let config =
-            config::parse(text.as_bytes(), &overrides, &HostAddresses::detect().unwrap()).unwrap().config;
-        let (later, s3) = (config.later_backup().s3.unwrap(), config.spec.backup.unwrap().s3);
-        Arc::new(Bucket::open("b", "", (&s3, &later), Duration::from_secs(60)).unwrap())
+            config::LoadedConfig::parse(text.as_bytes(), &overrides, &HostAddresses::detect().unwrap())
+                .unwrap()
+                .config;
+        let s3 = config.spec.backup.unwrap().s3;
+        Arc::new(Bucket::open("b", "", &s3, Duration::from_secs(60)).unwrap())
     }
 
     #[tokio::test]

@@ -18,7 +18,7 @@ pub fn with_controllers(controllers: u32, config: &str, disabled: &[&str], nodes
         default_storage: config::StorageType::Etcd,
         data_dir: std::path::Path::new("/data"),
     };
-    let config = config::parse(config.as_bytes(), &overrides, &host).unwrap().config;
+    let config = config::LoadedConfig::parse(config.as_bytes(), &overrides, &host).unwrap().config;
     let disabled = disabled.iter().map(|name| name.parse().unwrap()).collect();
     let (has_konnectivity, has_had_several_controllers) = (true, controllers > 0);
     all(&Inputs {
@@ -131,7 +131,7 @@ fn calico_has_upstreams_files_and_works_without_ipv4() {
             is_written.then_some(true)
         );
     }
-    let mut config = ClusterConfig::default();
+    let mut config = K0sConfig::default();
     let network = &mut config.spec.network;
     (network.provider, network.pod_cidr) = (Provider::Calico, "fd00::/108".parse().unwrap());
     network.calico = Some(config::Calico { mode: config::CalicoMode::Bird, ..Default::default() });

@@ -50,8 +50,8 @@ pub enum Step {
 
 /// `None` if kube-apiserver writes the endpoints.
 pub fn address(cx: &Context) -> Option<HostPort> {
-    let sole = plan::sole::endpoint(&cx.own, &cx.settings.disabled).filter(|_| cx.setup.is_sole);
-    plan::external_endpoint(&cx.own, &cx.settings.disabled).cloned().or(sole)
+    let sole = plan::sole::endpoint(&cx.own, &cx.settings.disabled).filter(|_| cx.settings.is_sole);
+    plan::reconciled_endpoint(&cx.own, &cx.settings.disabled).cloned().or(sole)
 }
 
 fn family(is_ipv6: bool) -> &'static str {

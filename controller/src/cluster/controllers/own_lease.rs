@@ -56,7 +56,7 @@ pub enum Step {
 
 impl Controllers {
     pub fn new(cx: Context, watches: &mut Watches) -> Controllers {
-        let (leases, elections) = (cx.within::<Lease>(NAMESPACE), cx.settings.elections.clone());
+        let (leases, elections) = (cx.within::<Lease>(NAMESPACE), cx.elections.clone());
         watches.on(stream::once(async move { elections.resumed().await }));
         // Not the renewals, each of which would cause the next.
         watches.cache(leases.clone(), all().labels(leases::LABELS), |lease| {
@@ -101,7 +101,7 @@ impl Controllers {
         json!({
             "apiVersion": "coordination.k8s.io/v1",
             "kind": "Lease",
-            "metadata": {"name": name, "labels": objects::common_labels(if self.cx.setup.is_witness { leases::WITNESS } else { "controller" }), "annotations": annotations},
+            "metadata": {"name": name, "labels": objects::common_labels(if self.cx.settings.is_witness { leases::WITNESS } else { "controller" }), "annotations": annotations},
             "spec": {
                 "holderIdentity": self.cx.identity(),
                 "leaseDurationSeconds": LEASE.as_secs(),
@@ -122,7 +122,7 @@ impl Part for Controllers {
 
     async fn observe(&self) -> Result<Facts, Failure> {
         let is_on_trial = UpgradeRecord::is_on_trial(&self.cx.settings.paths);
-        if self.cx.setup.is_witness {
+        if self.cx.settings.is_witness {
             // Nothing here depends on the number of controllers.
             let census = Census { running: 0, has_had_several: false };
             let all = leases::with_witnesses(&self.leases).await.describe("cannot renew it")?;
@@ -148,7 +148,7 @@ impl Part for Controllers {
             census,
             rival: self.rival(&all),
             published: self.cx.desired.borrow().census,
-            are_elections_spared: self.cx.settings.elections.are_spared(),
+            are_elections_spared: self.cx.elections.are_spared(),
             is_on_trial,
         })
     }

@@ -37,7 +37,8 @@ pub type Pulled = BTreeMap<Pull, Result<(), String>>;
 
 /// The images of k0s' own workloads.
 pub async fn running(cx: &Context) -> kube::Result<Vec<String>> {
-    let own = ListParams::default().labels(&format!("{STACK} in ({})", cx.own_stacks().join(",")));
+    let own = ListParams::default()
+        .labels(&format!("{STACK} in ({})", crate::cluster::own_stacks(&cx.own).join(",")));
     let daemons =
         api::list(&cx.within::<DaemonSet>(SYSTEM), own.clone(), |set| set.spec.template.spec).await?;
     let others = api::list(&cx.within::<Deployment>(SYSTEM), own, |set| set.spec.template.spec).await?;

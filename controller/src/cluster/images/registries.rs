@@ -77,15 +77,15 @@ impl Registries {
             )
         });
         let of_file = Memory::<(Vec<u8>, _)>::default();
-        of_file.get().1 = cx.own.registries();
+        of_file.get().1 = cx.own.spec.registries.clone();
         Registries { cx, published, of_file }
     }
 
     async fn setting(&self) -> Result<Vec<Registry>, Failure> {
         if self.cx.settings.has_dynamic_config {
-            return Ok(self.cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?.registries());
+            return Ok(self.cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?.spec.registries);
         }
-        if let Some(file) = &self.cx.setup.config_file
+        if let Some(file) = &self.cx.settings.config_file
             && let Ok(text) = read(&file.to_string_lossy()).await
             && self.of_file.get().0 != text.as_bytes()
         {

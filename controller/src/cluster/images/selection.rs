@@ -166,9 +166,9 @@ impl Part for ImageNames {
         let mut facts = Facts {
             running,
             pulled: self.pulled.borrow().clone(),
-            is_emulated: cx.setup.emulated.borrow().is_some(),
+            is_emulated: cx.emulated.borrow().is_some(),
             images,
-            kubernetes: cx.setup.kubernetes.unwrap_or_default(),
+            kubernetes: cx.settings.kubernetes.unwrap_or_default(),
             recorded: record.and_then(|record| record.data).unwrap_or_default(),
             awaits_reports: self.awaits_reports(&nodes),
             nodes,
@@ -226,7 +226,7 @@ impl ImageNames {
         let pulled = watch::Sender::default();
         watches.value(&pulled);
         watches.value(&cx.desired);
-        watches.value(&cx.setup.emulated);
+        watches.value(&cx.emulated);
         watches.changes(cx.within::<ConfigMap>(SYSTEM), named(RECORD));
         let images = |node: PartialObjectMeta<Node>| {
             let is_linux = node.labels().get("kubernetes.io/os").is_none_or(|os| os == "linux");

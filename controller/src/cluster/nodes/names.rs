@@ -160,7 +160,7 @@ impl Part for NodeNames {
         Ok(Facts {
             own: self.cx.settings.node_name.clone(),
             controllers,
-            is_strict: self.cx.setup.has_strict_node_names || self.cx.own.is_hardened(),
+            is_strict: self.cx.settings.has_strict_node_names || self.cx.own.is_hardened(),
             pending,
         })
     }

@@ -33,7 +33,11 @@ pub struct File {
 pub async fn wanted(cx: &Context) -> Result<Own, Failure> {
     let (desired, chosen) = (cx.desired.borrow().clone(), cx.images.borrow().clone());
     let (mut config, chosen) = desired.of_objects().zip(chosen).ok_or(Failure::Unknown)?;
-    image_choice::use_in(&mut config.spec.images, cx.setup.kubernetes.unwrap_or_default(), &chosen.choices);
+    image_choice::use_in(
+        &mut config.spec.images,
+        cx.settings.kubernetes.unwrap_or_default(),
+        &chosen.choices,
+    );
     let dns_address = crate::cluster::configuration::dns_address::of(cx, &config).await?;
     let mut addons = addons::all(&Inputs {
         dns_address,

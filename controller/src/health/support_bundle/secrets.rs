@@ -65,7 +65,8 @@ pub async fn known(options: &Options, pid: Option<u64>) -> BTreeSet<String> {
     }
     let Some(Ok(config)) = &options.config else { return known.0 };
     known.add_hidden(&config.to_document(), &shown(config));
-    for registry in config.registries().iter().filter(|registry| Path::new(&registry.login_file).is_file()) {
+    for registry in config.spec.registries.iter().filter(|registry| Path::new(&registry.login_file).is_file())
+    {
         known.add(&tail(registry.login_file.as_ref(), FILE_BYTES_MAX));
     }
     let listed = async {

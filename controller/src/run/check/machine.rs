@@ -18,6 +18,7 @@ use worker::host::ports;
 
 use super::{listeners, plan_of};
 use crate::backup;
+pub use crate::compat::run::check::machine::{addresses, controller};
 use crate::config::Datastore;
 use crate::datastore::existing::{self, ExistingError};
 use crate::datastore::members::Members;
@@ -33,8 +34,8 @@ const MEMBERS_WITHIN: Duration = Duration::from_secs(5);
 const OF_K0S: [&str; 5] = ["k0s", "kube-", "konnectivity", "etcd", "kine"];
 
 /// Everything but the pre-flight checks. `token` is the one that the start will have.
-pub async fn controller(options: &ControllerOptions, token: Option<&TokenSource>) -> Vec<String> {
-    let mut problems = addresses(options);
+pub(crate) async fn of_controller(options: &ControllerOptions, token: Option<&TokenSource>) -> Vec<String> {
+    let mut problems = missing_addresses(options);
     problems.extend(directories(&options.paths));
     problems.extend(ports_in_use(options));
     problems.extend(missing_files(options));
@@ -71,7 +72,7 @@ pub fn doubts(paths: &Paths, is_controller: bool) -> Option<String> {
 }
 
 /// The addresses that the configuration makes k0s listen on, and that this machine does not have.
-pub fn addresses(options: &ControllerOptions) -> Vec<String> {
+pub(crate) fn missing_addresses(options: &ControllerOptions) -> Vec<String> {
     let is_missing = |address: &IpAddr| {
         TcpListener::bind((*address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
     };

@@ -13,6 +13,7 @@ use worker::host::paths::Paths;
 use worker::role;
 
 use super::plan_of;
+pub use crate::compat::run::check::programs::controller;
 use crate::datastore::skew::Evidence;
 use crate::plan::programs::Program;
 use crate::plan::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
@@ -20,7 +21,7 @@ use crate::run::ControllerOptions;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
-pub async fn controller(options: &ControllerOptions) -> Vec<String> {
+pub(crate) async fn of_controller(options: &ControllerOptions) -> Vec<String> {
     let (spec, mut problems) = (&options.config.spec, Vec::new());
     for component in plan_of(options).stages.iter().flatten() {
         let name = component.name.as_str();

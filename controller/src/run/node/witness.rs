@@ -18,7 +18,7 @@ use worker::role::load_balancer::{First, LoadBalancer};
 use worker::status::problems::{Reporter, Severity};
 
 use super::{CLUSTER, Node, beside};
-use crate::cluster::{self, Roster, Setup};
+use crate::cluster::{self, Roster};
 use crate::config::{self, join_host_port};
 use crate::datastore;
 use crate::datastore::client::Client;
@@ -43,7 +43,7 @@ impl Node {
     pub(super) async fn run_as_witness(
         &mut self,
         options: &ControllerOptions,
-        setup: Setup,
+
         is_ready: oneshot::Sender<()>,
     ) -> Result<Infallible, RunError> {
         let (ControllerOptions { paths, .. }, spec) = (options, &options.config.spec);
@@ -59,19 +59,19 @@ impl Node {
         kubelet_certificate::provide(options, certificates.cluster_ca());
         let client_urls = vec![kine_rs::backend::WITNESS_URL.to_owned()];
         let base = kine_rs::config::Config { client_urls, cache_bytes: CACHE_BYTES, ..Default::default() };
-        self.start_datastore(options, &setup, &accounts, place, base).await?;
+        self.start_datastore(options, &accounts, place, base).await?;
         self.serve_metrics(options, watch::channel(Vec::new()).1).await?;
 
         let (config, settings) = (
             Arc::new(options.config.clone()),
-            facts::of_cluster(options, &facts::of_plan(options, accounts)),
+            facts::of_cluster(options, &facts::of_plan(options, accounts), None),
         );
         self.follow_upgrades(options, &config, &settings, None);
         let (own_keys, orders) = OwnKeys::new(paths, spec, Roster::new(&settings, spec.api.address).own());
         let (handle, reconciler) =
-            cluster::with_setup(config, settings, setup, self.activity.clone(), crate::run::parts::table());
+            cluster::task::new(config, settings, self.shared(options), crate::run::parts::table());
         self.tasks.spawn(CLUSTER, reconciler);
-        let kubelet = OptionFuture::from(options.worker.as_ref().map(Fitted::new)).await;
+        let kubelet = OptionFuture::from(options.worker_config().map(Fitted::new)).await;
 
         let Node { worker, tasks, cluster, activity, starting, in_use, .. } = self;
         let cluster = cluster.insert(handle);
@@ -104,7 +104,7 @@ impl Node {
 async fn keep_certificates(
     mut certificates: Certificates,
     mut orders: mpsc::Receiver<Order>,
-    cluster: &cluster::Handle,
+    cluster: &cluster::task::Handle,
 ) -> Infallible {
     let problem = Reporter::new("witness");
     loop {

@@ -23,12 +23,12 @@ fn holder(cx: &Context) -> String {
 }
 
 pub fn leadership(cx: &Context) -> Leadership {
-    Leadership::of(cx.within(NAMESPACE), NAME, &holder(cx), cx.settings.elections.clone())
+    Leadership::of(cx.within(NAMESPACE), NAME, &holder(cx), cx.elections.clone())
 }
 
 /// True if a controller of upstream's k0s runs Autopilot, or may do so again.
 pub async fn is_contested(cx: &Context) -> bool {
-    let has_etcd = cx.setup.datastore.as_ref().is_some_and(|in_use| in_use.borrow().is_upstream);
+    let has_etcd = cx.in_use.borrow().is_upstream;
     let ask = || async {
         let exists = cx.settings.has_peers && cx.within::<Lease>(NAMESPACE).get_opt(NAME).await?.is_some();
         kube::Result::<bool>::Ok(exists && (has_etcd || !leases::of_upstream(&cx.client).await?.is_empty()))

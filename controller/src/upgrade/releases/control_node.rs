@@ -46,7 +46,7 @@ impl OwnControlNode {
         let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
         let mut wanted = ControlNode::new(&name, ());
         wanted.labels_mut().extend(labels.map(owned));
-        wanted.labels_mut().extend(cx.setup.is_witness.then(|| owned((WITNESS, "true"))));
+        wanted.labels_mut().extend(cx.settings.is_witness.then(|| owned((WITNESS, "true"))));
         wanted.annotations_mut().extend(annotations.map(owned));
         wanted.status = Status::new(&name, cx.own.spec.api.address, release::K0S);
         OwnControlNode { objects, wanted, has_written: Memory::default() }

@@ -25,7 +25,7 @@ pub struct EmulationEnd {
 
 impl EmulationEnd {
     pub fn new(cx: Context, watches: &mut Watches) -> EmulationEnd {
-        let record = format!("{}{}", skew::RECORD, cx.setup.kubernetes.unwrap_or_default().minor);
+        let record = format!("{}{}", skew::RECORD, cx.settings.kubernetes.unwrap_or_default().minor);
         EmulationEnd {
             record: watches.cache(cx.within::<ConfigMap>(SYSTEM), named(&record), |_| Some(())),
             cx,
@@ -43,7 +43,7 @@ impl Part for EmulationEnd {
     }
 
     async fn observe(&self) -> Result<bool, Failure> {
-        Ok(self.record.only()?.is_some() && self.cx.setup.emulated.borrow().is_some())
+        Ok(self.record.only()?.is_some() && self.cx.emulated.borrow().is_some())
     }
 
     fn decide(is_due: bool, decision: &mut Decision<()>) {
@@ -65,7 +65,7 @@ impl Part for EmulationEnd {
         };
         turns::wait(&own, PATIENCE, look).await;
         tracing::info!("all controllers have the new release: restarting the components without emulation");
-        cx.setup.emulated.send_replace(None);
+        cx.emulated.send_replace(None);
         Ok(())
     }
 }

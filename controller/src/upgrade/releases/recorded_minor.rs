@@ -71,8 +71,8 @@ fn record(minor: u32) -> String {
 
 impl RecordedRelease {
     pub fn new(cx: Context, watches: &mut Watches) -> RecordedRelease {
-        let minor =
-            skew::emulated_minor(&cx.own.spec.api).unwrap_or(cx.setup.kubernetes.unwrap_or_default().minor);
+        let minor = skew::emulated_minor(&cx.own.spec.api)
+            .unwrap_or(cx.settings.kubernetes.unwrap_or_default().minor);
         watches.changes(cx.within::<ConfigMap>(SYSTEM), named(&record(minor)));
         let noted = |lease: Lease| {
             let minor = lease.annotations().get(MINOR).and_then(|minor| minor.parse().ok());
