@@ -7,7 +7,7 @@
 pub(crate) mod client;
 pub(crate) mod condition;
 pub mod existing;
-pub mod gateway;
+
 pub(crate) mod level;
 pub mod members;
 pub(crate) mod moves;
@@ -43,7 +43,7 @@ use self::shared_database::SharedDatabaseError;
 use self::socket::Socket;
 use self::store::Store;
 use self::upstream_etcd::TakeoverError;
-pub use crate::compat::datastore::*;
+pub use crate::compat::datastore::{Surroundings, gateway};
 use crate::config;
 use crate::os::accounts::Accounts;
 

@@ -85,7 +85,7 @@ fn one_place_makes_a_kubernetes_client() {
 
 #[test]
 fn the_controller_does_not_call_the_json_gateway() {
-    check(&["\"/v3/", "gateway::"], "controller/src/datastore/gateway.rs", &["kine-rs/"]);
+    check(&["\"/v3/", "gateway::"], "controller/src/compat/datastore/gateway.rs", &["kine-rs/"]);
 }
 
 /// Fails if one of `signs` is outside of `home` and `exceptions`, which are beginnings of paths, or if `home` has none.

@@ -1,5 +1,7 @@
 //! Released items of `controller::datastore`.
 
+pub mod gateway;
+
 use crate::datastore::StartOptions;
 
 /// Earlier name of [`StartOptions`].

@@ -9,7 +9,7 @@ use serde_json::Value;
 use worker::host::http;
 use worker::status::client::{self, AskError};
 
-use super::members::MembersError;
+use crate::datastore::members::MembersError;
 
 /// No reply here has more than one value.
 const REPLY_BYTES_MAX: usize = 4 << 20;
