@@ -8,6 +8,7 @@ pub mod backup;
 pub mod cluster;
 pub mod config;
 pub mod datastore;
+pub mod join;
 pub mod plan;
 pub mod run;
 pub mod upgrade;

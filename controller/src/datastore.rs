@@ -26,13 +26,13 @@ pub(crate) mod upstream_etcd;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
-use std::sync::OnceLock;
+
 use std::time::Duration;
 
 use kine_rs::backend::{self, DataDirState, RaftStart, Removal, SqlHealth, SqlHealthReport, Suggestions};
-use kine_rs::config::Config;
+
 use kine_rs::server::StartError;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 use worker::status;
@@ -40,10 +40,9 @@ use worker::status;
 use self::existing::ExistingError;
 use self::members::{MembersError, Place};
 use self::shared_database::SharedDatabaseError;
-use self::socket::Socket;
-use self::store::Store;
+
 use self::upstream_etcd::TakeoverError;
-pub use crate::compat::datastore::{Surroundings, gateway};
+pub use crate::compat::datastore::{Datastore, StartOptions, Surroundings, gateway, member_name};
 use crate::config;
 use crate::os::accounts::Accounts;
 
@@ -57,12 +56,6 @@ const NEVER_JOINED: &str = "it had not finished joining\n";
 
 /// File with the random number that distinguishes a group from others that this machine founds.
 const FOUNDING: &str = "founding";
-
-/// A datastore that serves.
-pub struct Datastore {
-    store: Store,
-    socket: Socket,
-}
 
 /// The datastore of a running controller, which a move replaces.
 #[derive(Debug, Clone)]
@@ -103,9 +96,10 @@ impl InUse {
 }
 
 /// What a datastore needs from its controller to start.
-pub struct StartOptions<'a> {
+pub(crate) struct StoreOptions<'a> {
     pub paths: &'a Paths,
     pub accounts: &'a Accounts,
+    pub member_name: &'a str,
     /// Given to a controller that has just joined.
     pub place: Option<Place>,
     /// Filled by a datastore in a PostgreSQL or MySQL database.
@@ -170,40 +164,6 @@ impl DatastoreError {
     }
 }
 
-impl Datastore {
-    /// When this returns, kube-apiserver can connect.
-    pub async fn start(
-        datastore: &config::Datastore,
-        options: StartOptions<'_>,
-    ) -> Result<Datastore, DatastoreError> {
-        let (paths, accounts) = (options.paths, options.accounts);
-        let store = Store::open(datastore, options, Config::default()).await?;
-        let mut socket = Socket::bind(paths, accounts)?;
-        store.serve(&mut socket)?;
-        Ok(Datastore { store, socket })
-    }
-
-    /// Tells when the other controllers have removed this one from the datastore.
-    pub fn removal(&self) -> Removal {
-        self.store.in_use.removal.clone()
-    }
-
-    /// Where a member looks for the others, see [`reconnect`].
-    pub fn suggestions(&self) -> Suggestions {
-        self.store.in_use.suggestions.clone()
-    }
-
-    /// Completes when the datastore has ended: by itself, or because `stop` was sent the time that requests under way may take.
-    pub async fn run(mut self, stop: oneshot::Receiver<Duration>) {
-        tokio::select! {
-            // If the sender is gone, so is the node: the process is about to end.
-            Ok(grace) = stop => self.socket.drain(grace).await,
-            () = self.store.ended() => return,
-        }
-        self.store.stop().await;
-    }
-}
-
 /// Source of what `k0s status` says about the datastore's database, if it has one.
 pub fn database(
     datastore: &config::Datastore,
@@ -226,7 +186,7 @@ pub fn database(
 
 /// Founds a group of this controller alone. Its ids contain a random number: a machine that has lost its log must not come back as the
 /// member that it was, because it would break the promises that it made to the others.
-fn found(paths: &Paths, peer_url: &str) -> Result<RaftStart, FileError> {
+fn found(paths: &Paths, name: &str, peer_url: &str) -> Result<RaftStart, FileError> {
     let path = paths.database_dir().join(FOUNDING);
     // A founding that was interrupted is completed with its number, which the log has.
     if !log_dir(paths).exists() || !path.exists() {
@@ -234,25 +194,14 @@ fn found(paths: &Paths, peer_url: &str) -> Result<RaftStart, FileError> {
         files::replace(&path, number.as_bytes(), Access::new(FILE_MODE))?;
     }
     let number = fs::read_to_string(&path).map_err(FileError::on("read", &path))?;
-    Ok(backend::found_alone(member_name(), peer_url, &number))
+    Ok(backend::found_alone(name.to_owned(), peer_url, &number))
 }
 
-/// A process has one member, and the public types on its way cannot gain a field.
-static GIVEN_NAME: OnceLock<String> = OnceLock::new();
-
-/// Cluster API names members after its machines, and finds their EtcdMember objects by that.
-pub(crate) fn take_member_name(etcd: &config::Etcd) {
-    if let Some(name) = etcd.member_name() {
-        GIVEN_NAME.get_or_init(|| name.to_owned());
-    }
-}
-
-/// The name in the configuration or else the host name, as upstream's etcd has it.
-pub fn member_name() -> String {
-    GIVEN_NAME
-        .get()
-        .cloned()
-        .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned())
+/// The name in the configuration or else the host name, as upstream's etcd has it. Cluster API names members after its machines, and finds
+/// their EtcdMember objects by that name.
+pub(crate) fn name_of_member(etcd: &config::Etcd) -> String {
+    let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
+    etcd.member_name().map_or_else(host_name, str::to_owned)
 }
 
 fn log_dir(paths: &Paths) -> PathBuf {

@@ -83,6 +83,7 @@ impl Options {
 
 /// Runs a controller until a signal asks it to stop. That is the only way to return without an error.
 pub async fn until_signal(options: &Options) -> Result<(), RunError> {
+    super::datastore::remember_member_name(&options.config.spec.storage.etcd);
     run::controller(&options.to_living()).await
 }
 

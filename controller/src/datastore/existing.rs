@@ -18,6 +18,7 @@ use worker::host::paths::Paths;
 use super::moves::{Moves, Target};
 use super::upstream_etcd::{self, TakeoverError};
 use super::{FILE_MODE, found, log_dir};
+pub use crate::compat::datastore::settle;
 use crate::config::{Datastore, Storage, peer_url};
 
 /// File in the data directory that names the place of the cluster's data. It is in another directory than that data, because it must
@@ -192,7 +193,11 @@ pub fn check_etcd_members(datastore: &Datastore, paths: &Paths) -> Result<(), Ex
 }
 
 /// Makes the configured datastore find the data that this machine has. Blocks.
-pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError> {
+pub(crate) fn settle_as(
+    datastore: &Datastore,
+    paths: &Paths,
+    member_name: &str,
+) -> Result<(), ExistingError> {
     let converted = paths.database_dir();
     conversion::complete(&member(paths)).map_err(FileError::on("convert the datastore in", &converted))?;
     let (held, etcd_dir) = (Held::read(paths)?, paths.etcd_dir());
@@ -210,7 +215,8 @@ pub fn settle(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError>
         Conversion::ToServer(address) => convert_to_server(address, place(datastore, paths), paths),
         Conversion::FromRaft => {
             // The start matters only if the conversion to raft was interrupted before the group was founded.
-            let member = RaftOptions { start: found(paths, &peer_url("localhost"))?, ..member(paths) };
+            let member =
+                RaftOptions { start: found(paths, member_name, &peer_url("localhost"))?, ..member(paths) };
             conversion::to_sqlite(&member).map_err(|error| match error {
                 ConversionError::Members(members) => ExistingError::Shared(members - 1),
                 error => ExistingError::Conversion(Box::new(error)),

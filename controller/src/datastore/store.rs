@@ -19,8 +19,7 @@ use super::relay::Etcd;
 use super::shared_database::{Expected, name_copy};
 use super::socket::Socket;
 use super::{
-    DIRECTORY_MODE, DatastoreError, FILE_MODE, InUse, StartOptions, existing, found, level, log_dir,
-    member_name,
+    DIRECTORY_MODE, DatastoreError, FILE_MODE, InUse, StoreOptions, existing, found, level, log_dir,
 };
 use crate::config::{self, ExternalCluster, PEER_PORT};
 use crate::os::accounts::Account;
@@ -51,10 +50,10 @@ impl Store {
     /// Opens the configured datastore on the data that this machine has. `base` has the settings that do not depend on the storage.
     pub async fn open(
         datastore: &config::Datastore,
-        options: StartOptions<'_>,
+        options: StoreOptions<'_>,
         base: Config,
     ) -> Result<Store, DatastoreError> {
-        let StartOptions { paths, accounts, is_single, .. } = options;
+        let StoreOptions { paths, accounts, is_single, .. } = options;
         let expected = match check_data(datastore, &options).await {
             Ok(expected) => expected,
             Err(refusal) => return Err(name_copy(refusal, datastore, paths).await),
@@ -83,9 +82,9 @@ impl Store {
                 .listen
                 .extend(Moves::read(paths)?.interim_port.map(|port| config::peer_url_at(peer_address, port)));
         }
-        let mut store =
-            Store::start(in_use, Config { endpoint, serving_nice: options.serving_nice, ..base }, paths)
-                .await?;
+        let member_name = options.member_name.to_owned();
+        let config = Config { endpoint, member_name, serving_nice: options.serving_nice, ..base };
+        let mut store = Store::start(in_use, config, paths).await?;
         let checked = async {
             let Server::Own(.., socket) = &store.server else { unreachable!("it was just started") };
             if let Some(expected) = &expected {
@@ -116,8 +115,7 @@ impl Store {
         let directory = paths.run_dir.join("store");
         files::ensure_directory(&directory, Access::new(DIRECTORY_MODE))?;
         let socket = directory.join(STARTS.fetch_add(1, Ordering::Relaxed).to_string());
-        let config =
-            Config { member_name: member_name(), listen: vec![Listen::Unix(socket.clone())], ..config };
+        let config = Config { listen: vec![Listen::Unix(socket.clone())], ..config };
         let (running, handle) = {
             let (opened, outcome) = tokio::sync::oneshot::channel();
             tokio::task::spawn_blocking(move || {
@@ -173,13 +171,14 @@ impl Store {
 /// Converts the data of this machine, and refuses what can be refused before the store is open.
 async fn check_data(
     datastore: &config::Datastore,
-    options: &StartOptions<'_>,
+    options: &StoreOptions<'_>,
 ) -> Result<Option<Expected>, DatastoreError> {
     // A controller that joins gets its data from the others.
     if options.place.is_none() {
         let datastore = datastore.clone();
         let paths = options.paths.clone();
-        blocking(move || existing::settle(&datastore, &paths)).await?;
+        let name = options.member_name.to_owned();
+        blocking(move || existing::settle_as(&datastore, &paths, &name)).await?;
     }
     let expected = Expected::read(datastore, options.paths)?;
     if let Some(expected) = &expected {
@@ -191,18 +190,13 @@ async fn check_data(
 /// The backend of one of our storages. A member has its files where `data` has them.
 pub fn endpoint(
     in_use: &InUse,
-    options: &StartOptions<'_>,
+    options: &StoreOptions<'_>,
     data: &Paths,
     peer_port: u16,
 ) -> Result<Endpoint, FileError> {
     Ok(match &in_use.datastore {
         config::Datastore::Raft { peer_address, .. } => {
-            let member = member(
-                options.paths,
-                data,
-                config::peer_url_at(peer_address, peer_port),
-                options.place.clone(),
-            )?;
+            let member = member(options, data, config::peer_url_at(peer_address, peer_port))?;
             let [heartbeat, election] = options.timing.unwrap_or([member.heartbeat, member.election]);
             let (removal, suggestions) = (Some(in_use.removal.clone()), in_use.suggestions.clone());
             Endpoint::Raft(Box::new(RaftOptions { removal, suggestions, heartbeat, election, ..member }))
@@ -217,13 +211,9 @@ pub fn endpoint(
 }
 
 /// This controller's member of the replicated datastore, with its data where `data` has it.
-fn member(
-    paths: &Paths,
-    data: &Paths,
-    peer_url: String,
-    place: Option<Place>,
-) -> Result<RaftOptions, FileError> {
-    let start = match place {
+fn member(options: &StoreOptions<'_>, data: &Paths, peer_url: String) -> Result<RaftOptions, FileError> {
+    let paths = options.paths;
+    let start = match options.place.clone() {
         Some(Place { cluster_id, member_id, members }) => {
             let members = members.into_iter().map(|member| RaftMember {
                 id: member.id,
@@ -235,7 +225,7 @@ fn member(
             RaftStart::Join { id: member_id, cluster: cluster_id, members: members.collect() }
         }
         // It has no effect on a member that exists.
-        None => found(data, &peer_url)?,
+        None => found(data, options.member_name, &peer_url)?,
     };
     let tls = TlsFiles {
         certificate: paths.pki("etcd/peer.crt"),

@@ -22,6 +22,7 @@ use worker::host::text;
 
 use super::client::{self, JoinError, Joined, Newcomer};
 use super::documents::FURTHER_FILES;
+pub use crate::compat::join::enter;
 use crate::config::{Datastore, Secret};
 use crate::datastore::{self, DatastoreError, Standing};
 use crate::pki::{authorities, journal};
@@ -84,13 +85,17 @@ pub enum EntryError {
     NotShared,
 }
 
+/// A controller at its start.
+pub(crate) struct Entrant<'a> {
+    pub token: Option<&'a TokenSource>,
+    pub datastore: &'a Datastore,
+    pub paths: &'a Paths,
+    pub member_name: String,
+}
+
 /// Joins if that is needed. `None`: this controller founds a cluster or belongs to one.
-pub async fn enter(
-    token: Option<&TokenSource>,
-    datastore: &Datastore,
-    paths: &Paths,
-    wanted: Wanted,
-) -> Result<Option<Joined>, EntryError> {
+pub(crate) async fn enter_as(entrant: Entrant<'_>, wanted: Wanted) -> Result<Option<Joined>, EntryError> {
+    let Entrant { token, datastore, paths, member_name } = entrant;
     let data_dir = || paths.data_dir.clone();
     let was_joining = authorities::are_imported(&paths.pki_dir());
     match (datastore::standing(datastore, paths)?, token) {
@@ -118,8 +123,7 @@ pub async fn enter(
             authorities::mark_imported(&paths.pki_dir())?;
             datastore::mark_joining(datastore, paths)?;
             tracing::info!("joining the cluster of {}", token.server);
-            let newcomer =
-                Newcomer { node: datastore::member_name(), storage: datastore.kind(), peer_address };
+            let newcomer = Newcomer { node: member_name, storage: datastore.kind(), peer_address };
             let (joined, texts) = client::join_with_files(&token, &newcomer).await?;
             let dir = paths.pki_dir();
             // The import refuses any other directory.

@@ -11,7 +11,7 @@ use worker::supervise::{ComponentSpec, component_environment};
 
 use crate::config::{ClusterSpec, peer_url};
 use crate::datastore::relay::Etcd;
-use crate::datastore::{member_name, upstream_etcd};
+use crate::datastore::{name_of_member, upstream_etcd};
 use crate::pki::member;
 
 const NAME: &str = "etcd";
@@ -34,7 +34,7 @@ pub fn prepare(paths: &Paths, spec: &ClusterSpec) -> Result<(ComponentSpec, Etcd
     }
 
     let mut arguments = Arguments::default();
-    arguments.set("name", member_name());
+    arguments.set("name", name_of_member(settings));
     arguments.set("data-dir", data.display());
     arguments.set("listen-client-urls", CLIENT_URL);
     arguments.set("advertise-client-urls", CLIENT_URL);

@@ -12,7 +12,7 @@ use crate::config::{ClusterSpec, Datastore};
 use crate::datastore::members::Place;
 use crate::datastore::moves::Moves;
 use crate::datastore::store::Store;
-use crate::datastore::{self, InUse, StartOptions, existing, upstream_etcd};
+use crate::datastore::{self, InUse, StoreOptions, existing, upstream_etcd};
 use crate::os::accounts::Accounts;
 
 /// How kube-apiserver reaches an external etcd.
@@ -44,7 +44,7 @@ pub struct Site {
 impl Site {
     /// The address tells controllers apart that have the same host name.
     pub fn name_with(spec: &ClusterSpec) -> String {
-        let name = spec.storage.etcd.member_name().map_or_else(datastore::member_name, str::to_owned);
+        let name = datastore::name_of_member(&spec.storage.etcd);
         format!("{name} ({})", crate::config::join_host_port(spec.api.address, spec.api.port.get()))
     }
 
@@ -69,11 +69,12 @@ impl Site {
         Ok(matches!(self.datastore()?, Datastore::Raft { .. } | Datastore::Sqlite { .. }))
     }
 
-    pub(super) fn options(&self, place: Option<Place>, health: SqlHealth) -> StartOptions<'_> {
+    pub(super) fn options(&self, place: Option<Place>, health: SqlHealth) -> StoreOptions<'_> {
         let Site { paths, accounts, spec, base, .. } = self;
-        StartOptions {
+        StoreOptions {
             paths,
             accounts,
+            member_name: &base.member_name,
             place,
             health,
             is_single: self.is_single,

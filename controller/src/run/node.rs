@@ -175,7 +175,7 @@ impl Node {
                 tracing::warn!("{warning}");
             }
         }
-        datastore::take_member_name(&options.config.spec.storage.etcd);
+
         let (authorities, place) = authorities(options, Wanted::Place).await?;
         let mut prepared = prepare(options, authorities).await?;
         if is_sole {
@@ -330,7 +330,11 @@ impl Node {
                 .then(|| datastore::existing::place(&options.datastore, &options.paths)),
             is_single: options.single || options.is_sole,
             is_sole: options.is_sole,
-            base: kine_rs::config::Config { serving_nice: options.datastore_nice, ..base },
+            base: kine_rs::config::Config {
+                member_name: datastore::name_of_member(&options.config.spec.storage.etcd),
+                serving_nice: options.datastore_nice,
+                ..base
+            },
             route: self.route.clone(),
         };
         let etcd = self.etcd.take().expect("the datastore starts once");

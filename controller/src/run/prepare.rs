@@ -16,8 +16,9 @@ use super::{ControllerOptions, RunError, facts};
 use crate::backup;
 use crate::config::K0sConfig;
 use crate::datastore::members::Place;
+use crate::datastore::name_of_member;
 use crate::join::client::Joined;
-use crate::join::entry::{self, Wanted};
+use crate::join::entry::{self, Entrant, Wanted};
 use crate::os::accounts::{Account, Accounts};
 use crate::pki::Authorities;
 use crate::plan::{self, Facts, Plan};
@@ -77,7 +78,13 @@ pub(super) async fn authorities(
     options: &ControllerOptions,
     wanted: Wanted,
 ) -> Result<(Authorities, Option<Place>), RunError> {
-    Ok(match entry::enter(options.token.as_ref(), &options.datastore, &options.paths, wanted).await? {
+    let entrant = Entrant {
+        token: options.token.as_ref(),
+        datastore: &options.datastore,
+        paths: &options.paths,
+        member_name: name_of_member(&options.config.spec.storage.etcd),
+    };
+    Ok(match entry::enter_as(entrant, wanted).await? {
         Some(Joined { authorities, place }) => (Authorities::Import(Box::new(authorities)), place),
         None => (Authorities::Create, None),
     })

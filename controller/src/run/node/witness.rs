@@ -50,7 +50,7 @@ impl Node {
         let config::Datastore::Raft { peer_address, .. } = &options.datastore else {
             unreachable!("the flags were checked")
         };
-        datastore::take_member_name(&spec.storage.etcd);
+
         options.worker.iter().try_for_each(claim_kubelet_directory)?;
         let accounts = Accounts::of_this_process(&spec.install_config.users)?;
         let (authorities, place) = authorities(options, Wanted::Place).await?;
