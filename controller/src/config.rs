@@ -88,8 +88,8 @@ pub use worker_profiles::WorkerProfile;
 
 pub(crate) use field::Field;
 use field::{choice, section};
-pub(crate) use problem::Report;
 use problem::rendered;
+pub(crate) use problem::{Report, Warning};
 use registries::Registry;
 pub(crate) use registries::{registries_in, with_registries_of};
 
@@ -188,8 +188,7 @@ pub struct Overrides<'a> {
 #[derive(Debug)]
 pub(crate) struct LoadedConfig {
     pub config: K0sConfig,
-    /// One line of the log each.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
     /// The file it was read from; `None` for standard input and for defaults.
     pub file: Option<PathBuf>,
 }
@@ -238,9 +237,9 @@ impl LoadedConfig {
             ParseError::Invalid(problems) => LoadError::Flags { source: problems },
         })?;
         if is_file && document::parse(&text).is_ok_and(|document| document.root.is_null()) {
-            loaded
-                .warnings
-                .push(format!("{source} is empty, so the defaults apply: `k0s config create` prints them"));
+            let message =
+                format!("{source} is empty, so the defaults apply: `k0s config create` prints them");
+            loaded.warnings.push(Warning { path: FieldPath::root(), message });
         }
         Ok(LoadedConfig { file, ..loaded })
     }
@@ -259,7 +258,10 @@ impl LoadedConfig {
         let mut config = default.clone();
         let mut report = Report::default();
         if document.is_followed {
-            report.warn("only the first YAML document was read; what follows the second `---` was not");
+            report.warn_of(
+                &FieldPath::root(),
+                "only the first YAML document was read; what follows the second `---` was not",
+            );
         }
         let root = FieldPath::root();
 
@@ -273,7 +275,7 @@ impl LoadedConfig {
         }
         config.check(&root, &mut report);
         support::check(&config, &default, overrides.data_dir, &mut report);
-        let warnings = report.finish()?;
+        let warnings = report.into_warnings()?;
         Ok(LoadedConfig { config, warnings, file: None })
     }
 }
@@ -324,7 +326,7 @@ impl K0sConfig {
         let config = cluster_wide::merged(self, object, &mut report);
         config.check(&FieldPath::root(), &mut report);
         support::check(&config, &K0sConfig::default(), data_dir, &mut report);
-        Ok(LoadedConfig { warnings: report.finish()?, config, file: None })
+        Ok(LoadedConfig { warnings: report.into_warnings()?, config, file: None })
     }
 
     /// The object for the API: the cluster-wide part, as far as it differs from the defaults.

@@ -9,13 +9,16 @@ use kine_rs::config::{SERVING_NICE, SERVING_NICE_RANGE};
 use worker::host::arguments::parse_extra;
 use worker::host::paths::{PathChoices, Paths};
 use worker::preflight::{self, Roles};
+use worker::role;
 use worker::role::bootstrap::Join;
 
 use super::feature_gates::FeatureGates;
-use super::worker::{NodeFlags, STDIN, token_source};
+use super::worker::{NodeFlags, token_source};
 use super::{LongRunningLogFlags, PathFlags};
 
-use crate::config::{self, GoDuration, HostAddresses, Overrides, Source, StorageType};
+use crate::config::{
+    Datastore, FieldPath, GoDuration, HostAddresses, K0sConfig, LoadedConfig, Overrides, Source, StorageType,
+};
 use crate::datastore::existing;
 use crate::health::monitoring;
 use crate::join::entry::TokenSource;
@@ -113,6 +116,14 @@ pub struct Controller {
     datastore_nice: i32,
 }
 
+/// The configuration with the storage that the cluster uses now.
+struct Configuration {
+    config: K0sConfig,
+    datastore: Datastore,
+    /// The cluster has moved away from the storage that the file names.
+    has_old_storage: bool,
+}
+
 impl Controller {
     pub fn run(self, started: Instant) -> anyhow::Result<()> {
         worker::host::files::use_usual_umask();
@@ -155,97 +166,35 @@ impl Controller {
     }
 
     pub(super) fn read(self, started: Instant, warn: impl Fn(&str)) -> anyhow::Result<ControllerOptions> {
-        let has_selinux = self.node.selinux;
-        let taint = self.taint();
-        let token = token_source(self.join_token, self.token_file)?;
-        ensure!(
-            token.is_none() || !self.single,
-            "--single is for a cluster of this machine alone, so it cannot join another one: leave out --single or the join token"
-        );
-        let is_stdin = |path: &PathBuf| path.as_os_str() == STDIN;
-        if matches!(token, Some(TokenSource::Stdin)) && self.config.as_ref().is_some_and(is_stdin) {
-            bail!(
-                "standard input can provide the configuration or the join token, not both: use a file for one of them"
-            );
-        }
-        let choices = PathChoices { bin_dir: self.bin_dir, ..self.paths.choices() };
+        let source = Source::from_flag(self.config.as_deref());
+        let token = self.token(&source)?;
+        let choices = PathChoices { bin_dir: self.bin_dir.clone(), ..self.paths.clone().choices() };
         let next_command = next_command(&choices);
         let paths = Paths::resolve(choices, super::is_root())?;
         let host = HostAddresses::detect()?;
-        let source = Source::from_flag(self.config.as_deref());
         // One machine needs no replication. A file that chooses a datastore is followed, as upstream does.
         let default_storage = if self.single { StorageType::Kine } else { StorageType::Etcd };
         let overrides = Overrides { storage: self.storage, default_storage, data_dir: &paths.data_dir };
-        let mut loaded = config::LoadedConfig::load(&source, &overrides, &host)?;
+        let loaded = LoadedConfig::load(&source, &overrides, &host)?;
+        let Configuration { mut config, datastore, has_old_storage } = follow_moves(loaded, &paths, &warn)?;
         // A witness relays the API on loopback, whose name is in the certificates of the controllers.
-        loaded.config.spec.api.only_bind_to_address &= !self.witness;
-
-        let moved = existing::moved_from(&loaded.config.spec.storage, &paths);
-        if let Some(target) = &moved {
-            warn(&format!("the datastore has moved, and k0s follows it: {}", target.remedy()));
-            loaded.config.spec.storage = target.applied_to(&loaded.config.spec.storage);
-        }
-        let datastore = loaded.config.spec.datastore(&paths.data_dir)?;
-        let runs_etcd = existing::runs_etcd(&datastore, &paths);
-        // A real etcd gets all its arguments.
-        loaded
-            .warnings
-            .iter()
-            .filter(|warning| !(runs_etcd && warning.starts_with("spec.storage.etcd.")))
-            .for_each(|warning| warn(warning));
-        if loaded.file.is_some()
-            && moved.is_none()
-            && loaded.config.spec.storage.is_managed_etcd()
-            && !runs_etcd
-        {
-            tracing::info!(
-                "spec.storage.type is etcd: k0s uses its own datastore instead, which has etcd's API and replicates the data by raft"
-            );
-        }
-        for obsolete in self.disable_components.iter().filter(|component| component.is_obsolete()) {
-            tracing::warn!("--disable-components={} has no effect any more: remove it", obsolete.name());
-        }
-        if self.k0s_cloud_provider_port.is_some() {
-            warn("--k0s-cloud-provider-port has no effect: the cloud provider listens on no port");
-        }
+        config.spec.api.only_bind_to_address &= !self.witness;
+        self.warn_of_flags(&warn);
         let period =
             positive("--k0s-cloud-provider-update-frequency", self.k0s_cloud_provider_update_frequency)?;
-        let log_levels = LogLevels::with(self.logging);
-        let worker = match self.single || self.enable_worker {
-            true => {
-                ensure!(super::is_root(), "--single and --enable-worker run pods, which needs root");
-                let join = Join::Controller { admin_kubeconfig: paths.admin_kubeconfig() };
-                let pause = &loaded.config.spec.images.pause;
-                let mut worker = self.node.options(paths.clone(), join, pause, &log_levels)?;
-                worker.kubelet.labels.extend((!self.witness).then(|| CONTROL_PLANE_LABEL.to_owned()));
-                worker.kubelet.taints.extend(taint.map(str::parse).transpose()?);
-                Some(worker)
-            }
-            false => None,
-        };
-        let is_local = matches!(datastore, config::Datastore::Raft { .. } | config::Datastore::Sqlite { .. });
-        ensure!(
-            !self.sole_controller || is_local && token.is_none(),
-            "--sole-controller needs raft or SQLite, and no join token, because k0s must know that no other controller exists: leave it out"
-        );
-        if self.witness {
-            ensure!(
-                matches!(datastore, config::Datastore::Raft { force_new_cluster: false, .. })
-                    && !self.single
-                    && !self.sole_controller,
-                "--witness is a voter among controllers on raft: leave it out with another storage, --single, --sole-controller or force-new-cluster"
-            );
-        }
+        let log_levels = LogLevels::with(self.logging.clone());
+        let worker = self.worker(&paths, &config, &log_levels)?;
+        self.check_role(&datastore, token.as_ref())?;
         Ok(ControllerOptions {
             single: self.single,
             is_sole: self.sole_controller,
             is_witness: self.witness,
             has_strict_node_names: self.strict_node_names,
-            has_selinux,
-            has_old_storage: moved.is_some(),
+            has_selinux: self.node.selinux,
             worker,
+            config,
             datastore,
-            config: loaded.config,
+            has_old_storage,
             config_file: source.path(),
             datastore_nice: self.datastore_nice,
             host,
@@ -262,11 +211,90 @@ impl Controller {
             cloud_provider_period: self.enable_k0s_cloud_provider.then_some(period),
             started,
             next_command,
-            is_repeatable: !matches!(source, Source::Stdin) && !matches!(token, Some(TokenSource::Stdin)),
+            is_repeatable: source != Source::Stdin && !matches!(token, Some(TokenSource::Stdin)),
             token,
             paths,
         })
     }
+
+    fn token(&self, configuration: &Source) -> anyhow::Result<Option<TokenSource>> {
+        let token = token_source(self.join_token.clone(), self.token_file.clone())?;
+        ensure!(
+            token.is_none() || !self.single,
+            "--single is for a cluster of this machine alone, so it cannot join another one: leave out --single or the join token"
+        );
+        if matches!(token, Some(TokenSource::Stdin)) && *configuration == Source::Stdin {
+            bail!(
+                "standard input can provide the configuration or the join token, not both: use a file for one of them"
+            );
+        }
+        Ok(token)
+    }
+
+    fn warn_of_flags(&self, warn: impl Fn(&str)) {
+        for obsolete in self.disable_components.iter().filter(|component| component.is_obsolete()) {
+            tracing::warn!("--disable-components={} has no effect any more: remove it", obsolete.name());
+        }
+        if self.k0s_cloud_provider_port.is_some() {
+            warn("--k0s-cloud-provider-port has no effect: the cloud provider listens on no port");
+        }
+    }
+
+    /// `None` if this machine runs no pods.
+    fn worker(
+        &self,
+        paths: &Paths,
+        config: &K0sConfig,
+        levels: &LogLevels,
+    ) -> anyhow::Result<Option<role::Options>> {
+        if !self.single && !self.enable_worker {
+            return Ok(None);
+        }
+        ensure!(super::is_root(), "--single and --enable-worker run pods, which needs root");
+        let join = Join::Controller { admin_kubeconfig: paths.admin_kubeconfig() };
+        let mut worker = self.node.clone().options(paths.clone(), join, &config.spec.images.pause, levels)?;
+        worker.kubelet.labels.extend((!self.witness).then(|| CONTROL_PLANE_LABEL.to_owned()));
+        worker.kubelet.taints.extend(self.taint().map(str::parse).transpose()?);
+        Ok(Some(worker))
+    }
+
+    /// Refuses `--sole-controller` and `--witness` where the datastore or the other flags contradict them.
+    fn check_role(&self, datastore: &Datastore, token: Option<&TokenSource>) -> anyhow::Result<()> {
+        let is_local = matches!(datastore, Datastore::Raft { .. } | Datastore::Sqlite { .. });
+        ensure!(
+            !self.sole_controller || is_local && token.is_none(),
+            "--sole-controller needs raft or SQLite, and no join token, because k0s must know that no other controller exists: leave it out"
+        );
+        let is_in_group = matches!(datastore, Datastore::Raft { force_new_cluster: false, .. });
+        ensure!(
+            !self.witness || is_in_group && !self.single && !self.sole_controller,
+            "--witness is a voter among controllers on raft: leave it out with another storage, --single, --sole-controller or force-new-cluster"
+        );
+        Ok(())
+    }
+}
+
+/// Replaces a storage that the cluster has left, and passes on the warnings that apply to the storage in use.
+fn follow_moves(loaded: LoadedConfig, paths: &Paths, warn: impl Fn(&str)) -> anyhow::Result<Configuration> {
+    let LoadedConfig { mut config, warnings, file } = loaded;
+    let moved = existing::moved_from(&config.spec.storage, paths);
+    if let Some(target) = &moved {
+        warn(&format!("the datastore has moved, and k0s follows it: {}", target.remedy()));
+        config.spec.storage = target.applied_to(&config.spec.storage);
+    }
+    let datastore = config.spec.datastore(&paths.data_dir)?;
+    let runs_etcd = existing::runs_etcd(&datastore, paths);
+    // A real etcd gets all its arguments.
+    let of_etcd = FieldPath::from("spec.storage.etcd");
+    for warning in warnings.iter().filter(|warning| !(runs_etcd && warning.path.is_below(&of_etcd))) {
+        warn(&warning.message);
+    }
+    if file.is_some() && moved.is_none() && config.spec.storage.is_managed_etcd() && !runs_etcd {
+        tracing::info!(
+            "spec.storage.type is etcd: k0s uses its own datastore instead, which has etcd's API and replicates the data by raft"
+        );
+    }
+    Ok(Configuration { config, datastore, has_old_storage: moved.is_some() })
 }
 
 /// Fails with one line for each problem, if there are any.

@@ -61,7 +61,7 @@ pub struct Worker {
 }
 
 /// Settings of this machine as a node.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct NodeFlags {
     /// Directory of the kubelet [default: <data-dir>/kubelet]
     #[arg(long, value_name = "DIR")]

@@ -166,7 +166,7 @@ impl Part for Configuration {
         let cx = &self.cx;
         match step {
             Step::Publish(content, loaded) => {
-                loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+                loaded.warnings.iter().for_each(|warning| tracing::warn!("{}", warning.message));
                 cx.desired.send_if_modified(|desired| {
                     let is_new = *desired.config != loaded.config || desired.object != ObjectState::Used;
                     if is_new {

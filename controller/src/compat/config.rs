@@ -15,7 +15,8 @@ use crate::config::{
     AddressFamily, Api, ApiVersion, BackupSpec, Cidr, ClusterSpec, ControllerManager, Datastore, Extensions,
     FeatureGate, Field, FieldError, FieldPath, HostAddresses, Images, InstallConfig, K0sConfig, Keep, Kind,
     Konnectivity, LoadError, LoadedConfig, Metadata, MetricsServer, Network, Overrides, ParseError, Problems,
-    Report, S3Spec, Scheduler, ShowImages, Source, Storage, Telemetry, WorkerProfile, without_defaults,
+    Report, S3Spec, Scheduler, ShowImages, Source, Storage, Telemetry, Warning, WorkerProfile,
+    without_defaults,
 };
 
 const ANNOTATION: &str = "k0s.k0sproject.io/later-fields";
@@ -103,8 +104,27 @@ pub fn parse(text: &[u8], overrides: &Overrides<'_>, host: &HostAddresses) -> Re
 
 impl Loaded {
     fn of(living: LoadedConfig) -> Loaded {
-        Loaded { config: ClusterConfig::of(&living.config), warnings: living.warnings, file: living.file }
+        Loaded {
+            config: ClusterConfig::of(&living.config),
+            warnings: messages(living.warnings),
+            file: living.file,
+        }
     }
+}
+
+impl Report {
+    pub fn warn(&mut self, warning: impl Into<String>) {
+        self.warn_of(&FieldPath::root(), warning);
+    }
+
+    /// Returns the warnings if there is no error, else all errors.
+    pub fn finish(self) -> Result<Vec<String>, Problems> {
+        self.into_warnings().map(messages)
+    }
+}
+
+fn messages(warnings: Vec<Warning>) -> Vec<String> {
+    warnings.into_iter().map(|warning| warning.message).collect()
 }
 
 impl ClusterConfig {

@@ -103,7 +103,9 @@ impl Api {
             };
         self.only_bind_to_address = meaning == "true";
         self.extra_args.remove("bind-address");
-        report.warn(format!("spec.api.extraArgs[bind-address] was read as spec.api.onlyBindToAddress: {meaning}; write that instead"));
+        let path = FieldPath::from("spec.api.extraArgs").key("bind-address");
+        let message = format!("{path} was read as spec.api.onlyBindToAddress: {meaning}; write that instead");
+        report.warn_of(&path, message);
     }
 
     fn rules(&self, at: &FieldPath, report: &mut Report) {

@@ -219,7 +219,7 @@ mod tests {
             (BackupSpec::default(), Report::default(), FieldPath::from("spec.backup"));
         backup.read(document, &at, &mut report);
         backup.check(&at, &mut report);
-        report.finish().map(|_| backup).map_err(|problems| problems.to_string())
+        report.into_warnings().map(|_| backup).map_err(|problems| problems.to_string())
     }
 
     #[test]

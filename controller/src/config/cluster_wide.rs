@@ -26,7 +26,10 @@ const NODE_OWN: [&str; 8] = [
 pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig {
     let mut spec = object.get("spec").cloned().unwrap_or_default();
     if spec["backup"].is_object() {
-        report.warn("spec.backup is read from the file of each controller, not from this object");
+        report.warn_of(
+            &"spec.backup".into(),
+            "spec.backup is read from the file of each controller, not from this object",
+        );
     }
     for path in NODE_OWN {
         remove(&mut spec, path);
@@ -34,7 +37,10 @@ pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig
     let mut config = K0sConfig::default();
     config.spec.read(spec, &FieldPath::from("spec"), report);
     if ![None, own.spec.hardening].contains(&config.spec.hardening) {
-        report.warn("spec.hardening is read from the file of each controller, not from this object");
+        report.warn_of(
+            &"spec.hardening".into(),
+            "spec.hardening is read from the file of each controller, not from this object",
+        );
     }
     config.spec.hardening = own.spec.hardening;
     let ClusterSpec { api, storage, install_config, network, backup, .. } = own.spec.clone();
@@ -49,8 +55,7 @@ pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig
     merged.settle();
     let service_range = |dual: &DualStack| dual.ipv6_service_cidr.filter(|_| dual.enabled);
     if service_range(&merged.dual_stack) != service_range(&network.dual_stack) {
-        report.warn(
-            "spec.network.dualStack differs from this controller's file, from which kube-apiserver takes the ranges of services: \
+        report.warn_of(&"spec.network.dualStack".into(), "spec.network.dualStack differs from this controller's file, from which kube-apiserver takes the ranges of services: \
              change the file of every controller, too, and restart them",
         );
     }

@@ -96,12 +96,18 @@ impl Calico {
         /// The least that IPv4 needs.
         const MTU_MIN: i32 = 576;
         if (1..MTU_MIN).contains(&self.mtu) {
-            report.warn(format!("{at}.mtu: {} is too small for IP; 0 lets Calico choose it", self.mtu));
+            report.warn_of(
+                &at.child("mtu"),
+                format!("{at}.mtu: {} is too small for IP; 0 lets Calico choose it", self.mtu),
+            );
         }
         if self.mode == CalicoMode::Vxlan && self.overlay == Overlay::Never {
-            report.warn(format!(
-                "{at}.overlay: with Never and mode vxlan, nothing routes between nodes; use mode bird"
-            ));
+            report.warn_of(
+                &at.child("overlay"),
+                format!(
+                    "{at}.overlay: with Never and mode vxlan, nothing routes between nodes; use mode bird"
+                ),
+            );
         }
         let methods = [
             ("ipAutodetectionMethod", &self.ip_autodetection_method),
@@ -111,10 +117,10 @@ impl Calico {
             if !method.contains('=')
                 && !["", "first-found", "kubernetes-internal-ip"].contains(&method.as_str())
             {
-                report.warn(format!(
-                    "{at}.{name}: {} is no method; write one such as interface=eth0",
-                    quoted(method)
-                ));
+                report.warn_of(
+                    &at.child(name),
+                    format!("{at}.{name}: {} is no method; write one such as interface=eth0", quoted(method)),
+                );
             }
         }
         for name in self.env_vars.keys().filter(|name| name.is_empty() || name.contains('=')) {

@@ -68,8 +68,10 @@ impl Helm {
     /// Warnings only: a wrong chart fails alone, and must not keep the API from starting.
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         for (index, chart) in self.charts.iter().enumerate() {
-            let mut warn =
-                |field: &str, problem: &str| report.warn(format!("{at}.charts[{index}].{field}: {problem}"));
+            let mut warn = |field: &str, problem: &str| {
+                let path = at.child("charts").index(index).child(field);
+                report.warn_of(&path, format!("{path}: {problem}"));
+            };
             if self.charts[index + 1..].iter().any(|later| later.name == chart.name) {
                 warn("name", "a later chart has the same name, so this one is ignored");
             }

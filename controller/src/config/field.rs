@@ -257,7 +257,7 @@ const REMOVED_FIELDS: &[&str] = &[
 fn unknown_field(at: &FieldPath, key: &str, known: &[&str], report: &mut Report) {
     let path = at.child(key);
     if REMOVED_FIELDS.iter().any(|removed| removed.eq_ignore_ascii_case(path.as_str())) {
-        report.warn(format!("{path} is obsolete and was ignored: remove it"));
+        report.warn_of(&path, format!("{path} is obsolete and was ignored: remove it"));
         return;
     }
     report.add(FieldError::Unknown { path, suggestion: nearest(key, known).map(str::to_owned) });
@@ -549,7 +549,7 @@ mod tests {
         let (mut sample, mut report) = (Sample::default(), Report::default());
         sample.read(node, &FieldPath::root(), &mut report);
         sample.check(&FieldPath::root(), &mut report);
-        report.finish().map(|_| sample).map_err(|problems| problems.to_string())
+        report.into_warnings().map(|_| sample).map_err(|problems| problems.to_string())
     }
 
     #[test]

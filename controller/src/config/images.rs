@@ -106,7 +106,10 @@ impl Images {
             .zip(minor(&own))
             .is_some_and(|(pinned, own)| !(own - OLDER_MAX..=own).contains(&pinned))
         {
-            report.warn(format!("{at}.kubeproxy.version is {pinned}, which Kubernetes {own} does not support: remove the field"));
+            let path = at.child("kubeproxy").child("version");
+            let message =
+                format!("{path} is {pinned}, which Kubernetes {own} does not support: remove the field");
+            report.warn_of(&path, message);
         }
     }
 }

@@ -86,7 +86,10 @@ pub fn check(fields: &Map<String, Value>, at: &FieldPath, report: &mut Report) {
         match KINDS.iter().find(has_name) {
             Some((_, is_right, _)) if is_right(value) => {}
             Some((kind, ..)) => report.invalid(&at.child(name), rendered(value), format!("must be {kind}")),
-            None => report.warn(format!("{}: the kubelet does not know this field", at.child(name))),
+            None => report.warn_of(
+                &at.child(name),
+                format!("{}: the kubelet does not know this field", at.child(name)),
+            ),
         }
     }
 }

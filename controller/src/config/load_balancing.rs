@@ -92,9 +92,12 @@ impl NodeLocalLoadBalancing {
         };
         let (at, ports) = (at.child(section), self.ports());
         if chooses_image {
-            report.warn(format!(
-                "{at}.image and imagePullPolicy have no effect: the load balancer is in the k0s process"
-            ));
+            report.warn_of(
+                &at,
+                format!(
+                    "{at}.image and imagePullPolicy have no effect: the load balancer is in the k0s process"
+                ),
+            );
         }
         if ports.api_server == ports.konnectivity {
             report.invalid(

@@ -123,7 +123,10 @@ impl Network {
 
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         if self.calico.is_some() && self.provider != Provider::Calico {
-            report.warn(format!("{} is not used with provider {}", at.child("calico"), self.provider));
+            report.warn_of(
+                &at.child("calico"),
+                format!("{} is not used with provider {}", at.child("calico"), self.provider),
+            );
         }
         if let Some(calico) = self.calico.as_ref().filter(|_| self.provider == Provider::Calico) {
             calico.check(&at.child("calico"), report);
@@ -154,7 +157,10 @@ impl Network {
             .primary_address_family
             .is_some_and(|family| (family == AddressFamily::Ipv6) != self.pod_cidr.is_ipv6())
         {
-            report.warn(format!("{at}.primaryAddressFamily: the cluster has no range of this family"));
+            report.warn_of(
+                &at.child("primaryAddressFamily"),
+                format!("{at}.primaryAddressFamily: the cluster has no range of this family"),
+            );
         }
     }
 

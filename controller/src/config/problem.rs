@@ -35,6 +35,11 @@ impl FieldPath {
         Self(format!("{}[{}]", self.0, clipped(key)))
     }
 
+    /// True for the fields inside a section, and false for the section itself.
+    pub(crate) fn is_below(&self, section: &FieldPath) -> bool {
+        self.0.strip_prefix(&section.0).is_some_and(|rest| rest.starts_with(['.', '[']))
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -80,13 +85,22 @@ fn parenthesised(detail: &str) -> String {
     if detail.is_empty() { String::new() } else { format!(" ({detail})") }
 }
 
+/// A setting that is accepted, but probably does not do what its author expects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Warning {
+    /// The field or section that the warning is about.
+    pub path: FieldPath,
+    /// One line of the log. It names the field.
+    pub message: String,
+}
+
 /// Errors and warnings of one configuration.
 #[derive(Debug, Default)]
 pub struct Report {
     errors: Vec<FieldError>,
     /// Number of errors beyond [`PROBLEMS_MAX`].
     omitted: usize,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
 }
 
 impl FieldError {
@@ -132,14 +146,14 @@ impl Report {
         self.add(FieldError::Duplicate { path: path.clone(), value: quoted(value) });
     }
 
-    pub fn warn(&mut self, warning: impl Into<String>) {
+    pub(crate) fn warn_of(&mut self, path: &FieldPath, message: impl Into<String>) {
         if self.warnings.len() < PROBLEMS_MAX {
-            self.warnings.push(warning.into());
+            self.warnings.push(Warning { path: path.clone(), message: message.into() });
         }
     }
 
     /// Returns the warnings if there is no error, else all errors.
-    pub fn finish(self) -> Result<Vec<String>, Problems> {
+    pub(crate) fn into_warnings(self) -> Result<Vec<Warning>, Problems> {
         if self.errors.is_empty() {
             return Ok(self.warnings);
         }
@@ -206,12 +220,21 @@ mod tests {
     }
 
     #[test]
+    fn only_the_fields_inside_a_section_are_below_it() {
+        let is_below = |path: &str| FieldPath::from(path).is_below(&"spec.storage.etcd".into());
+        assert!(is_below("spec.storage.etcd.extraArgs"));
+        assert!(
+            !is_below("spec.storage.etcd") && !is_below("spec.storage.etcdX") && !is_below("spec.storage")
+        );
+    }
+
+    #[test]
     fn a_report_keeps_the_first_problems_and_counts_the_rest() {
         let mut report = Report::default();
         for n in 0..PROBLEMS_MAX + 7 {
             report.invalid(&FieldPath::from("a").index(n), n, "wrong");
         }
-        let problems = report.finish().unwrap_err();
+        let problems = report.into_warnings().unwrap_err();
         assert_eq!(problems.errors.len(), PROBLEMS_MAX);
         assert!(problems.to_string().ends_with("\nand 7 more"), "{problems}");
     }
@@ -221,7 +244,7 @@ mod tests {
         let mut report = Report::default();
         report.invalid(&FieldPath::from("a"), 1, "wrong");
         report.required(&FieldPath::from("a"), "must be specified");
-        assert_eq!(report.finish().unwrap_err().to_string(), "a: Invalid value: 1: wrong");
+        assert_eq!(report.into_warnings().unwrap_err().to_string(), "a: Invalid value: 1: wrong");
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub fn registries_in(text: &[u8]) -> Result<Option<Vec<Registry>>, ParseError> {
     }
     registries.check(&at, &mut report);
     refuse_duplicates(&registries, &at, &mut report);
-    report.finish()?;
+    report.into_warnings()?;
     Ok((!root.is_null()).then_some(registries))
 }
 

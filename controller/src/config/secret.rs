@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(secret.reveal(), "hunter2");
         assert_eq!(format!("{secret:?}"), "<hidden>");
         secret.read(Value::from(12345), &FieldPath::from("password"), &mut report);
-        let problems = report.finish().unwrap_err().to_string();
+        let problems = report.into_warnings().unwrap_err().to_string();
         assert!(!problems.contains("12345"), "{problems}");
     }
 

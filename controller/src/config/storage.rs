@@ -283,7 +283,8 @@ impl Storage {
             ("kine", etcd_is_used && self.kine.as_ref().is_some_and(|kine| *kine != Kine::default())),
         ];
         for (name, _) in unused.into_iter().filter(|(_, is_unused)| *is_unused) {
-            report.warn(format!("{at}.{name} is not used with storage type {}", self.kind));
+            report
+                .warn_of(&at.child(name), format!("{at}.{name} is not used with storage type {}", self.kind));
         }
     }
 }
@@ -348,8 +349,7 @@ impl Etcd {
 
     fn warn_of_arguments(&self, at: &FieldPath, report: &mut Report) {
         if self.timing().is_none() {
-            report.warn(format!(
-                "{at}.extraArgs.heartbeat-interval and election-timeout have no effect: give milliseconds, with a timeout of at least five \
+            report.warn_of(&at.child("extraArgs"), format!("{at}.extraArgs.heartbeat-interval and election-timeout have no effect: give milliseconds, with a timeout of at least five \
                  intervals and at most {ELECTION_MS_MAX}"
             ));
         }
@@ -388,10 +388,16 @@ fn warn_of_arguments<'a>(
     report: &mut Report,
 ) {
     for name in without_effect {
-        report.warn(format!("{at}.extraArgs.{name} has no effect: the datastore is in the k0s process"));
+        report.warn_of(
+            &at.child("extraArgs").key(name),
+            format!("{at}.extraArgs.{name} has no effect: the datastore is in the k0s process"),
+        );
     }
     if !raw_args.is_empty() {
-        report.warn(format!("{at}.rawArgs has no effect: the datastore is in the k0s process"));
+        report.warn_of(
+            &at.child("rawArgs"),
+            format!("{at}.rawArgs has no effect: the datastore is in the k0s process"),
+        );
     }
 }
 
@@ -494,7 +500,7 @@ mod tests {
     fn choose(mut storage: Storage, flag: &str) -> Result<StorageType, String> {
         let mut report = Report::default();
         storage.choose(flag.parse().unwrap(), &FieldPath::from("spec.storage"), &mut report);
-        report.finish().map(|_| storage.kind).map_err(|problems| problems.to_string())
+        report.into_warnings().map(|_| storage.kind).map_err(|problems| problems.to_string())
     }
 
     #[test]

@@ -56,7 +56,7 @@ pub fn check(config: &K0sConfig, default: &K0sConfig, data_dir: &Path, report: &
     }
     for (path, why) in WITHOUT_EFFECT {
         if !changed(path).is_empty() {
-            report.warn(format!("{path} has no effect: {why}"));
+            report.warn_of(&FieldPath::from(*path), format!("{path} has no effect: {why}"));
         }
     }
     if let Err(error) = config.spec.storage.datastore(data_dir) {
@@ -93,7 +93,7 @@ mod tests {
             let node =
                 path.rsplit('.').fold(serde_json::json!([7]), |node, key| serde_json::json!({ key: node }));
             config.read(node, &FieldPath::root(), &mut report);
-            let problems = report.finish().unwrap_err().to_string();
+            let problems = report.into_warnings().unwrap_err().to_string();
             assert!(problems.starts_with(path) && !problems.contains("unknown field"), "{path}: {problems}");
         }
     }
@@ -102,6 +102,6 @@ mod tests {
     fn defaults_are_supported() {
         let (config, mut report) = (K0sConfig::default(), Report::default());
         check(&config, &config, Path::new("/data"), &mut report);
-        assert_eq!(report.finish(), Ok(Vec::new()));
+        assert_eq!(report.into_warnings(), Ok(Vec::new()));
     }
 }

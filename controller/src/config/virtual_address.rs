@@ -149,7 +149,8 @@ impl ControlPlaneLoadBalancing {
     /// Rules that upstream leaves to keepalived. `own` is `spec.api.address`.
     pub(super) fn rules_in_use(&self, own: IpAddr, report: &mut Report) {
         if self.enabled && self.in_use().is_none() {
-            report.warn(format!("{INSTANCES} is empty, so there is no virtual address"));
+            report
+                .warn_of(&INSTANCES.into(), format!("{INSTANCES} is empty, so there is no virtual address"));
         }
         let routers = self.in_use().map(Keepalived::routers).unwrap_or_default();
         for (n, router) in routers.iter().enumerate() {
