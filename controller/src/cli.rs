@@ -49,7 +49,7 @@ use clap::{
 };
 use tracing::Level;
 
-use crate::run::RunError;
+use crate::run::NodeError;
 use ::worker::host::causes::with_causes;
 use ::worker::host::logs::{self as log, Console};
 use ::worker::host::paths::{self, PathChoices};
@@ -363,7 +363,7 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 }
 
 /// Runs a node until it is stopped.
-fn long_running(node: impl Future<Output = Result<(), RunError>>) -> anyhow::Result<()> {
+fn long_running(node: impl Future<Output = Result<(), NodeError>>) -> anyhow::Result<()> {
     /// Decoding a custom resource definition recurses with large frames: without optimization, the default of 2 MiB is too small for
     /// our own. Only the pages that are used take memory.
     const STACK_BYTES: usize = 16 << 20;

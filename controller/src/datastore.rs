@@ -158,10 +158,6 @@ impl DatastoreError {
     pub(crate) fn is_unfinished_copy(&self) -> bool {
         matches!(self, DatastoreError::SharedDatabase(SharedDatabaseError::UnfinishedCopy(_)))
     }
-
-    pub(crate) fn skew(reason: String) -> DatastoreError {
-        TakeoverError::Skew(reason).into()
-    }
 }
 
 /// Source of what `k0s status` says about the datastore's database, if it has one.

@@ -13,6 +13,7 @@
 mod address;
 mod announce;
 mod api_restart;
+mod channels;
 pub mod check;
 mod components;
 mod error;
@@ -40,6 +41,7 @@ use crate::join::entry::Wanted;
 use crate::os::signals::{Request, Signals};
 use crate::os::systemd::notify;
 use crate::upgrade::guard;
+pub(crate) use error::NodeError;
 pub use error::RunError;
 use node::Node;
 pub(crate) use options::ControllerOptions;
@@ -49,7 +51,7 @@ use prepare::{authorities, claim_directories, prepare};
 const STOP_WITHIN: Duration = Duration::from_secs(30);
 
 /// Runs a controller until a signal asks it to stop. That is the only way to return without an error.
-pub(crate) async fn controller(options: &ControllerOptions) -> Result<(), RunError> {
+pub(crate) async fn controller(options: &ControllerOptions) -> Result<(), NodeError> {
     guard::run(&options.paths).await.map_err(RunError::Upgrade)?;
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
     let lock = claim_directories(&options.paths, options.is_repeatable)?;
@@ -59,14 +61,18 @@ pub(crate) async fn controller(options: &ControllerOptions) -> Result<(), RunErr
 }
 
 /// Starts again if the run has ended for that.
-fn finish(ended: Result<(), RunError>, lock: RuntimeLock, paths: &Paths) -> Result<(), RunError> {
+fn finish(ended: Result<(), NodeError>, lock: RuntimeLock, paths: &Paths) -> Result<(), NodeError> {
     let installed = guard::announced(paths);
     // An earlier release that runs next must not be taken for one that can restart.
     std::fs::remove_file(paths.installed_as()).ok();
     lock.retire()?;
     match (ended, installed) {
-        (Err(RunError::AddressChanged), _) => Err(RunError::StartAgain(address::start_again())),
-        (Err(RunError::Restart), Some(installed)) => Err(RunError::Upgrade(guard::start_again(&installed))),
+        (Err(NodeError::Run(RunError::AddressChanged)), _) => {
+            Err(RunError::StartAgain(address::start_again()).into())
+        }
+        (Err(NodeError::Run(RunError::Restart)), Some(installed)) => {
+            Err(RunError::Upgrade(guard::start_again(&installed)).into())
+        }
         (ended, _) => ended,
     }
 }
@@ -75,7 +81,7 @@ async fn until_stopped(
     options: &ControllerOptions,
     lock: &RuntimeLock,
     signals: &mut Signals,
-) -> Result<(), RunError> {
+) -> Result<(), NodeError> {
     crate::moving::files::complete_switch(&options.paths)
         .map_err(crate::datastore::DatastoreError::of_move)?;
     let node = Node::open(options, lock)?;
@@ -85,7 +91,7 @@ async fn until_stopped(
 /// Everything that runs in a k0s process. Dropping it kills its components.
 trait Serves {
     /// Starts everything and keeps it running.
-    async fn run(&mut self) -> Result<Infallible, RunError>;
+    async fn run(&mut self) -> Result<Infallible, NodeError>;
     async fn stop(&mut self) -> Result<(), RunError>;
 }
 
@@ -95,7 +101,7 @@ struct Controller<'a> {
 }
 
 impl Serves for Controller<'_> {
-    async fn run(&mut self) -> Result<Infallible, RunError> {
+    async fn run(&mut self) -> Result<Infallible, NodeError> {
         self.node.run(self.options).await
     }
 
@@ -105,7 +111,7 @@ impl Serves for Controller<'_> {
 }
 
 /// Runs until a signal or an error, then stops.
-async fn serve(mut node: impl Serves, signals: &mut Signals) -> Result<(), RunError> {
+async fn serve(mut node: impl Serves, signals: &mut Signals) -> Result<(), NodeError> {
     let ended = tokio::select! {
         biased;
         request = signals.next() => match request {
@@ -115,24 +121,25 @@ async fn serve(mut node: impl Serves, signals: &mut Signals) -> Result<(), RunEr
             }
             Request::Restart => {
                 tracing::info!("stopping, to start again from the installed file; pods keep running");
-                Err(RunError::Restart)
+                Err(RunError::Restart.into())
             }
         },
         ended = node.run() => ended.map(|never| match never {}),
     };
-    if !matches!(ended, Err(RunError::AddressChanged | RunError::Restart)) {
+    if !matches!(ended, Err(NodeError::Run(RunError::AddressChanged | RunError::Restart))) {
         notify(NotifyState::Stopping).await;
     }
     let stopped = tokio::select! {
         biased;
         // Dropping the node kills every component.
-        () = signals.stop() => return Err(RunError::Killed),
+        () = signals.stop() => return Err(RunError::Killed.into()),
         stopped = node.stop() => stopped,
     };
     if let (Err(_), Err(stop)) = (&ended, &stopped) {
         tracing::error!("{stop}");
     }
-    ended.and(stopped)
+    ended?;
+    Ok(stopped?)
 }
 
 /// `--init-only`: makes directories, certificates and kubeconfigs, and checks that every executable exists.

@@ -149,7 +149,7 @@ impl Controller {
         run::check::surroundings::warnings(&options).iter().for_each(|warning| tracing::warn!("{warning}"));
         super::long_running(async {
             match init_only {
-                true => run::init_only(&options).await,
+                true => Ok(run::init_only(&options).await?),
                 false => run::controller(&options).await,
             }
         })

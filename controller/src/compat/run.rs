@@ -9,10 +9,11 @@ use ::worker::role;
 
 use super::config::ClusterConfig;
 use crate::config;
+use crate::datastore::upstream_etcd::TakeoverError;
 use crate::join::entry::TokenSource;
 use crate::plan::Disableable;
 use crate::plan::log_levels::LogLevels;
-use crate::run::{self, ControllerOptions, RunError};
+use crate::run::{self, ControllerOptions, NodeError, RunError};
 
 /// Options of `k0s controller`.
 #[derive(Debug)]
@@ -84,7 +85,17 @@ impl Options {
 /// Runs a controller until a signal asks it to stop. That is the only way to return without an error.
 pub async fn until_signal(options: &Options) -> Result<(), RunError> {
     super::datastore::remember_member_name(&options.config.spec.storage.etcd);
-    run::controller(&options.to_living()).await
+    run::controller(&options.to_living()).await.map_err(released)
+}
+
+/// The variant that the release has returned for each error.
+fn released(error: NodeError) -> RunError {
+    let takeover = match error {
+        NodeError::Run(error) => return error,
+        NodeError::Skew(reason) => TakeoverError::Skew(reason),
+        NodeError::SecretsElsewhere { .. } => TakeoverError::Move(error.to_string()),
+    };
+    RunError::Datastore(takeover.into())
 }
 
 /// `--init-only`: makes directories, certificates and kubeconfigs, and checks that every executable exists.
@@ -149,6 +160,6 @@ pub mod worker {
             token: options.token.clone(),
             started: options.started,
         };
-        until_signal(&living).await
+        until_signal(&living).await.map_err(super::released)
     }
 }

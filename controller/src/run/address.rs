@@ -10,11 +10,13 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
+use worker::host::causes::with_causes;
 use worker::host::logs;
 use worker::status::problems::{Reporter, Severity};
 
 use super::ControllerOptions;
 use crate::config::{self, ClusterSpec, HostAddresses, Overrides, Source, StorageType};
+use crate::os::failure_log::FailureLog;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// Looks in a row without the address after which it counts as lost. An interface that restarts has it back earlier.
@@ -28,9 +30,13 @@ pub(super) async fn changed(options: &ControllerOptions) -> IpAddr {
     let used: Vec<_> = addresses(&options.config.spec).into_iter().filter(own).collect();
     let started_without = options.config.spec.api.address.is_loopback();
     let mut looks_missing = 0;
+    let mut detections = FailureLog::new("cannot list this machine's addresses");
+    let mut loads = FailureLog::new("cannot start again with this machine's new address");
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        let Ok(host) = HostAddresses::detect() else { continue };
+        let Some(host) = detections.note(HostAddresses::detect().map_err(|error| with_causes(&error))) else {
+            continue;
+        };
         let lost = used.iter().find(|(_, address)| !host.addresses.contains(address));
         let has_first = started_without && options.host.address.is_loopback() && !host.address.is_loopback();
         if lost.is_none() && !has_first {
@@ -42,7 +48,7 @@ pub(super) async fn changed(options: &ControllerOptions) -> IpAddr {
         if looks_missing < LOOKS_MISSING_MAX {
             continue;
         }
-        if a_start_finds_addresses(options, &host) {
+        if loads.note(a_start_finds_addresses(options, &host)) == Some(true) {
             return host.address;
         }
         if let Some((field, address)) = lost {
@@ -62,16 +68,17 @@ fn addresses(spec: &ClusterSpec) -> Vec<(&'static str, IpAddr)> {
     std::iter::once(("spec.api.address", spec.api.address)).chain(peer).collect()
 }
 
-fn a_start_finds_addresses(options: &ControllerOptions, host: &HostAddresses) -> bool {
-    let Some(file) = options.config_file.as_deref().filter(|_| options.is_repeatable) else { return false };
+fn a_start_finds_addresses(options: &ControllerOptions, host: &HostAddresses) -> Result<bool, String> {
+    let Some(file) = options.config_file.as_deref().filter(|_| options.is_repeatable) else {
+        return Ok(false);
+    };
     let source = Source::from_flag(Some(file).filter(|file| file.as_os_str() != config::DEFAULT_FILE));
     let default_storage =
         if options.config.spec.storage.is_managed_etcd() { StorageType::Etcd } else { StorageType::Kine };
     let overrides = Overrides { storage: None, default_storage, data_dir: &options.paths.data_dir };
-    let loaded = config::LoadedConfig::load(&source, &overrides, host);
-    loaded.is_ok_and(|loaded| {
-        addresses(&loaded.config.spec).iter().all(|(_, address)| host.addresses.contains(address))
-    })
+    let loaded =
+        config::LoadedConfig::load(&source, &overrides, host).map_err(|error| with_causes(&error))?;
+    Ok(addresses(&loaded.config.spec).iter().all(|(_, address)| host.addresses.contains(address)))
 }
 
 /// Replaces this process by a new start with the same arguments. Returns only if that fails.

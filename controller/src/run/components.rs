@@ -7,133 +7,226 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
-use worker::host::executables::MissingExecutable;
-use worker::host::ports::PortClaim;
+use worker::host::executables::{MissingExecutable, SearchPath};
 use worker::status::problems::{Reporter, Severity};
 use worker::supervise::{ComponentSpec, Group, StartError};
 
+use super::channels::Channels;
 use super::prepare::{Prepared, planned};
 use super::{ControllerOptions, RunError};
-use crate::cluster;
+use crate::cluster::task::Handle;
 use crate::config::K0sConfig;
 use crate::datastore::InUse;
-use crate::kubernetes::election::Elections;
+
 use crate::moving::Route;
 use crate::pki::member;
 use crate::pki::succession::Key;
 use crate::plan::{self, Facts, emulation};
+use crate::rotation::certificates::Certificates;
 use crate::rotation::own_keys::Order;
 
-/// Starts kube-apiserver, then its clients with the cluster's configuration, calls `ready`, and applies every change from then on.
-pub(super) async fn run(
-    group: &mut Group,
-    cluster: &mut cluster::task::Handle,
-    options: &ControllerOptions,
-    (prepared, mut orders, mut to_emulate): (Prepared, mpsc::Receiver<Order>, watch::Receiver<Option<u32>>),
-    (ports, mut in_use, route): (
-        &watch::Sender<Vec<PortClaim>>,
-        watch::Receiver<InUse>,
-        &watch::Sender<Route>,
-    ),
-    elections: &Elections,
-    ready: impl FnOnce(),
-) -> Result<Infallible, RunError> {
-    let Prepared { mut certificates, mut facts, search, of_api_server, .. } = prepared;
-    let mut config = Arc::new(options.config.clone());
-    facts.has_peers &= !elections.are_spared();
-    let mut emulated = *to_emulate.borrow_and_update();
-    let (mut routes, on_socket) = (route.subscribe(), on_socket(&of_api_server));
-    let member = |in_use: &InUse| {
-        (in_use.is_raft() || in_use.is_upstream).then(|| member::request(&options.config.spec.storage.etcd))
-    };
-    // The start may have finished a move.
-    let peer = member(&in_use.borrow_and_update());
-    certificates.set_member(peer).await;
-    let stages = |config: &K0sConfig, facts: &Facts, emulated| {
-        let of = |config| planned(&emulation::configured(config, emulated), facts, &search);
-        let mut stages = of(config)?.stages;
-        // A mistake in the cluster-wide configuration must not take away the API that is needed to correct it.
-        stages[0] = of(if *route.borrow() == Route::Direct { &of_api_server } else { &on_socket })?
-            .stages
-            .swap_remove(0);
-        Ok::<_, MissingExecutable>(stages)
-    };
-    start_api_server(group, &stages(&config, &facts, emulated)?, options).await?;
-    cluster.use_new_credentials();
-    // The cluster may have another configuration than this controller's file, and no component shall start twice.
-    let first = cluster.first().await;
-    if let Some(konnectivity) = &mut facts.konnectivity {
-        konnectivity.servers = first.controllers;
+type Stages = Vec<Vec<ComponentSpec>>;
+
+/// What a node lends to the step that runs after it is assembled.
+pub(super) struct Resources<'a> {
+    pub group: &'a mut Group,
+    pub cluster: &'a mut Handle,
+    pub options: &'a ControllerOptions,
+    pub channels: &'a Channels,
+}
+
+/// The components, and everything that their arguments depend on.
+pub(super) struct Components<'a> {
+    node: Resources<'a>,
+    certificates: Certificates,
+    facts: Facts,
+    search: SearchPath,
+    /// The configuration of kube-apiserver, which is never the cluster-wide one.
+    of_api_server: K0sConfig,
+    running: Choice,
+    orders: mpsc::Receiver<Order>,
+    in_use: watch::Receiver<InUse>,
+    routes: watch::Receiver<Route>,
+    to_emulate: watch::Receiver<Option<u32>>,
+}
+
+/// The settings that the cluster chooses, and that a component may refuse.
+#[derive(Clone)]
+struct Choice {
+    config: Arc<K0sConfig>,
+    /// The earlier minor release that the components emulate.
+    emulated: Option<u32>,
+}
+
+/// A reason to plan the components again.
+enum Event {
+    CertificatesRenewed,
+    Order(Order),
+    DatastoreMoved,
+    /// kube-apiserver must use the datastore's socket instead of its external etcd.
+    RouteChanging,
+    Chosen(Choice),
+    SecondController,
+}
+
+impl<'a> Components<'a> {
+    pub async fn new(
+        node: Resources<'a>,
+        prepared: Prepared,
+        orders: mpsc::Receiver<Order>,
+    ) -> Components<'a> {
+        let Prepared { certificates, mut facts, search, of_api_server, .. } = prepared;
+        let Resources { options, channels, .. } = node;
+        facts.has_peers &= !channels.elections.are_spared();
+        let mut to_emulate = channels.emulated.subscribe();
+        let emulated = *to_emulate.borrow_and_update();
+        let mut components = Components {
+            node,
+            certificates,
+            facts,
+            search,
+            of_api_server,
+            running: Choice { config: Arc::new(options.config.clone()), emulated },
+            orders,
+            in_use: channels.in_use.subscribe(),
+            routes: channels.route.subscribe(),
+            to_emulate,
+        };
+        // The start may have finished a move.
+        components.follow_datastore().await;
+        components
     }
-    let own = match first.config != config {
-        true => Some(stages(&config, &facts, emulated)?),
-        false => None,
-    };
-    if change(group, cluster, stages(&first.config, &facts, emulated)?, own).await? {
-        config = first.config;
+
+    /// Starts kube-apiserver, and then its clients with the cluster's configuration.
+    pub async fn start(&mut self) -> Result<(), RunError> {
+        let stages = self.stages(&self.running)?;
+        start_api_server(self.node.group, &stages, self.node.options).await?;
+        self.node.cluster.use_new_credentials();
+        // The cluster may have another configuration than this controller's file, and no component shall start twice.
+        let first = self.node.cluster.first().await;
+        if let Some(konnectivity) = &mut self.facts.konnectivity {
+            konnectivity.servers = first.controllers;
+        }
+        let wanted = Choice { config: first.config, emulated: self.running.emulated };
+        let own = match wanted.config != self.running.config {
+            true => Some(self.stages(&self.running)?),
+            false => None,
+        };
+        let stages = self.stages(&wanted)?;
+        if change(self.node.group, self.node.cluster, stages, own).await? {
+            self.running = wanted;
+        }
+        tracing::info!("all components are ready");
+        Ok(())
     }
-    tracing::info!("all components are ready");
-    ready();
-    let stuck = Reporter::new("emulated release");
-    loop {
-        ports.send_replace(plan::of_control_plane(&config, &facts).ports);
-        let (mut wanted, mut next_emulated) = (config.clone(), emulated);
-        tokio::select! {
-            () = certificates.renewed() => {
-                facts.renewals += 1;
-                cluster.use_new_credentials();
-            }
-            Some(order) = orders.recv() => {
-                let (change, answer) = match order {
-                    Order::Change(change, answer) => (*change, answer),
-                    Order::Halt(reason) => {
-                        drop(orders);
-                        return halt(group, reason).await;
-                    }
-                };
-                // The datastore reads its files again by itself.
-                let needs_restart = !change.record.keys.keys().eq([&Key::Datastore]);
-                let mut outcome = certificates.change(change).await;
-                if outcome.is_ok() && needs_restart {
-                    outcome = restart(group, stages(&config, &facts, emulated)?).await.map_err(|error| error.to_string());
-                    cluster.use_new_credentials();
+
+    /// Applies every change.
+    pub async fn run(mut self) -> Result<Infallible, RunError> {
+        let channels = self.node.channels;
+        let stuck = Reporter::new("emulated release");
+        loop {
+            channels.ports.send_replace(plan::of_control_plane(&self.running.config, &self.facts).ports);
+            let mut wanted = self.running.clone();
+            match self.next_event().await {
+                Event::CertificatesRenewed => {
+                    self.facts.renewals += 1;
+                    self.node.cluster.use_new_credentials();
                 }
-                answer.send(outcome).ok();
+                Event::Order(Order::Change(change, answer)) => {
+                    // The datastore reads its files again by itself.
+                    let needs_restart = !change.record.keys.keys().eq([&Key::Datastore]);
+                    let mut outcome = self.certificates.change(*change).await;
+                    if outcome.is_ok() && needs_restart {
+                        let stages = self.stages(&self.running)?;
+                        outcome = restart(self.node.group, stages).await.map_err(|error| error.to_string());
+                        self.node.cluster.use_new_credentials();
+                    }
+                    answer.send(outcome).ok();
+                }
+                Event::Order(Order::Halt(reason)) => {
+                    drop(self.orders);
+                    return halt(self.node.group, reason).await;
+                }
+                Event::DatastoreMoved => {
+                    self.follow_datastore().await;
+                    // The parts of the cluster begin anew, with the new storage.
+                    self.node.cluster.use_new_credentials();
+                }
+                Event::RouteChanging => self.change_route().await?,
+                Event::Chosen(choice) => wanted = choice,
+                Event::SecondController => {
+                    tracing::info!(
+                        "a second controller joins: the components elect their leaders from now on"
+                    );
+                    self.facts.has_peers = true;
+                }
             }
-            Ok(()) = in_use.changed() => {
-                let peer = member(&in_use.borrow());
-                certificates.set_member(peer).await;
-                // The parts of the cluster begin anew, with the new storage.
-                cluster.use_new_credentials();
-            }
-            true = async { routes.wait_for(|route| *route == Route::Changing).await.is_ok() } => {
-                let applied = group.apply(stages(&config, &facts, emulated)?).await;
-                let applied = applied.inspect_err(|error| tracing::error!("{error}"));
-                route.send_replace(if applied.is_ok() { Route::Socket } else { Route::Direct });
-            }
-            desired = cluster.changed() => wanted = desired.config,
-            Ok(()) = to_emulate.changed() => next_emulated = *to_emulate.borrow(),
-            () = elections.requested() => {
-                tracing::info!("a second controller joins: the components elect their leaders from now on");
-                facts.has_peers = true;
+            self.apply(wanted, &stuck).await?;
+            if self.facts.has_peers {
+                channels.elections.confirm();
             }
         }
-        let last = Some(stages(&config, &facts, emulated)?);
-        match change(group, cluster, stages(&wanted, &facts, next_emulated)?, last).await {
-            Ok(true) => (config, emulated) = (wanted, next_emulated),
-            Ok(false) if next_emulated != emulated => stuck.report(
+    }
+
+    async fn next_event(&mut self) -> Event {
+        let Choice { config, emulated } = self.running.clone();
+        let routes = &mut self.routes;
+        let is_changing = async { routes.wait_for(|route| *route == Route::Changing).await.is_ok() };
+        tokio::select! {
+            () = self.certificates.renewed() => Event::CertificatesRenewed,
+            Some(order) = self.orders.recv() => Event::Order(order),
+            Ok(()) = self.in_use.changed() => Event::DatastoreMoved,
+            true = is_changing => Event::RouteChanging,
+            desired = self.node.cluster.changed() => Event::Chosen(Choice { config: desired.config, emulated }),
+            Ok(()) = self.to_emulate.changed() => Event::Chosen(Choice { config, emulated: *self.to_emulate.borrow() }),
+            () = self.node.channels.elections.requested() => Event::SecondController,
+        }
+    }
+
+    /// Keeps the certificate of a member for as long as the datastore in use has members.
+    async fn follow_datastore(&mut self) {
+        let has_members = {
+            let in_use = self.in_use.borrow_and_update();
+            in_use.is_raft() || in_use.is_upstream
+        };
+        let peer = has_members.then(|| member::request(&self.node.options.config.spec.storage.etcd));
+        self.certificates.set_member(peer).await;
+    }
+
+    async fn change_route(&mut self) -> Result<(), MissingExecutable> {
+        let stages = self.stages(&self.running)?;
+        let applied = self.node.group.apply(stages).await.inspect_err(|error| tracing::error!("{error}"));
+        self.node.channels.route.send_replace(if applied.is_ok() { Route::Socket } else { Route::Direct });
+        Ok(())
+    }
+
+    /// Restarts the components whose arguments or certificates have changed.
+    async fn apply(&mut self, wanted: Choice, stuck: &Reporter) -> Result<(), MissingExecutable> {
+        let last = self.stages(&self.running)?;
+        let stages = self.stages(&wanted)?;
+        match change(self.node.group, self.node.cluster, stages, Some(last)).await {
+            Ok(true) => self.running = wanted,
+            Ok(false) if wanted.emulated != self.running.emulated => stuck.report(
                 Severity::Error,
                 "a component starts only while it emulates the earlier minor release",
                 "`k0s logs k0s` names the setting: correct it before k0s restarts",
             ),
             Ok(false) => {}
-            Err(error) => {
-                tracing::error!("cannot restart a component with its previous settings: {error}")
-            }
+            Err(error) => tracing::error!("cannot restart a component with its previous settings: {error}"),
         }
-        if facts.has_peers {
-            elections.confirm();
-        }
+        Ok(())
+    }
+
+    fn stages(&self, choice: &Choice) -> Result<Stages, MissingExecutable> {
+        let of = |config: &K0sConfig| {
+            planned(&emulation::configured(config, choice.emulated), &self.facts, &self.search)
+        };
+        let mut stages = of(&choice.config)?.stages;
+        // A mistake in the cluster-wide configuration must not take away the API that is needed to correct it.
+        let is_direct = *self.node.channels.route.borrow() == Route::Direct;
+        let mut own = if is_direct { of(&self.of_api_server)? } else { of(&on_socket(&self.of_api_server))? };
+        stages[0] = own.stages.swap_remove(0);
+        Ok(stages)
     }
 }
 
@@ -147,7 +240,7 @@ fn on_socket(config: &K0sConfig) -> K0sConfig {
 }
 
 /// kube-apiserver reads the service-account keys, and the CA of kubelets, only when it starts.
-async fn restart(group: &mut Group, stages: Vec<Vec<ComponentSpec>>) -> Result<(), StartError> {
+async fn restart(group: &mut Group, stages: Stages) -> Result<(), StartError> {
     tracing::info!("restarting the components, because their keys have changed");
     group.apply(Vec::new()).await?;
     group.apply(stages).await
@@ -175,9 +268,9 @@ async fn start_api_server(
 /// those of this controller's file if there are none. Returns true if they run as wanted.
 async fn change(
     group: &mut Group,
-    cluster: &cluster::task::Handle,
-    wanted: Vec<Vec<ComponentSpec>>,
-    last: Option<Vec<Vec<ComponentSpec>>>,
+    cluster: &Handle,
+    wanted: Stages,
+    last: Option<Stages>,
 ) -> Result<bool, StartError> {
     let Err(refused) = group.apply(wanted).await else { return Ok(true) };
     let Some(last) = last else { return Err(refused) };

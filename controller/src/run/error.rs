@@ -20,6 +20,26 @@ use crate::join::entry::EntryError;
 use crate::os::accounts::ClosedDirectory;
 use crate::pki::PkiError;
 
+/// New reasons go here, because [`RunError`] is released and cannot gain variants.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NodeError {
+    #[error(transparent)]
+    Run(RunError),
+    /// The data is of another release of Kubernetes than the programs can take over.
+    #[error("{0}")]
+    Skew(String),
+    #[error(
+        "spec.api.encryptSecrets needs the keys in /registry, and this cluster has them in {prefix}: turn it off"
+    )]
+    SecretsElsewhere { prefix: String },
+}
+
+impl<E: Into<RunError>> From<E> for NodeError {
+    fn from(error: E) -> NodeError {
+        NodeError::Run(error.into())
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error("cannot use {path}: choose another directory with {flag}")]

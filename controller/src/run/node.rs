@@ -1,20 +1,20 @@
-//! A running controller: the order in which its parts start, and the order in which they stop.
+//! A running controller or witness: everything that both have, and the order in which it stops.
 //!
-//! Owns the datastore, the join API, the reconciler of the cluster, the components and the worker role. `prepare` has the steps before
-//! them, and `components` the control plane's processes.
+//! Owns the datastore, the tasks, the components and the worker role. `controller` and `witness` have the order of the start, each in
+//! three steps: configure, assemble and run. `prepare` has the steps before the first process, and `components` the control plane's processes.
 
+mod controller;
 mod witness;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::OptionFuture;
 use kine_rs::backend::SqlHealth;
 use tokio::sync::{oneshot, watch};
 use worker::host::causes::with_causes;
+use worker::host::disk;
 use worker::host::instance::{K0sVars, RuntimeConfigSpec, RuntimeLock};
-use worker::host::{disk, ports};
 use worker::role::{self, Worker};
 use worker::status::problems::{Reporter, Severity};
 use worker::status::server::{StatusServer, StatusSource};
@@ -22,51 +22,32 @@ use worker::status::{Extended, Status};
 use worker::supervise::{CgroupUse, Group, Launcher, LauncherConfig};
 
 use super::announce::{self, Announcement};
+use super::channels::Channels;
 use super::kubelet::Fitted;
-use super::prepare::{Prepared, authorities, prepare};
 use super::status::{invocation_id, status_source};
 use super::tasks::Tasks;
-use super::{
-    ControllerOptions, RunError, STOP_WITHIN, address, components, facts, kubelet_certificate, stopped,
-};
-use crate::cluster::Roster;
-use crate::config::{self, DatastoreKind};
-use crate::datastore::client::Client;
+use super::{ControllerOptions, NodeError, RunError, STOP_WITHIN, address, parts, stopped};
+use crate::backup;
+use crate::cluster::{self, ControllerSettings};
 use crate::datastore::condition::Condition;
-use crate::datastore::members::{Members, Place};
-use crate::datastore::skew::Evidence;
-use crate::datastore::{self, DatastoreError, InUse, Standing, secrets};
+use crate::datastore::members::Place;
+use crate::datastore::{self, DatastoreError, InUse, Standing};
 use crate::health::monitoring::{Activity, Machine, MetricsPort, Sources};
-use crate::join::api::JoinApi;
-use crate::join::entry::Wanted;
-use crate::kubernetes::api_client;
-use crate::kubernetes::election::Elections;
-use crate::moving::{self, Keeper, Route, Site};
-use crate::operation::survey::Surveyor;
-use crate::operation::upgrade_record::UpgradeRecord;
-use crate::os::accounts::{Account, Accounts};
-use crate::os::blocking::blocking;
+use crate::moving::{Keeper, Site};
+use crate::os::accounts::Accounts;
 use crate::os::systemd::feed_watchdog;
-use crate::plan::programs::{self, Program};
-use crate::plan::{self, Plan};
-use crate::rotation::own_keys::OwnKeys;
-use crate::rotation::secrets_keys::SecretsKeys;
 use crate::upgrade::agent::Agent;
 use crate::upgrade::trial::probes::Prober;
 use crate::upgrade::trial::{self, Judge};
 use crate::virtual_address::VirtualAddresses;
-use crate::{backup, cluster, join};
 
 /// The datastore's part of [`STOP_WITHIN`], to finish requests under way. Everything acknowledged is durable already.
 const DATASTORE_STOP_WITHIN: Duration = Duration::from_secs(4);
 /// The part of containerd and the kubelet, which stop first.
 const WORKER_STOP_WITHIN: Duration = Duration::from_secs(8);
-/// The part of kube-apiserver's clients, which stop before it.
-const CLIENTS_STOP_WITHIN: Duration = Duration::from_secs(6);
 
 /// Pause before a controller that cannot run pods tries it again.
 const PODS_AGAIN_AFTER: Duration = Duration::from_secs(10);
-const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 const DATASTORE: &str = "datastore";
 const CLUSTER: &str = "reconciler of the cluster";
@@ -77,9 +58,7 @@ pub(super) struct Node {
     group: Group,
     worker: Worker,
     tasks: Tasks,
-    activity: Activity,
-    in_use: watch::Sender<InUse>,
-    route: watch::Sender<Route>,
+    channels: Channels,
     /// For a member of upstream's etcd, until the datastore takes it.
     etcd: Option<Group>,
     stop_datastore: Option<oneshot::Sender<Duration>>,
@@ -100,7 +79,8 @@ impl Node {
         lock.publish(RuntimeConfigSpec { node_config, k0s_vars: vars.clone() })?;
         let state_dir = options.paths.processes_dir();
         let launcher = Launcher::open(LauncherConfig { state_dir, cgroups: CgroupUse::WherePossible })?;
-        let (group, etcd) = (Group::new(launcher.clone()), Group::new(launcher.clone()));
+        let group = Group::new(launcher.clone());
+        let etcd = Group::new(launcher.clone());
         let worker = Worker::new(launcher.clone());
         let mut tasks = Tasks::default();
         let starting = Reporter::new("controller");
@@ -133,185 +113,49 @@ impl Node {
         if let Some(timeout) = sd_notify::watchdog_enabled() {
             tasks.spawn("watchdog", feed_watchdog(timeout));
         }
-        let (stop_datastore, cluster) = (None, None);
-        let (virtual_addresses, stop_within) = (VirtualAddresses::default(), STOP_WITHIN);
+
         Ok(Node {
             launcher,
             group,
             worker,
             tasks,
-            activity,
-            in_use,
-            route: watch::Sender::default(),
+            channels: Channels::new(activity, in_use),
             etcd: Some(etcd),
-            stop_datastore,
-            cluster,
-            virtual_addresses,
-            stop_within,
+            stop_datastore: None,
+            cluster: None,
+            virtual_addresses: VirtualAddresses::default(),
+            stop_within: STOP_WITHIN,
             starting,
         })
     }
 
     /// Starts everything and keeps it running. When this is dropped, the next start completes what it has left.
-    pub(super) async fn run(&mut self, options: &ControllerOptions) -> Result<Infallible, RunError> {
+    pub(super) async fn run(&mut self, options: &ControllerOptions) -> Result<Infallible, NodeError> {
         let (are_ready, ready) = oneshot::channel();
         self.tasks.spawn("announcement", announcement(options).run(ready));
-        if options.is_witness {
-            return Box::pin(self.run_as_witness(options, are_ready)).await;
-        }
-        let (server, kubelet) = tokio::join!(
-            Program::ask(&options.paths, plan::KUBE_APISERVER),
-            OptionFuture::from(options.worker_config().map(Fitted::new))
-        );
-        let is_sole = options.is_only_controller();
-        let kubernetes = server.as_ref().and_then(|server| server.release);
-        let mut evidence = Evidence::default();
-        if let Some(server) = &server {
-            let (datastore, paths) = (options.datastore.clone(), options.paths.clone());
-            evidence = blocking(move || Evidence::before_start(&datastore, &paths)).await?;
-            check_skew(&evidence, server, options)?;
-            let runs = |name: &str| !options.disabled.iter().any(|disabled| disabled.name() == name);
-            for warning in programs::warnings(&options.paths, server, runs).await {
-                tracing::warn!("{warning}");
-            }
-        }
-
-        let (authorities, place) = authorities(options, Wanted::Place).await?;
-        let mut prepared = prepare(options, authorities).await?;
-        if is_sole {
-            prepared.facts.has_peers = false;
-            prepared.of_api_server =
-                plan::sole::configured(&options.config, &options.disabled, kubernetes.unwrap_or_default());
-        }
-        let Prepared { plan, facts, .. } = &prepared;
-        for overridden in &plan.overridden {
-            tracing::warn!("{overridden}");
-        }
-        kubelet_certificate::provide(options, prepared.certificates.cluster_ca());
-        self.stop_within = stop_within(plan);
-        // Processes that an earlier k0s left running hold ports, so they are ended first.
-        for spec in plan.stages.iter().flatten() {
-            self.launcher.reclaim(spec).await?;
-        }
-        ports::check(&plan.ports)?;
-        self.virtual_addresses = VirtualAddresses::start_on(
-            &options.config.spec,
-            &options.paths,
-            self.activity.driver.clone(),
-            &self.activity.holders,
-        );
-        self.start_datastore(options, &facts.accounts, place, Default::default()).await?;
-        let (paths, url, board) =
-            (options.paths.clone(), options.config.spec.api.local_url(), self.group.board());
-        let restarts = InUse::each(self.in_use.subscribe(), move |in_use| {
-            super::api_restart::follow(in_use.datastore, paths.clone(), url.clone(), board.clone())
-        });
-        self.tasks.spawn("monitor of kube-apiserver's datastore", restarts);
-        let (ports, ports_in_use) = watch::channel(plan.ports.clone());
-        self.serve_metrics(options, ports_in_use).await?;
-        let settings = facts::of_cluster(options, facts, kubernetes);
-        let shared = self.shared(options);
-        let elections = shared.elections.clone();
-        let emulated = shared.emulated.clone();
-        if options.serves_join_api() && !is_sole {
-            let controller = join::api::Controller {
-                in_use: self.in_use.subscribe(),
-                members: Members::of(&options.paths.datastore_socket()),
-                surveyor: Surveyor::of(&options.paths, &options.config.spec),
-            };
-            let api = join_api(options, elections.clone()).await?;
-            self.tasks.spawn("join API", api.following(controller).run());
-        }
-
-        let config = Arc::new(options.config.clone());
-        self.follow_upgrades(
-            options,
-            &config,
-            &settings,
-            backup::saved_configuration(&config, &options.host, &options.paths.data_dir),
-        );
-        let (has_peers, owner) = (facts.has_peers, facts.accounts.owner(Account::KubeApiserver));
-        let roster = Roster::new(&settings, config.spec.api.address);
-        let (own_keys, orders) = OwnKeys::new(&options.paths, &config.spec, roster.own());
-        let rotation = SecretsKeys::new(options.paths.clone(), config.spec.api.clone(), owner, roster);
-        let (handle, reconciler) = cluster::task::new(config, settings, shared, crate::run::parts::table());
-        self.tasks.spawn(CLUSTER, reconciler);
-
-        let Node { group, worker, tasks, cluster, activity, starting, in_use, route, .. } = self;
-        let cluster = cluster.insert(handle);
-        let components = async {
-            let current = || in_use.borrow().datastore.clone();
-            if let config::Datastore::Raft { peer_address, .. } = &current() {
-                let members = Members::of(&options.paths.datastore_socket());
-                let peer_url = config::peer_url(peer_address);
-                members.wait_until_voter(&peer_url).await;
-                if members.list().await.is_ok_and(|group| group.members.len() == 1) {
-                    elections.spare();
-                }
-            }
-            datastore::existing::remember(&current(), &options.paths)?;
-            let is_external = matches!(current(), config::Datastore::ExternalEtcd(_));
-            if let Some(server) = server.as_ref().filter(|_| !is_external) {
-                evidence = stored_release(options).await;
-                check_skew(&evidence, server, options)?;
-            }
-            // Otherwise the record rises at once.
-            if let Some(server) =
-                server.as_ref().filter(|_| has_peers || UpgradeRecord::is_on_trial(&options.paths))
-                && let Some(minor) = evidence.to_emulate(server, &options.config.spec.api)
-            {
-                tracing::info!(
-                    "the components emulate Kubernetes 1.{minor} until all controllers have passed their trials"
-                );
-                emulated.send_replace(Some(minor));
-            }
-            let ready = || {
-                starting.resolve();
-                are_ready.send(()).ok();
-            };
-            if !is_external {
-                backup::new_life::begin(&options.paths).await;
-            }
-            own_keys.catch_up(&mut prepared.certificates).await;
-            let prefix = if is_external { None } else { stored_prefix(options).await };
-            let encrypts = plan::hardening::encrypts_secrets(&options.config) && prefix.is_none();
-            if let Some(prefix) = prefix {
-                if options.config.spec.api.encrypt_secrets {
-                    let reason = anyhow::anyhow!(
-                        "spec.api.encryptSecrets needs the keys in /registry, and this cluster has them in {prefix}: turn it off"
-                    );
-                    return Err(DatastoreError::of_move(reason).into());
-                }
-                if plan::hardening::encrypts_secrets(&options.config) {
-                    tracing::warn!(
-                        "spec.hardening encrypts no Secrets: this cluster has its keys in {prefix}, not in /registry"
-                    );
-                }
-                prepared.of_api_server.spec.api.extra_args.entry("etcd-prefix".to_owned()).or_insert(prefix);
-            }
-            let has_keyring =
-                !is_external && secrets::prepare(&options.paths, encrypts, !has_peers, owner).await;
-            prepared.facts.has_keyring = has_keyring;
-            tokio::select! {
-                ended = components::run(group, cluster, options, (prepared, orders, emulated.subscribe()), (&ports, in_use.subscribe(), route), &elections, ready) => ended,
-                never = Box::pin(activity.driver.run("own-keys", |_| own_keys)) => match never {},
-                never = Box::pin(rotation.run(&activity.driver)), if has_keyring => match never {},
-            }
-        };
-        tokio::select! {
-            ended = components => ended,
-            ended = beside(options, worker, kubelet.as_ref(), tasks, in_use.subscribe()) => ended,
+        match options.is_witness {
+            true => Ok(Box::pin(self.run_as_witness(options, are_ready)).await?),
+            false => Box::pin(self.run_as_controller(options, are_ready)).await,
         }
     }
 
-    fn shared(&self, options: &ControllerOptions) -> cluster::task::Shared {
-        cluster::task::Shared {
-            activity: self.activity.clone(),
-            elections: Elections::default(),
-            emulated: watch::Sender::default(),
-            in_use: self.in_use.subscribe(),
-            members: Members::of(&options.paths.datastore_socket()),
+    /// Stops the virtual addresses, the worker, the other clients of kube-apiserver, kube-apiserver, and the datastore, each when the one before has ended.
+    pub(super) async fn stop(&mut self) -> Result<(), RunError> {
+        self.virtual_addresses.stop().await;
+        let mut errors = self.worker.stop(WORKER_STOP_WITHIN).await;
+        self.channels.activity.backup.until_sent().await;
+        if let Some(cluster) = &mut self.cluster {
+            cluster.stop();
+            self.tasks.end_of(CLUSTER).await;
         }
+        errors.extend(self.group.stop(self.stop_within).await);
+        if let Some(stop) = self.stop_datastore.take()
+            && stop.send(DATASTORE_STOP_WITHIN).is_ok()
+        {
+            self.tasks.end_of(DATASTORE).await;
+        }
+        self.tasks.shutdown().await;
+        stopped(&errors)
     }
 
     async fn start_datastore(
@@ -335,10 +179,10 @@ impl Node {
                 serving_nice: options.datastore_nice,
                 ..base
             },
-            route: self.route.clone(),
+            route: self.channels.route.clone(),
         };
         let etcd = self.etcd.take().expect("the datastore starts once");
-        let keeper = Box::pin(Keeper::start(site, place, etcd, self.in_use.clone()))
+        let keeper = Box::pin(Keeper::start(site, place, etcd, self.channels.in_use.clone()))
             .await
             .map_err(DatastoreError::of_move)?;
         let (stop, stopped) = oneshot::channel();
@@ -347,22 +191,19 @@ impl Node {
         Ok(())
     }
 
-    async fn serve_metrics(
-        &mut self,
-        options: &ControllerOptions,
-        ports: watch::Receiver<Vec<ports::PortClaim>>,
-    ) -> Result<(), RunError> {
+    async fn serve_metrics(&mut self, options: &ControllerOptions) -> Result<(), RunError> {
         if let Some(port) = options.metrics_port {
-            let (board, workers) = (self.group.board(), self.worker.board());
+            let board = self.group.board();
+            let workers = self.worker.board();
             let sources = Sources {
                 paths: options.paths.clone(),
                 api: options.config.spec.api.clone(),
-                ports,
+                ports: self.channels.ports.subscribe(),
                 components: Box::new(move || [board.snapshot(), workers.snapshot()].concat()),
             };
             self.tasks.spawn(
                 "metrics port",
-                MetricsPort::of(port, Machine::Controller(Box::new(sources), self.activity.clone()))
+                MetricsPort::of(port, Machine::Controller(Box::new(sources), self.channels.activity.clone()))
                     .await?
                     .run(),
             );
@@ -370,48 +211,41 @@ impl Node {
         Ok(())
     }
 
+    /// Starts the task with the parts, which waits for credentials.
+    fn start_parts(
+        &mut self,
+        options: &ControllerOptions,
+        settings: ControllerSettings,
+    ) -> cluster::task::Handle {
+        let config = Arc::new(options.config.clone());
+        let shared = self.channels.shared(&options.paths);
+        let (handle, task) = cluster::task::new(config, settings, shared, parts::table());
+        self.tasks.spawn(CLUSTER, task);
+        handle
+    }
+
     /// `configuration` is for the backup before an upgrade; `None` takes none.
     fn follow_upgrades(
         &mut self,
         options: &ControllerOptions,
-        config: &Arc<config::K0sConfig>,
-        settings: &cluster::ControllerSettings,
+        settings: &ControllerSettings,
         configuration: Option<String>,
     ) {
-        let prober = Prober { paths: options.paths.clone(), config: Arc::clone(config) };
+        let prober = Prober { paths: options.paths.clone(), config: Arc::new(options.config.clone()) };
         let judge = Judge::Controller(prober, settings.runs_pods.then(|| settings.node_name.clone()));
         self.tasks.spawn("trial", trial::follow(options.paths.clone(), judge));
         if !settings.disables("autopilot") {
             let own = Agent::of_controller(
                 settings.control_node(),
                 &options.paths,
-                &config.spec.api,
+                &options.config.spec.api,
                 configuration,
             );
             for agent in options.worker.iter().map(Agent::of_node).chain([own]) {
-                let agent = agent.run_on(self.activity.driver.clone());
+                let agent = agent.run_on(self.channels.activity.driver.clone());
                 self.tasks.spawn("upgrade agent", async { match agent.await {} });
             }
         }
-    }
-
-    /// Stops the virtual addresses, the worker, the other clients of kube-apiserver, kube-apiserver, and the datastore, each when the one before has ended.
-    pub(super) async fn stop(&mut self) -> Result<(), RunError> {
-        self.virtual_addresses.stop().await;
-        let mut errors = self.worker.stop(WORKER_STOP_WITHIN).await;
-        self.activity.backup.until_sent().await;
-        if let Some(cluster) = &mut self.cluster {
-            cluster.stop();
-            self.tasks.end_of(CLUSTER).await;
-        }
-        errors.extend(self.group.stop(self.stop_within).await);
-        if let Some(stop) = self.stop_datastore.take()
-            && stop.send(DATASTORE_STOP_WITHIN).is_ok()
-        {
-            self.tasks.end_of(DATASTORE).await;
-        }
-        self.tasks.shutdown().await;
-        stopped(&errors)
     }
 }
 
@@ -454,40 +288,6 @@ async fn beside(
     }
 }
 
-fn check_skew(
-    evidence: &Evidence,
-    server: &Program,
-    options: &ControllerOptions,
-) -> Result<(), DatastoreError> {
-    evidence
-        .refusal_of_start(server, &options.config.spec.api)
-        .map_or(Ok(()), |reason| Err(DatastoreError::skew(reason)))
-}
-
-/// Waits until the datastore answers. Its monitor reports why it does not.
-async fn stored_release(options: &ControllerOptions) -> Evidence {
-    loop {
-        match Evidence::in_datastore(&options.paths).await {
-            Ok(evidence) => return evidence,
-            Err(_) => tokio::time::sleep(READ_AGAIN_AFTER).await,
-        }
-    }
-}
-
-/// The prefix that the cluster's keys had in an external etcd, and still have.
-async fn stored_prefix(options: &ControllerOptions) -> Option<String> {
-    loop {
-        match async {
-            Client::of(&options.paths.datastore_socket())?.get(crate::operation::move_record::PREFIX).await
-        }
-        .await
-        {
-            Ok(found) => return Some(String::from_utf8_lossy(&found?.value).into_owned()),
-            Err(_) => tokio::time::sleep(READ_AGAIN_AFTER).await,
-        }
-    }
-}
-
 fn announcement(options: &ControllerOptions) -> Announcement {
     Announcement {
         subject: if options.worker.is_some() { "node" } else { "controller" },
@@ -498,22 +298,6 @@ fn announcement(options: &ControllerOptions) -> Announcement {
             .flatten()
             .collect(),
     }
-}
-
-/// The API through which other controllers join this one's cluster.
-async fn join_api(options: &ControllerOptions, elections: Elections) -> Result<JoinApi, RunError> {
-    let (paths, api) = (options.paths.clone(), options.config.spec.api.clone());
-    let storage = options.datastore.kind();
-    let settings = join::api::Settings {
-        address: api.only_bind_to_address.then_some(api.address),
-        port: api.k0s_api_port.get(),
-        pki_dir: paths.pki_dir(),
-        storage,
-        elections,
-        members: (storage == DatastoreKind::Raft).then(|| Members::of(&paths.datastore_socket())),
-        client: Box::new(move || api_client::admin(&paths, &api)),
-    };
-    Ok(JoinApi::bind(settings).await?)
 }
 
 /// Runs the worker role beside the control plane, which stays when this fails: a mistake in a worker profile is corrected through its API.
@@ -538,10 +322,4 @@ async fn run_pods(worker: &mut Worker, role: &role::Config, started: Instant) ->
             tracing::error!("{error}");
         }
     }
-}
-
-/// Time for the components to stop: kube-apiserver may be given more than usual.
-fn stop_within(plan: &Plan) -> Duration {
-    let longest = plan.stages.iter().flatten().map(|spec| spec.stop.grace).max().unwrap_or_default();
-    (STOP_WITHIN - DATASTORE_STOP_WITHIN).max(longest + CLIENTS_STOP_WITHIN)
 }

@@ -17,7 +17,7 @@ use super::kubelet::Fitted;
 use super::prepare::claim_directories;
 use super::status::{self, invocation_id};
 use super::tasks::Tasks;
-use super::{RunError, STOP_WITHIN, Serves};
+use super::{NodeError, RunError, STOP_WITHIN, Serves};
 pub use crate::compat::run::worker::{Options, run};
 use crate::health::monitoring::{Machine, MetricsPort};
 use crate::join::entry::TokenSource;
@@ -47,7 +47,7 @@ struct Alone<'a> {
 }
 
 /// Runs a worker until a signal asks it to stop. That is the only way to return without an error.
-pub(crate) async fn until_signal(options: &WorkerOptions) -> Result<(), RunError> {
+pub(crate) async fn until_signal(options: &WorkerOptions) -> Result<(), NodeError> {
     let (paths, is_repeatable) = (&options.role.paths, !matches!(options.token, Some(TokenSource::Stdin)));
     guard::run(paths).await.map_err(RunError::Upgrade)?;
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
@@ -82,7 +82,7 @@ pub(crate) async fn until_signal(options: &WorkerOptions) -> Result<(), RunError
 }
 
 impl Serves for Alone<'_> {
-    async fn run(&mut self) -> Result<Infallible, RunError> {
+    async fn run(&mut self) -> Result<Infallible, NodeError> {
         let Alone { worker, tasks, options } = self;
         let (are_ready, components) = oneshot::channel();
         let announcement = Announcement {
@@ -105,7 +105,7 @@ impl Serves for Alone<'_> {
         tokio::select! {
             ended = worker.run_with(&kubelet.config, ready) => Ok(ended?),
             never = kubelet.compare_with_server() => match never {},
-            name = tasks.next_end() => Err(RunError::TaskEnded(name)),
+            name = tasks.next_end() => Err(RunError::TaskEnded(name).into()),
         }
     }
 

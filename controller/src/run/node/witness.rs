@@ -6,28 +6,32 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::Arc;
+
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all, join3, join4};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
+use worker::host::causes::with_causes;
 use worker::host::paths::Paths;
 use worker::role::controller_health::{self, Pace};
 use worker::role::load_balancer::{First, LoadBalancer};
 use worker::status::problems::{Reporter, Severity};
 
-use super::{CLUSTER, Node, beside};
-use crate::cluster::{self, Roster};
+use super::{Node, beside};
+use crate::cluster::task::Handle;
+use crate::cluster::{ControllerSettings, Roster};
 use crate::config::{self, join_host_port};
 use crate::datastore;
 use crate::datastore::client::Client;
-use crate::datastore::members::Members;
+use crate::datastore::members::{Members, Place};
 use crate::join::entry::Wanted;
 use crate::kubernetes::api_client;
 use crate::os::accounts::Accounts;
+use crate::os::failure_log::FailureLog;
 use crate::rotation::certificates::Certificates;
 use crate::rotation::own_keys::{Order, OwnKeys};
+use crate::run::components::Resources;
 use crate::run::kubelet::Fitted;
 use crate::run::prepare::{authorities, claim_kubelet_directory};
 use crate::run::{ControllerOptions, RunError, facts, kubelet_certificate};
@@ -39,72 +43,96 @@ const LIST_EVERY: Duration = Duration::from_secs(5);
 /// Each API server keeps a key with its address here, unless the cluster has an external address.
 const ADVERTISED: &str = "/registry/masterleases/";
 
+/// Everything that is decided before the datastore opens.
+struct Configured {
+    accounts: Accounts,
+    /// The place in the datastore of a witness that has just joined.
+    place: Option<Place>,
+    certificates: Certificates,
+    settings: ControllerSettings,
+}
+
 impl Node {
     pub(super) async fn run_as_witness(
         &mut self,
         options: &ControllerOptions,
-
         is_ready: oneshot::Sender<()>,
     ) -> Result<Infallible, RunError> {
-        let (ControllerOptions { paths, .. }, spec) = (options, &options.config.spec);
-        let config::Datastore::Raft { peer_address, .. } = &options.datastore else {
-            unreachable!("the flags were checked")
-        };
-
-        options.worker.iter().try_for_each(claim_kubelet_directory)?;
-        let accounts = Accounts::of_this_process(&spec.install_config.users)?;
-        let (authorities, place) = authorities(options, Wanted::Place).await?;
-        let mut certificates =
-            Certificates::issue(authorities, paths.clone(), facts::of_pki(options, accounts.clone())).await?;
-        kubelet_certificate::provide(options, certificates.cluster_ca());
-        let client_urls = vec![kine_rs::backend::WITNESS_URL.to_owned()];
-        let base = kine_rs::config::Config { client_urls, cache_bytes: CACHE_BYTES, ..Default::default() };
-        self.start_datastore(options, &accounts, place, base).await?;
-        self.serve_metrics(options, watch::channel(Vec::new()).1).await?;
-
-        let (config, settings) = (
-            Arc::new(options.config.clone()),
-            facts::of_cluster(options, &facts::of_plan(options, accounts), None),
-        );
-        self.follow_upgrades(options, &config, &settings, None);
-        let (own_keys, orders) = OwnKeys::new(paths, spec, Roster::new(&settings, spec.api.address).own());
-        let (handle, reconciler) =
-            cluster::task::new(config, settings, self.shared(options), crate::run::parts::table());
-        self.tasks.spawn(CLUSTER, reconciler);
+        let configured = configure(options).await?;
+        let handle = self.assemble_witness(options, &configured).await?;
         let kubelet = OptionFuture::from(options.worker_config().map(Fitted::new)).await;
 
-        let Node { worker, tasks, cluster, activity, starting, in_use, .. } = self;
-        let cluster = cluster.insert(handle);
-        let vote = async {
-            let members = Members::of(&paths.datastore_socket());
-            members.wait_until_voter(&config::peer_url(peer_address)).await;
-            datastore::existing::remember(&options.datastore, paths)?;
-            own_keys.catch_up(&mut certificates).await;
-            let servers =
-                watch::Sender::new(api_servers(paths, spec.api.port.get()).await.unwrap_or_default());
-            tracing::info!("all components are ready: this witness votes");
+        let Node { group, worker, tasks, cluster, channels, starting, .. } = self;
+        let resources = Resources { group, cluster: cluster.insert(handle), options, channels };
+        let ready = || {
             starting.resolve();
             is_ready.send(()).ok();
-            let rotation = Box::pin(activity.driver.run("own-keys", |_| own_keys));
-            Ok(join3(
-                relay_api(paths, spec.api.port.get(), servers),
-                keep_certificates(certificates, orders, cluster),
-                rotation,
-            )
-            .await
-            .0)
         };
         tokio::select! {
-            ended = vote => ended,
-            ended = beside(options, worker, kubelet.as_ref(), tasks, in_use.subscribe()) => ended,
+            ended = vote(resources, configured, ready) => ended,
+            ended = beside(options, worker, kubelet.as_ref(), tasks, channels.in_use.subscribe()) => ended,
         }
     }
+
+    async fn assemble_witness(
+        &mut self,
+        options: &ControllerOptions,
+        configured: &Configured,
+    ) -> Result<Handle, RunError> {
+        let Configured { accounts, place, settings, .. } = configured;
+        let client_urls = vec![kine_rs::backend::WITNESS_URL.to_owned()];
+        let base = kine_rs::config::Config { client_urls, cache_bytes: CACHE_BYTES, ..Default::default() };
+        self.start_datastore(options, accounts, place.clone(), base).await?;
+        self.serve_metrics(options).await?;
+        self.follow_upgrades(options, settings, None);
+        Ok(self.start_parts(options, settings.clone()))
+    }
+}
+
+async fn configure(options: &ControllerOptions) -> Result<Configured, RunError> {
+    options.worker.iter().try_for_each(claim_kubelet_directory)?;
+    let accounts = Accounts::of_this_process(&options.config.spec.install_config.users)?;
+    let (authorities, place) = authorities(options, Wanted::Place).await?;
+    let request = facts::of_pki(options, accounts.clone());
+    let certificates = Certificates::issue(authorities, options.paths.clone(), request).await?;
+    kubelet_certificate::provide(options, certificates.cluster_ca());
+    let settings = facts::of_cluster(options, &facts::of_plan(options, accounts.clone()), None);
+    Ok(Configured { accounts, place, certificates, settings })
+}
+
+/// Calls `ready` when this witness votes. From then on it relays the API and keeps its keys up to date.
+async fn vote(
+    resources: Resources<'_>,
+    configured: Configured,
+    ready: impl FnOnce(),
+) -> Result<Infallible, RunError> {
+    let Resources { options, cluster, channels, .. } = resources;
+    let Configured { mut certificates, settings, .. } = configured;
+    let paths = &options.paths;
+    let spec = &options.config.spec;
+    let config::Datastore::Raft { peer_address, .. } = &options.datastore else {
+        unreachable!("the flags were checked")
+    };
+    let (own_keys, orders) = OwnKeys::new(paths, spec, Roster::new(&settings, spec.api.address).own());
+    let members = Members::of(&paths.datastore_socket());
+    members.wait_until_voter(&config::peer_url(peer_address)).await;
+    datastore::existing::remember(&options.datastore, paths)?;
+    own_keys.catch_up(&mut certificates).await;
+    let port = spec.api.port.get();
+    // After a failure, the relay asks again and logs the error.
+    let servers = watch::Sender::new(api_servers(paths, port).await.unwrap_or_default());
+    tracing::info!("all components are ready: this witness votes");
+    ready();
+    let rotation = Box::pin(channels.activity.driver.run("own-keys", |_| own_keys));
+    Ok(join3(relay_api(paths, port, servers), keep_certificates(certificates, orders, cluster), rotation)
+        .await
+        .0)
 }
 
 async fn keep_certificates(
     mut certificates: Certificates,
     mut orders: mpsc::Receiver<Order>,
-    cluster: &cluster::task::Handle,
+    cluster: &Handle,
 ) -> Infallible {
     let problem = Reporter::new("witness");
     loop {
@@ -134,9 +162,12 @@ async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>
     };
     problem.resolve();
     let list = async {
+        let mut failures = FailureLog::new("cannot list the API servers");
         loop {
             sleep(LIST_EVERY).await;
-            if let Some(found) = api_servers(paths, port).await.filter(|found| *found != *servers.borrow()) {
+            if let Some(found) =
+                failures.note(api_servers(paths, port).await).filter(|found| *found != *servers.borrow())
+            {
                 servers.send_replace(found);
             }
         }
@@ -170,9 +201,10 @@ async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>
 }
 
 /// `host:port` of the API servers: the addresses that they advertise, and those of the other voters.
-async fn api_servers(paths: &Paths, port: u16) -> Option<Vec<String>> {
+async fn api_servers(paths: &Paths, port: u16) -> Result<Vec<String>, String> {
     let members = Members::of(&paths.datastore_socket());
-    let (group, witnesses) = tokio::try_join!(members.known(), members.witnesses()).ok()?;
+    let (group, witnesses) =
+        tokio::try_join!(members.known(), members.witnesses()).map_err(|error| with_causes(&error))?;
     let urls = group
         .members
         .iter()
@@ -180,10 +212,11 @@ async fn api_servers(paths: &Paths, port: u16) -> Option<Vec<String>> {
         .flat_map(|member| &member.peer_urls);
     let peers =
         urls.filter_map(|url| Some(format!("{}:{port}", url.strip_prefix("https://")?.rsplit_once(':')?.0)));
-    let keys = Client::of(&paths.datastore_socket()).ok()?.names(ADVERTISED).await.ok()?;
+    let listed = async { Client::of(&paths.datastore_socket())?.names(ADVERTISED).await };
+    let keys = listed.await.map_err(|error| with_causes(&error))?;
     let advertised =
         keys.iter().filter_map(|key| str::from_utf8(&key[ADVERTISED.len()..]).ok()?.parse::<IpAddr>().ok());
-    Some(Vec::from_iter(BTreeSet::from_iter(
+    Ok(Vec::from_iter(BTreeSet::from_iter(
         peers.chain(advertised.map(|address| join_host_port(address, port))),
     )))
 }
