@@ -2,6 +2,8 @@
 //!
 //! An import is any path that names another module, also through a re-export or in the arguments of a macro. It counts for the two
 //! siblings that contain its ends, so a module and its own children may use each other. Test code and the module `compat` are exempt.
+//!
+//! The other modules may only re-export the items of `compat`, with `pub use`. A call of a method with a dot has no path, and is not seen.
 
 use proc_macro2::{TokenStream, TokenTree};
 use std::cmp::Reverse;
@@ -9,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 use syn::visit::{self, Visit};
-use syn::{Attribute, Ident, UseTree};
+use syn::{Attribute, Ident, UseTree, Visibility};
 
 /// The table of layers, from the root of the checkout.
 const TABLE: &str = "xtask/tests/layers.toml";
@@ -28,7 +30,8 @@ fn imports_form_no_circle_and_never_go_up() {
         let mut source = Source::default();
         roots.iter().filter(|file| file.exists()).for_each(|file| source.add_root(file));
         let layers = table.get(member).map_or(&[][..], Vec::as_slice);
-        found.extend(offences(&source, layers).iter().map(|offence| format!("{member}: {offence}")));
+        let all = offences(&source, layers).into_iter().chain(uses_of_compat(&source));
+        found.extend(all.map(|offence| format!("{member}: {offence}")));
     }
     assert!(found.is_empty(), "see {TABLE}\n{}", found.join("\n"));
 }
@@ -84,6 +87,43 @@ fn the_table_has_exactly_the_top_level_modules() {
     assert_eq!(check("mod a {} mod b {}", &["a gone"]), ["b is in no layer", "gone is no module"]);
 }
 
+#[test]
+fn living_code_may_only_re_export_compat() {
+    let uses = |living: &str| {
+        uses_of_compat(&source_of(&format!(
+            "mod a {{ pub use crate::compat::a::*; pub struct New; pub fn shadowed() {{}} {living} }}
+             mod compat {{ pub mod a {{ pub struct Old; pub fn old() {{}} pub fn shadowed() {{}} }}
+                           pub mod b {{ pub use crate::a::New as Alias; }}
+                           impl crate::a::New {{ pub fn start() {{}} }} }}
+             pub use compat::b; pub use compat::a::Old as Renamed;"
+        )))
+    };
+    for (living, name) in [
+        ("use crate::compat::a::Old;", "crate::compat::a::Old"),
+        ("pub(crate) use crate::compat::a::Old;", "crate::compat::a::Old"),
+        ("fn f() { crate::compat::a::old() }", "crate::compat::a::old"),
+        ("fn f(_: Old) {}", "Old"),
+        ("fn f() { old() }", "old"),
+        ("mod inner { use super::*; fn f(_: Old) {} }", "Old"),
+        ("mod inner { use crate::a::old; }", "crate::a::old"),
+        ("pub use crate::compat::a::Old; fn f(_: Old) {}", "Old"),
+        ("use crate::Renamed;", "crate::Renamed"),
+        ("fn f(_: crate::b::Alias) {}", "crate::b::Alias"),
+        ("fn f() { vec![self::Old]; }", "self::Old"),
+        ("fn f() { New::start() }", "New::start"),
+    ] {
+        assert_eq!(uses(living), [format!("{name} belongs to compat\n    lib.rs:1")], "{living}");
+    }
+    for living in [
+        "pub use crate::compat::a::Old;",
+        "pub use crate::Renamed;",
+        "fn f(old: New) -> New { shadowed(); old }",
+        "#[cfg(test)] mod tests { use super::Old; }",
+    ] {
+        assert_eq!(uses(living), [""; 0], "{living}");
+    }
+}
+
 fn below_high(low: &str) -> String {
     format!(
         "mod high {{ pub struct Item; }} pub use high::Item as Exported; pub use compat::*;
@@ -93,12 +133,16 @@ fn below_high(low: &str) -> String {
 }
 
 fn check(text: &str, layers: &[&str]) -> Vec<String> {
+    offences(&source_of(text), layers)
+}
+
+fn source_of(text: &str) -> Source {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("lib.rs");
     fs::write(&file, text).unwrap();
     let mut source = Source::default();
     source.add_root(&file);
-    offences(&source, layers)
+    source
 }
 
 /// The directories of the workspace's packages.
@@ -144,6 +188,33 @@ fn offences(source: &Source, layers: &[impl AsRef<str>]) -> Vec<String> {
     found
 }
 
+fn uses_of_compat(source: &Source) -> Vec<String> {
+    let modules = source.modules.iter().filter(|(path, _)| is_compat(path));
+    let compat_functions: BTreeSet<&[String]> =
+        modules.flat_map(|(_, module)| &module.functions).map(|function| &function[..]).collect();
+    let modules = source.modules.iter().filter(|(path, _)| !is_compat(path));
+    let living_functions: BTreeSet<&[String]> =
+        modules.clone().flat_map(|(_, module)| &module.functions).map(|function| &function[..]).collect();
+    // Types are compared by their names alone, so a function that a living type of that name also has does not count.
+    let is_function_of_compat = |path: &[String]| {
+        let end = &path[path.len().saturating_sub(2)..];
+        compat_functions.contains(end) && !living_functions.contains(end) && source.is_living_type(&end[0])
+    };
+    let mut found = BTreeSet::new();
+    for (from, module) in modules {
+        for (path, place) in &module.uses {
+            if source.reaches_compat(from, path, HOPS_MAX) || is_function_of_compat(path) {
+                found.insert(format!("{} belongs to compat\n    {place}", path.join("::")));
+            }
+        }
+    }
+    Vec::from_iter(found)
+}
+
+fn is_compat(module: &[String]) -> bool {
+    module.first().is_some_and(|name| name == COMPAT)
+}
+
 fn shortest_way<'a>(edges: &BTreeMap<&str, Vec<&'a str>>, from: &'a str, to: &str) -> Option<Vec<&'a str>> {
     let (mut ways, mut seen) = (VecDeque::from([vec![from]]), BTreeSet::new());
     loop {
@@ -170,9 +241,17 @@ struct Source {
 struct Module {
     /// The names that `use` declares, and their targets.
     names: BTreeMap<String, Segments>,
+    /// Those of the names that `pub use` declares.
+    exports: BTreeSet<String>,
     globs: Vec<Segments>,
-    /// Every path in the module's code, with its file and line.
+    /// The names of the items that the module defines.
+    items: BTreeSet<String>,
+    /// The functions of its inherent `impl` blocks, each after the name of its type.
+    functions: Vec<[String; 2]>,
+    /// The paths that count as imports, each with its file and line.
     paths: Vec<(Segments, String)>,
+    /// Every path outside of a `pub use`, likewise.
+    uses: Vec<(Segments, String)>,
 }
 
 impl Source {
@@ -199,6 +278,45 @@ impl Source {
             }
         }
         pairs
+    }
+
+    /// True if the path, or a re-export on its way, leads into `compat`.
+    fn reaches_compat(&self, from: &[String], path: &[String], hops: usize) -> bool {
+        let Some(hops) = hops.checked_sub(1) else { return false };
+        let mut at = from.to_vec();
+        for name in path {
+            if let Some(owner) = self.owner(&at, name, hops) {
+                let module = &self.modules[&owner];
+                // The other imports are reported where they are written.
+                let target = module.names.get(name).filter(|_| module.exports.contains(name));
+                if is_compat(&owner) || target.is_some_and(|target| self.reaches_compat(&owner, target, hops))
+                {
+                    return true;
+                }
+            }
+            match self.follow(&at, std::slice::from_ref(name), HOPS_MAX, &mut Vec::new()) {
+                Some(next) => at = next,
+                None => return false,
+            }
+        }
+        is_compat(&at)
+    }
+
+    /// The module that declares a name: `at` itself, or one whose names it imports with a glob.
+    fn owner(&self, at: &[String], name: &str, hops: usize) -> Option<Segments> {
+        let module = &self.modules[at];
+        if module.items.contains(name) || module.names.contains_key(name) {
+            return Some(at.to_vec());
+        }
+        let hops = hops.checked_sub(1)?;
+        module.globs.iter().find_map(|glob| {
+            let inside = self.follow(at, glob, HOPS_MAX, &mut Vec::new())?;
+            self.owner(&inside, name, hops)
+        })
+    }
+
+    fn is_living_type(&self, name: &str) -> bool {
+        self.modules.iter().any(|(path, module)| !is_compat(path) && module.items.contains(name))
     }
 
     /// Adds the modules that `path` leads through to `passed`. Returns the module that it names, if it names one.
@@ -254,18 +372,24 @@ impl Reader<'_> {
         self.source.modules.get_mut(&self.module).unwrap()
     }
 
-    fn add_use(&mut self, prefix: &[Ident], tree: &UseTree) {
+    fn add_use(&mut self, visibility: &Visibility, prefix: &[Ident], tree: &UseTree) {
         let with = |last: &Ident| [prefix, std::slice::from_ref(last)].concat();
         let (name, path) = match tree {
-            UseTree::Path(path) => return self.add_use(&with(&path.ident), &path.tree),
-            UseTree::Group(group) => return group.items.iter().for_each(|tree| self.add_use(prefix, tree)),
+            UseTree::Path(path) => return self.add_use(visibility, &with(&path.ident), &path.tree),
+            UseTree::Group(group) => {
+                return group.items.iter().for_each(|tree| self.add_use(visibility, prefix, tree));
+            }
             UseTree::Name(leaf) if leaf.ident == "self" => (prefix.last(), prefix.to_vec()),
             UseTree::Name(leaf) => (Some(&leaf.ident), with(&leaf.ident)),
             UseTree::Rename(leaf) => (Some(&leaf.rename), with(&leaf.ident)),
             UseTree::Glob(_) => (None, prefix.to_vec()),
         };
         if !path.iter().any(|segment| segment == COMPAT) {
-            self.add_path(&path);
+            self.add_import(&path);
+        }
+        match visibility {
+            Visibility::Public(_) => self.current().exports.extend(name.map(Ident::to_string)),
+            _ => self.add_use_of(&path),
         }
         let target = path.iter().map(Ident::to_string).collect();
         match name {
@@ -275,13 +399,32 @@ impl Reader<'_> {
     }
 
     fn add_path(&mut self, path: &[Ident]) {
+        self.add_import(path);
+        // A single name in lower case is a variable, unless it is called.
+        if !matches!(path, [name] if name.to_string().starts_with(char::is_lowercase)) {
+            self.add_use_of(path);
+        }
+    }
+
+    fn add_use_of(&mut self, path: &[Ident]) {
+        if let Some(first) = path.first() {
+            let place = self.place(first);
+            self.current().uses.push((path.iter().map(Ident::to_string).collect(), place));
+        }
+    }
+
+    fn place(&self, ident: &Ident) -> String {
+        format!("{}:{}", self.file.display(), ident.span().start().line)
+    }
+
+    fn add_import(&mut self, path: &[Ident]) {
         let segments: Segments = path.iter().map(Ident::to_string).collect();
         match &segments[..] {
             [] => {}
             // A variable, or a name whose `use` is counted.
             [name] if name.starts_with(char::is_lowercase) || self.current().names.contains_key(name) => {}
             _ => {
-                let place = format!("{}:{}", self.file.display(), path[0].span().start().line);
+                let place = self.place(&path[0]);
                 self.current().paths.push((segments, place));
             }
         }
@@ -296,8 +439,33 @@ impl Visit<'_> for Reader<'_> {
             | syn::Item::Fn(syn::ItemFn { attrs, .. })
             | syn::Item::Impl(syn::ItemImpl { attrs, .. })
                 if attrs.iter().any(is_cfg_test) => {}
-            _ => visit::visit_item(self, item),
+            _ => {
+                self.current().items.extend(name_of(item).map(Ident::to_string));
+                visit::visit_item(self, item);
+            }
         }
+    }
+
+    fn visit_item_impl(&mut self, item: &syn::ItemImpl) {
+        if let (None, syn::Type::Path(owner)) = (&item.trait_, &*item.self_ty)
+            && let Some(owner) = owner.path.segments.last()
+        {
+            for inner in &item.items {
+                if let syn::ImplItem::Fn(function) = inner {
+                    self.current().functions.push([&owner.ident, &function.sig.ident].map(Ident::to_string));
+                }
+            }
+        }
+        visit::visit_item_impl(self, item);
+    }
+
+    fn visit_expr_call(&mut self, call: &syn::ExprCall) {
+        if let syn::Expr::Path(function) = &*call.func
+            && let Some(name) = function.path.get_ident()
+        {
+            self.add_use_of(std::slice::from_ref(name));
+        }
+        visit::visit_expr_call(self, call);
     }
 
     fn visit_impl_item_fn(&mut self, item: &syn::ImplItemFn) {
@@ -317,7 +485,7 @@ impl Visit<'_> for Reader<'_> {
 
     fn visit_item_use(&mut self, item: &syn::ItemUse) {
         if item.leading_colon.is_none() {
-            self.add_use(&[], &item.tree);
+            self.add_use(&item.vis, &[], &item.tree);
         }
     }
 
@@ -346,6 +514,20 @@ impl Visit<'_> for Reader<'_> {
             }
         }
         self.add_path(&path);
+    }
+}
+
+fn name_of(item: &syn::Item) -> Option<&Ident> {
+    match item {
+        syn::Item::Const(item) => Some(&item.ident),
+        syn::Item::Enum(item) => Some(&item.ident),
+        syn::Item::Fn(item) => Some(&item.sig.ident),
+        syn::Item::Mod(item) => Some(&item.ident),
+        syn::Item::Static(item) => Some(&item.ident),
+        syn::Item::Struct(item) => Some(&item.ident),
+        syn::Item::Trait(item) => Some(&item.ident),
+        syn::Item::Type(item) => Some(&item.ident),
+        _ => None,
     }
 }
 
