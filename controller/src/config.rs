@@ -24,7 +24,6 @@ pub(crate) mod generated_page;
 mod images;
 mod kube_proxy;
 mod kubelet;
-
 mod load_balancing;
 mod network;
 mod patches;
@@ -264,9 +263,7 @@ impl LoadedConfig {
             );
         }
         let root = FieldPath::root();
-
         config.read(document.root, &root, &mut report);
-
         config.spec.network.settle();
         config.spec.extensions.helm.repositories.iter_mut().for_each(Repository::settle);
         config.spec.api.settle(&mut report);

@@ -7,7 +7,6 @@
 pub(crate) mod client;
 pub(crate) mod condition;
 pub mod existing;
-
 pub(crate) mod level;
 pub mod members;
 pub(crate) mod moves;
@@ -26,11 +25,9 @@ pub(crate) mod upstream_etcd;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
-
 use std::time::Duration;
 
 use kine_rs::backend::{self, DataDirState, RaftStart, Removal, SqlHealth, SqlHealthReport, Suggestions};
-
 use kine_rs::server::StartError;
 use tokio::sync::watch;
 use worker::host::files::{self, Access, FileError};
@@ -40,7 +37,6 @@ use worker::status;
 use self::existing::ExistingError;
 use self::members::{MembersError, Place};
 use self::shared_database::SharedDatabaseError;
-
 use self::upstream_etcd::TakeoverError;
 pub use crate::compat::datastore::{Datastore, StartOptions, Surroundings, gateway, member_name};
 use crate::config;

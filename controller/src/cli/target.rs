@@ -98,7 +98,6 @@ impl TargetFlags {
                 config => Some(config?),
             },
         };
-
         let BackupSpec { target, mut s3, .. } =
             configured.and_then(|config| config.spec.backup).unwrap_or_default();
         let target = given.unwrap_or(&target);

@@ -16,7 +16,6 @@ use worker::role::kubelet::{KubeletOptions, Taint};
 use worker::role::{self, labels};
 
 use super::{LongRunningLogFlags, PathFlags};
-
 use crate::config::{Image, Images, release};
 use crate::join::entry::TokenSource;
 use crate::plan::log_levels::{ComponentLevel, LogLevels};

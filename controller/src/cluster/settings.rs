@@ -7,7 +7,6 @@ use std::time::Duration;
 use worker::host::paths::Paths;
 
 use crate::config::release::Kubernetes;
-
 use crate::plan::Disableable;
 
 /// Facts about this controller.

@@ -6,7 +6,6 @@
 use serde_json::{Map, Value, json};
 
 use super::field::Field;
-
 use super::problem::{FieldPath, Report};
 use super::{ClusterSpec, DualStack, K0sConfig, Repository};
 

@@ -4,7 +4,6 @@ use serde_json::Value;
 
 use super::ClusterSpec;
 use super::field::{Described, Field};
-
 use super::support::{NEED_KEEPALIVED, WITHOUT_EFFECT};
 use crate::config::generated_page::{self, inline};
 
@@ -74,7 +73,6 @@ fn the_reference_of_the_configuration_is_up_to_date() {
                 &format!("\n## {section}\n\n{doc}| field | type | default | meaning |\n|---|---|---|---|\n");
         }
     }
-
     page += "\n## Further fields of spec\n\n| field | type | default | meaning |\n|---|---|---|---|\n";
     for further in FURTHER {
         let listed = fields.iter().filter(|field| is_within(field, further));

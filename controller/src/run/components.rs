@@ -17,7 +17,6 @@ use super::{ControllerOptions, RunError};
 use crate::cluster::task::Handle;
 use crate::config::K0sConfig;
 use crate::datastore::InUse;
-
 use crate::moving::Route;
 use crate::pki::member;
 use crate::pki::succession::Key;

@@ -113,7 +113,6 @@ impl Node {
         if let Some(timeout) = sd_notify::watchdog_enabled() {
             tasks.spawn("watchdog", feed_watchdog(timeout));
         }
-
         Ok(Node {
             launcher,
             group,
@@ -161,7 +160,6 @@ impl Node {
     async fn start_datastore(
         &mut self,
         options: &ControllerOptions,
-
         accounts: &Accounts,
         place: Option<Place>,
         base: kine_rs::config::Config,

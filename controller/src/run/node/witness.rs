@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::IpAddr;
-
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all, join3, join4};
