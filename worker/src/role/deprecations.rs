@@ -13,10 +13,9 @@ use kube::{Api, Client};
 use serde_json::json;
 use tower::BoxError;
 
-use crate::role::failures::Failures;
-
 use crate::role::bootstrap::ApiAccess;
 use crate::role::containerd::client::{self, Deprecation};
+use crate::role::failures::Failures;
 
 const CONDITION: &str = "ContainerdHasNoDeprecations";
 const COMPONENT: &str = "containerd-deprecation-monitor";
