@@ -11,6 +11,8 @@ pub mod datastore;
 pub mod join;
 pub mod plan;
 pub mod run;
+#[cfg(test)]
+mod stored_formats;
 pub mod upgrade;
 mod virtual_address;
 

@@ -4,7 +4,7 @@
 //! The Lease is the record because, unlike the Node, other nodes and network plugins cannot write it, and it is deleted with the Node.
 //! `claim` decides. A refused request stays pending, with the reason in an annotation that the machine shows.
 
-mod claim;
+pub(crate) mod claim;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
