@@ -19,6 +19,7 @@ use crate::config::{Datastore, ExternalCluster};
 use crate::datastore::client::{Client, failed};
 use crate::datastore::moves::Moves;
 use crate::operation::move_record::{Step, answer, database};
+use crate::operation::upgrade_record::UpgradeRecord;
 
 /// For the log of a new member, and for the writes during the move.
 const SPARE_BYTES: u64 = 256 << 20;
@@ -27,10 +28,7 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Returns the size of the old store, once all controllers have passed.
 pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore) -> Result<u64> {
     let Site { paths, spec, .. } = site;
-    ensure!(
-        !crate::operation::upgrade_record::UpgradeRecord::is_on_trial(paths),
-        "it is trying an upgrade: wait for the end"
-    );
+    ensure!(!UpgradeRecord::is_on_trial(paths), "it is trying an upgrade: wait for the end");
     for flag in ["etcd-servers", "etcd-servers-overrides"] {
         ensure!(
             !spec.api.extra_args.contains_key(flag)

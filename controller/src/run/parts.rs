@@ -16,6 +16,7 @@ use crate::rotation::leader;
 use crate::upgrade::autopilot;
 use crate::upgrade::context::{SharedFleet, with_fleet};
 use crate::upgrade::releases::{control_node, drift, emulation_end, recorded_minor};
+use crate::upgrade::rollback::cluster::ClusterRollback;
 use crate::upgrade::trial::responder;
 
 pub fn table() -> impl Table {
@@ -38,11 +39,7 @@ fn runners(cx: &Context, fleet: &SharedFleet) -> Vec<Runner> {
     each.add("ranges", ranges::Ranges::new, true);
     each.add("nodes", reachability::Nodes::new, true);
     each.add("releases", with_fleet(fleet, drift::Releases::new), runs("autopilot"));
-    each.add(
-        "retreat",
-        with_fleet(fleet, crate::upgrade::rollback::cluster::ClusterRollback::new),
-        runs("autopilot"),
-    );
+    each.add("retreat", with_fleet(fleet, ClusterRollback::new), runs("autopilot"));
     each.add("relay", with_fleet(fleet, autopilot::Relay::new), runs("autopilot"));
     each.add("members", members::EtcdMembers::new, settings.has_peers && cx.members().is_some());
     each.add(

@@ -68,13 +68,13 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
 /// A leader of release 100 does not read the record.
 async fn stop_plan(client: &Client, rollout: &Rollout) -> kube::Result<()> {
     let plans = resource::Plan::api(client);
-    let Some(object) = plans.get_opt(crate::kubernetes::resources::plan::NAME).await? else { return Ok(()) };
+    let Some(object) = plans.get_opt(resource::NAME).await? else { return Ok(()) };
     let plan = Plan::of(&object);
     let running = plan.status_in(&object).filter(|status| !status.state.is_final());
     if let Some(mut status) = running.filter(|_| plan.attempt == rollout.attempt) {
         status.describe(State::ApplyFailed, BY_HAND.to_owned());
         let patch = json!({"metadata": {"resourceVersion": object.resource_version()}, "status": status});
-        api::merge_status(&plans, crate::kubernetes::resources::plan::NAME, patch).await?;
+        api::merge_status(&plans, resource::NAME, patch).await?;
     }
     Ok(())
 }

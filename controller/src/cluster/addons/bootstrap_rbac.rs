@@ -6,7 +6,7 @@ use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::{Api, Client};
 use serde_json::{Value, json};
 
-use crate::kubernetes::resources::plan::Plan;
+use crate::kubernetes::resources::plan::{NAME as PLAN_NAME, Plan};
 
 /// Upstream's name of the stack.
 pub const STACK: &str = "bootstraprbac";
@@ -16,9 +16,7 @@ pub async fn serves_upstreams_plan(client: &Client) -> kube::Result<bool> {
     if Api::<ClusterRoleBinding>::all(client.clone()).get_opt("system:nodes:autopilot").await?.is_none() {
         return Ok(false);
     }
-    let plan = crate::kubernetes::reconcile::api::optional(
-        Plan::api(client).get(crate::kubernetes::resources::plan::NAME).await,
-    )?;
+    let plan = crate::kubernetes::reconcile::api::optional(Plan::api(client).get(PLAN_NAME).await)?;
     Ok(plan.and_then(|plan| plan.status).is_some_and(|status| !status.state.is_final()))
 }
 

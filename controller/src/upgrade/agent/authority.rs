@@ -40,7 +40,7 @@ pub async fn confirm(
 ) -> kube::Result<Result<Signal, Refusal>> {
     let (plans, mut looks) = (resource::Plan::api(client), 1);
     loop {
-        let verdict = match plans.get(crate::kubernetes::resources::plan::NAME).await {
+        let verdict = match plans.get(resource::NAME).await {
             Ok(object) => check(&object, role, name, signal),
             Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => Err(Refusal::NoPlan),
             Err(error) => return Err(error),

@@ -6,9 +6,8 @@ use kube::{Client, ResourceExt};
 use worker::host::paths::Paths;
 
 use super::relay;
-use crate::kubernetes::resources::plan::Plan;
+use crate::kubernetes::resources::plan::{NAME as PLAN_NAME, Plan};
 use crate::upgrade::download::{self, DownloadError, FetchError, Route, Source};
-use crate::upgrade::plan;
 use crate::upgrade::signal::Role;
 
 pub struct Fetcher<'a> {
@@ -64,7 +63,7 @@ impl Fetcher<'_> {
 impl Planned<'_> {
     /// All machines ask them in this order, so only one gets the file.
     async fn relays(&self) -> Option<Vec<Source>> {
-        let plan = Plan::api(&self.client).get(crate::kubernetes::resources::plan::NAME).await.ok()?;
+        let plan = Plan::api(&self.client).get(PLAN_NAME).await.ok()?;
         let urls =
             plan.annotations().get(relay::RELAYS)?.split(',').filter(|url| url.starts_with("https://"));
         Some(urls.flat_map(Source::parse).collect())

@@ -7,6 +7,7 @@ use worker::host::causes::with_causes;
 use crate::config::join_host_port;
 use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, named};
 use crate::kubernetes::resources::plan as resource;
+use crate::kubernetes::resources::plan::NAME as PLAN_NAME;
 use crate::os::https;
 use crate::upgrade::artifacts::bundles;
 use crate::upgrade::artifacts::relay::{self, PORT};
@@ -53,7 +54,7 @@ impl Relay {
     pub fn new(cx: Context, watches: &mut Watches) -> Relay {
         let plans = cx.define(watches);
         watches.value(&cx.fleet);
-        Relay { offered: watches.cache(plans, named(crate::kubernetes::resources::plan::NAME), offered), cx }
+        Relay { offered: watches.cache(plans, named(PLAN_NAME), offered), cx }
     }
 }
 

@@ -7,6 +7,7 @@ use kube::{Api, Client};
 use serde_json::json;
 
 use crate::kubernetes::reconcile::api;
+use crate::kubernetes::resources::plan::NAME as PLAN_NAME;
 use crate::operation::rollout;
 use crate::upgrade::signal;
 
@@ -14,8 +15,7 @@ const NAME: &str = "k0s:autopilot:plan-reader";
 const RBAC: &str = "rbac.authorization.k8s.io";
 
 pub async fn grant(client: &Client) -> kube::Result<()> {
-    let [role, binding] =
-        to_read("ClusterRole", signal::GROUP, "plans", crate::kubernetes::resources::plan::NAME);
+    let [role, binding] = to_read("ClusterRole", signal::GROUP, "plans", PLAN_NAME);
     api::apply(&Api::<ClusterRole>::all(client.clone()), &role).await?;
     api::apply(&Api::<ClusterRoleBinding>::all(client.clone()), &binding).await?;
     let [role, binding] = to_read("Role", "", "configmaps", rollout::NAME);

@@ -18,7 +18,7 @@ use crate::operation::turns::{self, Rank};
 use crate::upgrade::autopilot::{checks, events, rights};
 use crate::upgrade::context::Context;
 use crate::upgrade::fleet::{self, Fleet, Id, Member};
-use crate::upgrade::plan::{self, KEEP, Plan};
+use crate::upgrade::plan::{KEEP, Plan};
 use crate::upgrade::signal::Role;
 
 const SUBJECT: &str = "upgrade of the cluster";
@@ -60,7 +60,7 @@ pub enum Step {
 impl ClusterRollback {
     pub fn new(cx: Context, watches: &mut Watches) -> ClusterRollback {
         let plans = cx.define(watches);
-        watches.changes(plans.clone(), named(crate::kubernetes::resources::plan::NAME));
+        watches.changes(plans.clone(), named(resource::NAME));
         watches.changes(Rollout::api(&cx.client), named(rollout::NAME));
         watches.value(&cx.fleet);
         ClusterRollback { cx, plans, seen: Memory::default() }
@@ -83,10 +83,11 @@ impl ClusterRollback {
         if !upgraded.is_empty() && !rollout.reason.is_empty() {
             let message = format!("the new release {what} on {upgraded}, because {}", rollout.reason);
             tracing::warn!("{message}");
-            let object =
-                self.plans.get_opt(crate::kubernetes::resources::plan::NAME).await?.unwrap_or(
-                    resource::Plan::new(crate::kubernetes::resources::plan::NAME, Default::default()),
-                );
+            let object = self
+                .plans
+                .get_opt(resource::NAME)
+                .await?
+                .unwrap_or(resource::Plan::new(resource::NAME, Default::default()));
             events::tell(cx, &object, vec![events::warning(reason, message)]).await;
         }
         Ok(())
@@ -154,10 +155,8 @@ impl Part for ClusterRollback {
 
     async fn observe(&self) -> Result<Facts, Failure> {
         // In this order, a record is never judged by a Plan from before it.
-        let (rollout, object) = (
-            Rollout::read(&self.cx.client).await?,
-            self.plans.get_opt(crate::kubernetes::resources::plan::NAME).await?,
-        );
+        let (rollout, object) =
+            (Rollout::read(&self.cx.client).await?, self.plans.get_opt(resource::NAME).await?);
         let (fleet, mut seen) = (self.cx.fleet()?, self.seen.get());
         let now = (object.is_some(), rollout.stage, fleet.to_roll_back(&rollout).len());
         seen.take_if(|(last, _)| *last != now || fleet.0.values().any(|member| member.has_open_signal));
