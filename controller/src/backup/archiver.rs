@@ -147,15 +147,21 @@ impl Archiver<'_> {
             .filter(|_| !is_wanted)
         {
             Some(due) => self.due = due,
-            None => match self.take(&target).await {
-                Ok(new) => {
-                    (saved, self.due) =
-                        (new, schedule.next_after(Timestamp::now()).unwrap_or(Timestamp::MAX));
-                    catalog = Catalog::read(&target, Detail::Outline).await?;
+            None => {
+                match self.take(&target).await {
+                    Ok(new) => {
+                        saved = new;
+                        self.due = schedule.next_after(Timestamp::now()).unwrap_or(Timestamp::MAX);
+                    }
+                    // The target may be full, so old files are deleted all the same.
+                    Err(error) => outcome = Err(error),
                 }
-                // The target may be full, so old files are deleted all the same.
-                Err(error) => outcome = Err(error),
-            },
+                // Even a failed attempt can take long, and an archive may have been pinned or lost meanwhile.
+                catalog = match Catalog::read(&target, Detail::Outline).await {
+                    Ok(present) => present,
+                    Err(error) => return outcome.and(Err(error)),
+                };
+            }
         }
         self.survey_at = Instant::now() + SURVEY_EVERY;
         if term.may_be_copy && term.begun.elapsed() < PROBATION {

@@ -6,6 +6,7 @@
 //! Invariant: while `<data>/restoring` exists, no k0s starts on the directory, and the restore can be repeated. An archive that can't be
 //! restored leaves the directory as it was. Owners and modes are corrected by the next start, as are certificates for another host.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, symlink};
@@ -36,6 +37,8 @@ pub(super) const RESTORING: &str = "restoring";
 /// In the directory of the database, while `replaced` takes the files of a cluster.
 pub(super) const REPLACING: &str = "replacing";
 const DATABASE: &str = "db";
+/// In that directory: the files of `pki` that an archive has lacked. Nothing deletes them but a reset.
+const KEYS_BEFORE: &str = "pki-before-restore";
 /// Files in that directory that an unfinished join or restore can have left. Others, such as a database that was moved aside, stay.
 pub(super) const LEFTOVERS: [&str; 10] = [
     new_life::NOTE,
@@ -167,7 +170,7 @@ impl<'a> Restore<'a> {
         let is_interrupted = check_complete(paths).is_err();
         let (directory, is_begun) = match destination {
             Destination::Vacant(_) => {
-                if paths.database_dir().join(REPLACING).exists() {
+                if paths.database_dir().join(REPLACING).exists() || has_run(paths) {
                     return Err(RestoreError::Occupied(paths.data_dir.clone()));
                 }
                 if !is_interrupted {
@@ -262,7 +265,14 @@ impl<'a> Restore<'a> {
         claim(self.paths)?;
         sync(data_dir)?;
         self.is_begun = true;
-        // It has leftovers at most, such as those of a machine that never finished joining.
+        // It has leftovers, such as those of a machine that never finished joining, or files that the user has prepared.
+        let kept = self.paths.database_dir().join(KEYS_BEFORE);
+        for file in keys_missing_from(&self.directory, self.paths) {
+            make_database_dir(self.paths)?;
+            files::ensure_directory(&kept, PRIVATE)?;
+            move_into(&file, &kept.join(file.file_name().unwrap_or_default()))?;
+            tracing::warn!("the archive lacks {}, so that was moved to {}", file.display(), kept.display());
+        }
         remove(&data_dir.join(KEYS))?;
         LEFTOVERS.iter().try_for_each(|name| remove(&data_dir.join(DATABASE).join(name)))?;
         self.move_to_place()?;
@@ -329,6 +339,18 @@ fn mark_unconfirmed(directory: &Path) -> Result<(), FileError> {
         marked.map_err(FileError::on("write", &folder))?;
     }
     Ok(())
+}
+
+/// True if the directory has files of a cluster that no restore leaves, so `restoring` does not make them leftovers.
+fn has_run(paths: &Paths) -> bool {
+    existing::is_remembered(paths) || matches!(Held::read(paths), Ok(Held::Raft | Held::Etcd))
+}
+
+/// The files and directories in `pki` that the archive does not have.
+fn keys_missing_from(unpacked: &Path, paths: &Paths) -> Vec<PathBuf> {
+    let present = fs::read_dir(paths.pki_dir()).into_iter().flatten().flatten();
+    let is_missing = |name: &OsStr| name != authorities::IMPORTED && !unpacked.join(KEYS).join(name).exists();
+    present.filter(|entry| is_missing(&entry.file_name())).map(|entry| entry.path()).collect()
 }
 
 fn check_vacant(paths: &Paths) -> Result<(), RestoreError> {

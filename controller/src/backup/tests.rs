@@ -190,6 +190,31 @@ fn keys_of_another_program_are_not_replaced() {
 }
 
 #[test]
+fn a_file_in_pki_that_the_archive_lacks_is_kept() {
+    let machine = Machine::without_keys();
+    restore::claim(&machine.paths).unwrap();
+    fs::create_dir(machine.paths.pki_dir()).unwrap();
+    fs::write(machine.paths.pki("encryption.yaml"), "the only copy").unwrap();
+    restore(ARCHIVE, &machine).unwrap();
+    let kept = machine.paths.database_dir().join("pki-before-restore/encryption.yaml");
+    assert_eq!(fs::read_to_string(kept).unwrap(), "the only copy");
+}
+
+#[test]
+fn the_directory_of_an_interrupted_restore_does_not_let_the_next_one_delete_a_cluster() {
+    for sign in ["datastore", "etcd/member/wal"] {
+        let machine = Machine::with_keys();
+        fs::create_dir(machine.paths.data_dir.join("restoring")).unwrap();
+        let sign = machine.paths.data_dir.join(sign);
+        fs::create_dir_all(sign.parent().unwrap()).unwrap();
+        fs::write(sign, "").unwrap();
+        let key = fs::read(machine.paths.pki("ca.key")).unwrap();
+        assert!(restore(ARCHIVE, &machine).unwrap_err().contains("already contains a cluster"));
+        assert_eq!(fs::read(machine.paths.pki("ca.key")).unwrap(), key);
+    }
+}
+
+#[test]
 fn archives_that_other_programs_have_packed_again_are_restored_whole() {
     let whole = tar(EntryType::Regular, &files());
     let comment = Files::from([("pax_global_header".to_owned(), b"13 comment=a\n".to_vec())]);

@@ -9,7 +9,7 @@ use clap::Args;
 use payload::Payload;
 use worker::host::executables::{self, IMAGES};
 use worker::host::files::{self, Access};
-use worker::host::ownership::Purpose;
+use worker::host::ownership::{Purpose, Share};
 use worker::host::paths::Paths;
 
 use super::{LogFlags, PathFlags};
@@ -38,6 +38,7 @@ impl Fetch {
         ensure!(!executables::has_programs_inside(), "this k0s has its programs inside");
         let paths = Paths::resolve(self.paths.choices(), super::is_root())?;
         Purpose::Data.of(&paths.data_dir).claim(Access::new(0o755))?;
+        check_replaceable(&paths)?;
         let fetched = paths.fetched_dir();
         let scratch = tempfile::tempdir_in(&paths.data_dir)
             .with_context(|| format!("cannot write to {}", paths.data_dir.display()))?;
@@ -62,6 +63,22 @@ impl Fetch {
         );
         Ok(())
     }
+}
+
+/// Refuses to replace a directory that existed before k0s came to a data directory that it shares with other programs.
+fn check_replaceable(paths: &Paths) -> anyhow::Result<()> {
+    let fetched = paths.fetched_dir();
+    if let Some(Share::Names { except }) = Purpose::Data.of(&paths.data_dir).marked()
+        && except.iter().any(|name| fetched.ends_with(name))
+    {
+        ensure!(
+            !fetched.exists() || fetched.join(IMAGES).exists(),
+            "{} has files that k0s did not make, and this command would delete them: move them away, or name another directory with \
+             --data-dir",
+            fetched.display()
+        );
+    }
+    Ok(())
 }
 
 async fn from_release(address: &Source, paths: &Paths, dir: &Path) -> anyhow::Result<()> {
@@ -105,4 +122,22 @@ fn build(dir: &Path) -> anyhow::Result<()> {
     })?;
     ensure!(status.success(), "the build has failed ({status}): see above, or {WAY_OUT}");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::datastore::tests::Machine;
+
+    #[test]
+    fn the_programs_of_the_user_are_not_replaced() {
+        let machine = Machine::without_keys();
+        let paths = &machine.paths;
+        fs::create_dir_all(paths.fetched_dir().join("mine")).unwrap();
+        fs::write(paths.data_dir.join("notes"), "").unwrap();
+        Purpose::Data.of(&paths.data_dir).claim(Access::new(0o755)).unwrap();
+        assert!(check_replaceable(paths).unwrap_err().to_string().contains("move them away"));
+        fs::rename(paths.fetched_dir(), paths.data_dir.join("moved")).unwrap();
+        check_replaceable(paths).unwrap();
+    }
 }
