@@ -226,7 +226,8 @@ pub fn standing(datastore: &config::Datastore, paths: &Paths) -> Result<Standing
 pub fn mark_joining(datastore: &config::Datastore, paths: &Paths) -> Result<(), DatastoreError> {
     let config::Datastore::Raft { .. } = datastore else { return Ok(()) };
     if standing(datastore, paths)? == Standing::NeverJoined {
-        let (log_dir, left) = (log_dir(paths), paths.database_dir().join(LEFT));
+        let log_dir = log_dir(paths);
+        let left = paths.database_dir().join(LEFT);
         // The mark goes last: until then the next start does the same.
         for directory in [&backend::rows_directory(&paths.database()), &log_dir] {
             if directory.exists() {

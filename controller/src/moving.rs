@@ -157,7 +157,8 @@ impl Keeper {
     }
 
     async fn next_move(&self) -> Result<MoveRecord> {
-        let (board, mut pause) = (&Board::of(self.store.channel()), LOOK_AGAIN_AFTER);
+        let board = &Board::of(self.store.channel());
+        let mut pause = LOOK_AGAIN_AFTER;
         loop {
             if let Ok(seen) = board.read().await {
                 pause = LOOK_AGAIN_AFTER;

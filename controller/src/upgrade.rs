@@ -175,7 +175,8 @@ impl Upgrade {
             is_installed: false,
             _lock: lock,
         };
-        let (file, old) = (upgrade.installed.downloaded(), &upgrade.installed.0);
+        let file = upgrade.installed.downloaded();
+        let old = &upgrade.installed.0;
         fetcher.get(&wanted.source, wanted.sha256.as_deref(), &file).await.map_err(DownloadError::from)?;
         let mode = fs::metadata(old).map_err(FileError::on("read", old))?.permissions();
         fs::set_permissions(&file, mode).map_err(FileError::on("write", &file))?;

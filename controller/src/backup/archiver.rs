@@ -54,7 +54,8 @@ struct Archiver<'a> {
 
 /// Returns when the series must end, or `is_over` says so. It breaks off no upload.
 pub async fn run(term: &Term<'_>, in_charge: &InCharge, is_over: impl Fn() -> bool) {
-    let (files, now) = (Files::default(), Instant::now());
+    let files = Files::default();
+    let now = Instant::now();
     let mut archiver = Archiver {
         term,
         in_charge,
@@ -65,7 +66,9 @@ pub async fn run(term: &Term<'_>, in_charge: &InCharge, is_over: impl Fn() -> bo
         survey_at: now,
         owner_at: now,
     };
-    let (problem, mut retry, mut again_at) = (in_charge.failure("an archive"), RETRY, now);
+    let problem = in_charge.failure("an archive");
+    let mut retry = RETRY;
+    let mut again_at = now;
     let mut last_wish = 0;
     while !is_over() && term.now().is_some() && term.begun.elapsed() < SERIES_MAX {
         in_charge.note(|condition| condition.uptime = term.uptime());
@@ -107,7 +110,8 @@ pub fn next_due(
 impl Archiver<'_> {
     /// Returns false if the series must end.
     async fn look(&mut self, mut record: BackupRecord) -> io::Result<bool> {
-        let (term, job) = (self.term, self.term.job);
+        let term = self.term;
+        let job = self.term.job;
         if record.series != term.link.series || record.wants_adoption {
             return Ok(false);
         }
@@ -131,13 +135,16 @@ impl Archiver<'_> {
             return Ok(true);
         }
         self.owner_at = Instant::now() + OWNER_EVERY;
-        let (target, mut has_archive) = (job.target()?, false);
+        let target = job.target()?;
+        let mut has_archive = false;
         target.list("", |name, _| has_archive |= name == record.saved.name).await?;
         if has_archive { term.is_owner(&target).await } else { self.round(record.saved, false).await }
     }
 
     async fn round(&mut self, mut saved: Saved, is_wanted: bool) -> io::Result<bool> {
-        let (term, target, settings) = (self.term, self.term.job.target()?, &self.term.job.settings);
+        let term = self.term;
+        let target = self.term.job.target()?;
+        let settings = &self.term.job.settings;
         let schedule: Schedule = settings.schedule.parse().map_err(io::Error::other)?;
         let mut catalog = Catalog::read(&target, Detail::Outline).await?;
         let Some(lineage) = term.own_in(&catalog) else { return Ok(false) };
@@ -174,7 +181,8 @@ impl Archiver<'_> {
     }
 
     async fn take(&mut self, target: &Target) -> io::Result<Saved> {
-        let (job, rotations) = (self.term.job, RotationStore::in_datastore(&self.term.job.paths));
+        let job = self.term.job;
+        let rotations = RotationStore::in_datastore(&self.term.job.paths);
         let (rotation, _) = rotations.read().await?;
         take::check_current(&job.paths).await.map_err(|error| io::Error::other(with_causes(&error)))?;
         let write = |job: &Job, out: &mut dyn io::Write| {

@@ -51,7 +51,8 @@ impl Listing {
 
     fn add(&mut self, file: Stored) {
         if let Some(changes) = Changes::parse(&file) {
-            let (detail, all) = (self.detail, &mut self.of(changes.series.clone()).changes);
+            let detail = self.detail;
+            let all = &mut self.of(changes.series.clone()).changes;
             if detail == Detail::Outline && all.len() == all.capacity() {
                 sort(all, detail);
                 all.reserve(all.len());

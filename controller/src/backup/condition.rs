@@ -134,9 +134,10 @@ impl InCharge {
 }
 
 fn reach(lineage: &Lineage, is_continuous: bool) -> Option<Reach> {
-    let (head, own) =
-        (lineage.place_of(&lineage.head()?.series)?, lineage.own_archives().collect::<Vec<_>>());
-    let (line, newest) = (lineage.line(head), lineage.chain_from(*own.last()?));
+    let head = lineage.place_of(&lineage.head()?.series)?;
+    let own = lineage.own_archives().collect::<Vec<_>>();
+    let line = lineage.line(head);
+    let newest = lineage.chain_from(*own.last()?);
     // The newest archive may be ahead of the changes.
     let sent = line.last_changes().map_or(0, |file| file.last);
     let unbroken =
@@ -187,7 +188,8 @@ impl Monitor {
 
     /// Writes the report to the record while this controller is in charge, and shows the record's otherwise.
     pub async fn share(self, paths: Paths) {
-        let (mut of_other, mut written) = (Vec::new(), Instant::now());
+        let mut of_other = Vec::new();
+        let mut written = Instant::now();
         self.lock().get_or_insert_default();
         let datastore = match Client::of(&paths.datastore_socket()) {
             Ok(datastore) => datastore,

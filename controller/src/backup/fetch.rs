@@ -33,10 +33,13 @@ pub fn fetch<'a>(
         series: chain.series.to_owned(),
         head,
     };
-    let (file, mut reached) = (&chain.archive.file, Moment::default());
-    let (bar, failed) = (progress::bytes("restoring", Some(file.size)), format!("cannot use {}", file.name));
+    let file = &chain.archive.file;
+    let mut reached = Moment::default();
+    let bar = progress::bytes("restoring", Some(file.size));
+    let failed = format!("cannot use {}", file.name);
     let archive = reader.archive(file).context(failed.clone())?;
-    let (of_files, mut lacks_files) = (chain.files.unwrap_or(chain.archive), false);
+    let of_files = chain.files.unwrap_or(chain.archive);
+    let mut lacks_files = false;
     let announces_files = |pair: &KeyValue| pair.key == files::KEY && pair.mod_revision > of_files.revision;
     let mut later = reader
         .replay(chain, &mut reached)

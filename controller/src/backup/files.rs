@@ -37,7 +37,8 @@ pub struct Files {
 
 impl Files {
     pub async fn look(&mut self, job: &Job) {
-        let (mut own, job) = (std::mem::take(self), job.clone());
+        let mut own = std::mem::take(self);
+        let job = job.clone();
         *self = blocking(move || {
             own.update(&job);
             own
@@ -91,7 +92,9 @@ fn stamp(path: &Path, stamps: &mut Vec<Stamp>) {
 
 /// Sends the files at the beginning of a series, and after each change.
 pub async fn send(term: &Term<'_>, in_charge: &InCharge) -> Infallible {
-    let (mut files, mut sent, mut retry) = (Files::default(), String::new(), RETRY);
+    let mut files = Files::default();
+    let mut sent = String::new();
+    let mut retry = RETRY;
     let problem = in_charge.failure("the configuration and the manifests");
     loop {
         files.look(term.job).await;

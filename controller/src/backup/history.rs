@@ -55,7 +55,9 @@ pub fn state(
     is_wanted: impl Fn(&Name) -> bool,
 ) -> anyhow::Result<State> {
     let (_, chain) = catalog.route(point, choice).context("cannot use the target")?;
-    let (archive, mut values, mut sealed) = (&chain.archive.file, BTreeMap::new(), Vec::new());
+    let archive = &chain.archive.file;
+    let mut values = BTreeMap::new();
+    let mut sealed = Vec::new();
     let mut take = |pair: KeyValue, is_deleted: bool| match Name::of(&pair.key).filter(&is_wanted) {
         Some(name) if is_deleted => drop(values.remove(&name)),
         Some(name) => drop(values.insert(name, Bytes::copy_from_slice(&pair.value))),

@@ -142,7 +142,8 @@ impl Lineage {
     }
 
     pub fn line(&self, mut place: usize) -> Line<'_> {
-        let (mut line, mut limit) = (Vec::new(), i64::MAX);
+        let mut line = Vec::new();
+        let mut limit = i64::MAX;
         loop {
             line.push((&self.series[place], limit));
             let link = self.series[place].link.as_ref().filter(|link| link.shared > 0);

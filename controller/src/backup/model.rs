@@ -99,17 +99,20 @@ impl World {
     }
 
     fn write(&mut self, cluster: &mut Cluster) {
-        let (lease, version, mod_revision) =
-            (cluster.state.data, self.random.random(), cluster.state.revision + 1);
+        let lease = cluster.state.data;
+        let version = self.random.random();
+        let mod_revision = cluster.state.revision + 1;
         cluster.log.push(KeyValue { lease, version, mod_revision, ..KeyValue::default() });
         cluster.state = State { revision: mod_revision, data: version, ..cluster.state };
         self.seen_by_clients = self.seen_by_clients.max(mod_revision);
     }
 
     fn begin(&mut self, cluster: &mut Cluster) -> Result<(), Refusal> {
-        let (lineage, machine, was_writing) =
-            (self.lineage(), format!("{:016x}", cluster.machine), cluster.term.take().is_some());
-        let (time, revision) = (self.pass(cluster, Duration::from_secs(1)), cluster.state.revision);
+        let lineage = self.lineage();
+        let machine = format!("{:016x}", cluster.machine);
+        let was_writing = cluster.term.take().is_some();
+        let time = self.pass(cluster, Duration::from_secs(1));
+        let revision = cluster.state.revision;
         let next =
             Candidate { record: &cluster.record, target: "t", machine: &machine, revision, was_writing }
                 .succeed(&lineage, false)?;
@@ -137,8 +140,9 @@ impl World {
 
     fn put_archive(&mut self, cluster: &mut Cluster, prefix: &str) -> Promise {
         self.write(cluster);
-        let (clock, series, state) =
-            (self.pass(cluster, Duration::from_secs(1)), cluster.record.series.clone(), cluster.state);
+        let clock = self.pass(cluster, Duration::from_secs(1));
+        let series = cluster.record.series.clone();
+        let state = cluster.state;
         let name = Archive::name(prefix, clock, &series, state.revision, &[0; 8], true);
         self.target.insert(name.clone(), Content { state, key: cluster.key, ..Content::default() });
         Promise { made: self.now, clock, series, state, archive: Some(name) }
@@ -146,8 +150,9 @@ impl World {
 
     /// Takes an archive if one is due.
     fn archive(&mut self, cluster: &mut Cluster) -> Option<Promise> {
-        let (files, recipients, saved) =
-            (cluster.state.files.to_string(), cluster.key.to_string(), &cluster.record.saved);
+        let files = cluster.state.files.to_string();
+        let recipients = cluster.key.to_string();
+        let saved = &cluster.record.saved;
         let schedule = (&"@every 1d".parse().unwrap(), self.is_continuous);
         let due = archiver::next_due(&self.lineage(), saved, schedule, self.now + cluster.clock_error);
         if due.is_some() && saved.recipients == recipients && (self.is_continuous || saved.files == files) {
@@ -168,7 +173,8 @@ impl World {
         self.write(cluster);
         let sent = std::mem::replace(&mut cluster.term.as_mut().unwrap().1, cluster.state.revision);
         cluster.log.retain(|change| change.mod_revision > sent);
-        let (mut revisions, mut promises) = (Vec::new(), Vec::new());
+        let mut revisions = Vec::new();
+        let mut promises = Vec::new();
         for change in cluster.log.clone() {
             let clock = self.pass(cluster, Duration::from_secs(1));
             let state = State { revision: change.mod_revision, data: change.version, ..cluster.state };
@@ -231,7 +237,8 @@ impl World {
                 .nth_back(COUNT - 1)
                 .map(|promise| promise.made),
         };
-        let (catalog, newest) = (self.catalog(Detail::EachFile), self.promises.last().unwrap().clone());
+        let catalog = self.catalog(Detail::EachFile);
+        let newest = self.promises.last().unwrap().clone();
         assert_eq!(self.restore(&catalog, Point::Newest, None).unwrap(), (newest.state, cluster.key));
         let lineage = &catalog.clusters[CLUSTER];
         assert!(
@@ -284,7 +291,8 @@ impl World {
 
     /// A copy of the disk starts beside the original.
     fn run_copy(&mut self, original: &mut Cluster) {
-        let (mut copy, begun) = (Cluster { term: None, machine: 1, ..original.clone() }, self.now);
+        let mut copy = Cluster { term: None, machine: 1, ..original.clone() };
+        let begun = self.now;
         self.begin(&mut copy).unwrap();
         self.put_archive(&mut copy, ARCHIVE);
         self.send(&mut copy);

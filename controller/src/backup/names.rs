@@ -136,7 +136,8 @@ impl Archive {
         sha256: &[u8],
         is_encrypted: bool,
     ) -> String {
-        let (time, suffix) = (time.strftime(TIME), if is_encrypted { ENCRYPTED } else { "" });
+        let time = time.strftime(TIME);
+        let suffix = if is_encrypted { ENCRYPTED } else { "" };
         format!("{prefix}{time}_{series}_{revision}_{}.tar.gz{suffix}", checksum(sha256))
     }
 
@@ -160,13 +161,16 @@ impl Changes {
         sha256: &[u8],
         is_encrypted: bool,
     ) -> String {
-        let (time, suffix) = (time.strftime(TIME), if is_encrypted { ENCRYPTED } else { "" });
+        let time = time.strftime(TIME);
+        let suffix = if is_encrypted { ENCRYPTED } else { "" };
         format!("{CHANGES}{series}_{first:012}_{last:012}_{time}_{tail}_{}.zst{suffix}", checksum(sha256))
     }
 
     pub(super) fn parse(file: &Stored) -> Option<Changes> {
         let [series, first, last, time, tail, _] = fields(&file.name, CHANGES, ".zst")?;
-        let (first, last, time) = (revision(first)?, revision(last)?, time.parse().ok()?);
+        let first = revision(first)?;
+        let last = revision(last)?;
+        let time = time.parse().ok()?;
         Some(Changes {
             series: series.to_owned(),
             first,

@@ -64,7 +64,8 @@ impl Candidate<'_> {
 
     /// With the place of the series whose history the datastore continues.
     fn judge(&self, lineage: &Lineage, has_others: bool) -> Result<(Kind, Option<usize>), Refusal> {
-        let (record, head) = (self.record, lineage.head());
+        let record = self.record;
+        let head = lineage.head();
         match (&record.restored, head) {
             (None, None) if record.target == self.target => return Err(Refusal::Replaced),
             _ if lineage.series.is_empty() && has_others => return Err(Refusal::Foreign),

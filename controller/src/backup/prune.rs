@@ -27,7 +27,8 @@ pub async fn run(
         return Ok(false);
     };
     let retention = Retention { settings: &job.settings, pins: &catalog.pins, now: Timestamp::now(), uptime };
-    let (expired, mut changes) = (retention.expired(lineage, &saved.name), Vec::new());
+    let expired = retention.expired(lineage, &saved.name);
+    let mut changes = Vec::new();
     let note = |name, size| {
         changes.extend(
             Changes::parse(&Stored { name, size })
@@ -38,7 +39,8 @@ pub async fn run(
     target.list(CHANGES, note).await?;
     changes.sort();
     let unfinished = catalog.others.iter().filter(|file| file.is_unfinished() && file.name.contains(cluster));
-    let (mut outcome, mut refusals) = (Ok(false), 0);
+    let mut outcome = Ok(false);
+    let mut refusals = 0;
     for name in unfinished.map(|file| &file.name).chain(&expired.names).chain(&changes) {
         let deleted = target.delete(name).await;
         refusals = if deleted.is_ok() { 0 } else { refusals + 1 };

@@ -128,8 +128,9 @@ pub(super) fn replay<'a>(
     reached: &'a mut Moment,
 ) -> impl Iterator<Item = io::Result<Revision>> + 'a {
     *reached = (chain.archive.time, chain.archive.revision);
-    let (mut files, mut series, mut unread) =
-        (chain.changes.iter().zip(contents), "", Vec::<Revision>::new().into_iter());
+    let mut files = chain.changes.iter().zip(contents);
+    let mut series = "";
+    let mut unread = Vec::<Revision>::new().into_iter();
     let replay = std::iter::from_fn(move || {
         loop {
             if let Some(revision) = unread.next() {

@@ -109,7 +109,9 @@ pub async fn run(term: &Term<'_>, in_charge: &InCharge, mut is_over: watch::Rece
 
 /// Returns after the last file, or when the target is no longer this series'.
 async fn send(term: &Term<'_>, mut files: mpsc::Receiver<File>, in_charge: &InCharge) {
-    let (problem, mut open, mut checked) = (in_charge.failure("changes"), None, Instant::now());
+    let problem = in_charge.failure("changes");
+    let mut open = None;
+    let mut checked = Instant::now();
     while let Some(file) = files.recv().await {
         in_charge.note(|condition| condition.in_flight = file.since.map(Instant::into_std));
         loop {
@@ -197,13 +199,15 @@ impl Recorder<'_> {
 
     /// Takes the events of one revision.
     async fn add(&mut self, events: &[Event], time: Timestamp) -> io::Result<()> {
-        let (pairs, mut leases) = (events.iter().flat_map(|event| &event.kv), BTreeMap::new());
+        let pairs = events.iter().flat_map(|event| &event.kv);
+        let mut leases = BTreeMap::new();
         let is_quiet = pairs.clone().all(|pair| QUIET.iter().any(|quiet| pair.key.starts_with(quiet)));
         let named: Vec<i64> = pairs.map(|pair| pair.lease).filter(|id| *id != 0).collect();
         for id in named {
             leases.insert(id, self.granted_seconds(id).await?);
         }
-        let (now, first) = (Instant::now(), self.revision + 1);
+        let now = Instant::now();
+        let first = self.revision + 1;
         let mut batch = match self.batch.take() {
             Some(batch) => batch,
             None => Batch {

@@ -450,8 +450,8 @@ fn restore_database(file: &Path, database: &Endpoint, bump_revision: u64) -> Res
 
 fn revision_of(snapshot: &Path) -> Option<i64> {
     let snapshot = SnapshotReader::open(File::open(snapshot).ok()?, TrailerPolicy::Skipped).ok()?;
-    let (mut records, mut revision) =
-        (snapshot.records(), snapshot.image().meta.scheduled_compact.unwrap_or(0));
+    let mut records = snapshot.records();
+    let mut revision = snapshot.image().meta.scheduled_compact.unwrap_or(0);
     while let Some(record) = records.next().ok()? {
         revision = revision.max(record.key.main);
     }

@@ -59,7 +59,8 @@ impl Retention<'_> {
             .filter(|n| self.is_step(own[..*n].last().map(|(_, before)| *before), own[*n].1, ages[*n]));
         let kept: BTreeSet<_> = steps.map(|n| &own[n].1.file.name).chain(self.pins).collect();
 
-        let (mut expired, (base_place, base)) = (Expired::default(), own[first]);
+        let mut expired = Expired::default();
+        let (base_place, base) = own[first];
         let before = lineage.archives().map(|(_, archive)| archive).take_while(|archive| *archive != base);
         expired
             .names
@@ -129,7 +130,8 @@ mod tests {
             ..BackupSpec::default()
         };
         for n in 0..200 {
-            let (uptime, now) = (DAY * n / 2, start + DAY * n / 2);
+            let uptime = DAY * n / 2;
+            let now = start + DAY * n / 2;
             names.push(Archive::name(ARCHIVE, now, "c-000001-0", n.into(), &[0; 8], false));
             let catalog = Catalog::of(names.iter().cloned(), Detail::Outline);
             let retention = Retention { settings: &settings, pins: &catalog.pins, now, uptime };

@@ -70,7 +70,8 @@ impl Catalog {
 impl Lineage {
     /// From an archive towards the series at `place`. Files may overlap.
     pub fn chain<'a>(&'a self, place: usize, archive: &'a Archive, point: Point) -> Chain<'a> {
-        let (line, series) = (self.line(place), &self.series[place].name);
+        let line = self.line(place);
+        let series = &self.series[place].name;
         let mut chain = Chain { series, point, archive, files: None, changes: Vec::new(), after_gap: None };
         for (n, (file, last)) in line.changes().enumerate() {
             let reached = chain.end().1;
@@ -139,7 +140,8 @@ impl Lineage {
             _ => return Err(self.question(&places)),
         };
         let chain = self.chain(place, base(place).expect("the others were left out"), point);
-        let (reached, way_out) = (chain.end().1, reachable(chain.end()));
+        let reached = chain.end().1;
+        let way_out = reachable(chain.end());
         match (chain.after_gap, point) {
             (Some(next), _) => {
                 Err(format!("it lacks the revisions {} to {}: {way_out}", reached + 1, next.first - 1))
@@ -217,7 +219,8 @@ impl Lineage {
 
     fn question(&self, places: &[usize]) -> String {
         let option = |place: &usize| {
-            let (series, (time, revision)) = (&self.series[*place], self.end(*place));
+            let series = &self.series[*place];
+            let (time, revision) = self.end(*place);
             let note = if series.is_rival { ", written by a copy" } else { "" };
             format!("--series {} (until {}, revision {revision}{note})", series.name, shown(time))
         };

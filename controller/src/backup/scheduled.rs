@@ -64,8 +64,8 @@ impl Job {
 
     /// Differs for controllers that can run at the same time.
     pub(super) fn machine(&self) -> String {
-        let (system, address) =
-            (rustix::system::uname(), HostAddresses::detect().map(|host| host.address.to_string()));
+        let system = rustix::system::uname();
+        let address = HostAddresses::detect().map(|host| host.address.to_string());
         let parts = [
             system.nodename().to_string_lossy(),
             address.unwrap_or_default().into(),

@@ -43,7 +43,8 @@ impl Job {
 
     async fn next_term(&self, mut last: Option<Term<'_>>, in_charge: &InCharge) -> Term<'_> {
         let failure = in_charge.failure(if self.settings.continuous { "changes" } else { "an archive" });
-        let (refusal, mut retry) = (Reporter::new(SUBJECT), RETRY);
+        let refusal = Reporter::new(SUBJECT);
+        let mut retry = RETRY;
         in_charge.pause();
         loop {
             match failure.unless(Term::begin(self, last.as_ref()).await) {
@@ -81,7 +82,8 @@ impl Job {
 
 /// The archiver and the recorder each end the series, and the other then completes its uploads.
 async fn serve(term: &Term<'_>, in_charge: &InCharge) {
-    let (is_over, is_continuous) = (watch::Sender::new(false), term.job.settings.continuous);
+    let is_over = watch::Sender::new(false);
+    let is_continuous = term.job.settings.continuous;
     let archives = async {
         archiver::run(term, in_charge, || *is_over.borrow()).await;
         is_over.send_replace(true);

@@ -307,7 +307,8 @@ impl<W: Write> Archive<W> {
         let Some(entries) = existing(fs::read_dir(directory), directory)? else { return Ok(()) };
         for entry in entries {
             let entry = entry.map_err(FileError::on("read", directory))?;
-            let (path, name) = (entry.path(), name.join(entry.file_name()));
+            let path = entry.path();
+            let name = name.join(entry.file_name());
             // k0s replaces files by renaming temporary ones, which may be gone by now.
             let Some(found) = existing(fs::metadata(&path), &path)? else {
                 if path.is_symlink() {

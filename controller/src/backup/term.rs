@@ -43,16 +43,21 @@ pub struct Term<'a> {
 impl<'a> Term<'a> {
     /// `last` is this process's term before.
     pub async fn begin(job: &'a Job, last: Option<&Term<'_>>) -> io::Result<Result<Term<'a>, Refusal>> {
-        let (target, datastore, place) = (job.target()?, job.datastore()?, job.location()?.to_string());
+        let target = job.target()?;
+        let datastore = job.datastore()?;
+        let place = job.location()?.to_string();
         let catalog = Catalog::read(&target, Detail::Outline).await?;
-        let (cluster, none) = (job.cluster(&datastore, &catalog).await?, Lineage::default());
-        let (lineage, machine) = (catalog.clusters.get(&cluster).unwrap_or(&none), job.machine());
+        let cluster = job.cluster(&datastore, &catalog).await?;
+        let none = Lineage::default();
+        let lineage = catalog.clusters.get(&cluster).unwrap_or(&none);
+        let machine = job.machine();
         // The last attempt may have ended after its link had arrived.
         BackupRecord::update(&datastore, |record| {
             lineage.links().any(|link| record.confirm(&link.series, &place))
         })
         .await?;
-        let (record, revision) = (BackupRecord::read(&datastore).await?, datastore.revision().await?);
+        let record = BackupRecord::read(&datastore).await?;
+        let revision = datastore.revision().await?;
         let was_writing = last.is_some_and(|last| last.link.series == record.series);
         let candidate =
             Candidate { record: &record, target: &place, machine: &machine, revision, was_writing };
@@ -156,7 +161,8 @@ impl<'a> Term<'a> {
     ) -> io::Result<Archive> {
         let job = self.job.clone();
         let stage = move || -> io::Result<(File, _, _, _)> {
-            let (mut file, mut hash) = (tempfile::tempfile_in(&job.paths.data_dir)?, Sha256::new());
+            let mut file = tempfile::tempfile_in(&job.paths.data_dir)?;
+            let mut hash = Sha256::new();
             let moment = encryption::write(&mut file, &job.settings.encrypt_to, |out| {
                 write(&job, out).map_err(|error| io::Error::other(with_causes(&error)))
             })?;
@@ -168,7 +174,8 @@ impl<'a> Term<'a> {
         if self.now().is_none() || !self.is_owner(target).await? {
             return Err(io::Error::other("the clock was set, or the target has changed its owner"));
         }
-        let (series, is_encrypted) = (self.link.series.clone(), !self.job.settings.encrypt_to.is_empty());
+        let series = self.link.series.clone();
+        let is_encrypted = !self.job.settings.encrypt_to.is_empty();
         let file =
             Stored { name: Archive::name(prefix, time, &series, revision, &sha256, is_encrypted), size };
         target.put(&file.name, content).await?;

@@ -107,8 +107,8 @@ fn a_target_of_release_100_is_restored_at_each_point_and_its_cluster_goes_on_in_
         (before_restore, "abc"),
         (Point::Newest, "ad"),
     ] {
-        let (machine, (lineage, chain)) =
-            (Machine::without_keys(), catalog.route(point, Choice::default()).unwrap());
+        let machine = Machine::without_keys();
+        let (lineage, chain) = catalog.route(point, Choice::default()).unwrap();
         fetch(&reader, lineage, &chain, Destination::Vacant(&machine.paths)).unwrap().0.complete().unwrap();
         reader.runtime.block_on(async {
             let running = machine.start(&machine.sqlite()).await.unwrap();
@@ -134,7 +134,8 @@ fn an_archive_that_is_incomplete_or_damaged_is_named_and_changes_nothing() {
         |names: &[&str]| changed(|files| names.iter().for_each(|name| drop(files.remove(*name).unwrap())));
     let with =
         |name: &str, content: &[u8]| changed(|files| drop(files.insert(name.to_owned(), content.to_vec())));
-    let (all, whole) = (files(), tar(EntryType::Regular, &files()));
+    let all = files();
+    let whole = tar(EntryType::Regular, &files());
     let mut snapshot = all[ETCD_SNAPSHOT].clone();
     snapshot[20_000] ^= 1;
     let without_end = &whole[..whole.len() - 2 * BLOCK_BYTES];
@@ -239,7 +240,8 @@ async fn a_backup_needs_all_keys_and_a_quorum() {
     let running = machine.start(&raft()).await.unwrap();
     Members::of(&running.socket).wait_until_voter(&crate::config::peer_url(&ADDRESS)).await;
     let take = async || {
-        let (paths, mut archive) = (machine.paths.clone(), Vec::new());
+        let paths = machine.paths.clone();
+        let mut archive = Vec::new();
         blocking(move || write(&mut archive, &paths, "").map(|()| archive)).await
     };
     check_current(&machine.paths).await.unwrap();

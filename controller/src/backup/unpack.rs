@@ -78,7 +78,8 @@ fn cut_off(problem: String) -> UnpackError {
 
 /// `io::copy` that tells damage of the archive from a full disk.
 fn copy(content: &mut impl Read, mut file: File, path: &Path) -> Result<u64, UnpackError> {
-    let (mut buffer, mut copied) = (vec![0; COPY_BYTES], 0);
+    let mut buffer = vec![0; COPY_BYTES];
+    let mut copied = 0;
     loop {
         match content.read(&mut buffer)? {
             0 => return Ok(copied),

@@ -112,7 +112,8 @@ impl Controller {
             running.version,
             release::K0S
         );
-        let (paths, spec) = (located.paths.clone(), located.config(&Source::Default)?.spec);
+        let paths = located.paths.clone();
+        let spec = located.config(&Source::Default)?.spec;
         super::runtime()?.block_on(work(&Controller { store: RotationStore::of(&paths, &spec), paths, spec }))
     }
 
@@ -148,7 +149,9 @@ impl Controller {
     /// Shows the progress until the rotation is done or waits for the operator, and then its status.
     async fn wait(&self) -> anyhow::Result<()> {
         const GOES_ON: &str = "the rotation goes on without this command";
-        let (mut last, mut moved, mut answered) = (RotationRecord::default(), Instant::now(), Instant::now());
+        let mut last = RotationRecord::default();
+        let mut moved = Instant::now();
+        let mut answered = Instant::now();
         while moved.elapsed() < STALLED_AFTER {
             match self.store.read().await {
                 Ok((record, _))

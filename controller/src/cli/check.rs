@@ -61,7 +61,8 @@ impl Check {
             counts: std::sync::Arc::new(|_| true),
         };
         let summary = super::runtime()?.block_on(async {
-            let (mut signals, _bar) = (Signals::listen()?, progress::waiting("checking the cluster"));
+            let mut signals = Signals::listen()?;
+            let _bar = progress::waiting("checking the cluster");
             anyhow::Ok(check::run(&options, signals.stop()).await)
         })?;
         super::print(&self.output.map_or_else(|| Ok(summary.to_string()), |format| format.write(&summary))?)?;

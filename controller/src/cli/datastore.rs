@@ -49,7 +49,8 @@ impl Datastore {
         self.logs.install();
         let located = instance::locate(self.paths.choices())?;
         ensure!(status::of(&located)?.role == "controller", "run this command on a controller");
-        let (paths, spec) = (located.paths.clone(), located.config(&Source::Default)?.spec);
+        let paths = located.paths.clone();
+        let spec = located.config(&Source::Default)?.spec;
         super::runtime()?.block_on(async {
             let controller =
                 Controller { board: Board::of(client::channel(paths.datastore_socket())), paths, spec };

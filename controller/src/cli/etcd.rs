@@ -264,7 +264,8 @@ async fn leave(members: &Members, address: &str, datastore: &Datastore, paths: &
         members.hand_over(&group).await?;
     }
     if let Err(error) = members.try_remove(member.id).await {
-        let (is_refusal, error) = (error.is_refusal(), MembersError::from(error));
+        let is_refusal = error.is_refusal();
+        let error = MembersError::from(error);
         if member.id != own || is_refusal {
             return Err(error.into());
         }
@@ -403,7 +404,8 @@ mod tests {
             assert_eq!(raised.iter().map(|alarm| alarm.as_str()).collect::<Vec<_>>(), [kind]);
             let error = health(&members).await.unwrap_err().to_string();
             assert_eq!(error, format!("member {id:x} has raised the alarm {kind}"));
-            let (group, progress) = (members.list().await.unwrap(), members.progress().await.unwrap());
+            let group = members.list().await.unwrap();
+            let progress = members.progress().await.unwrap();
             assert!(!described(&group, &progress, &members.alarms().await.unwrap())[0].healthy);
             running.call("maintenance/alarm", request("DEACTIVATE")).await;
             health(&members).await.unwrap();

@@ -194,7 +194,8 @@ impl Query<'_> {
     }
 
     fn show(&self, point: Point, shows_secrets: bool) -> anyhow::Result<()> {
-        let (mut printer, state) = (self.printer(shows_secrets)?, self.state(point, Selection::has)?);
+        let mut printer = self.printer(shows_secrets)?;
+        let state = self.state(point, Selection::has)?;
         self.check_found(&state)?;
         let served = self.client().ok().map(Served::new);
         printer.show(&state, |name, object| {
@@ -224,8 +225,9 @@ impl Query<'_> {
     }
 
     fn undo(&self, point: Point, is_dry: bool, shows_secrets: bool) -> anyhow::Result<()> {
-        let (client, mut printer, state) =
-            (self.client()?, self.printer(shows_secrets)?, self.state(point, undo::may_need)?);
+        let client = self.client()?;
+        let mut printer = self.printer(shows_secrets)?;
+        let state = self.state(point, undo::may_need)?;
         self.check_found(&state)?;
         let mut undo =
             Undo::plan(&self.reader.runtime, client, (&state, &mut printer.decoder), &self.selection)?;

@@ -130,7 +130,8 @@ fn check_start(
         "you can only pass one token source: --token-file or the variable K0S_TOKEN"
     );
     let token = of_file.or(of_variable.map(|(_, token)| TokenSource::Text(token.clone().into())));
-    let (runtime, mut problems) = (super::runtime()?, Vec::new());
+    let runtime = super::runtime()?;
+    let mut problems = Vec::new();
     let paths = match (controller, node) {
         (Some(options), _) => {
             let settings = check::of_settings(options);

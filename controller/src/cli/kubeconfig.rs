@@ -97,6 +97,7 @@ fn admin(located: &Located) -> anyhow::Result<()> {
         })
     };
     let ca = read("ca.crt")?;
-    let (certificate, key) = (read("admin.crt")?, read("admin.key")?);
+    let certificate = read("admin.crt")?;
+    let key = read("admin.key")?;
     super::print(&Document::local(&server, &ca, &certificate, &key).to_string())
 }

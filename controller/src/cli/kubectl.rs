@@ -92,7 +92,8 @@ fn needs_cluster(arguments: &[OsString]) -> bool {
 /// Without a kubeconfig kubectl would try localhost:8080 and complain about that. One that another user wrote could execute
 /// that user's programs as root.
 fn check_cluster(paths: &Paths) -> anyhow::Result<()> {
-    let (kubeconfig, data_dir) = (paths.admin_kubeconfig(), paths.data_dir.display());
+    let kubeconfig = paths.admin_kubeconfig();
+    let data_dir = paths.data_dir.display();
     let metadata = match File::open(&kubeconfig).and_then(|file| file.metadata()) {
         Err(error) if error.kind() == ErrorKind::NotFound => bail!(
             "there is no cluster in {data_dir}: start one with `k0s controller`, or name the data directory of a cluster \

@@ -156,8 +156,8 @@ impl Restore {
 
     /// Also returns the name of the archive.
     fn of_target<'a>(&self, destination: Destination<'a>) -> anyhow::Result<(backup::Restore<'a>, PathBuf)> {
-        let (point, given) =
-            (self.point.point()?, self.source.as_ref().map(|source| source.to_string_lossy()));
+        let point = self.point.point()?;
+        let given = self.source.as_ref().map(|source| source.to_string_lossy());
         let (reader, catalog) = self.target.open(
             given.as_deref(),
             &instance::locate(self.paths.clone().choices())?,

@@ -72,7 +72,8 @@ async fn change(store: &KeyringStore, command: Command) -> anyhow::Result<()> {
 }
 
 async fn wait(store: &KeyringStore, paths: &Paths) -> anyhow::Result<()> {
-    let (deadline, mut last) = (Instant::now() + DONE_WITHIN, "");
+    let deadline = Instant::now() + DONE_WITHIN;
+    let mut last = "";
     while Instant::now() < deadline {
         let (keyring, _) = store.read().await?.context("the datastore has lost the keyring")?;
         if keyring.is_settled() {

@@ -115,11 +115,12 @@ impl Upgrade {
         installed: Installed,
         running: Option<Status>,
     ) -> anyhow::Result<()> {
-        let (paths, within) = (&located.paths, super::controller::positive("--timeout", self.timeout)?);
+        let paths = &located.paths;
+        let within = super::controller::positive("--timeout", self.timeout)?;
         let new =
             wanted(source, self.sha256.as_ref(), "a URL needs a checksum: give it with --sha256").await?;
-        let (fetcher, older) =
-            (Fetcher::direct(paths), if self.allow_downgrade { Older::Allowed } else { Older::Refused });
+        let fetcher = Fetcher::direct(paths);
+        let older = if self.allow_downgrade { Older::Allowed } else { Older::Refused };
         let upgrade = upgrade::Upgrade::prepare_with(&fetcher, installed.clone(), &new, older).await?;
         let version = upgrade.version.clone();
         let bundle = match &self.images {

@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn forms_are_upstreams() {
-        let (k0s, kubernetes) = (release::K0S, release::KUBERNETES);
+        let k0s = release::K0S;
+        let kubernetes = release::KUBERNETES;
         let text = |all, json| Version { all, json }.text().unwrap();
         assert_eq!(text(false, false), format!("{k0s}\n"));
         let all = text(true, true);

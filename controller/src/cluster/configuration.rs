@@ -96,7 +96,8 @@ impl Part for Configuration {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let (cx, is_dynamic) = (&self.cx, self.cx.settings.has_dynamic_config);
+        let cx = &self.cx;
+        let is_dynamic = self.cx.settings.has_dynamic_config;
         let object = match is_dynamic {
             true => api::optional(objects(&cx.client).get(NAME).await).describe("cannot read it")?,
             false => None,
@@ -121,16 +122,17 @@ impl Part for Configuration {
     }
 
     fn decide(facts: Facts, decision: &mut Decision<Step>) {
-        let (subject, object) = (|key| Subject::warning(SUBJECT).key(key), facts.object.as_ref());
-        let (uid, resource_version) =
-            (object.and_then(ResourceExt::uid), object.and_then(ResourceExt::resource_version));
+        let subject = |key| Subject::warning(SUBJECT).key(key);
+        let object = facts.object.as_ref();
+        let uid = object.and_then(ResourceExt::uid);
+        let resource_version = object.and_then(ResourceExt::resource_version);
         let reference = ObjectReference { uid, resource_version, ..ObjectReference::default() };
         if let Some(reason) = facts.refusal.clone() {
             decision.step(subject("refusal"), Step::ReportRefusal(reason, reference.clone()));
         }
         let content = object.map(content).unwrap_or_default();
-        let (mistake, mut left_out) =
-            (Subject::error(SUBJECT).remedy("change it with `k0s config edit`"), Vec::new());
+        let mistake = Subject::error(SUBJECT).remedy("change it with `k0s config edit`");
+        let mut left_out = Vec::new();
         let outcome = match object.map(|object| load(&facts, object.data.clone(), &mut left_out)) {
             // The last configuration stays. In a new cluster, the object will be made from a controller's file.
             None if facts.is_dynamic => {

@@ -87,13 +87,15 @@ impl Context {
     }
 
     pub fn anew(&self) -> Context {
-        let (definitions, served) = (self.definitions.clone(), self.served.clone());
+        let definitions = self.definitions.clone();
+        let served = self.served.clone();
         Context { definitions, served, ..Context::new(&self.controller, self.client.clone()) }
     }
 
     /// Has the kind's definition kept, and lets the part begin when it is served.
     pub fn define<K: Kind>(&self, watches: &mut Watches) -> Api<Object<K>> {
-        let (name, mut served) = (Object::<K>::definition().name_any(), self.served.subscribe());
+        let name = Object::<K>::definition().name_any();
+        let mut served = self.served.subscribe();
         self.definitions.send_if_modified(|all| all.insert(name.clone(), Object::<K>::definition).is_none());
         watches.after(async move { drop(served.wait_for(|served| served.contains(&name)).await) });
         Object::api(&self.client)

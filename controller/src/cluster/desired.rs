@@ -67,7 +67,8 @@ mod tests {
     #[test]
     fn nodes_balance_between_several_controllers_that_have_no_external_address() {
         let balances = |config: &K0sConfig, running, has_had_several| {
-            let (config, object) = (Arc::new(config.clone()), ObjectState::Used);
+            let config = Arc::new(config.clone());
+            let object = ObjectState::Used;
             let mut desired = Desired { config, controllers: 1, census: None, object };
             assert!(desired.of_objects().is_none());
             desired.take(Census { running, has_had_several });

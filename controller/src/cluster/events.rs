@@ -18,7 +18,8 @@ pub fn in_one_line(problems: &str) -> String {
         return message;
     }
     let half = (MESSAGE_BYTES_MAX - GAP.len()) / 2;
-    let (begin, end) = (message.floor_char_boundary(half), message.ceil_char_boundary(message.len() - half));
+    let begin = message.floor_char_boundary(half);
+    let end = message.ceil_char_boundary(message.len() - half);
     [&message[..begin], GAP, &message[end..]].concat()
 }
 

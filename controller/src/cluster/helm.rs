@@ -81,7 +81,8 @@ pub enum Step {
 
 impl Charts {
     pub fn new(cx: Context, watches: &mut Watches) -> Charts {
-        let (objects, written) = (cx.define(watches), watch::Sender::default());
+        let objects = cx.define(watches);
+        let written = watch::Sender::default();
         watches.changes(objects.clone(), all());
         watches.value(&cx.desired);
         watches.value(&written);
@@ -110,12 +111,13 @@ impl Part for Charts {
 
     async fn observe(&self) -> Result<Facts, Failure> {
         let mut helm = self.cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?.spec.extensions.helm;
-        let (secrets, written) = (self.secrets.read()?, self.written.borrow().clone());
+        let secrets = self.secrets.read()?;
+        let written = self.written.borrow().clone();
         if self.cx.settings.has_dynamic_config && secrets.contains_key(passwords::SECRET) {
             passwords::fill_in(&self.cx, &mut helm).await?;
         }
-        let (mut objects, settings) =
-            (self.objects.list(&ListParams::default()).await?.items, &self.cx.settings);
+        let mut objects = self.objects.list(&ListParams::default()).await?.items;
+        let settings = &self.cx.settings;
         let others = match settings.has_peers && !settings.has_dynamic_config && !objects.is_empty() {
             true => Some(declared::other_files(&self.cx).await?),
             false => None,
@@ -184,7 +186,8 @@ impl Part for Charts {
         let slow = attempts.values().filter(|attempts| attempts.is_slow).count();
         let limit = (usize::try_from(helm.concurrency_level).unwrap_or(1).max(1) + slow).min(OPERATIONS_MAX);
         for chart in current {
-            let (name, last) = (format!("chart {}", chart.name_any()), attempts.get(&chart.name_any()));
+            let name = format!("chart {}", chart.name_any());
+            let last = attempts.get(&chart.name_any());
             let blocker = lowest.as_ref().filter(|(order, _)| {
                 chart.spec.order != 0 && chart.spec.order > *order && !chart.is_deleted()
             });
@@ -263,10 +266,8 @@ fn tell(
     now: &str,
     decision: &mut Decision<Step>,
 ) {
-    let (subject, conditions) = (
-        Subject::warning(format!("chart {}", chart.name_any())),
-        attempts::conditions(chart, attempts, wait, now),
-    );
+    let subject = Subject::warning(format!("chart {}", chart.name_any()));
+    let conditions = attempts::conditions(chart, attempts, wait, now);
     let obstacle = attempts.and_then(|attempts| attempts.obstacle.as_ref());
     let fault = obstacle.filter(|obstacle| obstacle.is_fault).map(|obstacle| obstacle.message.clone());
     if let Some(fault) = &fault {

@@ -117,10 +117,8 @@ impl Roster {
         if !self.has_peers {
             return Ok(Some(Vec::new()));
         }
-        let (mut all, now) = (
-            api_servers::leases(&Api::namespaced(client.clone(), NAMESPACE), self.selector).await?,
-            Instant::now(),
-        );
+        let mut all = api_servers::leases(&Api::namespaced(client.clone(), NAMESPACE), self.selector).await?;
+        let now = Instant::now();
         // A machine that has changed its role has two, of which the later counts.
         all.sort_by_key(|lease| {
             std::cmp::Reverse(lease.spec.as_ref().and_then(|spec| Some(spec.renew_time.as_ref()?.0)))
@@ -277,7 +275,8 @@ mod tests {
 
     #[test]
     fn controllers_count_while_their_leases_change_whatever_their_clocks_say() {
-        let (mut seen, clock) = (BTreeMap::new(), Timestamp::from_second(100_000).unwrap());
+        let mut seen = BTreeMap::new();
+        let clock = Timestamp::from_second(100_000).unwrap();
         let first = Instant::now();
         let mut counted = |all: &[Lease], now| {
             let Census { running, has_had_several } = count(all, "k0s-ctrl-own", &mut seen, (clock, now));
@@ -300,7 +299,9 @@ mod tests {
 
     #[test]
     fn a_new_lease_has_the_address_in_its_name_only_beside_a_namesake() {
-        let (own, plain, now) = ("k0s-ctrl-a-10.0.0.1", "k0s-ctrl-a", Timestamp::now().as_second());
+        let own = "k0s-ctrl-a-10.0.0.1";
+        let plain = "k0s-ctrl-a";
+        let now = Timestamp::now().as_second();
         let of = |key: &str, renewed| {
             let mut lease = held("a", renewed);
             lease.annotations_mut().insert(KEY.to_owned(), key.to_owned());

@@ -55,7 +55,8 @@ impl Part for Stacks {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let (stacks, ledger) = (self.backlog.stacks.borrow().clone(), self.backlog.applier.ledger());
+        let stacks = self.backlog.stacks.borrow().clone();
+        let ledger = self.backlog.applier.ledger();
         let has_leftovers: Vec<_> = stacks.keys().map(|name| !ledger.leftovers(name).is_empty()).collect();
         Ok(Facts {
             stacks: stacks.into_iter().zip(has_leftovers).collect(),
@@ -125,7 +126,8 @@ impl Stacks {
     }
 
     async fn in_turn<T>(&self, work: impl Future<Output = T>) -> T {
-        let (mut work, turn) = (pin!(work), self.turn.lock().await);
+        let mut work = pin!(work);
+        let turn = self.turn.lock().await;
         let in_time = timeout(TURN, &mut work).await;
         drop(turn);
         match in_time {

@@ -215,8 +215,9 @@ mod tests {
     use super::*;
 
     fn read(document: Value) -> Result<BackupSpec, String> {
-        let (mut backup, mut report, at) =
-            (BackupSpec::default(), Report::default(), FieldPath::from("spec.backup"));
+        let mut backup = BackupSpec::default();
+        let mut report = Report::default();
+        let at = FieldPath::from("spec.backup");
         backup.read(document, &at, &mut report);
         backup.check(&at, &mut report);
         report.into_warnings().map(|_| backup).map_err(|problems| problems.to_string())

@@ -546,7 +546,8 @@ mod tests {
     }
 
     fn read(node: Value) -> Result<Sample, String> {
-        let (mut sample, mut report) = (Sample::default(), Report::default());
+        let mut sample = Sample::default();
+        let mut report = Report::default();
         sample.read(node, &FieldPath::root(), &mut report);
         sample.check(&FieldPath::root(), &mut report);
         report.into_warnings().map(|_| sample).map_err(|problems| problems.to_string())

@@ -101,7 +101,8 @@ impl Images {
     fn rules(&self, at: &FieldPath, report: &mut Report) {
         const OLDER_MAX: u32 = 3;
         let minor = |tag: &str| tag.strip_prefix("v1.")?.split('.').next()?.parse::<u32>().ok();
-        let (pinned, own) = (&self.kube_proxy.version, kubernetes_tag());
+        let pinned = &self.kube_proxy.version;
+        let own = kubernetes_tag();
         if minor(pinned)
             .zip(minor(&own))
             .is_some_and(|(pinned, own)| !(own - OLDER_MAX..=own).contains(&pinned))

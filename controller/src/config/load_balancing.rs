@@ -90,7 +90,8 @@ impl NodeLocalLoadBalancing {
                 ("traefik", proxy.image != Traefik::default().image || proxy.image_pull_policy.is_some())
             }
         };
-        let (at, ports) = (at.child(section), self.ports());
+        let at = at.child(section);
+        let ports = self.ports();
         if chooses_image {
             report.warn_of(
                 &at,

@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn a_secret_is_not_shown() {
-        let (mut secret, mut report) = (Secret::default(), Report::default());
+        let mut secret = Secret::default();
+        let mut report = Report::default();
         secret.read(Value::from("hunter2"), &FieldPath::root(), &mut report);
         assert_eq!(secret.reveal(), "hunter2");
         assert_eq!(format!("{secret:?}"), "<hidden>");
@@ -132,7 +133,8 @@ mod tests {
             "network": {"controlPlaneLoadBalancing": {"keepalived": {"vrrpInstances": [{"authPass": "hunter2"}]}}},
             "extensions": {"helm": {"repositories": [{"name": "a", "username": "me", "password": "hunter2"}]}},
         }});
-        let (mut config, mut report) = (K0sConfig::default(), Report::default());
+        let mut config = K0sConfig::default();
+        let mut report = Report::default();
         config.read(document, &FieldPath::root(), &mut report);
         assert_eq!(config.to_document().to_string().matches("hunter2").count(), 3);
         let shown = config.to_shown_document().to_string();

@@ -40,7 +40,8 @@ pub(super) const WITHOUT_EFFECT: &[(&str, &str)] = &[
 
 /// Reports every setting whose feature is missing.
 pub fn check(config: &K0sConfig, default: &K0sConfig, data_dir: &Path, report: &mut Report) {
-    let (actual, usual) = (config.write(), default.write());
+    let actual = config.write();
+    let usual = default.write();
     let changed = |path: &str| {
         let pointer = format!("/{}", path.replace('.', "/"));
         let mut changed = Vec::new();
@@ -67,7 +68,8 @@ pub fn check(config: &K0sConfig, default: &K0sConfig, data_dir: &Path, report: &
 /// Collects the deepest fields that differ. An empty section is as good as none.
 fn differences(at: FieldPath, actual: Option<&Value>, default: Option<&Value>, found: &mut Vec<FieldPath>) {
     let is_filled = |value: &&Value| value.as_object().is_none_or(|map| !map.is_empty());
-    let (actual, default) = (actual.filter(is_filled), default.filter(is_filled));
+    let actual = actual.filter(is_filled);
+    let default = default.filter(is_filled);
     match (actual, default) {
         (Some(Value::Object(actual)), Some(Value::Object(default))) => {
             let removed = default.keys().filter(|key| !actual.contains_key(*key));
@@ -88,7 +90,8 @@ mod tests {
     #[test]
     fn every_line_names_a_field_that_exists() {
         for path in NEED_KEEPALIVED.iter().chain(WITHOUT_EFFECT).map(|(path, _)| path) {
-            let (mut config, mut report) = (K0sConfig::default(), Report::default());
+            let mut config = K0sConfig::default();
+            let mut report = Report::default();
             // A list is a wrong value for a section and a string; for a list, its item is wrong.
             let node =
                 path.rsplit('.').fold(serde_json::json!([7]), |node, key| serde_json::json!({ key: node }));
@@ -100,7 +103,8 @@ mod tests {
 
     #[test]
     fn defaults_are_supported() {
-        let (config, mut report) = (K0sConfig::default(), Report::default());
+        let config = K0sConfig::default();
+        let mut report = Report::default();
         check(&config, &config, Path::new("/data"), &mut report);
         assert_eq!(report.into_warnings(), Ok(Vec::new()));
     }

@@ -154,7 +154,8 @@ impl ControlPlaneLoadBalancing {
         }
         let routers = self.in_use().map(Keepalived::routers).unwrap_or_default();
         for (n, router) in routers.iter().enumerate() {
-            let (at, is_ipv6) = (&router.field, router.is_ipv6());
+            let at = &router.field;
+            let is_ipv6 = router.is_ipv6();
             if router.addresses.iter().any(|address| address.address() == own) {
                 let detail = "is spec.api.address, which must stay with this machine: name the virtual address in spec.api.externalAddress";
                 report.invalid(&at.child("virtualIPs"), quoted(&own.to_string()), detail);

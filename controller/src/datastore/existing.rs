@@ -169,7 +169,8 @@ pub(crate) fn runs_etcd(datastore: &Datastore, paths: &Paths) -> bool {
 /// The storage to which the cluster has moved from the configured one.
 pub(crate) fn moved_from(storage: &Storage, paths: &Paths) -> Option<Target> {
     let Moves { in_use, left, .. } = Moves::read(paths).ok()?;
-    let (target, configured) = (in_use?, place(&storage.datastore(&paths.data_dir).ok()?, paths));
+    let target = in_use?;
+    let configured = place(&storage.datastore(&paths.data_dir).ok()?, paths);
     let is_configured = target.datastore(storage, paths).is_ok_and(|used| place(&used, paths) == configured);
     (left.contains(&configured) && !is_configured).then_some(target)
 }
@@ -200,7 +201,8 @@ pub(crate) fn settle_as(
 ) -> Result<(), ExistingError> {
     let converted = paths.database_dir();
     conversion::complete(&member(paths)).map_err(FileError::on("convert the datastore in", &converted))?;
-    let (held, etcd_dir) = (Held::read(paths)?, paths.etcd_dir());
+    let held = Held::read(paths)?;
+    let etcd_dir = paths.etcd_dir();
     let retire = || EtcdDir::retire(&etcd_dir).map_err(FileError::on("retire the etcd in", &etcd_dir));
     let conversion = held.conversion(datastore, paths)?;
     if matches!(held, Held::Sqlite | Held::Raft) {
@@ -320,7 +322,8 @@ mod tests {
         for (held, expected) in rows {
             let machine = Machine::without_keys();
             let paths = &machine.paths;
-            let (file, full) = (paths.data_dir.join(held), paths.data_dir.join("full.db"));
+            let file = paths.data_dir.join(held);
+            let full = paths.data_dir.join("full.db");
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(&file, "data").unwrap();
             if held == "db/raft/identity" {

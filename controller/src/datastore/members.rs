@@ -198,7 +198,8 @@ impl Members {
         let request = wire::StatusRequest {};
         let reply =
             self.call(|channel| async move { MaintenanceClient::new(channel).status(request).await }).await?;
-        let (alarms, status) = (details::alarm_names(reply.metadata()), reply.into_inner());
+        let alarms = details::alarm_names(reply.metadata());
+        let status = reply.into_inner();
         Ok(Status {
             header: Header { member_id: status.header.unwrap_or_default().member_id },
             alarms,
@@ -316,7 +317,8 @@ impl Members {
 
     /// Makes another member lead if this one does, so that the cluster need not wait for an election when it leaves.
     pub async fn hand_over(&self, group: &Group) -> Result<(), MembersError> {
-        let (own, progress) = (self.status().await?.member_id(), self.progress().await?);
+        let own = self.status().await?.member_id();
+        let progress = self.progress().await?;
         if progress.leader != own {
             return Ok(());
         }

@@ -45,7 +45,8 @@ pub async fn pass_on(paths: &Paths, suggestions: &Suggestions) -> Infallible {
 /// [`pass_on`] for a whole run. Also records this member's address once the member that had it before has given it up.
 pub(crate) async fn follow(datastore: &Datastore, paths: &Paths, suggestions: &Suggestions) -> Infallible {
     let Datastore::Raft { peer_address, .. } = datastore else { return std::future::pending().await };
-    let (members, url) = (Members::of(&paths.datastore_socket()), config::peer_url(peer_address));
+    let members = Members::of(&paths.datastore_socket());
+    let url = config::peer_url(peer_address);
     let record = async {
         while !members.claim_address(&url).await.unwrap_or(false) {
             tokio::time::sleep(READ_EVERY).await;

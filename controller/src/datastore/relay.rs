@@ -84,7 +84,8 @@ impl Etcd {
     }
 
     async fn connect(self) -> io::Result<TokioIo<Box<dyn Connection>>> {
-        let (first, mut failures) = (self.turn.fetch_add(1, Ordering::Relaxed), Vec::new());
+        let first = self.turn.fetch_add(1, Ordering::Relaxed);
+        let mut failures = Vec::new();
         for url in (0..self.urls.len()).map(|next| &self.urls[(first + next) % self.urls.len()]) {
             match timeout(CONNECT_WITHIN, self.connect_to(url)).await {
                 Ok(Ok(connection)) => return Ok(TokioIo::new(connection)),
@@ -126,7 +127,8 @@ impl Etcd {
         listener: std::os::unix::net::UnixListener,
         closed: watch::Receiver<bool>,
     ) -> io::Result<JoinHandle<()>> {
-        let (listener, etcd) = (UnixListener::from_std(listener)?, self.clone());
+        let listener = UnixListener::from_std(listener)?;
+        let etcd = self.clone();
         Ok(tokio::spawn(async move {
             let mut connections = JoinSet::new();
             let mut failures = FailureLog::new("the datastore's socket cannot accept a connection");
@@ -157,7 +159,8 @@ struct Relay {
 
 impl Relay {
     async fn serve(self, client: UnixStream) {
-        let (closed, mut builder) = (self.closed.clone(), Builder::new(TokioExecutor::new()));
+        let closed = self.closed.clone();
+        let mut builder = Builder::new(TokioExecutor::new());
         // etcd has the limit.
         builder.http2().max_concurrent_streams(None).max_pending_accept_reset_streams(CONNECTIONS_MAX);
         let service = hyper::service::service_fn(move |request| self.clone().answer(request).boxed());
@@ -200,8 +203,8 @@ impl Watch for Relay {
         let progress =
             WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) };
         let last = stream::once(is_true(self.closed.clone()).map(|()| progress));
-        let ((metadata, extensions, requests), (sender, sent)) =
-            (request.into_parts(), futures::channel::mpsc::channel(0));
+        let (metadata, extensions, requests) = request.into_parts();
+        let (sender, sent) = futures::channel::mpsc::channel(0);
         let passing = stream::select(requests.scan((), |(), request| ready(request.ok())), last)
             .map(Ok)
             .forward(sender)

@@ -50,7 +50,8 @@ pub struct Evidence {
 
 impl Evidence {
     pub async fn in_datastore(paths: &Paths) -> io::Result<Evidence> {
-        let (datastore, mut evidence) = (Client::of(&paths.datastore_socket())?, Evidence::default());
+        let datastore = Client::of(&paths.datastore_socket())?;
+        let mut evidence = Evidence::default();
         for prefix in [&format!("{CONFIG_MAPS}{RECORD}"), &format!("{CONFIG_MAPS}{PROFILE}"), ROLES] {
             datastore.names(prefix).await?.iter().for_each(|key| evidence.add(key));
         }
@@ -78,7 +79,8 @@ impl Evidence {
         let keys = Regex::new(&keys).expect("it is valid");
         let mut evidence = Evidence::default();
         for path in files.iter().filter(|path| path.is_file()) {
-            let (file, mut window) = (File::open(path).map_err(FileError::on("read", path))?, Vec::new());
+            let file = File::open(path).map_err(FileError::on("read", path))?;
+            let mut window = Vec::new();
             while (&file).take(CHUNK_BYTES).read_to_end(&mut window).map_err(FileError::on("read", path))? > 0
             {
                 keys.find_iter(&window).for_each(|key| evidence.add(key.as_bytes()));
@@ -128,7 +130,8 @@ impl Evidence {
     }
 
     fn conflict(&self, server: &Program) -> Option<String> {
-        let (minor, release) = (self.recorded.or(self.of_profiles)?, server.release?);
+        let minor = self.recorded.or(self.of_profiles)?;
+        let release = server.release?;
         if self.recorded.is_none() && minor == 37 && (1..ROLE_SINCE.len()).contains(&self.roles.len()) {
             return (release.minor >= 37 && self.roles.iter().all(|(_, since)| *since < 36)).then(|| {
                 format!(

@@ -24,7 +24,8 @@ pub struct Socket {
 
 impl Socket {
     pub fn bind(paths: &Paths, accounts: &Accounts) -> Result<Socket, FileError> {
-        let (directory, path) = (paths.datastore_socket_dir(), paths.datastore_socket());
+        let directory = paths.datastore_socket_dir();
+        let path = paths.datastore_socket();
         // The client gets the directory last: until then it could replace the socket with a link.
         files::ensure_directory(&directory, Access::owned_by(DIRECTORY_MODE, accounts.owner(Account::Root)))?;
         let listener = kine_rs::embed::bind_socket(&path).map_err(FileError::on("listen on", &path))?;

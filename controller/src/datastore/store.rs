@@ -198,7 +198,8 @@ pub fn endpoint(
         config::Datastore::Raft { peer_address, .. } => {
             let member = member(options, data, config::peer_url_at(peer_address, peer_port))?;
             let [heartbeat, election] = options.timing.unwrap_or([member.heartbeat, member.election]);
-            let (removal, suggestions) = (Some(in_use.removal.clone()), in_use.suggestions.clone());
+            let removal = Some(in_use.removal.clone());
+            let suggestions = in_use.suggestions.clone();
             Endpoint::Raft(Box::new(RaftOptions { removal, suggestions, heartbeat, election, ..member }))
         }
         config::Datastore::Postgres(address) | config::Datastore::Mysql(address) => {

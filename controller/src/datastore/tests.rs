@@ -237,7 +237,8 @@ async fn data_moves_from_sqlite_to_a_database_that_has_none() {
         running.stop().await;
         content
     };
-    let ((first, moved), (second, kept)) = (with_key("first").await, with_key("second").await);
+    let (first, moved) = with_key("first").await;
+    let (second, kept) = with_key("second").await;
     assert_eq!(content_on(&first, &postgres).await, moved);
     let error = second.start(&postgres).await.err().unwrap().to_string();
     assert!(error.contains("configure a new or empty database"), "{error}");
@@ -374,7 +375,8 @@ async fn upstreams_etcd_is_taken_over_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_etcd_that_was_taken_over_never_becomes_a_second_history() {
     let machine = Machine::with_keys();
-    let (snap, datastore) = (machine.paths.etcd_dir().join("member/snap"), machine.sqlite());
+    let snap = machine.paths.etcd_dir().join("member/snap");
+    let datastore = machine.sqlite();
     machine.hold_etcd(1, &[1], 9);
     // As release 100 has left it.
     for has_run_since in [false, true] {
@@ -448,7 +450,8 @@ fn force_new_cluster_is_ignored_by_a_controller_that_joins_and_at_its_next_start
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_that_went_back_while_the_controller_was_stopped_is_noticed() {
     let database = testkit::database::Database::shared(testkit::database::Engine::Postgres);
-    let (machine, endpoint) = (Machine::with_keys(), database.endpoint_of("went_back"));
+    let machine = Machine::with_keys();
+    let endpoint = database.endpoint_of("went_back");
     let write_and_lose = async |key| {
         let running = machine.start(&postgres(&endpoint)).await.unwrap();
         running.put(key, 0).await;

@@ -100,7 +100,8 @@ pub fn must_run(paths: &Paths) -> bool {
 
 /// Refuses an etcd beside our store that has run since the takeover. Release 100 left that possible, and so does an export.
 pub fn check_unused(paths: &Paths) -> Result<(), TakeoverError> {
-    let (dir, own) = (paths.etcd_dir(), paths.database_dir());
+    let dir = paths.etcd_dir();
+    let own = paths.database_dir();
     match last_write(&dir.join("member/snap/db"), 0) {
         Some(used) if last_write(&own, 2).is_some_and(|own| own + USED_LATER_BY < used) => {
             Err(TakeoverError::UsedLater { dir, own })

@@ -63,7 +63,8 @@ struct Check<'a> {
 
 /// When `interrupted` completes, the check fails and cleans up.
 pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Summary {
-    let (begun, outcomes) = (Instant::now(), Outcomes::default());
+    let begun = Instant::now();
+    let outcomes = Outcomes::default();
     let api = Api::new(options, &options.config.spec.api.local_url());
     let check = Check { options, begun, api, objects: Objects::new(options.limit), outcomes };
     let ended = tokio::select! {
@@ -105,7 +106,8 @@ impl Check<'_> {
             );
             self.outcomes.add(Probe::Pod, "", Err(fault));
         }
-        let (controllers, nodes) = (self.controllers().await, self.choose(nodes));
+        let controllers = self.controllers().await;
+        let nodes = self.choose(nodes);
         let mut servers = Vec::new();
         if written.is_ok() && !nodes.is_empty() {
             servers = join(self.start_servers(&nodes), self.admit()).await.0;

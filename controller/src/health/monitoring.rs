@@ -78,7 +78,8 @@ impl MetricsPort {
     pub async fn run(self) {
         let connections = PerAddress::new(CONNECTIONS_OF_ADDRESS_MAX);
         let serve = |(stream, client): (TcpStream, SocketAddr)| {
-            let (counted, service) = (connections.count(client.ip()), Arc::clone(&self.service));
+            let counted = connections.count(client.ip());
+            let service = Arc::clone(&self.service);
             async move {
                 let Some(_counted) = counted else { return };
                 let served = timeout(SERVED_WITHIN, service.serve(stream)).await;

@@ -110,7 +110,8 @@ pub async fn write(options: &Options, output: &mut dyn Write) -> io::Result<()> 
 
 impl Bundle<'_> {
     async fn add_commands(&mut self) -> io::Result<()> {
-        let (paths, k0s) = (&self.options.paths, executables::installed_file()?);
+        let paths = &self.options.paths;
+        let k0s = executables::installed_file()?;
         let own = |words: &str, flags: usize| {
             let mut command = Command::new(&k0s);
             command.args(words.split(' '));
@@ -152,7 +153,8 @@ impl Bundle<'_> {
     }
 
     fn add_files(&mut self) -> io::Result<()> {
-        let (paths, _bar) = (&self.options.paths, progress::waiting("collecting logs"));
+        let paths = &self.options.paths;
+        let _bar = progress::waiting("collecting logs");
         for file in FILES.map(Path::new) {
             self.add(&format!("host/{}", file_name(file)), &tail(file, FILE_BYTES_MAX))?;
         }
@@ -201,7 +203,8 @@ impl Bundle<'_> {
     }
 
     fn add(&mut self, name: &str, text: &str) -> io::Result<()> {
-        let (text, mut header) = (self.redactor.in_text(text), tar::Header::new_gnu());
+        let text = self.redactor.in_text(text);
+        let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
         header.set_mtime(jiff::Timestamp::now().as_second().unsigned_abs());
@@ -237,7 +240,8 @@ fn file_name(path: &Path) -> String {
 /// The last whole lines of a file, or the error.
 fn tail(path: &Path, bytes_max: u64) -> String {
     let read = || {
-        let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+        let mut file = File::open(path)?;
+        let mut bytes = Vec::new();
         let skipped = file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(bytes_max)))?;
         file.take(bytes_max).read_to_end(&mut bytes)?;
         let text = text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
@@ -250,7 +254,8 @@ fn tail(path: &Path, bytes_max: u64) -> String {
 
 /// Standard output and standard error, in the order in which they were written.
 async fn output_of(mut command: Command) -> io::Result<String> {
-    let ((reader, writer), mut bytes) = (io::pipe()?, Vec::new());
+    let (reader, writer) = io::pipe()?;
+    let mut bytes = Vec::new();
     let _child =
         command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).kill_on_drop(true).spawn()?;
     // It has the writing ends.

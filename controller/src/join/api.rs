@@ -125,7 +125,8 @@ impl JoinApi {
     pub async fn run(self) {
         let connections = PerAddress::new(CONNECTIONS_OF_ADDRESS_MAX);
         let serve = |(stream, client): (TcpStream, SocketAddr)| {
-            let (counted, service) = (connections.count(client.ip()), Arc::clone(&self.service));
+            let counted = connections.count(client.ip());
+            let service = Arc::clone(&self.service);
             async move {
                 let Some(_counted) = counted else { return };
                 let served = tokio::time::timeout(SERVED_WITHIN, service.serve(stream, client)).await;

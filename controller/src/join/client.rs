@@ -172,7 +172,8 @@ impl Api<'_> {
             return Ok(());
         }
         let direction = if ahead > 0 { "ahead of" } else { "behind" };
-        let (server, seconds) = (self.token.server.clone(), ahead.unsigned_abs());
+        let server = self.token.server.clone();
+        let seconds = ahead.unsigned_abs();
         Err(JoinError::Skew { server, seconds, direction })
     }
 
@@ -181,8 +182,10 @@ impl Api<'_> {
         request: impl Fn() -> Builder,
         body: Bytes,
     ) -> Result<T, JoinError> {
-        let (mut deadline, mut retry) = (Instant::now() + JOINED_WITHIN, RETRY);
-        let (mut logged, mut refusal) = (String::new(), None);
+        let mut deadline = Instant::now() + JOINED_WITHIN;
+        let mut retry = RETRY;
+        let mut logged = String::new();
+        let mut refusal = None;
         loop {
             let last = match self.ask_once(request(), body.clone()).await {
                 Ok(answer) => return Ok(answer),
@@ -280,7 +283,8 @@ mod tests {
         let bootstrap = BootstrapToken::generate();
         let token = JoinToken { role: Role::Controller, server, ca_certificate, bootstrap };
         let api = Api::new(&token).unwrap();
-        let (now, far) = (OffsetDateTime::now_utc().unix_timestamp(), BACKDATED.as_secs() as i64 + 60);
+        let now = OffsetDateTime::now_utc().unix_timestamp();
+        let far = BACKDATED.as_secs() as i64 + 60;
         assert!(api.check_clock(now).is_ok());
         for (there, wanted) in [(now - far, "ahead of"), (now + far, "behind")] {
             let Err(JoinError::Skew { direction, .. }) = api.check_clock(there) else {

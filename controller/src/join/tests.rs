@@ -60,7 +60,8 @@ impl Running {
         };
         let Running { pki_dir, storage, members } = self;
         let address = Some(Ipv4Addr::LOCALHOST.into());
-        let (client, elections) = (Box::new(client), Default::default());
+        let client = Box::new(client);
+        let elections = Default::default();
         let settings = Settings { address, port, pki_dir, client, storage, members, elections };
         tokio::spawn(JoinApi::bind(settings).await.unwrap().run());
         JoinToken {
@@ -111,8 +112,8 @@ async fn a_join_that_cannot_succeed_ends_with_advice() {
 /// The token with a load balancer that loses every second connection.
 async fn beside_a_dead_backend(token: JoinToken) -> JoinToken {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, backend) =
-        (listener.local_addr().unwrap().port(), token.server.replace("https://localhost", "127.0.0.1"));
+    let port = listener.local_addr().unwrap().port();
+    let backend = token.server.replace("https://localhost", "127.0.0.1");
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let mut server = tokio::net::TcpStream::connect(&backend).await.unwrap();

@@ -73,7 +73,8 @@ fn admits(secret: &Secret, token: &BootstrapToken, now: OffsetDateTime) -> bool 
     let expiration = field(secret, EXPIRATION);
     let is_over = !expiration.is_empty()
         && OffsetDateTime::parse(expiration, &Rfc3339).map_or(true, |expiration| expiration <= now);
-    let (known, shown) = (field(secret, SECRET).as_bytes(), token.secret().as_bytes());
+    let known = field(secret, SECRET).as_bytes();
+    let shown = token.secret().as_bytes();
     let is_known = verify_slices_are_equal(known, shown).is_ok();
     secret.type_.as_deref() == Some(SECRET_TYPE)
         && is_known

@@ -127,8 +127,9 @@ impl Driver {
         let [rounds, ended, failures] =
             [&self.rounds, &self.steps, &self.failures].map(|counter| counter.with_label_values(&[name]));
         let mut steps = Steps::new(ended, failures.clone());
-        let (mut observing, mut problems, mut has_news) =
-            (Streak::new(subject, RETRY), BTreeMap::new(), true);
+        let mut observing = Streak::new(subject, RETRY);
+        let mut problems = BTreeMap::new();
+        let mut has_news = true;
         watches.begin().await;
         loop {
             let begun = Instant::now();
@@ -187,7 +188,8 @@ async fn next_round(
     mut due: Option<Instant>,
     earliest: Instant,
 ) -> bool {
-    let (mut has_changed, mut makes_up) = (false, false);
+    let mut has_changed = false;
+    let mut makes_up = false;
     loop {
         let at = due.into_iter().chain(steps.next_retry()).min();
         tokio::select! {

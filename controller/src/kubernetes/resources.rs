@@ -77,7 +77,9 @@ impl<K: Kind> Object<K> {
     }
 
     pub fn definition() -> CustomResourceDefinition {
-        let (kind, (group, version), plural) = (K::NAME, K::API, Self::plural(&()));
+        let kind = K::NAME;
+        let (group, version) = K::API;
+        let plural = Self::plural(&());
         let sections = [("spec", schema::<K::Spec>()), ("status", schema::<K::Status>())];
         let sections: Value = sections.into_iter().filter(|(_, schema)| schema["type"] == "object").collect();
         let columns =

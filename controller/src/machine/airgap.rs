@@ -65,7 +65,8 @@ pub enum AirgapError {
 
 /// The images that a cluster with this configuration runs; with `all` also those of parts that it has turned off.
 pub(crate) fn images(config: &K0sConfig, all: bool) -> BTreeSet<String> {
-    let (images, network) = (&config.spec.images, &config.spec.network);
+    let images = &config.spec.images;
+    let network = &config.spec.network;
     let has_kube_router = all || network.provider == Provider::KubeRouter;
     let has_calico = all || network.provider == Provider::Calico;
     let used = [
@@ -143,7 +144,8 @@ struct Containerd {
 
 impl Containerd {
     fn start(search: &SearchPath) -> Result<Containerd, AirgapError> {
-        let (program, ctr) = (search.find("containerd")?, search.find("ctr")?);
+        let program = search.find("containerd")?;
+        let ctr = search.find("ctr")?;
         let directory = tempfile::Builder::new()
             .prefix("k0s-airgap-")
             .permissions(fs::Permissions::from_mode(0o700))

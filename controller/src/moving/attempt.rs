@@ -69,7 +69,8 @@ pub async fn take_part(
 impl Attempt<'_> {
     async fn run(&self, ca: Option<[String; 2]>, socket: &mut Socket, new: &mut NewStore) -> Result<()> {
         let Attempt { team, board, site, old, target } = self;
-        let (record, datastore) = (team.record, target.datastore(&site.spec.storage, &site.paths)?);
+        let record = team.record;
+        let datastore = target.datastore(&site.spec.storage, &site.paths)?;
         team.until(|all| all.contains_key(&team.name).then_some(())).await;
         let size = checks::run(team, site, old.channel(), &datastore).await?;
         if record.is_dry_run {
@@ -131,7 +132,8 @@ impl Attempt<'_> {
         new: &'n mut NewStore,
         limit: Duration,
     ) -> Result<&'n Store> {
-        let (Attempt { team, site, target, .. }, record) = (self, self.team.record);
+        let Attempt { team, site, target, .. } = self;
+        let record = self.team.record;
         team.meet(Step::Copied).await;
         let Datastore::Raft { peer_address, .. } = datastore else {
             // Opening would make a store in another database of the same name.
@@ -161,7 +163,8 @@ impl Attempt<'_> {
     }
 
     async fn lead(&self, store: &Store, socket: &mut Socket, size: u64, limit: Duration) -> Result<()> {
-        let (Attempt { team, board, .. }, record) = (self, self.team.record);
+        let Attempt { team, board, .. } = self;
+        let record = self.team.record;
         let (own, members) = store.own().expect("it is ours");
         let mirror = Mirror::new(self.old.channel(), store.channel(), own).await?;
         let caught_up = || {
@@ -217,7 +220,8 @@ impl Attempt<'_> {
 
     /// From here on, a restart must find out whether the switch has happened.
     async fn get_ready(&self, store: &Store) -> Result<()> {
-        let (MoveRecord { id, peer_port, .. }, paths) = (self.team.record, &self.site.paths);
+        let MoveRecord { id, peer_port, .. } = self.team.record;
+        let paths = &self.site.paths;
         let (own, _) = store.own().expect("it is ours");
         own.read(Freshness::Linearizable).await.context("the new store does not answer")?;
         let old_file = match self.site.datastore()? {

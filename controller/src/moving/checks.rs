@@ -41,7 +41,8 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
         .map_err(failed)?
         .into_inner();
     ensure!(status.errors.is_empty(), "the datastore reports {}: see `k0s status`", status.errors.join(", "));
-    let (size, database) = (status.db_size.unsigned_abs(), database(target));
+    let size = status.db_size.unsigned_abs();
+    let database = database(target);
     disk(paths, size * (u64::from(team.leads()) + u64::from(database.is_none())))?;
     if let Some(database) = database {
         ensure!(!site.is_sole, "--sole-controller needs raft or SQLite: restart it without that flag");
@@ -58,7 +59,8 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
         users.map_err(failed).context("a snapshot and the fence need etcd's role root")?;
         only_tenant(&old.into(), &external).await?;
     }
-    let (port, mut listener) = (team.record.peer_port, None);
+    let port = team.record.peer_port;
+    let mut listener = None;
     if let Datastore::Raft { peer_address, .. } = target {
         let bound = TcpListener::bind((peer_address.as_str(), port)).await;
         listener = Some(bound.with_context(|| {
@@ -87,7 +89,8 @@ fn disk(paths: &Paths, bytes: u64) -> Result<()> {
     let directory =
         Some(paths.database_dir()).filter(|directory| directory.exists()).unwrap_or(paths.data_dir.clone());
     let found = rustix::fs::statvfs(&directory)?;
-    let (free, needed) = (found.f_bavail * found.f_frsize, bytes + SPARE_BYTES);
+    let free = found.f_bavail * found.f_frsize;
+    let needed = bytes + SPARE_BYTES;
     ensure!(
         bytes == 0 || free >= needed,
         "{} has {} MiB free, and the move needs {} MiB: make room",

@@ -61,7 +61,8 @@ impl NewStore {
     pub async fn download(&self, team: &Team<'_>, site: &Site, old: Channel, size: u64) -> Result<Snapshot> {
         let directory = files::of_copy(&site.paths)?.database_dir();
         let unwritable = || format!("cannot write a snapshot to {}", directory.display());
-        let (mut file, mut bytes) = (tempfile::tempfile_in(&directory).with_context(unwritable)?, 0);
+        let mut file = tempfile::tempfile_in(&directory).with_context(unwritable)?;
+        let mut bytes = 0;
         let progress = team.progress("taking a snapshot", size);
         let mut client = MaintenanceClient::new(old).max_decoding_message_size(usize::MAX);
         let replies = within(PIECE_WITHIN, "no snapshot began", client.snapshot(SnapshotRequest {}))
@@ -97,8 +98,8 @@ impl NewStore {
         let place = if let Origin::Group(place) = &origin { Some(place.clone()) } else { None };
         let endpoint =
             store::endpoint(&in_use, &site.options(place, in_use.health.clone()), &data, peer_port)?;
-        let (config, paths) =
-            (Config { endpoint: endpoint.clone(), ..site.base.clone() }, site.paths.clone());
+        let config = Config { endpoint: endpoint.clone(), ..site.base.clone() };
+        let paths = site.paths.clone();
         self.opening = Some(tokio::spawn(async move {
             if let Origin::Snapshot(snapshot) = origin {
                 let how = Restore { trailer: TrailerPolicy::Required, bump_revision: 0, keeps_alarms: false };

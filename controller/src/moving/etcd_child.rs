@@ -19,7 +19,8 @@ const CLIENT_URL: &str = "https://127.0.0.1:2379";
 
 /// Issues its certificate, and returns the component and its address for clients.
 pub fn prepare(paths: &Paths, spec: &ClusterSpec) -> Result<(ComponentSpec, Etcd)> {
-    let (settings, data) = (&spec.storage.etcd, paths.etcd_dir());
+    let settings = &spec.storage.etcd;
+    let data = paths.etcd_dir();
     let found = data.metadata().with_context(|| format!("cannot read {}", data.display()))?;
     let user = (found.uid() != rustix::process::geteuid().as_raw()).then(|| User {
         uid: found.uid(),

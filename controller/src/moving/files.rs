@@ -70,8 +70,10 @@ pub(super) fn of_store(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
 /// Puts the new store in the place of the old one, if a switch is decided. Neither may have files open. It can be repeated after a crash.
 pub fn complete_switch(paths: &Paths) -> Result<()> {
     let Some(switch) = Moves::read(paths)?.switch.filter(|switch| switch.is_decided) else { return Ok(()) };
-    let (directory, etcd_dir) = (paths.database_dir(), paths.etcd_dir());
-    let (incoming, arrived) = (directory.join(INCOMING), directory.join(ARRIVED));
+    let directory = paths.database_dir();
+    let etcd_dir = paths.etcd_dir();
+    let incoming = directory.join(INCOMING);
+    let arrived = directory.join(ARRIVED);
     if incoming.exists() {
         EtcdDir::retire(&etcd_dir).map_err(FileError::on("retire the etcd in", &etcd_dir))?;
         if let Some(file) = &switch.old_file {

@@ -106,8 +106,8 @@ impl<'a> Mirror<'a> {
         let revisions = || changes.chunk_by(|one, next| one.1.mod_revision == next.1.mod_revision);
         let replies = self.write(revisions().map(transaction).collect()).await?;
         for (mut reply, changes) in replies.into_iter().zip(revisions()) {
-            let (old, new) =
-                (changes[0].1.mod_revision, reply.header_mut().map_or(0, |header| header.revision));
+            let old = changes[0].1.mod_revision;
+            let new = reply.header_mut().map_or(0, |header| header.revision);
             ensure!(
                 old == new,
                 "revision {old} of the old store became {new} in the new one: does another program write there?"
@@ -138,7 +138,8 @@ impl<'a> Mirror<'a> {
     /// Runs beside `follow`.
     pub async fn caught_up(&self) -> Result<()> {
         loop {
-            let (newest, asked) = (answer(self.old.revision()).await??, Instant::now());
+            let newest = answer(self.old.revision()).await??;
+            let asked = Instant::now();
             while self.store.view().revision < newest {
                 sleep(LOOK_EVERY).await;
             }
@@ -151,9 +152,11 @@ impl<'a> Mirror<'a> {
     /// Compares all keys with their values, revisions, versions and leases. Runs beside `follow`: each page is read at the newest revision
     /// that both stores have.
     pub async fn compare(&self, progress: impl Fn(u64)) -> Result<()> {
-        let (mut next, mut done) = (Some(Bytes::from_static(b"\0")), 0);
+        let mut next = Some(Bytes::from_static(b"\0"));
+        let mut done = 0;
         while let Some(key) = next.take() {
-            let (view, mut bytes) = (self.store.view(), 0);
+            let view = self.store.view();
+            let mut bytes = 0;
             view.walk(KeyRange::new(&key, b"\0").span(), view.revision, |key, version| {
                 next = (bytes > PAGE_BYTES_MAX).then(|| Bytes::copy_from_slice(key));
                 bytes += key.len() + version.value_len as usize;
@@ -174,7 +177,8 @@ impl<'a> Mirror<'a> {
     }
 
     async fn compare_range(&self, request: RangeRequest) -> Result<()> {
-        let (mut old, mut new) = (self.old.keys(), self.new.keys());
+        let mut old = self.old.keys();
+        let mut new = self.new.keys();
         let (old, new) =
             match answer(futures::future::try_join(old.range(request.clone()), new.range(request))).await? {
                 Ok((old, new)) => (old.into_inner(), new.into_inner()),
@@ -198,10 +202,12 @@ impl<'a> Mirror<'a> {
 
     /// Fails if a key was written after a revision at which all clients were held. That writer would not follow the switch.
     pub async fn refuse_writers(&self, mut revision: i64) -> Result<()> {
-        let (newest, mut replies) = (self.old.revision().await?, self.old.watch(revision + 1).await?);
+        let newest = self.old.revision().await?;
+        let mut replies = self.old.watch(revision + 1).await?;
         while revision < newest {
             for event in replies.message().await.map_err(failed)?.context("the watch has ended")?.events {
-                let (kind, pair) = (event.r#type(), event.kv.unwrap_or_default());
+                let kind = event.r#type();
+                let pair = event.kv.unwrap_or_default();
                 let key = String::from_utf8_lossy(&pair.key);
                 ensure!(
                     kind == EventType::Delete || key.starts_with(move_record::KEY),
@@ -243,7 +249,8 @@ impl<'a> Mirror<'a> {
 fn transaction(changes: &[(EventType, KeyValue)]) -> Command {
     let operation = |(kind, KeyValue { key, value, lease, .. }): &(EventType, KeyValue)| {
         // A slice would keep the whole reply in the store's cache.
-        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        let key = Bytes::copy_from_slice(key);
+        let value = Bytes::copy_from_slice(value);
         let request = match kind {
             EventType::Put => {
                 Request::RequestPut(PutRequest { key, value, lease: *lease, ..PutRequest::default() })

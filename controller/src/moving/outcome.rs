@@ -90,7 +90,8 @@ impl Keeper {
     }
 
     async fn wait_for_turn(&self, board: &Board) {
-        let (own, begun) = (self.site.name(), Instant::now());
+        let own = self.site.name();
+        let begun = Instant::now();
         loop {
             let reports = until_ok(|| board.read()).await.reports;
             let mut earlier = reports.range(..own.clone());
@@ -124,12 +125,14 @@ impl Keeper {
 /// At a start: waits for the outcome of a switch that was in flight.
 pub async fn recover(site: &mut Site, etcd: &mut Group) -> Result<()> {
     let Some(switch) = Moves::read(&site.paths)?.switch else { return Ok(()) };
-    let (mut new, mut old) = (NewStore::default(), None);
+    let mut new = NewStore::default();
+    let mut old = None;
     let failed = |error: anyhow::Error| tracing::warn!("{}", with_causes(&*error));
     if let Datastore::Raft { .. } = switch.target.datastore(&site.spec.storage, &site.paths)? {
         new.open(site, &switch.target, switch.peer_port, Origin::Existing).await.map_err(failed).ok();
     }
-    let (reason, was_local) = (format!("{} has restarted meanwhile", site.name()), site.is_local()?);
+    let reason = format!("{} has restarted meanwhile", site.name());
+    let was_local = site.is_local()?;
     // A server may be gone for good, so only that is opened while the new store is asked.
     if was_local {
         old = Some(site.open(None, SqlHealth::default(), etcd).await?);
@@ -198,7 +201,8 @@ async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
     let is_used = |record: &MoveRecord| {
         record.from == switch.cluster_id || record.id == switch.id && record.state == MoveState::Arrived
     };
-    let (waiting, begun) = (Reporter::new("datastore"), Instant::now());
+    let waiting = Reporter::new("datastore");
+    let begun = Instant::now();
     loop {
         if begun.elapsed() > SHOWN_AFTER {
             waiting.report(
@@ -221,7 +225,8 @@ async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
 
 /// Records that the new store is in use, in one write.
 fn decide(site: &mut Site, switch: Switch) -> Result<()> {
-    let (old, place) = (site.datastore()?, site.place()?);
+    let old = site.datastore()?;
+    let place = site.place()?;
     let old_database = database(&old).map(|_| Target::of(StorageType::Kine, site.spec.storage.kine.as_ref()));
     site.spec.storage = switch.target.applied_to(&site.spec.storage);
     if matches!(old, Datastore::ExternalEtcd(_)) {

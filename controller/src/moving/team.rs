@@ -32,8 +32,10 @@ impl Team<'_> {
 
     /// Fails when the move has ended, or a controller is silent.
     pub async fn exchange(&self, board: &Board) -> Result<Infallible> {
-        let (begun, expected) = (Instant::now(), &self.record.controllers);
-        let (mut written, mut heard) = (None::<(Report, Instant)>, BTreeMap::new());
+        let begun = Instant::now();
+        let expected = &self.record.controllers;
+        let mut written = None::<(Report, Instant)>;
+        let mut heard = BTreeMap::new();
         loop {
             let seen = board.read().await?;
             ensure!(

@@ -73,7 +73,8 @@ impl Rollout {
             ..ObjectMeta::default()
         };
         let data = Some([(KEY.to_owned(), serde_json::json!(self).to_string())].into());
-        let (api, object) = (Rollout::api(client), ConfigMap { metadata, data, ..ConfigMap::default() });
+        let api = Rollout::api(client);
+        let object = ConfigMap { metadata, data, ..ConfigMap::default() };
         match self.resource_version {
             Some(_) => api.replace(NAME, &PostParams::default(), &object).await.map(drop),
             None => api.create(&PostParams::default(), &object).await.map(drop),

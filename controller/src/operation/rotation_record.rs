@@ -226,7 +226,8 @@ mod tests {
     #[test]
     fn a_controller_catches_up_unless_it_was_off_from_before_the_start_until_the_drop() {
         let key = || rcgen::KeyPair::generate().unwrap().serialize_pem();
-        let (old, new) = (key(), Successor { public: String::new(), key: key(), bridge: String::new() });
+        let old = key();
+        let new = Successor { public: String::new(), key: key(), bridge: String::new() };
         let [early, late, too_late] = [(); 3].map(|()| {
             let dir = tempfile::tempdir().unwrap();
             ["ca.key", "sa.key"].iter().for_each(|name| fs::write(dir.path().join(name), &old).unwrap());

@@ -165,7 +165,8 @@ impl AuthorityFile {
             }
         };
         if authority.not_after() < now + END_ANNOUNCED {
-            let (path, end) = (files.certificate.display(), authority.not_after());
+            let path = files.certificate.display();
+            let end = authority.not_after();
             tracing::warn!(
                 "the CA {path} expires on {end}; replace it before then with `k0s certificate rotate --ca`"
             );
@@ -219,7 +220,8 @@ pub fn problems(dir: &Path) -> Vec<String> {
         .chain(of_datastore)
         .map(|AuthorityFile { name, .. }| (name, text(&format!("{name}.crt")), text(&format!("{name}.key"))))
         .collect();
-    let (account_key, account_public) = (text(SERVICE_ACCOUNT_KEY), text(SERVICE_ACCOUNT_PUBLIC_KEY));
+    let account_key = text(SERVICE_ACCOUNT_KEY);
+    let account_public = text(SERVICE_ACCOUNT_PUBLIC_KEY);
     for (name, certificate, key) in pairs {
         if let (Some(certificate), Some(key)) = (certificate, key)
             && let Err(error) = certificate::read_authority(&CertifiedKey { certificate, key })

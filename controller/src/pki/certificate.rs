@@ -273,8 +273,8 @@ pub(super) mod tests {
 
     /// Returns true if `ca` signed the leaf and the key belongs to it.
     pub fn is_valid(leaf: &CertifiedKey, ca: &CertifiedKey) -> bool {
-        let (leaf_der, ca_der) =
-            (certificate_der(&leaf.certificate).unwrap(), certificate_der(&ca.certificate).unwrap());
+        let leaf_der = certificate_der(&leaf.certificate).unwrap();
+        let ca_der = certificate_der(&ca.certificate).unwrap();
         let (_, certificate) = X509Certificate::from_der(&leaf_der).unwrap();
         let (_, ca) = X509Certificate::from_der(&ca_der).unwrap();
         certificate.issuer().as_raw() == ca.subject().as_raw()

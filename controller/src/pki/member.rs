@@ -24,7 +24,8 @@ pub fn request(etcd: &Etcd) -> PeerRequest {
 
 /// The members' CA that this controller has, or else a new one. Writes nothing.
 pub fn authority(dir: &Path, etcd: &Etcd) -> Result<Authority, PkiError> {
-    let (files, now) = (PairFiles::new(dir, CA), OffsetDateTime::now_utc());
+    let files = PairFiles::new(dir, CA);
+    let now = OffsetDateTime::now_utc();
     match (read(&files.certificate)?, read(&files.key)?) {
         (Some(certificate), Some(key)) => {
             Authority::load(CertifiedKey { certificate, key }, now).map_err(|error| files.unusable(error))

@@ -30,7 +30,8 @@ impl Seal {
     }
 
     pub fn close(&self, document: &impl Serialize) -> io::Result<Vec<u8>> {
-        let (nonce, mut text) = (rand::random::<[u8; NONCE_LEN]>(), serde_json::to_vec(document)?);
+        let nonce = rand::random::<[u8; NONCE_LEN]>();
+        let mut text = serde_json::to_vec(document)?;
         self.key()
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut text)
             .map_err(io::Error::other)?;
@@ -40,7 +41,8 @@ impl Seal {
     /// `None` if it was sealed with another key, or was changed.
     pub fn open<T: DeserializeOwned>(&self, sealed: &[u8]) -> Option<T> {
         let (nonce, text) = sealed.strip_prefix(self.format)?.split_first_chunk()?;
-        let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), text.to_vec());
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let mut text = text.to_vec();
         serde_json::from_slice(self.key().open_in_place(nonce, Aad::empty(), &mut text).ok()?).ok()
     }
 

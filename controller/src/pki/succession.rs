@@ -130,8 +130,8 @@ impl Successor {
     /// The user's CA. The chain may be in any order. Only the cluster's CA keeps it: any certificate of the same root would otherwise be a
     /// member of the datastore, or a front proxy.
     pub fn given(kind: Key, files: &CertifiedKey, now: OffsetDateTime) -> Result<Successor, Unfit> {
-        let (all, key) =
-            (certificates(&files.certificate), certificate::read_key(&files.key)?.subject_public_key_info());
+        let all = certificates(&files.certificate);
+        let key = certificate::read_key(&files.key)?.subject_public_key_info();
         let mut rest = parsed(&all)?;
         if rest.is_empty() || rest.len() != files.certificate.matches("BEGIN CERTIFICATE").count() {
             return Err(CertificateError::NotACertificate.into());
@@ -150,8 +150,8 @@ impl Successor {
             return Err(Unfit::Foreign(foreign.subject().to_string()));
         }
         for link in &chain {
-            let (from, to) =
-                (link.validity().not_before.to_datetime(), link.validity().not_after.to_datetime());
+            let from = link.validity().not_before.to_datetime();
+            let to = link.validity().not_after.to_datetime();
             if !(from..to).contains(&now) {
                 return Err(Unfit::Time { subject: link.subject().to_string(), from, to });
             }
@@ -175,8 +175,10 @@ impl Successor {
         old: &Authority,
         now: OffsetDateTime,
     ) -> Result<Option<Caveat>, CertificateError> {
-        let (trusted, chain) = (certificates(&old.pem.certificate), certificates(&self.public));
-        let (trusted, chain) = (parsed(&trusted)?, parsed(&chain)?);
+        let trusted = certificates(&old.pem.certificate);
+        let chain = certificates(&self.public);
+        let trusted = parsed(&trusted)?;
+        let chain = parsed(&chain)?;
         let (Some(before), Some(new)) = (trusted.first(), chain.first()) else {
             return Err(CertificateError::NotACertificate);
         };
@@ -265,11 +267,10 @@ mod tests {
     }
 
     fn accepts(trusted: &str, sent: &str, now: OffsetDateTime) -> Option<()> {
-        let (roots, sent) = (tls_setup::roots(certificates(trusted)).ok()?, certificates(sent));
-        let (leaf, now) = (
-            ParsedCertificate::try_from(sent.first()?).ok()?,
-            Duration::from_secs(now.unix_timestamp().try_into().ok()?),
-        );
+        let roots = tls_setup::roots(certificates(trusted)).ok()?;
+        let sent = certificates(sent);
+        let leaf = ParsedCertificate::try_from(sent.first()?).ok()?;
+        let now = Duration::from_secs(now.unix_timestamp().try_into().ok()?);
         let algorithms = tls_setup::provider().signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(
             &leaf,
@@ -287,7 +288,8 @@ mod tests {
 
     /// With its chain.
     fn ca(name: &str, parent: Option<&CertifiedKey>, change: fn(&mut CertificateParams)) -> CertifiedKey {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::default();
+        let key = KeyPair::generate().unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         params
             .distinguished_name
@@ -330,7 +332,8 @@ mod tests {
 
     #[test]
     fn a_ca_that_would_not_work_is_refused() {
-        let (sound, other) = (ca("sound", None, |_| {}), ca("other", None, |_| {}));
+        let sound = ca("sound", None, |_| {});
+        let other = ca("other", None, |_| {});
         let ended = ca("ended", None, |params| params.not_after = now() - time::Duration::DAY);
         let narrow = ca("narrow", None, |params| {
             let permitted_subtrees = vec![GeneralSubtree::DnsName("example.com".to_owned())];

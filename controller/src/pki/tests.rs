@@ -93,7 +93,8 @@ fn every_start_renews_the_certificates_and_keeps_keys_and_authorities() {
     complete(dir.path());
     // A restart in the seventh month. Without a renewal the cluster would end in the twelfth.
     let later = now() + 30 * 24 * HOUR * 7;
-    let (ca, server) = (pair(dir.path(), "ca"), pair(dir.path(), "server"));
+    let ca = pair(dir.path(), "ca");
+    let server = pair(dir.path(), "server");
     start_at(dir.path(), later).unwrap();
     for name in ["server", "admin", "ccm", "scheduler", "apiserver-kubelet-client", "front-proxy-client"] {
         assert_eq!(
@@ -209,7 +210,8 @@ fn no_ca_is_created_while_the_clock_is_wrong() {
 
 #[test]
 fn joining_controller_imports_all_authorities_and_never_creates_one() {
-    let (first, joining) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let first = tempfile::tempdir().unwrap();
+    let joining = tempfile::tempdir().unwrap();
     complete(first.path());
     let bundle = Bundle::read(first.path()).unwrap();
     let import = Authorities::Import(Box::new(bundle.clone()));

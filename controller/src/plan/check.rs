@@ -110,7 +110,8 @@ fn pod_ranges(config: &K0sConfig, args: &[String], findings: &mut Findings) {
             .filter_map(|range| range.trim().parse().ok())
             .collect()
     };
-    let (pods, services) = (ranges("cluster-cidr"), ranges("service-cluster-ip-range"));
+    let pods = ranges("cluster-cidr");
+    let services = ranges("service-cluster-ip-range");
     // As for kube-controller-manager, 0 is no value.
     let [single, ipv4, ipv6] = NODE_MASKS.map(|name| last_value(args, name).filter(|mask| *mask != "0"));
     let is_mixed = match pods.as_slice() {
@@ -135,7 +136,8 @@ fn pod_ranges(config: &K0sConfig, args: &[String], findings: &mut Findings) {
             None if range.is_ipv6() => (NODE_MASKS[2], ipv6.unwrap_or("64")),
             None => (NODE_MASKS[1], ipv4.unwrap_or("24")),
         };
-        let (first, bits) = (range.prefix(), range.prefix() + range.host_bits());
+        let first = range.prefix();
+        let bits = range.prefix() + range.host_bits();
         let last = if range.is_ipv6() { bits.min(first + NODE_BITS_MAX) } else { bits };
         if !mask.parse().is_ok_and(|mask: u8| (first..=last).contains(&mask)) {
             findings.errors.push(format!(

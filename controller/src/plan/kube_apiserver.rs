@@ -94,7 +94,8 @@ fn certificates_by_name(config: &K0sConfig, facts: &Facts, certificate: &str, ke
     names.push(format!("{service}.{}", network.cluster_domain));
     let addresses = network.api_service_addresses(config.spec.primary_address_family());
     names.extend(addresses.iter().map(ToString::to_string));
-    let (own_certificate, own_key) = (facts.paths.pki("server.crt"), facts.paths.pki("server.key"));
+    let own_certificate = facts.paths.pki("server.crt");
+    let own_key = facts.paths.pki("server.key");
     [
         format!("--tls-sni-cert-key={},{}:{}", own_certificate.display(), own_key.display(), names.join(",")),
         format!("--tls-sni-cert-key={certificate},{key}"),

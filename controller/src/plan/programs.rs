@@ -45,7 +45,8 @@ impl Program {
 
     /// Warning about a release that k0s does not know.
     pub fn doubt(&self) -> Option<String> {
-        let (file, own) = (self.file.display(), Kubernetes::default());
+        let file = self.file.display();
+        let own = Kubernetes::default();
         match self.release {
             None => Some(format!(
                 "{file} names no release of Kubernetes with --version: k0s takes it for {own}, and cannot check version skew"
@@ -60,7 +61,8 @@ impl Program {
 
     /// Warning about a client of kube-apiserver that Kubernetes' version skew policy does not allow.
     pub fn misfit(&self, name: &str, server: Kubernetes) -> Option<String> {
-        let (release, older_max) = (self.release?, if name == KUBELET { 3 } else { 1 });
+        let release = self.release?;
+        let older_max = if name == KUBELET { 3 } else { 1 };
         (release.minor > server.minor || server.minor - release.minor > older_max).then(|| {
             format!(
                 "{} is Kubernetes {release}, which an API server of {server} does not support, so it may wait for APIs that do not \
@@ -81,7 +83,8 @@ fn is_inside(paths: &Paths, name: &str) -> bool {
 
 /// Warnings about the programs of a control plane. `runs` says whether a component is enabled.
 pub async fn warnings(paths: &Paths, server: &Program, runs: impl Fn(&str) -> bool) -> Vec<String> {
-    let (mut warnings, search) = (Vec::from_iter(server.doubt()), SearchPath::of(paths));
+    let mut warnings = Vec::from_iter(server.doubt());
+    let search = SearchPath::of(paths);
     for name in
         [KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER].into_iter().filter(|name| runs(name))
     {

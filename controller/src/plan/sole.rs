@@ -20,7 +20,8 @@ const DEPENDENTS: [&str; 5] =
 
 /// The configuration with these settings.
 pub fn configured(config: &K0sConfig, disabled: &BTreeSet<Disableable>, kubernetes: Kubernetes) -> K0sConfig {
-    let (mut sole, api) = (config.clone(), &config.spec.api);
+    let mut sole = config.clone();
+    let api = &config.spec.api;
     if endpoint(config, disabled).is_some() {
         sole.spec.api.extra_args.insert(RECONCILER.to_owned(), "none".to_owned());
     }

@@ -194,7 +194,8 @@ fn custom_certificate_is_for_clients_from_outside() {
 
 #[test]
 fn renewed_kubeconfigs_restart_only_components_that_do_not_reload_them() {
-    let (before, after) = (plan(""), plan_with("", |facts| facts.renewals = 1));
+    let before = plan("");
+    let after = plan_with("", |facts| facts.renewals = 1);
     let is_kept =
         |name| component(&before, name).unwrap().starts_the_same_process(component(&after, name).unwrap());
     let kept = [KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER].map(is_kept);

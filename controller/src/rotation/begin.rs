@@ -222,7 +222,8 @@ fn check_arguments(kind: Key, spec: &ClusterSpec) -> Result<(), BeginError> {
             "service-account-private-key-file",
         ],
     };
-    let (api, manager) = (&spec.api, &spec.controller_manager);
+    let api = &spec.api;
+    let manager = &spec.controller_manager;
     for (section, extra, raw) in [
         ("api", &api.extra_args, &api.raw_args),
         ("controllerManager", &manager.extra_args, &manager.raw_args),

@@ -50,7 +50,8 @@ impl Source {
         paths: Paths,
         request: Request,
     ) -> Result<(Arc<Source>, Issued), PkiError> {
-        let (directory, now) = (paths.pki_dir(), OffsetDateTime::now_utc());
+        let directory = paths.pki_dir();
+        let now = OffsetDateTime::now_utc();
         Journal::complete(&directory)?;
         let signers = authorities.establish(&directory, &request, now)?;
         let issued = leaves::issue(&directory, &signers, &request, now)?;
@@ -77,12 +78,14 @@ impl Certificates {
         request: Request,
     ) -> Result<Certificates, PkiError> {
         let (source, issued) = blocking(move || Source::issue(&authorities, paths, request)).await?;
-        let (renewal, ca) = (Reporter::new("certificates"), Reporter::new("CA"));
+        let renewal = Reporter::new("certificates");
+        let ca = Reporter::new("CA");
         Ok(Certificates { source, issued, checked: Instant::now(), renewal, ca })
     }
 
     pub async fn change(&mut self, Change { record, new_leaves }: Change) -> Result<(), String> {
-        let (paths, request) = (self.source.paths.clone(), self.source.request.clone());
+        let paths = self.source.paths.clone();
+        let request = self.source.request.clone();
         let change = move || {
             record.apply(&paths.pki_dir())?;
             let (source, issued) = Source::issue(&Authorities::Create, paths, request)?;
@@ -98,7 +101,8 @@ impl Certificates {
         if peer.is_some() == self.source.request.peer.is_some() {
             return;
         }
-        let (paths, request) = (self.source.paths.clone(), Request { peer, ..self.source.request.clone() });
+        let paths = self.source.paths.clone();
+        let request = Request { peer, ..self.source.request.clone() };
         match blocking(move || Source::issue(&Authorities::Create, paths, request)).await {
             Ok(issued) => (self.source, self.issued) = issued,
             Err(error) => self.renewal.report(
@@ -153,7 +157,8 @@ impl Certificates {
         ];
         for (name, ca) in all.into_iter().filter_map(|(name, ca)| Some((name, ca?))) {
             let file = paths.pki(name);
-            let (shown, ends) = (file.display(), ca.not_after());
+            let shown = file.display();
+            let ends = ca.not_after();
             if std::fs::read_to_string(&file).is_ok_and(|text| text.trim() != ca.pem.certificate.trim()) {
                 return self.ca.report(
                     Severity::Warning,

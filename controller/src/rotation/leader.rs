@@ -88,9 +88,11 @@ impl Part for Certificates {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let (client, published) = (&self.cx.client, self.published.only()?.unwrap_or_default());
+        let client = &self.cx.client;
+        let published = self.published.only()?.unwrap_or_default();
         let (record, version) = self.store.read().await?;
-        let (cas, now) = (self.trusted(Key::Cluster)?, Timestamp::now().as_second());
+        let cas = self.trusted(Key::Cluster)?;
+        let now = Timestamp::now().as_second();
         let mut facts = Facts { record, version, cas, published, now, ..Facts::default() };
         if facts.record.phase == Phase::Done {
             facts.record.check_dropped(&self.cx.settings.paths.pki_dir())?;

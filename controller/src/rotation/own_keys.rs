@@ -63,7 +63,8 @@ pub enum Step {
 
 impl OwnKeys {
     pub fn new(paths: &Paths, spec: &ClusterSpec, name: &str) -> (OwnKeys, mpsc::Receiver<Order>) {
-        let (store, (orders, taken)) = (RotationStore::of(paths, spec), mpsc::channel(1));
+        let store = RotationStore::of(paths, spec);
+        let (orders, taken) = mpsc::channel(1);
         (
             OwnKeys {
                 store,
@@ -149,7 +150,8 @@ impl Part for OwnKeys {
         Facts { record, name, is_applied, has_journal, missed, now }: Facts,
         decision: &mut Decision<(Step, RotationRecord)>,
     ) {
-        let (phase, subject) = (record.phase, Subject::error("keys of this controller"));
+        let phase = record.phase;
+        let subject = Subject::error("keys of this controller");
         decision.again_after =
             Some(if matches!(phase, Phase::Waiting | Phase::Done) { IDLE_LOOK_EVERY } else { LOOK_EVERY });
         if let Some(reason) = missed.filter(|_| !has_journal) {
@@ -176,7 +178,8 @@ impl Part for OwnKeys {
     }
 
     async fn act(&self, (step, record): &(Step, RotationRecord)) -> Result<(), Failure> {
-        let (name, stage) = (&self.name, record.phase.stage());
+        let name = &self.name;
+        let stage = record.phase.stage();
         match step {
             Step::Apply => {
                 let (answer, answered) = oneshot::channel();

@@ -103,7 +103,8 @@ impl Part for SecretsKeys {
 
     fn decide(Facts { stored, has_file, loaded, waited }: Facts, decision: &mut Decision<(Change, Stored)>) {
         decision.again_after = Some(LOOK_EVERY);
-        let (keyring, revision) = (&stored.0, stored.1);
+        let keyring = &stored.0;
+        let revision = stored.1;
         let change = match loaded {
             _ if !has_file => Change::WriteFile,
             Loaded::Not(reason) if waited > RELOAD_WITHIN => {
@@ -119,7 +120,8 @@ impl Part for SecretsKeys {
     }
 
     async fn act(&self, (change, (keyring, revision)): &(Change, Stored)) -> Result<(), Failure> {
-        let (store, mut keyring) = (self.store().await?, keyring.clone());
+        let store = self.store().await?;
+        let mut keyring = keyring.clone();
         match change {
             Change::WriteFile => return Ok(store.write_file(&keyring, self.owner)?),
             Change::Note(noted) => {
@@ -160,7 +162,8 @@ impl SecretsKeys {
     }
 
     async fn loaded(&self, keyring: &Keyring) -> Result<Loaded, Failure> {
-        let (datastore, digest) = (&self.store().await?.datastore, digest(keyring));
+        let datastore = &self.store().await?.datastore;
+        let digest = digest(keyring);
         let noted = datastore.get(&note(self.roster.own())).await?.unwrap_or_default();
         if noted.value != digest {
             let request = Request::get("/metrics").body(Vec::new()).expect("the path is valid");

@@ -24,7 +24,8 @@ pub(crate) fn of_settings(options: &ControllerOptions) -> Findings {
     let mut findings = check::of_arguments(&options.config, &plan);
     findings.warnings.extend(ranges_with_own_address(options));
     findings.errors.extend(unknown_profile(options));
-    let (own, of_node) = (listeners(options, &plan), node_listeners(options));
+    let own = listeners(options, &plan);
+    let of_node = node_listeners(options);
     for (n, claim) in own.iter().enumerate() {
         findings.errors.extend(own[..n].iter().filter_map(|earlier| check::conflict(earlier, claim)));
         let conflicts = of_node.iter().filter_map(|other| check::conflict(claim, other));
@@ -40,7 +41,8 @@ pub(crate) fn of_settings(options: &ControllerOptions) -> Findings {
 
 /// Pods cannot reach machines whose addresses are in a range of the cluster.
 fn ranges_with_own_address(options: &ControllerOptions) -> Vec<String> {
-    let (spec, address) = (&options.config.spec, options.config.spec.api.address);
+    let spec = &options.config.spec;
+    let address = options.config.spec.api.address;
     let Ok(own) = format!("{address}/{}", if address.is_ipv6() { 128 } else { 32 }).parse::<Cidr>() else {
         return Vec::new();
     };
@@ -82,9 +84,11 @@ fn is_disabled(options: &ControllerOptions, name: &str) -> bool {
 
 /// The ports of the components and of this process.
 fn listeners(options: &ControllerOptions, plan: &Plan) -> Vec<PortClaim> {
-    let (api, mut claims) = (&options.config.spec.api, plan.ports.clone());
+    let api = &options.config.spec.api;
+    let mut claims = plan.ports.clone();
     if options.serves_join_api() {
-        let (address, port) = (api.only_bind_to_address.then_some(api.address), api.k0s_api_port.get());
+        let address = api.only_bind_to_address.then_some(api.address);
+        let port = api.k0s_api_port.get();
         claims.push(PortClaim {
             component: "the join API",
             address,
@@ -93,7 +97,8 @@ fn listeners(options: &ControllerOptions, plan: &Plan) -> Vec<PortClaim> {
         });
     }
     if let Datastore::Raft { peer_address, .. } = &options.datastore {
-        let (address, configured_by) = (peer_address.parse().ok(), "spec.storage.etcd.peerAddress");
+        let address = peer_address.parse().ok();
+        let configured_by = "spec.storage.etcd.peerAddress";
         claims.push(PortClaim { component: "the datastore", address, port: PEER_PORT, configured_by });
     }
     claims
@@ -101,7 +106,8 @@ fn listeners(options: &ControllerOptions, plan: &Plan) -> Vec<PortClaim> {
 
 /// The ports of a node, as far as the configuration determines them.
 fn node_listeners(options: &ControllerOptions) -> Vec<PortClaim> {
-    let (spec, loopback) = (&options.config.spec, Some(IpAddr::from(Ipv4Addr::LOCALHOST)));
+    let spec = &options.config.spec;
+    let loopback = Some(IpAddr::from(Ipv4Addr::LOCALHOST));
     let network = &spec.network;
     let mut claims = Vec::new();
     let mut add = |component, address, port, configured_by| {

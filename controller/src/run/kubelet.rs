@@ -36,8 +36,8 @@ impl Fitted {
             {
                 tracing::warn!("{warning}");
             }
-            let (is_ours, socket) =
-                (same_file(file, &file.with_file_name("k0s-decode")), config.paths.containerd_socket());
+            let is_ours = same_file(file, &file.with_file_name("k0s-decode"));
+            let socket = config.paths.containerd_socket();
             match release.unwrap_or_default().minor {
                 _ if is_ours || config.own_runtime.is_some() => {}
                 ..=FLAG_UNTIL_MINOR => drop(
@@ -82,10 +82,8 @@ struct SocketLink {
 
 impl SocketLink {
     fn new(socket: PathBuf, kubelet: &Path) -> SocketLink {
-        let (link, path) = (
-            SocketLink { socket, problem: Reporter::new("metrics of containers") },
-            Path::new(DEFAULT_CONTAINERD_SOCKET),
-        );
+        let link = SocketLink { socket, problem: Reporter::new("metrics of containers") };
+        let path = Path::new(DEFAULT_CONTAINERD_SOCKET);
         if link.socket != path
             && !link.exists()
             && let Err(error) =

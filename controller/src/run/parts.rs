@@ -25,8 +25,9 @@ pub fn table() -> impl Table {
 }
 
 fn runners(cx: &Context, fleet: &SharedFleet) -> Vec<Runner> {
-    let (settings, mut each, mut leader) =
-        (&cx.settings, Runner::default(), Runner::holder_of(leases::LEADER));
+    let settings = &cx.settings;
+    let mut each = Runner::default();
+    let mut leader = Runner::holder_of(leases::LEADER);
     let runs = |component| !settings.disables(component);
 
     each.add("definitions", definitions::Definitions::new, true);

@@ -31,7 +31,8 @@ pub(super) fn status_source(
         cluster_config: options.config.to_shown_document(),
         ..source.status
     };
-    let ([etcd, board], workers) = (groups.map(Group::board), worker.board());
+    let [etcd, board] = groups.map(Group::board);
+    let workers = worker.board();
     let components = Box::new(move || [etcd.snapshot(), board.snapshot(), workers.snapshot()].concat());
     let kubeconfig = options.worker.as_ref().map(|worker| worker.paths.kubelet_kubeconfig_in_use());
     let datastore = Box::new(move || {

@@ -48,7 +48,8 @@ struct Alone<'a> {
 
 /// Runs a worker until a signal asks it to stop. That is the only way to return without an error.
 pub(crate) async fn until_signal(options: &WorkerOptions) -> Result<(), NodeError> {
-    let (paths, is_repeatable) = (&options.role.paths, !matches!(options.token, Some(TokenSource::Stdin)));
+    let paths = &options.role.paths;
+    let is_repeatable = !matches!(options.token, Some(TokenSource::Stdin));
     guard::run(paths).await.map_err(RunError::Upgrade)?;
     let mut signals = Signals::listen().map_err(RunError::Signals)?;
     let lock = claim_directories(paths, is_repeatable)?;

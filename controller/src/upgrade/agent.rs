@@ -118,7 +118,9 @@ impl Part for Follower {
             decision.step(subject, Step::Forget);
             return;
         };
-        let (phase, id, within) = (signal.phase(), signal.id(), plan::limit(&signal));
+        let phase = signal.phase();
+        let id = signal.id();
+        let within = plan::limit(&signal);
         let record = record.map(|record| record.filter(|record| record.id.starts_with(&signal.order())));
         let step = match (phase, record) {
             (Some(Phase::Cordoning), _) => return,
@@ -200,7 +202,8 @@ impl Agent {
         api: &crate::config::Api,
         configuration: Option<String>,
     ) -> Agent {
-        let (own, api) = (paths.clone(), api.clone());
+        let own = paths.clone();
+        let api = api.clone();
         let connect: Connect = Arc::new(move || {
             Box::pin(std::future::ready(crate::kubernetes::api_client::admin(&own, &api).ok()))
         });
@@ -217,7 +220,8 @@ impl Agent {
     }
 
     pub fn of_node(options: &role::Options) -> Agent {
-        let (paths, kubeconfig) = (options.paths.clone(), options.paths.kubelet_kubeconfig_in_use());
+        let paths = options.paths.clone();
+        let kubeconfig = options.paths.kubelet_kubeconfig_in_use();
         let connect: Connect = Arc::new(move || {
             let kubeconfig = kubeconfig.clone();
             Box::pin(async move { role::api_client::of_file(&kubeconfig).await.ok() })
@@ -254,7 +258,8 @@ impl Agent {
         };
         let takes_k0s = self.takes_k0s;
         let new = |watches: &mut Watches| {
-            let (role, connect) = (self.role, Arc::clone(&self.connect));
+            let role = self.role;
+            let connect = Arc::clone(&self.connect);
             let signal = watches.reconnecting(
                 connect,
                 move |client| role.objects(&client),
@@ -370,7 +375,8 @@ impl Agent {
         let installed = guard::announced(&self.paths)
             .ok_or_else(|| failed("this k0s has read standard input, so it cannot restart"))?;
         tracing::info!("getting {} for the Plan {}", file.version, signal.plan_id);
-        let (fetcher, wanted) = (self.fetcher(signal).await, Agent::wanted(file, &self.paths)?);
+        let fetcher = self.fetcher(signal).await;
+        let wanted = Agent::wanted(file, &self.paths)?;
         let prepare = async {
             super::refuse_own_rotation(&self.paths)?;
             let upgrade =

@@ -76,8 +76,10 @@ impl Part for Pilot {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let (client, object) = (&self.cx.client, self.plans.get_opt(NAME).await?);
-        let (fleet, rollout) = (self.cx.fleet()?, Rollout::read(client).await?);
+        let client = &self.cx.client;
+        let object = self.plans.get_opt(NAME).await?;
+        let fleet = self.cx.fleet()?;
+        let rollout = Rollout::read(client).await?;
         let mut facts =
             Facts { fleet, rollout, time: Timestamp::now(), now: signal::now(), ..Facts::default() };
         let plan = object.as_ref().map(Plan::of);
@@ -128,7 +130,8 @@ impl Part for Pilot {
             Step::Examine(object, steps, to) => (object, checks::examine(&self.cx, object, steps, to).await?),
             Step::Conclude(object) => (object, checks::conclude(&self.cx, object).await?),
         };
-        let (attempt, mut last) = (Plan::of(object).attempt, self.objection.get());
+        let attempt = Plan::of(object).attempt;
+        let mut last = self.objection.get();
         let since =
             last.take().filter(|last| last.attempt == attempt).map_or_else(Instant::now, |last| last.since);
         *last = objection.map(|objection| Objected { attempt, since, objection });
@@ -145,8 +148,8 @@ impl Pilot {
     }
 
     fn recall(&self, plan: &Plan, status: &Status, facts: &mut Facts) {
-        let (states, mut seen) =
-            (Vec::from_iter(status.commands.iter().map(|command| command.state)), self.states.get());
+        let states = Vec::from_iter(status.commands.iter().map(|command| command.state));
+        let mut seen = self.states.get();
         seen.take_if(|last| (&last.0, &last.1) != (&plan.attempt, &states));
         facts.waited = seen.get_or_insert((plan.attempt.clone(), states, Instant::now())).2.elapsed();
         if let Some(Objected { since, objection: (state, reason), .. }) =
@@ -162,7 +165,9 @@ impl Pilot {
         running: Option<(&Plan, &Status, usize)>,
         wants_all: bool,
     ) -> kube::Result<BTreeMap<Id, Machine>> {
-        let (client, mut machines, mut in_turn) = (&self.cx.client, BTreeMap::new(), BTreeSet::new());
+        let client = &self.cx.client;
+        let mut machines = BTreeMap::new();
+        let mut in_turn = BTreeSet::new();
         for role in [Role::Controller, Role::Worker] {
             for machine in
                 targets::list(client, role, ListParams::default().labels(if wants_all { "" } else { OPEN }))
@@ -198,8 +203,8 @@ impl Pilot {
                 obstacle: None,
                 pods: None,
             });
-            let (platform, is_open) =
-                (targets::platform(&machine), machine.labels.is_some_and(|labels| labels.contains_key(OPEN)));
+            let platform = targets::platform(&machine);
+            let is_open = machine.labels.is_some_and(|labels| labels.contains_key(OPEN));
             (
                 id,
                 Machine {
@@ -216,8 +221,9 @@ impl Pilot {
 
     /// Holds come before the status that lets their machines begin, and the attempt after the status that is about it.
     async fn record(&self, PlanChange { object, status, marks }: &PlanChange) -> Result<(), Failure> {
-        let (plan, mut version, relays) =
-            (Plan::of(object), object.resource_version(), relay::urls(&self.cx)?);
+        let plan = Plan::of(object);
+        let mut version = object.resource_version();
+        let relays = relay::urls(&self.cx)?;
         let mut annotations: BTreeMap<_, _> =
             marks.iter().map(|mark| (mark.as_str(), &plan.attempt)).collect();
         if object.annotations().get(RELAYS).map_or("", String::as_str) != relays {
@@ -260,7 +266,8 @@ impl Pilot {
         id: &Id,
         (old, new): &(Option<Signal>, Signal),
     ) -> Result<(), Failure> {
-        let (client, (role, name)) = (&self.cx.client, id);
+        let client = &self.cx.client;
+        let (role, name) = id;
         let node = match role {
             Role::Controller => self.cx.fleet()?.0.get(id).and_then(|member| member.node.clone()),
             Role::Worker => Some(name.clone()),

@@ -136,7 +136,8 @@ impl Source {
     }
 
     async fn read_by(&self, route: &Route, token: Option<&str>) -> Result<Vec<u8>, DownloadError> {
-        let (mut pieces, mut content) = (self.open(route, token, SMALL_PATIENCE, false).await?.0, Vec::new());
+        let mut pieces = self.open(route, token, SMALL_PATIENCE, false).await?.0;
+        let mut content = Vec::new();
         while let Some(piece) = pieces.try_next().await? {
             content.extend_from_slice(&piece);
             if content.len() > SMALL_BYTES_MAX {
@@ -215,7 +216,9 @@ impl Source {
             .map_err(unwritable)?;
         let disk = rustix::fs::fstatvfs(&file).map_err(|error| unwritable(error.into()))?;
         let room = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(SPARE_BYTES);
-        let (bar, mut hash, mut written) = (progress::bytes("downloading", size), Sha256::new(), 0);
+        let bar = progress::bytes("downloading", size);
+        let mut hash = Sha256::new();
+        let mut written = 0;
         while let Some(piece) = pieces.try_next().await? {
             written += piece.len() as u64;
             if written.max(size.unwrap_or(0)) > room {
@@ -331,7 +334,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [from, signature, key, to] = ["k0s", "k0s.sig", "key", "to"].map(|name| dir.path().join(name));
         std::fs::write(&from, "new").unwrap();
-        let (source, right) = (Source::File(from), hex::encode_upper(Sha256::digest("new")));
+        let source = Source::File(from);
+        let right = hex::encode_upper(Sha256::digest("new"));
         let get = async |sha256: &str| {
             let result = verified(&source, Some(sha256), &key, &to).await.map_err(|error| error.to_string());
             assert_eq!(std::fs::read(&to).ok(), result.is_ok().then(|| b"new".to_vec()));

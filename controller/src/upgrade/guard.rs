@@ -163,7 +163,8 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut UpgradeRecord
     if let Some(timeout) = sd_notify::watchdog_enabled() {
         tokio::spawn(feed_watchdog(timeout));
     }
-    let (pid, mut has_answered) = (guard.pid, false);
+    let pid = guard.pid;
+    let mut has_answered = false;
     let verdict = tokio::select! {
         verdict = watch_health(paths, record, &mut has_answered) => verdict,
         status = guard.wait() => {
@@ -198,8 +199,9 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut UpgradeRecord
 }
 
 async fn watch_health(paths: &Paths, record: &UpgradeRecord, has_answered: &mut bool) -> Result<(), String> {
-    let (started, within, before) =
-        (Instant::now(), Duration::from_secs(record.seconds), Before::read(paths, &record.id));
+    let started = Instant::now();
+    let within = Duration::from_secs(record.seconds);
+    let before = Before::read(paths, &record.id);
     let mut healthy_since = None;
     loop {
         sleep(LOOK_EVERY).await;

@@ -89,7 +89,8 @@ pub fn limit(signal: &Signal) -> Duration {
 }
 
 pub fn next(signal: &Signal, waited: Duration) -> Action {
-    let (limit, message) = (limit(signal), signal.status.as_ref().map_or("", |status| &status.message));
+    let limit = limit(signal);
+    let message = signal.status.as_ref().map_or("", |status| &status.message);
     let late = |what: &str| Action::Fail(format!("{what} within {} s", limit.as_secs()));
     match signal.phase() {
         Some(Phase::Completed | Phase::UnCordoning) => Action::Complete,
@@ -375,8 +376,8 @@ impl Progress {
 
     /// Derives the state from the targets. `notes` say what those in flight do.
     pub fn settle(&mut self, notes: &[String], is_reopened: bool) {
-        let (has_failed, is_in_flight) =
-            (self.has(TargetState::SignalApplyFailed), self.has(TargetState::SignalSent));
+        let has_failed = self.has(TargetState::SignalApplyFailed);
+        let is_in_flight = self.has(TargetState::SignalSent);
         if !has_failed && !self.state.is_final() {
             self.description = notes.join("; ");
         }
@@ -414,7 +415,8 @@ mod tests {
 
     #[test]
     fn controllers_go_first_and_alone_and_nothing_begins_after_a_failure() {
-        let (controller, worker) = (|n| (Role::Controller, n), |n| (Role::Worker, n));
+        let controller = |n| (Role::Controller, n);
+        let worker = |n| (Role::Worker, n);
         for (progress, due, state) in [
             (progress(&[Done, Pending, Pending], &[Pending]), vec![controller(1)], State::SchedulableWait),
             (progress(&[Pending, Sent], &[Pending]), vec![controller(1)], State::SchedulableWait),

@@ -78,7 +78,8 @@ impl Judge {
 
     /// A controller is checked again when the add-ons change.
     async fn run(&self, paths: &Paths, record: &UpgradeRecord, problem: &Reporter) {
-        let (before, begun) = (Before::read(paths, &record.id), Instant::now());
+        let before = Before::read(paths, &record.id);
+        let begun = Instant::now();
         let mut request =
             Request { upgrade: record.id.clone(), baseline: before.baseline.clone(), ..Request::default() };
         let mut passed_with = None;

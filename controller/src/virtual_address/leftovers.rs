@@ -17,8 +17,9 @@ const COMMAND_WITHIN: Duration = Duration::from_secs(10);
 /// `proxy::report_silence` shows a rule that stays.
 pub async fn remove_redirects(spec: ClusterSpec, paths: Paths) {
     let Some(settings) = spec.network.keepalived() else { return };
-    let (search, port, to) =
-        (SearchPath::of(&paths), spec.api.port.get(), settings.user_space_proxy_bind_port.get());
+    let search = SearchPath::of(&paths);
+    let port = spec.api.port.get();
+    let to = settings.user_space_proxy_bind_port.get();
     for address in spec.network.virtual_addresses() {
         let family = if address.is_ipv6() { "ip6" } else { "ip" };
         // Asking the legacy variant would load its table.

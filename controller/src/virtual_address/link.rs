@@ -43,7 +43,8 @@ impl Link {
         let source =
             source.ok_or_else(|| io::Error::other(format!("{} has no {family} address", interface.name)))?;
         let [sender, receiver] = [(); 2].map(|()| raw_socket(&interface, is_ipv6, packet::PROTOCOL));
-        let (sender, receiver) = (sender?, receiver?);
+        let sender = sender?;
+        let receiver = receiver?;
         let bound = sender.bind(&on(&interface, source));
         bound.map_err(|error| io::Error::other(format!("cannot send from {source}: {error}")))?;
         // It would queue every unicast advertisement.
@@ -126,7 +127,8 @@ fn raw_socket(interface: &Interface, is_ipv6: bool, protocol: i32) -> io::Result
 
 fn let_kernel_check_sums(socket: &Socket) -> io::Result<()> {
     let at = packet::CHECKSUM_AT as libc::c_int;
-    let (value, length) = ((&raw const at).cast(), size_of::<libc::c_int>() as libc::socklen_t);
+    let value = (&raw const at).cast();
+    let length = size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: the descriptor is open, and the value is a live integer of the given length.
     match unsafe {
         libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IPV6, libc::IPV6_CHECKSUM, value, length)
@@ -151,7 +153,8 @@ fn gratuitous_arp(interface: u32, mac: [u8; 6], address: Ipv4Addr) -> io::Result
         sll_addr: [0xff; 8],
     };
     let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None)?;
-    let (to, length) = ((&raw const everybody).cast(), size_of::<libc::sockaddr_ll>() as libc::socklen_t);
+    let to = (&raw const everybody).cast();
+    let length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
     // SAFETY: the descriptor is open, and packet and address are live values of the given lengths.
     match unsafe { libc::sendto(socket.as_raw_fd(), packet.as_ptr().cast(), packet.len(), 0, to, length) } {
         0.. => Ok(()),

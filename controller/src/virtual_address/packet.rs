@@ -143,8 +143,8 @@ mod tests {
     const IPV6: &str = "3134c80100640000fd090000000000000000000000000100";
 
     fn advertisement(router: u8, address: &str, password: Option<&str>) -> Advertisement {
-        let (addresses, password) =
-            (vec![address.parse().unwrap()], password.map(Advertisement::password_of));
+        let addresses = vec![address.parse().unwrap()];
+        let password = password.map(Advertisement::password_of);
         Advertisement { router, priority: 200, interval: Duration::from_secs(1), addresses, password }
     }
 
@@ -154,7 +154,8 @@ mod tests {
             (IPV4, advertisement(51, "10.9.0.100", Some("abc"))),
             (IPV6, advertisement(52, "fd09::100", None)),
         ] {
-            let (bytes, is_ipv6) = (hex::decode(text).unwrap(), text == IPV6);
+            let bytes = hex::decode(text).unwrap();
+            let is_ipv6 = text == IPV6;
             assert_eq!(own.to_bytes(), bytes);
             assert!(Advertisement::parse(&bytes, is_ipv6) == Some(own));
             assert!(Advertisement::parse(&bytes, !is_ipv6).is_none());

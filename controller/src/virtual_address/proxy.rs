@@ -49,7 +49,8 @@ pub async fn report_silence(
     paths: Paths,
     is_ready: watch::Receiver<bool>,
 ) -> Infallible {
-    let (problem, mut failures) = (Reporter::new(format!("virtual address {}", address.ip())), 0);
+    let problem = Reporter::new(format!("virtual address {}", address.ip()));
+    let mut failures = 0;
     loop {
         sleep(ASK_ADDRESS_EVERY).await;
         let should_answer = *is_ready.borrow();
@@ -74,7 +75,8 @@ pub async fn run(
     // kube-apiserver takes its port first: if that can't be shared, the proxy is the one that fails.
     is_ready.wait_for(|is_ready| *is_ready).await.map(drop).ok();
     let own = join_host_port(spec.api.address, spec.api.port.get());
-    let (servers, avoided) = (watch::Sender::new(vec![own]), watch::Sender::default());
+    let servers = watch::Sender::new(vec![own]);
+    let avoided = watch::Sender::default();
     let ports =
         [Some(spec.api.port), spec.network.keepalived().map(|settings| settings.user_space_proxy_bind_port)];
     let mut ports: Vec<u16> = ports.into_iter().flatten().map(|port| port.get()).collect();
@@ -82,8 +84,10 @@ pub async fn run(
     let mut balancers = Vec::new();
     for address in spec.network.virtual_addresses() {
         for port in &ports {
-            let (address, spec, servers, avoided) =
-                (SocketAddr::new(address, *port), &spec, &servers, &avoided);
+            let address = SocketAddr::new(address, *port);
+            let spec = &spec;
+            let servers = &servers;
+            let avoided = &avoided;
             balancers.push(async move {
                 let listener = listen_patiently(address, spec).await;
                 LoadBalancer::on(listener, servers.subscribe(), avoided.subscribe(), First::Next).run().await;

@@ -93,7 +93,8 @@ impl<'a> Router<'a> {
         problem: &Reporter,
         holders: &Holders,
     ) -> io::Result<Infallible> {
-        let (mut last_mismatch, mut last_heard) = (None, None);
+        let mut last_mismatch = None;
+        let mut last_heard = None;
         loop {
             self.election.priority = if *is_ready.borrow_and_update() { READY } else { NOT_READY };
             let step = tokio::select! {

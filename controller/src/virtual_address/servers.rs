@@ -34,7 +34,8 @@ impl ServerList {
         of_proxy: watch::Sender<Servers>,
         watches: &mut Watches,
     ) -> ServerList {
-        let (paths, api) = (paths.clone(), spec.api.clone());
+        let paths = paths.clone();
+        let api = spec.api.clone();
         let connect: Connect = Arc::new(move || Box::pin(ready(api_client::admin(&paths, &api).ok())));
         let listed = watches.reconnecting(
             connect,

@@ -50,8 +50,8 @@ pub struct ApiServer {
 impl Store {
     /// On a SQLite file, or empty.
     pub fn open(database: Option<PathBuf>) -> anyhow::Result<Store> {
-        let (directory, runtime) =
-            (scratch::directory()?, tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+        let directory = scratch::directory()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let socket = directory.path().join("socket");
         let values = runtime.block_on(async { client::Client::of(&socket) })?;
         let config = Config {
@@ -88,10 +88,8 @@ impl ApiServer {
         arguments: &[String],
     ) -> anyhow::Result<ApiServer> {
         let at = |name: &str| store.directory.path().join(name);
-        let (token, tls) = (
-            format!("{:032x}", rand::random::<u128>()),
-            rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?,
-        );
+        let token = format!("{:032x}", rand::random::<u128>());
+        let tls = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
         let mut command = Command::new(program);
         let inputs = [
             ("token-auth-file", format!("{token},k0s,k0s,system:masters")),
@@ -149,7 +147,8 @@ impl ApiServer {
 
     /// Readiness would also need every object to be readable.
     fn until_up(&mut self) -> anyhow::Result<()> {
-        let (begun, request) = (Instant::now(), || hyper::Request::get("/livez").body(Vec::new()));
+        let begun = Instant::now();
+        let request = || hyper::Request::get("/livez").body(Vec::new());
         while let Err(error) = self.store.runtime.block_on(self.client.request_text(request()?)) {
             if self.child.try_wait()?.is_some() || begun.elapsed() > READY_WITHIN {
                 let log = fs::read_to_string(self.store.directory.path().join("log"))?;

@@ -84,8 +84,9 @@ impl Census {
 
 /// The server decrypts and decodes the whole object, and sends its metadata.
 async fn read(server: &ApiServer, kind: &Kind) -> kube::Result<usize> {
-    let (objects, mut parameters, mut count) =
-        (server.served.api(&kind.resource, ""), ListParams::default().limit(PAGE), 0);
+    let objects = server.served.api(&kind.resource, "");
+    let mut parameters = ListParams::default().limit(PAGE);
+    let mut count = 0;
     loop {
         let page = objects.list_metadata(&parameters).await?;
         count += page.items.len();
@@ -107,7 +108,9 @@ async fn count_where(
     resource: &str,
     counts: impl Fn(&[u8]) -> bool,
 ) -> std::io::Result<usize> {
-    let (directory, mut page, mut count) = (Name::global(resource, "").key(), Vec::new(), 0);
+    let directory = Name::global(resource, "").key();
+    let mut page = Vec::new();
+    let mut count = 0;
     loop {
         page = values.page(&directory, page.last()).await?;
         count += page.iter().filter(|pair| counts(&pair.value)).count();

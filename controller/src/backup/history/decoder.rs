@@ -85,7 +85,8 @@ impl OwnProgram {
     }
 
     fn decode(&mut self, (key, value): (&str, &[u8])) -> anyhow::Result<Result<Value, String>> {
-        let (request, mut line) = (json!({"key": key, "value": STANDARD.encode(value)}), String::new());
+        let request = json!({"key": key, "value": STANDARD.encode(value)});
+        let mut line = String::new();
         let asked =
             self.child.stdin.as_mut().expect("it is a pipe").write_all(format!("{request}\n").as_bytes());
         asked

@@ -110,8 +110,8 @@ impl Served {
         else {
             return Ok(None);
         };
-        let (spec, served) =
-            (&definition.spec, definition.spec.versions.iter().filter(|version| version.served));
+        let spec = &definition.spec;
+        let served = definition.spec.versions.iter().filter(|version| version.served);
         let Some(version) = served.clone().max_by_key(|version| version.storage) else { return Ok(None) };
         let versions = served.map(|version| {
             (version.name.clone(), version.subresources.as_ref().is_some_and(|has| has.status.is_some()))

@@ -115,7 +115,9 @@ impl<'a> Undo<'a> {
         let mut comparer =
             Comparer { runtime, served: Served::new(client.clone()), state, going: BTreeMap::new() };
         let mut open: Vec<_> = state.values.keys().filter(|name| selection.has(name)).cloned().collect();
-        let (mut steps, mut left, mut seen) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        let mut steps = Vec::new();
+        let mut left = BTreeMap::new();
+        let mut seen = BTreeSet::new();
         while let Some(name) = open.pop() {
             let Some(value) = state.values.get(&name).filter(|_| seen.insert(name.clone())) else { continue };
             match decoder
@@ -145,7 +147,8 @@ impl<'a> Undo<'a> {
         let (mut open, mut refused, mut progress): (Vec<_>, _, _) =
             (self.steps.iter().collect(), BTreeMap::new(), Instant::now());
         while !open.is_empty() {
-            let (served, before) = (Served::new(self.client.clone()), open.len());
+            let served = Served::new(self.client.clone());
+            let before = open.len();
             refused.clear();
             for step in std::mem::take(&mut open) {
                 // Once a namespace is gone, so is everything that was put into it.

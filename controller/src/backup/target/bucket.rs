@@ -223,7 +223,8 @@ async fn put_file(store: &AmazonS3, path: &Path, mut content: &File) -> io::Resu
 }
 
 async fn next_part(content: &File) -> io::Result<Bytes> {
-    let (content, mut part) = (content.try_clone()?, Vec::new());
+    let content = content.try_clone()?;
+    let mut part = Vec::new();
     blocking(move || content.take(PART_BYTES).read_to_end(&mut part).map(|_| part.into())).await
 }
 
@@ -233,8 +234,8 @@ mod tests {
     use crate::config::{HostAddresses, Overrides, StorageType};
 
     fn bucket(answer: impl FnMut(&str) -> (u16, &'static str) + Send + 'static) -> Arc<Bucket> {
-        let (endpoint, keys) =
-            (format!("http://{}", https::mock::serve(answer)), tempfile::NamedTempFile::new().unwrap());
+        let endpoint = format!("http://{}", https::mock::serve(answer));
+        let keys = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&keys, "aws_access_key_id=a\naws_secret_access_key=b").unwrap();
         let s3 = serde_json::json!({"endpoint": endpoint, "credentialsFile": keys.path(), "serverSideEncryption": "aws:kms", "kmsKeyID": "k"});
         let text = serde_json::json!({"spec": {"backup": {"target": "s3://b", "s3": s3}}}).to_string();

@@ -48,7 +48,8 @@ fn complete([key_id, secret_key, token]: [Option<String>; 3]) -> Option<AwsCrede
 
 /// Without `wanted`, takes the profile `default`, or the only one.
 fn parse(text: &str, wanted: Option<&str>) -> Option<AwsCredential> {
-    let (mut profiles, mut profile) = (BTreeMap::<&str, BTreeMap<String, String>>::new(), "default");
+    let mut profiles = BTreeMap::<&str, BTreeMap<String, String>>::new();
+    let mut profile = "default";
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
         if line.starts_with('[') {
             profile = line.trim_matches(['[', ']']).trim();

@@ -32,7 +32,9 @@ impl Retries {
         &self,
         request: impl Fn() -> F,
     ) -> io::Result<T> {
-        let (begun, mut retry, mut has_warned) = (Instant::now(), RETRY, false);
+        let begun = Instant::now();
+        let mut retry = RETRY;
+        let mut has_warned = false;
         loop {
             let error = match within(0, request()).await {
                 Ok(reply) => {

@@ -40,7 +40,8 @@ pub struct Drill {
 impl Drill {
     pub fn run(self, mut located: Located) -> anyhow::Result<()> {
         located.paths.bin_dir = self.bin_dir.map(std::path::absolute).transpose()?.or(located.paths.bin_dir);
-        let (begun, server) = (Instant::now(), SearchPath::of(&located.paths).find(plan::KUBE_APISERVER)?);
+        let begun = Instant::now();
+        let server = SearchPath::of(&located.paths).find(plan::KUBE_APISERVER)?;
         let (reader, catalog) = self.target.open(&located, Detail::EachFile)?;
         let (lineage, chain) =
             catalog.route(self.point.point()?, self.choice.choice()).context("cannot use the target")?;
@@ -57,7 +58,8 @@ impl Drill {
         let restore_seconds = begun.elapsed().as_secs_f64();
         let mut census = Census::of(&restored, &server, &located.paths.data_dir)?;
         census.faults.extend(self.age.fault(time));
-        let (seconds, objects) = (begun.elapsed().as_secs_f64(), census.objects.values().sum::<usize>());
+        let seconds = begun.elapsed().as_secs_f64();
+        let objects = census.objects.values().sum::<usize>();
 
         let secrets = census.objects.get("secrets").unwrap_or(&0);
         let mut text = format!(

@@ -91,15 +91,18 @@ fn list(catalog: &Catalog, format: Option<Format>) -> anyhow::Result<String> {
         format!("{time:<25}  {revision:>10}  {until:<25}  {size:>9}  {name}\n")
     };
     let size = |file: &Stored| format!("{:.1} MB", file.size as f64 / 1e6);
-    let (mut table, mut all) = (row(["TIME", "REVISION", "CHANGES UNTIL", "SIZE", "NAME"]), Vec::new());
+    let mut table = row(["TIME", "REVISION", "CHANGES UNTIL", "SIZE", "NAME"]);
+    let mut all = Vec::new();
     for file in catalog.others.iter().filter(|file| file.name.starts_with("k0s_backup_")) {
         table += &row(["by hand", "-", "-", &size(file), &file.name]);
         all.push(json!({"name": file.name, "bytes": file.size}));
     }
     for lineage in catalog.clusters.values() {
         for (place, archive) in lineage.archives() {
-            let (file, (until, last)) = (&archive.file, lineage.chain_from((place, archive)).end());
-            let (is_pinned, series) = (catalog.pins.contains(&file.name), &lineage.series[place]);
+            let file = &archive.file;
+            let (until, last) = lineage.chain_from((place, archive)).end();
+            let is_pinned = catalog.pins.contains(&file.name);
+            let series = &lineage.series[place];
             let changes = if last > archive.revision { shown(until) } else { "-".to_owned() };
             let notes = [(is_pinned, "  (pinned)"), (series.is_rival, "  (of a copy)")];
             let name = notes
@@ -124,7 +127,9 @@ fn verify(reader: &Reader, mut catalog: Catalog, age: &AgeFlag) -> anyhow::Resul
     ensure!(!catalog.clusters.is_empty(), "the target has no scheduled archive");
     let mut faults: Vec<String> =
         catalog.foreign.iter().map(|file| format!("{}: it is not a file of k0s", file.name)).collect();
-    let (mut archives, mut changes, mut ends) = (0, 0, String::new());
+    let mut archives = 0;
+    let mut changes = 0;
+    let mut ends = String::new();
     let bar = worker::host::progress::waiting("reading the target");
     for lineage in catalog.clusters.values_mut() {
         for series in &mut lineage.series {
@@ -198,7 +203,8 @@ fn keep_sound(reader: &Reader, series: &mut Series, faults: &mut Vec<String>) ->
 fn gaps(lineage: &Lineage) -> BTreeSet<String> {
     let gap = |archive| {
         let chain = lineage.chain_from(archive);
-        let (next, end) = (chain.after_gap?, chain.end());
+        let next = chain.after_gap?;
+        let end = chain.end();
         Some(format!(
             "the series {} lacks the revisions {} to {}; before them, {}",
             next.series,

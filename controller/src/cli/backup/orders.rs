@@ -113,7 +113,8 @@ fn save(located: &Located, adopts: bool) -> anyhow::Result<String> {
 }
 
 async fn until_saved(datastore: &Client, revision: i64) -> anyhow::Result<String> {
-    let (_bar, begun) = (worker::host::progress::waiting("saving an archive"), Instant::now());
+    let _bar = worker::host::progress::waiting("saving an archive");
+    let begun = Instant::now();
     let mut last_sound = begun;
     while begun.elapsed() < SAVED_WITHIN {
         let record = BackupRecord::read(datastore).await?;
@@ -134,7 +135,8 @@ async fn until_saved(datastore: &Client, revision: i64) -> anyhow::Result<String
 
 impl Pin {
     fn set(&self, is_pinned: bool, located: &Located) -> anyhow::Result<()> {
-        let ((reader, catalog), archive) = (self.flags.open(None, located, Detail::Outline)?, &self.archive);
+        let (reader, catalog) = self.flags.open(None, located, Detail::Outline)?;
+        let archive = &self.archive;
         let name = format!("{PINS}{archive}");
         if !is_pinned {
             ensure!(catalog.pins.contains(archive), "{archive} is not pinned: see `k0s backup list`");

@@ -36,7 +36,8 @@ pub struct Entry {
 }
 
 pub fn entries(located: &Located) -> anyhow::Result<Vec<Entry>> {
-    let (paths, mut entries) = (&located.paths, Vec::new());
+    let paths = &located.paths;
+    let mut entries = Vec::new();
     for file in files(located)? {
         let Some(bytes) = existing(fs::read(&file), &file)? else { continue };
         let mut text = String::from_utf8_lossy(&bytes).into_owned();
@@ -62,7 +63,8 @@ pub fn entries(located: &Located) -> anyhow::Result<Vec<Entry>> {
 }
 
 fn files(located: &Located) -> anyhow::Result<Vec<PathBuf>> {
-    let (paths, mut files) = (&located.paths, Vec::new());
+    let paths = &located.paths;
+    let mut files = Vec::new();
     for dir in [paths.pki_dir(), paths.pki("etcd"), certificate_dir(&located.kubelet_dir())] {
         let found =
             existing(fs::read_dir(&dir), &dir)?.into_iter().flatten().flatten().map(|entry| entry.path());

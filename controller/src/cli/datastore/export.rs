@@ -28,7 +28,8 @@ pub struct Export {
 
 impl Export {
     pub(super) async fn run(self, Controller { paths, spec, board }: &Controller) -> anyhow::Result<()> {
-        let (datastore, socket) = (spec.datastore(&paths.data_dir)?, paths.datastore_socket());
+        let datastore = spec.datastore(&paths.data_dir)?;
+        let socket = paths.datastore_socket();
         ensure!(
             !existing::runs_etcd(&datastore, paths) && !matches!(datastore, Datastore::ExternalEtcd(_)),
             "the data is in etcd already: put upstream's k0s back, one controller at a time"
@@ -45,7 +46,8 @@ impl Export {
             "upstream's k0s could not read the Secrets: first run `k0s secrets-encrypt disable`"
         );
         let members = Members::of(&socket);
-        let (mut group, witnesses) = (members.list().await?.members, members.witnesses().await?);
+        let mut group = members.list().await?.members;
+        let witnesses = members.witnesses().await?;
         group.retain(|member| !witnesses.contains(&member.id) && !member.is_learner);
         let url = |urls: &[String]| {
             urls.first().cloned().unwrap_or_else(|| peer_url(&spec.storage.etcd.peer_address))
@@ -55,8 +57,8 @@ impl Export {
                 .join(",");
         let prefix = Client::of(&socket)?.get(PREFIX).await?;
 
-        let (file, directory) =
-            (std::path::absolute(&self.file)?.display().to_string(), atomic_file::directory_of(&self.file));
+        let file = std::path::absolute(&self.file)?.display().to_string();
+        let directory = atomic_file::directory_of(&self.file);
         ensure!(!self.file.exists(), "{file} exists: name a new file");
         let mut partial =
             tempfile::NamedTempFile::new_in(directory).with_context(|| format!("cannot write {file}"))?;

@@ -71,8 +71,10 @@ impl Move {
             return print("The move is cancelled.\n");
         };
         let target = self.target(kind.parse()?, located)?;
-        let (old, new) = (spec.datastore(&paths.data_dir)?, target.datastore(&spec.storage, paths)?);
-        let (is_upstream, place) = (existing::runs_etcd(&old, paths), existing::place(&new, paths));
+        let old = spec.datastore(&paths.data_dir)?;
+        let new = target.datastore(&spec.storage, paths)?;
+        let is_upstream = existing::runs_etcd(&old, paths);
+        let place = existing::place(&new, paths);
         let to = if target.data_source.is_empty() { new.kind().to_string() } else { place.clone() };
         let arrived =
             seen.record.as_ref().filter(|record| record.state == MoveState::Arrived && record.to == to);
@@ -215,7 +217,9 @@ async fn copy_rotation_record(paths: &Paths, spec: &ClusterSpec) -> anyhow::Resu
 
 /// Shows the progress until the move has ended on all controllers.
 async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
-    let (mut shown, mut bar, mut news) = (String::new(), None, (Vec::new(), Instant::now()));
+    let mut shown = String::new();
+    let mut bar = None;
+    let mut news = (Vec::new(), Instant::now());
     let mut outstanding = String::new();
     while news.1.elapsed() < UNCHANGED_MAX {
         sleep(LOOK_EVERY).await;

@@ -77,7 +77,9 @@ impl Printer {
             manifest::hide_values(&mut new, &old);
             manifest::hide_values(&mut old, &Value::Null);
         }
-        let ([from, to], old, new) = (times.map(|time| format!("{name}\t{time}")), yaml(&old), yaml(&new));
+        let [from, to] = times.map(|time| format!("{name}\t{time}"));
+        let old = yaml(&old);
+        let new = yaml(&new);
         let difference = similar::TextDiff::configure().timeout(COMPARE_WITHIN).diff_lines(&old, &new);
         print(&difference.unified_diff().header(&from, &to).to_string())
     }

@@ -33,7 +33,8 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
         rollout = begin::record_rollback(prober, installed, &fleet, &rollout).await.context(REFUSED)?;
     }
     let _bar = progress::waiting("taking the cluster back");
-    let (mut left, mut since) = (String::new(), Instant::now());
+    let mut left = String::new();
+    let mut since = Instant::now();
     let mut has_upgraded = !fleet.upgraded(&rollout).is_empty();
     let mut failures = FailureLog::new("cannot follow the rollback");
     while since.elapsed() < within {

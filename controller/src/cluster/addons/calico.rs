@@ -75,7 +75,8 @@ fn cni_configuration(spec: &ClusterSpec, calico: &Calico) -> String {
 /// Variables of calico-node, the user's in place of ours.
 fn node_variables(spec: &ClusterSpec, calico: &Calico) -> Vec<Value> {
     let is_vxlan = calico.mode == CalicoMode::Vxlan;
-    let (ipv4, ipv6) = (pool(spec, false), pool(spec, true));
+    let ipv4 = pool(spec, false);
+    let ipv6 = pool(spec, true);
     let overlay = |is_used| if is_used { calico.overlay.as_str() } else { "Never" };
     let ipv4_method = Some(&calico.ip_autodetection_method).filter(|method| !method.is_empty());
     let ipv6_method =

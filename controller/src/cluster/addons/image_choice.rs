@@ -77,7 +77,9 @@ pub fn use_in(images: &mut Images, kubernetes: Kubernetes, choices: &Choices) {
 
 /// The images that follow the release of k0s, as pods name them.
 pub fn of_release(images: &Images, kubernetes: Kubernetes, choices: &Choices) -> Vec<String> {
-    let (mut copy, calico, default) = (images.clone(), &images.calico, Images::default().calico);
+    let mut copy = images.clone();
+    let calico = &images.calico;
+    let default = Images::default().calico;
     let calico = [
         (&calico.cni, default.cni),
         (&calico.node, default.node),
@@ -108,7 +110,8 @@ pub fn decide(
             .map(|(node, _)| node)
     };
     for image in defaults_in(&mut images.clone(), kubernetes).into_iter().filter(|_| allows_bundles(images)) {
-        let (part, published) = (last_part(image), images.reference(image));
+        let part = last_part(image);
+        let published = images.reference(image);
         let version = image.version.split('-').next().unwrap_or_default();
         let is_a_build = |name: &&String| {
             name.split_once(':').is_some_and(|(name, tag)| {

@@ -62,8 +62,8 @@ pub fn keep_running_pods(objects: &mut [Value], running: &[Value], patches: &[Pa
     };
     let (mut maps, others): (Vec<_>, Vec<_>) = objects.iter_mut().partition(|object| is_config_map(object));
     for workload in others.into_iter().filter(|object| template(object).is_object()) {
-        let (theirs, files) =
-            (last(workload), String::from_iter(maps.iter().map(|map| map["data"].to_string())));
+        let theirs = last(workload);
+        let files = String::from_iter(maps.iter().map(|map| map["data"].to_string()));
         let digest = hex::encode(Sha256::digest(template(workload).to_string() + &files));
         let is_equivalent = match theirs["metadata"]["annotations"][STANDS_FOR].as_str() {
             Some(earlier) => earlier == digest,

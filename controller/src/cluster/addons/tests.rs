@@ -20,7 +20,8 @@ pub fn with_controllers(controllers: u32, config: &str, disabled: &[&str], nodes
     };
     let config = config::LoadedConfig::parse(config.as_bytes(), &overrides, &host).unwrap().config;
     let disabled = disabled.iter().map(|name| name.parse().unwrap()).collect();
-    let (has_konnectivity, has_had_several_controllers) = (true, controllers > 0);
+    let has_konnectivity = true;
+    let has_had_several_controllers = controllers > 0;
     all(&Inputs {
         dns_address: config.spec.network.dns_address().unwrap(),
         config: &config,

@@ -51,7 +51,8 @@ impl Part for Ranges {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let (cx, desired) = (&self.0, self.0.desired.borrow().clone());
+        let cx = &self.0;
+        let desired = self.0.desired.borrow().clone();
         if desired.object == ObjectState::Unread {
             return Err(Failure::Unknown);
         }

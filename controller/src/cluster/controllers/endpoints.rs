@@ -60,10 +60,12 @@ fn family(is_ipv6: bool) -> &'static str {
 
 impl ApiEndpoints {
     pub fn new(cx: Context, watches: &mut Watches) -> ApiEndpoints {
-        let (spec, address) = (&cx.own.spec, address(&cx).expect("the table checks it"));
+        let spec = &cx.own.spec;
+        let address = address(&cx).expect("the table checks it");
         let field =
             if spec.api.external_address.as_ref() == Some(&address) { "externalAddress" } else { "address" };
-        let (endpoints, slices) = (cx.within("default"), cx.within("default"));
+        let endpoints = cx.within("default");
+        let slices = cx.within("default");
         watches.changes(endpoints.clone(), named(NAME));
         watches.changes(slices.clone(), named(NAME));
         ApiEndpoints {

@@ -119,7 +119,8 @@ impl Part for EtcdMembers {
         if !matches!(change, Change::Remove(_)) || object.status.reconcile_status.as_deref() == Some(FAILED) {
             return Ok(());
         }
-        let (reconcile_status, message) = (Some(FAILED.to_owned()), Some(failure.to_owned()));
+        let reconcile_status = Some(FAILED.to_owned());
+        let message = Some(failure.to_owned());
         self.set_status(object, &Status { reconcile_status, message, ..object.status.clone() }).await
     }
 }
@@ -188,7 +189,8 @@ impl EtcdMembers {
 }
 
 fn joined(object: &EtcdMember, member: &Member, now: &str) -> Status {
-    let (member_id, peer_address) = (format!("{:x}", member.id), peer_address(member).to_owned());
+    let member_id = format!("{:x}", member.id);
+    let peer_address = peer_address(member).to_owned();
     Status {
         member_id,
         peer_address,
@@ -199,7 +201,8 @@ fn joined(object: &EtcdMember, member: &Member, now: &str) -> Status {
 }
 
 fn removed(object: &EtcdMember, now: &str) -> Status {
-    let (leaves, status) = (object.spec.leave == Some(true), object.status.with_joined(false, now));
+    let leaves = object.spec.leave == Some(true);
+    let status = object.status.with_joined(false, now);
     if status == object.status && (!leaves || status.reconcile_status.as_deref() == Some(SUCCESS)) {
         return status;
     }

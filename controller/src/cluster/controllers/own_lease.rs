@@ -56,7 +56,8 @@ pub enum Step {
 
 impl Controllers {
     pub fn new(cx: Context, watches: &mut Watches) -> Controllers {
-        let (leases, elections) = (cx.within::<Lease>(NAMESPACE), cx.elections.clone());
+        let leases = cx.within::<Lease>(NAMESPACE);
+        let elections = cx.elections.clone();
         watches.on(stream::once(async move { elections.resumed().await }));
         // Not the renewals, each of which would cause the next.
         watches.cache(leases.clone(), all().labels(leases::LABELS), |lease| {
@@ -67,9 +68,11 @@ impl Controllers {
 
     /// A lease counts once it is renewed with the address: the last holder may have lost it since, or crashed.
     fn rival(&self, all: &[Lease]) -> Option<(String, String)> {
-        let (own, others, mut rivals) =
-            (self.cx.activity.holders.own(), self.others.get(), self.rivals.get());
-        let (mut earlier, mut found) = (std::mem::take(&mut *rivals), None);
+        let own = self.cx.activity.holders.own();
+        let others = self.others.get();
+        let mut rivals = self.rivals.get();
+        let mut earlier = std::mem::take(&mut *rivals);
+        let mut found = None;
         let runs = |lease: &&Lease| {
             others
                 .get(&leases::key(lease))
@@ -88,7 +91,8 @@ impl Controllers {
     }
 
     fn lease(&self, name: &str, census: Census) -> Value {
-        let (machine, charts) = (self.cx.machine(), helm::summary(&self.cx.own.spec.extensions.helm));
+        let machine = self.cx.machine();
+        let charts = helm::summary(&self.cx.own.spec.extensions.helm);
         let mut annotations =
             BTreeMap::from([(leases::KEY, self.cx.key()), (NODE, machine.node), (helm::ANNOTATION, charts)]);
         annotations.insert(ON_TRIAL, UpgradeRecord::is_on_trial(&self.cx.settings.paths).to_string());

@@ -11,7 +11,8 @@ use crate::plan::{KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
 
 /// A lease with a holder stays as it is: the user may have turned its election on.
 pub async fn announce(cx: &Context) -> kube::Result<()> {
-    let (leases, parameters) = (cx.within::<Lease>(SYSTEM), PostParams::default());
+    let leases = cx.within::<Lease>(SYSTEM);
+    let parameters = PostParams::default();
     for name in
         [KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER].into_iter().filter(|name| !cx.settings.disables(name))
     {

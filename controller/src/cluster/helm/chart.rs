@@ -24,7 +24,8 @@ impl Chart {
     pub fn release(&self) -> (String, String) {
         let first =
             |texts: [&str; 3]| texts.into_iter().find(|text| !text.is_empty()).unwrap_or_default().to_owned();
-        let (spec, status) = (&self.spec, &self.status);
+        let spec = &self.spec;
+        let status = &self.status;
         (
             first([&status.release_name, &spec.release_name, &self.name_any()]),
             first([&status.namespace, &spec.namespace, "default"]),

@@ -102,8 +102,8 @@ fn version(object: &Chart) -> Option<(String, i64)> {
 /// `secrets` has the version of each. An object that is being deleted is left out, and made again when it is gone.
 pub fn declarations(helm: &Helm, objects: &[Chart], secrets: &BTreeMap<String, String>) -> Vec<Declaration> {
     let declaration = |(name, chart): (&str, &config::Chart)| {
-        let (name, repository) =
-            (format!("{PREFIX}{name}"), repository::of_chart(&chart.chart_name, &helm.repositories));
+        let name = format!("{PREFIX}{name}");
+        let repository = repository::of_chart(&chart.chart_name, &helm.repositories);
         let object = objects.iter().find(|object| object.name_any() == name);
         (!object.is_some_and(Chart::is_deleted)).then(|| Declaration {
             spec: spec(chart, repository),
@@ -151,7 +151,8 @@ pub fn differences(helm: &Helm, objects: &[Chart]) -> Vec<String> {
 impl Declaration {
     /// Returns it with the new versions.
     pub async fn write(mut self, cx: &Context) -> kube::Result<Declaration> {
-        let (objects, parameters) = (Chart::api(&cx.client), PostParams::default());
+        let objects = Chart::api(&cx.client);
+        let parameters = PostParams::default();
         let existing = objects.get_opt(&api::path_segment(&self.name)).await?;
         let mut object = existing.unwrap_or_else(|| Chart::new(&self.name, self.spec.clone()));
         let was_declared = object.annotations_mut().insert(DECLARED.to_owned(), "true".to_owned()).is_some();

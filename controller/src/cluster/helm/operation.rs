@@ -81,7 +81,8 @@ async fn deploy(
     note: Note<'_>,
 ) -> Result<(), Failure> {
     mark(client, chart, "").await?;
-    let (spec, status) = (&chart.spec, &chart.status);
+    let spec = &chart.spec;
+    let status = &chart.status;
     for (field, wanted, has) in [
         ("releaseName", &spec.release_name, &status.release_name),
         ("namespace", &spec.namespace, &status.namespace),

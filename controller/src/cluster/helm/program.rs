@@ -60,7 +60,8 @@ impl Program {
     }
 
     pub async fn home(&self) -> Result<Home, String> {
-        let (paths, environment) = (self.paths.clone(), self.environment.clone());
+        let paths = self.paths.clone();
+        let environment = self.environment.clone();
         blocking(move || {
             let executable = SearchPath::of(&paths).find("helm").map_err(|error| error.to_string())?;
             let homes = homes(&paths);

@@ -139,8 +139,8 @@ impl Release {
 
     /// `helm history` has the same exit status for a missing release as for any failure.
     async fn is_missing(&self) -> bool {
-        let (namespace, filter) =
-            (format!("--namespace={}", self.namespace), format!("--filter=^{}$", regex::escape(&self.name)));
+        let namespace = format!("--namespace={}", self.namespace);
+        let filter = format!("--filter=^{}$", regex::escape(&self.name));
         let states =
             ["--deployed", "--failed", "--pending", "--superseded", "--uninstalled", "--uninstalling"];
         let listed = self

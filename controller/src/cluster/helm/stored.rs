@@ -71,7 +71,8 @@ impl Stored<'_> {
             change(&mut release);
             let mut compressed = GzEncoder::new(Vec::new(), flate2::Compression::best());
             compressed.write_all(release.to_string().as_bytes()).ok()?;
-            let (text, status) = (STANDARD.encode(compressed.finish().ok()?), &release["info"]["status"]);
+            let text = STANDARD.encode(compressed.finish().ok()?);
+            let status = &release["info"]["status"];
             Some(json!({"metadata": {"labels": {"status": status}}, "stringData": {"release": text}}))
         };
         let secret = self.secrets.get(&name).await?;

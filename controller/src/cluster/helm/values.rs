@@ -14,7 +14,8 @@ const DEFAULT_KEY: &str = "values.yaml";
 
 /// Each with the uid of its Secret.
 async fn read(client: &Client, chart: &Chart) -> Result<Vec<(Option<String>, Vec<u8>)>, Failure> {
-    let (secrets, mut all) = (Api::<Secret>::namespaced(client.clone(), NAMESPACE), Vec::new());
+    let secrets = Api::<Secret>::namespaced(client.clone(), NAMESPACE);
+    let mut all = Vec::new();
     for (n, from) in chart.spec.values_from.iter().enumerate() {
         let SecretKeyRef { name, key } = &from.secret_key_ref;
         let key = if key.is_empty() { DEFAULT_KEY } else { key };

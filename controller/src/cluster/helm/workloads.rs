@@ -26,7 +26,8 @@ pub async fn obstacle(
     client: &Client,
     release @ (_, namespace): &(String, String),
 ) -> kube::Result<Option<Obstacle>> {
-    let (jobs, mut workloads) = (ApiResource::erase::<Job>(&()), Vec::new());
+    let jobs = ApiResource::erase::<Job>(&());
+    let mut workloads = Vec::new();
     for kind in [
         ApiResource::erase::<Deployment>(&()),
         ApiResource::erase::<StatefulSet>(&()),

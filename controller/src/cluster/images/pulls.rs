@@ -86,7 +86,8 @@ impl Pull {
             "k0s-pull-{}",
             hex::encode(&Sha256::digest(format!("{} {}", self.node, self.image))[..8])
         );
-        let (pods, begun) = (cx.within::<Pod>(SYSTEM), Instant::now());
+        let pods = cx.within::<Pod>(SYSTEM);
+        let begun = Instant::now();
         if pods.get_metadata_opt(&name).await?.is_none() {
             api::apply(&pods, &self.pod(&name, policy)).await?;
         }

@@ -48,10 +48,8 @@ pub struct Facts {
 
 /// The right of nodes to read the Secret, under this name. Join tokens do not have it.
 pub fn rights(name: &str) -> [Value; 2] {
-    let (group, metadata) = (
-        "rbac.authorization.k8s.io",
-        json!({"name": name, "namespace": SYSTEM, "labels": objects::common_labels("registries")}),
-    );
+    let group = "rbac.authorization.k8s.io";
+    let metadata = json!({"name": name, "namespace": SYSTEM, "labels": objects::common_labels("registries")});
     let rule = json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": [NAME], "verbs": ["get", "list", "watch"]});
     [
         json!({"apiVersion": format!("{group}/v1"), "kind": "Role", "metadata": metadata, "rules": [rule]}),

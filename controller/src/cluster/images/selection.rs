@@ -156,7 +156,8 @@ impl Part for ImageNames {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let (cx, nodes) = (&self.cx, self.nodes.read()?);
+        let cx = &self.cx;
+        let nodes = self.nodes.read()?;
         let images = cx.desired.borrow().of_objects().ok_or(Failure::Unknown)?.spec.images;
         let record = cx.within::<ConfigMap>(SYSTEM).get_opt(RECORD).await?;
         let running = pulls::running(cx).await?;
@@ -193,8 +194,8 @@ impl Part for ImageNames {
             decision.problem(Subject::warning(SUBJECT).remedy(remedy), message);
         }
         let record = (choices != facts.recorded).then(|| choices.clone());
-        let (nodes, is_provisional) =
-            (facts.nodes.len() as u32, facts.nodes.is_empty() || facts.awaits_reports);
+        let nodes = facts.nodes.len() as u32;
+        let is_provisional = facts.nodes.is_empty() || facts.awaits_reports;
         decision.again_after = facts.has_trials.then_some(2 * LOOK_AGAIN_AFTER);
         let held = facts.hold(&choices, decision);
         // This controller's own node comes in a moment, and its pods start sooner without a rollout.
@@ -340,7 +341,8 @@ mod tests {
 
     #[test]
     fn an_add_on_keeps_its_image_until_every_node_has_the_next_one() {
-        let (images, held) = (Images::default(), ": \"a/kube-proxy:old\"}");
+        let images = Images::default();
+        let held = ": \"a/kube-proxy:old\"}";
         let image = images.reference(&images.kube_proxy);
         for (outcome, is_emulated, expected) in [
             (None, false, &["node: \"silent\"", held][..]),

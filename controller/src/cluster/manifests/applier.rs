@@ -125,7 +125,8 @@ impl Applier {
         let mut found: Vec<_> = leftovers.iter().map(|(id, _)| format!("delete {id}")).collect();
         let mut kinds = Kinds::new(self.client.clone());
         for manifest in manifests {
-            let (mut id, mut live) = (Id::of(manifest), None);
+            let mut id = Id::of(manifest);
+            let mut live = None;
             if let Ok(kind) = kinds.find(&manifest.types).await {
                 id.namespace.take_if(|_| !kind.is_namespaced);
                 live = api::optional(
@@ -185,7 +186,8 @@ impl Applier {
 
     /// Deletes an object, unless it now belongs to something else. One that a stack has or needs remains a leftover.
     async fn delete(&self, stack: &str, id: &Id, resource: &ApiResource) -> kube::Result<()> {
-        let (api, name) = (self.api(resource, id), api::path_segment(&id.name));
+        let api = self.api(resource, id);
+        let name = api::path_segment(&id.name);
         let is_permanent =
             id.is_namespace() && PERMANENT.contains(&id.name.as_str()) || is_only_extended(stack, id);
         let live = api::optional(api.get(&name).await)?.filter(|live| {

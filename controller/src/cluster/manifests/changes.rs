@@ -121,7 +121,8 @@ mod tests {
     #[tokio::test]
     async fn changes_of_files_in_a_stack_and_behind_its_links_are_noticed() {
         let [dir, outside] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let (stack, target) = (dir.path().join("s"), outside.path().join("a"));
+        let stack = dir.path().join("s");
+        let target = outside.path().join("a");
         fs::create_dir(&stack).unwrap();
         fs::write(&target, "").unwrap();
         std::os::unix::fs::symlink(&target, stack.join("linked.yaml")).unwrap();

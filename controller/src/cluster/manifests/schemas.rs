@@ -7,12 +7,14 @@ const OPEN: &str = "x-kubernetes-preserve-unknown-fields";
 
 /// The merge patch with which `existing` stores all that `wanted` does, if it needs one.
 pub fn update(existing: &Value, wanted: &Value) -> Option<Value> {
-    let (mut versions, own) = (existing["spec"]["versions"].clone(), &wanted["spec"]["versions"][0]);
+    let mut versions = existing["spec"]["versions"].clone();
+    let own = &wanted["spec"]["versions"][0];
     let version = versions.as_array_mut()?.iter_mut().find(|version| version["name"] == own["name"])?;
     if version[COLUMNS].is_null() && !own[COLUMNS].is_null() {
         version[COLUMNS] = own[COLUMNS].clone();
     }
-    let (schema, own) = (&mut version["schema"]["openAPIV3Schema"], &own["schema"]["openAPIV3Schema"]);
+    let schema = &mut version["schema"]["openAPIV3Schema"];
+    let own = &own["schema"]["openAPIV3Schema"];
     match *schema == json!({"type": "object", OPEN: true}) {
         true => schema.clone_from(own),
         false => extend(schema, own),
@@ -47,8 +49,8 @@ mod tests {
     #[test]
     fn a_schema_gains_fields_and_keeps_its_checks() {
         let definition = |schema: &Value| json!({"spec": {"versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}});
-        let (open, strict) =
-            (json!({"type": "object", OPEN: true}), json!({"properties": {"a": {"maximum": 1}}}));
+        let open = json!({"type": "object", OPEN: true});
+        let strict = json!({"properties": {"a": {"maximum": 1}}});
         for (existing, wanted, expected) in [
             (
                 &strict,

@@ -65,7 +65,8 @@ impl Part for CloudProvider {
     fn decide(facts: Facts, decision: &mut Decision<Step>) {
         decision.again_after = facts.period;
         for node in &facts.nodes {
-            let (name, (addresses, problems)) = (node.name_any(), addresses(node));
+            let name = node.name_any();
+            let (addresses, problems) = addresses(node);
             let subject = Subject::warning(format!("cloud provider: node {name}"));
             if !problems.is_empty() {
                 decision.problem(subject.clone(), problems.join("; "));
@@ -120,7 +121,8 @@ fn addresses(node: &Node) -> (Vec<NodeAddress>, Vec<String>) {
         let problem = node.annotations().contains_key(EXTERNAL_ADDRESSES).then_some(problem);
         return (current.to_vec(), problem.into_iter().collect());
     }
-    let (mut wanted, mut problems) = (Vec::new(), Vec::new());
+    let mut wanted = Vec::new();
+    let mut problems = Vec::new();
     for (kind, annotation) in [("InternalIP", INTERNAL_ADDRESSES), ("ExternalIP", EXTERNAL_ADDRESSES)] {
         let text = node.annotations().get(annotation).map_or("", String::as_str);
         let named = text.split(',').map(str::trim).filter(|address| !address.is_empty());

@@ -92,7 +92,8 @@ impl NodeNames {
             node: self.cx.all().get_opt(&claim.name).await?,
             lease: self.cx.within(NAMESPACE).get_opt(&claim.name).await?,
         };
-        let (mut seen, now) = (self.seen.get(), Instant::now());
+        let mut seen = self.seen.get();
+        let now = Instant::now();
         let (since, last) = seen.entry(request.uid()).or_insert((now, None));
         let silence = Silence::of(&holder, last.take(), Timestamp::now(), now);
         Ok(Pending {
@@ -115,8 +116,9 @@ impl NodeNames {
             }
             Answer::Deny(reason) => ("Denied", reason.clone()),
             Answer::Approve(lease) => {
-                let (leases, name, mut lease) =
-                    (self.cx.within(NAMESPACE), lease.name_any(), Lease::clone(lease));
+                let leases = self.cx.within(NAMESPACE);
+                let name = lease.name_any();
+                let mut lease = Lease::clone(lease);
                 lease.spec.get_or_insert_default().renew_time = Some(MicroTime(Timestamp::now()));
                 match lease.resource_version() {
                     Some(_) => leases.replace(&name, &PostParams::default(), &lease).await?,

@@ -86,8 +86,9 @@ impl Part for Nodes {
     }
 
     async fn observe(&self) -> Result<Self::Facts, Failure> {
-        let (mut earlier, mut nodes, settings) =
-            (self.seen.get().clone(), BTreeMap::new(), &self.cx.settings);
+        let mut earlier = self.seen.get().clone();
+        let mut nodes = BTreeMap::new();
+        let settings = &self.cx.settings;
         for (name, ready) in self.ready.read()? {
             // The controller's own node reports for itself, unless a tunnel leads to it.
             if !settings.runs_pods

@@ -142,7 +142,8 @@ impl Part for WorkerConfig {
     }
 
     async fn act(&self, manifests: &Vec<Manifest>) -> Result<(), Failure> {
-        let (applier, stack) = (Applier::new(self.cx.client.clone()), lease(self.minor));
+        let applier = Applier::new(self.cx.client.clone());
+        let stack = lease(self.minor);
         applier.ledger().declare(&stack, manifests);
         summary(&applier.apply(&stack, manifests).await)?;
         for kind in kinds() {
@@ -364,8 +365,8 @@ mod tests {
     #[test]
     fn the_stack_is_applied_when_an_object_is_missing_or_left_over_but_never_without_a_server() {
         let decide = |servers, checksums: &[String]| {
-            let (api_servers, checksums) =
-                (vec!["192.0.2.1:6443".to_owned(); servers], checksums.iter().cloned().collect());
+            let api_servers = vec!["192.0.2.1:6443".to_owned(); servers];
+            let checksums = checksums.iter().cloned().collect();
             Decision::of::<WorkerConfig>(Facts { api_servers, checksums, ..Facts::default() })
         };
         let mut live: Vec<_> =

@@ -31,7 +31,8 @@ pub struct File {
 
 /// [`Failure::Unknown`] until the cluster's configuration, its nodes, its images and its controllers are known.
 pub async fn wanted(cx: &Context) -> Result<Own, Failure> {
-    let (desired, chosen) = (cx.desired.borrow().clone(), cx.images.borrow().clone());
+    let desired = cx.desired.borrow().clone();
+    let chosen = cx.images.borrow().clone();
     let (mut config, chosen) = desired.of_objects().zip(chosen).ok_or(Failure::Unknown)?;
     image_choice::use_in(
         &mut config.spec.images,

@@ -95,7 +95,8 @@ impl Part for Sources {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let (settings, mut built_in) = (&self.cx.settings, Vec::new());
+        let settings = &self.cx.settings;
+        let mut built_in = Vec::new();
         let is_declared = self.cx.backlog.stacks.borrow().contains_key(bootstrap_rbac::STACK);
         let waits_for_plan = !is_declared
             && !settings.disables("system-rbac")
@@ -110,7 +111,8 @@ impl Part for Sources {
                 Source::BuiltIn(|| vec![config::definition()]),
             ));
         }
-        let (own, found) = (own::wanted(&self.cx).await, self.read().await);
+        let own = own::wanted(&self.cx).await;
+        let found = self.read().await;
         let declared = self.cx.backlog.stacks.borrow().clone();
         let gateway = settings.paths.manifests_dir().join("metrics/pushgateway.yaml");
         let mut gateway = found.iter().filter_map(|found| found.get("metrics")?.bytes(&gateway));

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn a_key_reads_before_it_writes_and_stays_for_one_more_rotation() {
-        let (mut keyring, mut writer) = (Keyring::default(), "clear".to_owned());
+        let mut keyring = Keyring::default();
+        let mut writer = "clear".to_owned();
         for round in 1..=3 {
             keyring.rotate();
             let new = keyring.wanted.clone().unwrap();

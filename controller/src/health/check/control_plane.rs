@@ -101,7 +101,8 @@ impl Check<'_> {
             Some((text(&lease["metadata"]["annotations"][ADDRESS]).parse().ok()?, lease))
         }));
         let ask = async |(address, lease): (IpAddr, &Value)| {
-            let (is_own, place) = (address == own.address, join_host_port(address, own.port.get()));
+            let is_own = address == own.address;
+            let place = join_host_port(address, own.port.get());
             let machine =
                 if is_own { own_name() } else { text(&lease["metadata"]["annotations"][NODE]).to_owned() };
             let api =
@@ -204,10 +205,8 @@ async fn execute(api: &Api, server: &Server) -> Result<(), Fault> {
             let pods = kube::Api::<Pod>::namespaced(client, "kube-system");
             let mut process =
                 pods.exec(name(&server.pod), command, &AttachParams::default().stderr(false)).await?;
-            let (status, mut output) = (
-                process.take_status().expect("it is taken once"),
-                process.stdout().expect("it was asked for"),
-            );
+            let status = process.take_status().expect("it is taken once");
+            let mut output = process.stdout().expect("it was asked for");
             let has_output = output.read_u8().await.is_ok();
             Ok(status.await.filter(|status| has_output || status.message.is_some()).unwrap_or_default())
         })

@@ -77,8 +77,8 @@ async fn attempt(target: &str, within: Duration) -> io::Result<()> {
 }
 
 async fn echo(stream: &mut TcpStream, bytes: usize) -> io::Result<()> {
-    let (sent, mut received) =
-        (Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(bytes)), vec![0; bytes]);
+    let sent = Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(bytes));
+    let mut received = vec![0; bytes];
     stream.write_all(&sent).await?;
     stream.read_exact(&mut received).await?;
     if received == sent { Ok(()) } else { Err(io::Error::other("another program answers")) }

@@ -82,7 +82,8 @@ impl Objects {
         for kind in [JOBS, POLICIES, &format!("{SYSTEM}/services")] {
             api.delete(&format!("{kind}/{}", self.name), 0).await?;
         }
-        let (pods, end) = (self.pods_path(), Instant::now() + patience);
+        let pods = self.pods_path();
+        let end = Instant::now() + patience;
         api.delete(&pods, 1).await?;
         while Instant::now() < end && !api.list(&pods).await?.is_empty() {
             sleep(AGAIN_AFTER).await;

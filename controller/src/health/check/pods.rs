@@ -107,7 +107,8 @@ impl Check<'_> {
     }
 
     pub(super) async fn start_servers(&self, nodes: &[Value]) -> Vec<Server> {
-        let (before, has_scheduler) = (Timestamp::now().as_second(), self.runs(KUBE_SCHEDULER).await);
+        let before = Timestamp::now().as_second();
+        let has_scheduler = self.runs(KUBE_SCHEDULER).await;
         let mut wanted = Vec::new();
         for node in nodes {
             match condition(node, "Ready")["status"] == "Unknown" {
@@ -230,7 +231,8 @@ fn silent_kubelet() -> Fault {
 
 fn diagnose(node: &Value, pod: &Value, warnings: &[Value]) -> Fault {
     const LOGS: &str = "see `k0s status`, `k0s logs kubelet` and `k0s logs containerd` on the node";
-    let (status, ended) = (&pod["status"], &container_state(pod)["terminated"]);
+    let status = &pod["status"];
+    let ended = &container_state(pod)["terminated"];
     let sandbox = warning(warnings, pod, "FailedCreatePodSandBox").map(diagnosis::without_ids);
     let known = diagnosis::reason_of_pod(pod, sandbox.as_deref());
     if condition(pod, "PodScheduled").is_null() && pod["spec"]["nodeName"].is_null() {

@@ -24,7 +24,8 @@ use crate::virtual_address;
 
 impl Check<'_> {
     pub(super) async fn await_state(&self, controllers: &[Controller], servers: &[Server]) {
-        let (mut last, end) = (self.state(controllers, servers).await, self.by(STATE_BY - 1));
+        let mut last = self.state(controllers, servers).await;
+        let end = self.by(STATE_BY - 1);
         let has_failed = |outcomes: &Outcomes| outcomes.failures().iter().any(&*self.options.counts);
         while !has_failed(&self.outcomes) && has_failed(&last) && Instant::now() < end {
             let next = async {

@@ -46,7 +46,8 @@ impl Redactor {
         let mut spans: Vec<_> =
             self.0.find_overlapping_iter(text).map(|found| found.range()).chain(by_form(text)).collect();
         spans.sort_by_key(|span| span.start);
-        let (mut kept, mut end) = (Vec::new(), None);
+        let mut kept = Vec::new();
+        let mut end = None;
         for span in spans {
             if end < Some(span.start) {
                 kept.extend_from_slice(&text.as_bytes()[end.unwrap_or(0)..span.start]);

@@ -34,7 +34,8 @@ struct Known(BTreeSet<String>);
 
 /// `pid` is that of the running k0s.
 pub async fn known(options: &Options, pid: Option<u64>) -> BTreeSet<String> {
-    let (paths, mut known) = (&options.paths, Known::default());
+    let paths = &options.paths;
+    let mut known = Known::default();
     let mut files = containerd_files(paths);
     files.extend(
         pid.into_iter()

@@ -36,7 +36,8 @@ pub async fn list<K: Clone + DeserializeOwned + Debug, T>(
     selection: ListParams,
     extract: fn(K) -> T,
 ) -> kube::Result<Vec<T>> {
-    let (mut parameters, mut all) = (selection.limit(PAGE), Vec::new());
+    let mut parameters = selection.limit(PAGE);
+    let mut all = Vec::new();
     loop {
         let page = api.list(&parameters).await?;
         all.extend(page.items.into_iter().map(extract));

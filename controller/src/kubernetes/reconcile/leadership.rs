@@ -95,8 +95,8 @@ impl Leadership {
 
     /// Does the work whenever this controller holds the lease.
     pub async fn work<F: Future<Output = Infallible>>(&self, work: impl Fn() -> F) -> Infallible {
-        let (mut seen, mut taking) =
-            (None, Streak::new(Subject::warning(format!("lease {}", self.name)), RETRY));
+        let mut seen = None;
+        let mut taking = Streak::new(Subject::warning(format!("lease {}", self.name)), RETRY);
         loop {
             let began = Instant::now();
             let attempt = async { self.try_hold(&mut seen).await.describe("cannot take it") };
@@ -221,7 +221,8 @@ mod tests {
 
     #[test]
     fn a_lease_is_free_when_it_stays_unchanged_whatever_time_is_in_it() {
-        let (clock, first) = (Timestamp::from_second(100_000).unwrap(), Instant::now());
+        let clock = Timestamp::from_second(100_000).unwrap();
+        let first = Instant::now();
         let lease = |renewed| {
             let spec = LeaseSpec {
                 holder_identity: Some("other".to_owned()),
@@ -233,7 +234,8 @@ mod tests {
         };
         for (renewed, free_after) in [(0, WATCH_FOR), (100_000, LEASE), (900_000, WATCH_FOR)] {
             let seen = Sighting::of(&lease(renewed), None, clock, first);
-            let (before, then) = (first + free_after - RETRY_EVERY, first + free_after);
+            let before = first + free_after - RETRY_EVERY;
+            let then = first + free_after;
             let unchanged = Sighting::of(&lease(renewed), Some(seen.clone()), clock, before);
             assert!(!unchanged.is_free(before) && unchanged.is_free(then), "{renewed}");
             let changed = Sighting::of(&lease(renewed + 15), Some(seen), clock, before);

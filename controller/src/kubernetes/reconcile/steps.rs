@@ -110,7 +110,8 @@ impl<'a> Steps<'a> {
         while let Some(next) =
             self.waiting.iter().position(|(task, _)| self.in_flight.len() < task.in_flight_max)
         {
-            let ((task, job), begun) = (self.waiting.remove(next), Instant::now());
+            let (task, job) = self.waiting.remove(next);
+            let begun = Instant::now();
             let since = self.failed.get(&task.subject).and_then(|failed| failed.streak.since);
             self.in_flight.push(InFlight {
                 task,

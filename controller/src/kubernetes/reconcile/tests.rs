@@ -118,7 +118,8 @@ async fn a_refused_step_is_shown_and_repeated_and_holds_up_no_other() {
 
 #[tokio::test]
 async fn changes_do_not_shorten_a_pause_and_a_failure_ends_with_the_need_for_its_step() {
-    let (wanted, begun) = ([("e", "refused")], Instant::now());
+    let wanted = [("e", "refused")];
+    let begun = Instant::now();
     Fake::run(&wanted, async |fake| {
         while fake.attempts("e") < 3 {
             fake.want(&wanted).await;
@@ -179,7 +180,8 @@ fn a_cache_shows_only_whole_lists_and_reports_only_changes_of_what_it_keeps() {
     let map = |name: &str, immutable: Option<bool>| -> ConfigMap {
         serde_json::from_value(json!({"metadata": {"name": name}, "immutable": immutable})).unwrap()
     };
-    let (mut watches, (sender, events)) = (Watches::default(), futures::channel::mpsc::unbounded());
+    let mut watches = Watches::default();
+    let (sender, events) = futures::channel::mpsc::unbounded();
     let cache = watches.fill(events.boxed(), |map: ConfigMap| map.immutable);
     for (event, is_change, names) in [
         (Event::InitApply(map("a", Some(true))), false, None),

@@ -112,7 +112,8 @@ impl Watches {
         extract: fn(K) -> Option<T>,
     ) -> Cache<T> {
         let cache = Cache(Arc::new(Memory(Err(Failure::Unknown).into())));
-        let (own, mut listed) = (Cache(Arc::clone(&cache.0)), BTreeMap::new());
+        let own = Cache(Arc::clone(&cache.0));
+        let mut listed = BTreeMap::new();
         self.on(events.filter_map(move |event| {
             let has_changed = match event {
                 Ok(Event::Init) => {

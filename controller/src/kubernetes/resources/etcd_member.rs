@@ -59,7 +59,8 @@ impl Status {
 
     /// The time of the condition changes only with its value.
     pub fn with_joined(&self, has_joined: bool, now: &str) -> Status {
-        let (r#type, status) = ("Joined".to_owned(), if has_joined { "True" } else { "False" }.to_owned());
+        let r#type = "Joined".to_owned();
+        let status = if has_joined { "True" } else { "False" }.to_owned();
         if self.conditions.iter().any(|old| old.r#type == r#type && old.status == status) {
             return self.clone();
         }

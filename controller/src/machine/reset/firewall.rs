@@ -209,7 +209,8 @@ mod tests {
                 ":POSTROUTING ACCEPT [0:0]\n:CNI-HOSTPORT-MASQ - [0:0]\n:CNI-a - [0:0]\n:CNI-b - [0:0]\n";
             format!("*nat\n{chains}{}-A POSTROUTING -j CNI-HOSTPORT-MASQ\nCOMMIT\n", networks.concat())
         };
-        let (pods, nerdctl) = (network(NETWORK, "CNI-a"), network("bridge", "CNI-b"));
+        let pods = network(NETWORK, "CNI-a");
+        let nerdctl = network("bridge", "CNI-b");
         let rule = pods.lines().next().unwrap().replace("-A", "-D");
         assert_eq!(
             removal(&saved(&[pods.clone(), nerdctl])).unwrap(),

@@ -106,7 +106,8 @@ impl<'a> Owned<'a> {
     }
 
     pub fn remove(&self) -> io::Result<()> {
-        let (path, marker) = (self.directory.path, self.directory.marker());
+        let path = self.directory.path;
+        let marker = self.directory.marker();
         if !path.exists() {
             // It was inside another one.
             return Ok(());
@@ -192,7 +193,8 @@ mod tests {
 
     #[test]
     fn unmarked_directories_lose_only_the_names_of_k0s() {
-        let (data, elsewhere) = (with(&["pki/ccm.conf", "db/state.db", "notes"]), with(&["precious"]));
+        let data = with(&["pki/ccm.conf", "db/state.db", "notes"]);
+        let elsewhere = with(&["precious"]);
         std::os::unix::fs::symlink(elsewhere.path(), data.path().join("images")).unwrap();
         let run = with(&["k0s.yaml.lock", "kine/x", "containerd/of-docker", "sshd.pid"]);
         Owned::run_dir(&paths(&data, &run)).unwrap().remove().unwrap();
@@ -208,7 +210,8 @@ mod tests {
 
     #[test]
     fn marked_directories_keep_only_files_that_were_there_first() {
-        let (shared, own) = (with(&["bin/tool", "share/doc"]), with(&[]));
+        let shared = with(&["bin/tool", "share/doc"]);
+        let own = with(&[]);
         for dir in [&shared, &own] {
             Purpose::Data.of(dir.path()).claim(Access::new(0o755)).unwrap();
             write(dir.path(), &["pki/ca.key", "other.db"]);
@@ -220,8 +223,9 @@ mod tests {
 
     #[test]
     fn unmarked_kubelet_directory_is_ours_if_the_kubeconfig_names_it() {
-        let (data, ours, other) =
-            (with(&["worker-profile.yaml"]), with(&["pki/c.pem"]), with(&["pki/c.pem"]));
+        let data = with(&["worker-profile.yaml"]);
+        let ours = with(&["pki/c.pem"]);
+        let other = with(&["pki/c.pem"]);
         let paths = paths(&data, &data);
         fs::write(
             paths.kubelet_kubeconfig(),

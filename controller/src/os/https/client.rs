@@ -36,7 +36,8 @@ impl tls_setup::ServerCheck for Trusted {
         let parsed = ParsedCertificate::try_from(certificate)?;
         let (_, fields) =
             x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
-        let (seconds, validity) = (now.as_secs().cast_signed(), fields.validity());
+        let seconds = now.as_secs().cast_signed();
+        let validity = fields.validity();
         match self.certificates.contains(certificate) {
             true if seconds < validity.not_before.timestamp() => Err(CertificateError::NotValidYet)?,
             true if seconds > validity.not_after.timestamp() => Err(CertificateError::Expired)?,

@@ -85,6 +85,7 @@ fn owned(pod: core::Pod) -> Option<(String, Pod)> {
     };
     let mut conditions = pod.status.iter().flat_map(|status| &status.conditions).flatten();
     let is_ready = conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True");
-    let (node, created) = (pod.spec.as_ref()?.node_name.clone()?, pod.creation_timestamp()?.0.as_second());
+    let node = pod.spec.as_ref()?.node_name.clone()?;
+    let created = pod.creation_timestamp()?.0.as_second();
     Some((workload.to_owned(), Pod { name: pod.name_any(), node, created, is_ready }))
 }

@@ -120,7 +120,8 @@ fn ports_in_use(options: &ControllerOptions) -> Vec<String> {
 
 /// Files that a component is told to read, except for those in the directories of k0s, which a start makes.
 fn missing_files(options: &ControllerOptions) -> Vec<String> {
-    let (paths, mut problems) = (&options.paths, Vec::new());
+    let paths = &options.paths;
+    let mut problems = Vec::new();
     for spec in plan_of(options).stages.iter().flatten() {
         let flags = spec.args.iter().filter_map(|argument| argument.strip_prefix("--")?.split('=').next());
         for flag in
@@ -129,7 +130,8 @@ fn missing_files(options: &ControllerOptions) -> Vec<String> {
             let file = paths.data_dir.join(plan::last_value(&spec.args, flag).unwrap_or_default());
             let is_own = file.starts_with(&paths.data_dir) || file.starts_with(&paths.run_dir);
             if !is_own && matches!(file.try_exists(), Ok(false)) {
-                let (name, file) = (&spec.name, file.display());
+                let name = &spec.name;
+                let file = file.display();
                 problems.push(format!("{file} does not exist, and {name} needs it for --{flag}: create it, or correct the configuration"));
             }
         }
@@ -148,7 +150,8 @@ fn missing_files(options: &ControllerOptions) -> Vec<String> {
 
 /// The decisions of `join::entry` and of the datastore's start.
 fn store(options: &ControllerOptions, token: Option<&TokenSource>) -> Result<(), String> {
-    let (datastore, paths) = (&options.datastore, &options.paths);
+    let datastore = &options.datastore;
+    let paths = &options.paths;
     match (datastore::standing(datastore, paths).map_err(text)?, token) {
         (Standing::Left, _) => Err(text(EntryError::HasLeft { data_dir: paths.data_dir.clone() })),
         (Standing::Belongs, _) | (Standing::New, None) => existing::check(datastore, paths).map_err(text),

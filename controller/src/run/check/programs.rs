@@ -22,13 +22,15 @@ use crate::run::ControllerOptions;
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 pub(crate) async fn of_controller(options: &ControllerOptions) -> Vec<String> {
-    let (spec, mut problems) = (&options.config.spec, Vec::new());
+    let spec = &options.config.spec;
+    let mut problems = Vec::new();
     for component in plan_of(options).stages.iter().flatten() {
         let name = component.name.as_str();
         let (section, given) = match name {
             KUBE_APISERVER => ("spec.api", spec.api.extra_args.len() + spec.api.raw_args.len()),
             KUBE_CONTROLLER_MANAGER => {
-                let (settings, of_flag) = (&spec.controller_manager, &options.controller_manager_extra_args);
+                let settings = &spec.controller_manager;
+                let of_flag = &options.controller_manager_extra_args;
                 (
                     "spec.controllerManager",
                     settings.extra_args.len() + settings.raw_args.len() + of_flag.len(),

@@ -13,7 +13,8 @@ use crate::run::ControllerOptions;
 pub const KUBELET_PORT: u16 = 10250;
 
 pub fn warnings(options: &ControllerOptions) -> Vec<String> {
-    let (data_dir, is_node) = (&options.paths.data_dir, options.worker.is_some());
+    let data_dir = &options.paths.data_dir;
+    let is_node = options.worker.is_some();
     let is_for_others = |setting: &str| {
         ["spec.api.", "spec.konnectivity.agentPort"].iter().any(|start| setting.starts_with(start))
             || setting.ends_with("peerAddress") && !options.single

@@ -147,7 +147,8 @@ async fn keep_certificates(
 }
 
 async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>) -> Infallible {
-    let (avoided, problem) = (watch::Sender::default(), Reporter::new("witness"));
+    let avoided = watch::Sender::default();
+    let problem = Reporter::new("witness");
     let balancer = loop {
         match LoadBalancer::bind(port, servers.subscribe(), avoided.subscribe(), First::Next).await {
             Ok(balancer) => break balancer,

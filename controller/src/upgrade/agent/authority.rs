@@ -38,7 +38,8 @@ pub async fn confirm(
     name: &str,
     signal: &Signal,
 ) -> kube::Result<Result<Signal, Refusal>> {
-    let (plans, mut looks) = (resource::Plan::api(client), 1);
+    let plans = resource::Plan::api(client);
+    let mut looks = 1;
     loop {
         let verdict = match plans.get(resource::NAME).await {
             Ok(object) => check(&object, role, name, signal),
@@ -59,7 +60,8 @@ pub(crate) fn check(
     name: &str,
     signal: &Signal,
 ) -> Result<Signal, Refusal> {
-    let (plan, at) = (Plan::of(object), signal.command.id);
+    let plan = Plan::of(object);
+    let at = signal.command.id;
     let planned = plan.signal(at, &format!("linux-{}", release::architecture()));
     let planned = planned.filter(|planned| planned.asks_the_same_as(signal)).ok_or(Refusal::OtherCommand)?;
     let is_set = |annotation: &str| object.annotations().get(annotation) == Some(&plan.attempt);

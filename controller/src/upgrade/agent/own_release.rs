@@ -64,7 +64,8 @@ pub enum Step {
 
 impl OwnRelease {
     pub fn new(machine: Machine, watches: &mut Watches) -> OwnRelease {
-        let (role, connect) = (machine.role, Arc::clone(&machine.connect));
+        let role = machine.role;
+        let connect = Arc::clone(&machine.connect);
         let told = watches.reconnecting(
             connect,
             move |client| role.objects(&client),

@@ -80,7 +80,8 @@ impl Bundle {
         k0s: &Source,
         file: &Path,
     ) -> Result<Option<Bundle>, UpgradeError> {
-        let (paths, images) = (fetcher.paths, fetcher.paths.images_dir());
+        let paths = fetcher.paths;
+        let images = fetcher.paths.images_dir();
         let uses_bundles = paths.containerd_dir().exists()
             && fs::read_dir(&images).is_ok_and(|mut all| all.next().is_some());
         let has_them_inside = matches!(Payload::open(file), Ok(Some(payload)) if payload.has(IMAGES));
@@ -113,7 +114,8 @@ impl Bundle {
 
     /// A node whose containerd does not run imports the file at its next start.
     pub async fn install(self) -> Result<(), UpgradeError> {
-        let (paths, file) = (&self.paths, self.paths.images_dir().join(&self.name));
+        let paths = &self.paths;
+        let file = self.paths.images_dir().join(&self.name);
         let refused = |error: &(dyn std::error::Error + 'static)| UpgradeError::Refused(with_causes(error));
         if tokio::net::UnixStream::connect(paths.containerd_socket()).await.is_ok() {
             let ctr = SearchPath::of(paths).find("ctr").map_err(|error| refused(&error))?;

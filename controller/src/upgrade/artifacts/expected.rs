@@ -45,7 +45,8 @@ impl Expected {
         if let Some(expected) = self.releases.iter().find(|expected| Release::parse(expected) != Some(new)) {
             return Err(format!("is {version}, not {expected}: correct the version or the URL"));
         }
-        let ([major, minor, _], [own_major, own_minor, _]) = (new.kubernetes, own.kubernetes);
+        let [major, minor, _] = new.kubernetes;
+        let [own_major, own_minor, _] = own.kubernetes;
         if major != own_major || minor.abs_diff(own_minor) > 1 {
             return Err(format!(
                 "is {version}, and this is {}: Kubernetes allows one minor release at a time",

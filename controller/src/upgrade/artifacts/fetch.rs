@@ -30,7 +30,8 @@ impl Fetcher<'_> {
     pub async fn get(&self, source: &Source, sha256: Option<&str>, to: &Path) -> Result<(), FetchError> {
         // The relay may have a link to it.
         crate::upgrade::remove(to).map_err(DownloadError::from)?;
-        let (paths, key) = (self.paths, self.paths.release_key());
+        let paths = self.paths;
+        let key = self.paths.release_key();
         let direct = download::verified_by(&Route::Direct, source, sha256, &key, to).await;
         let Some(planned) = &self.planned else { return direct };
         let name = relay::name(planned.attempt, source);

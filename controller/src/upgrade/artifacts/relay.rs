@@ -105,7 +105,8 @@ pub async fn serve(
     remove_copies(paths, |name| relay.offers.contains_key(name))?;
     let connections = PerAddress::new(CONNECTIONS_OF_ADDRESS_MAX);
     let serve = |(stream, client): (TcpStream, SocketAddr)| {
-        let (counted, relay) = (connections.count(client.ip()), Arc::clone(&relay));
+        let counted = connections.count(client.ip());
+        let relay = Arc::clone(&relay);
         async move {
             let Some(_counted) = counted else { return };
             if let Ok(Err(reason)) = timeout(SERVED_WITHIN, relay.serve(stream)).await {
@@ -164,7 +165,8 @@ impl Relay {
                 .parse()
                 .ok()
         };
-        let (path, start) = (request.uri().path().trim_start_matches('/').to_owned(), start());
+        let path = request.uri().path().trim_start_matches('/').to_owned();
+        let start = start();
         self.find(&path, start)
             .await
             .unwrap_or_else(|| reply(Builder::new().status(StatusCode::NOT_FOUND), stream::empty()))

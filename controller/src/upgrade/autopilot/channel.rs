@@ -99,7 +99,8 @@ pub enum Step {
 
 impl Channels {
     pub fn new(cx: Context, watches: &mut Watches) -> Channels {
-        let (objects, plans) = (cx.define(watches), cx.define(watches));
+        let objects = cx.define(watches);
+        let plans = cx.define(watches);
         let configs = watches.cache(objects.clone(), all(), |object: UpdateConfig| {
             Some(Config {
                 timeout: object.annotations().get(TIMEOUT).cloned(),
@@ -168,7 +169,9 @@ impl Part for Channels {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let (configs, now, mut followed) = (self.configs.read()?, Zoned::now(), self.followed.get());
+        let configs = self.configs.read()?;
+        let now = Zoned::now();
+        let mut followed = self.followed.get();
         let mut earlier = std::mem::take(&mut *followed);
         for (name, config) in configs {
             // A clock that was set back starts it anew, too.
@@ -187,7 +190,8 @@ impl Part for Channels {
     fn decide(Facts { followed, period, now }: Facts, decision: &mut Decision<Step>) {
         for (name, followed) in followed {
             decision.again_after = Some(LOOK_EVERY.min(period));
-            let (subject, since) = (Subject::error(format!("UpdateConfig {name}")), followed.since);
+            let subject = Subject::error(format!("UpdateConfig {name}"));
+            let since = followed.since;
             if followed.config.has_finalizer {
                 decision.step(subject.clone().key(FINALIZER), Step::RemoveFinalizer(name.clone()));
             }
@@ -231,7 +235,8 @@ fn is_due(
     now: &Zoned,
 ) -> Result<bool, String> {
     index_of(&config.spec.update_server, &config.spec.channel)?;
-    let (strategy, time) = (&config.spec.upgrade_strategy, now.timestamp());
+    let strategy = &config.spec.upgrade_strategy;
+    let time = now.timestamp();
     match strategy.r#type.as_str() {
         "periodic" => Ok(is_in_window(&strategy.periodic, now)?
             && answered.is_none_or(|answered| time.duration_since(answered).unsigned_abs() >= period)),
@@ -248,7 +253,8 @@ fn is_due(
 
 /// Of six fields, the first has the seconds as in upstream, unless the last is a time zone.
 fn next_time(cron: &str, after: Timestamp) -> Result<Option<Timestamp>, String> {
-    let (plain, cron) = (cron.parse::<Schedule>(), cron.replace('?', "*"));
+    let plain = cron.parse::<Schedule>();
+    let cron = cron.replace('?', "*");
     let fields: Vec<_> = cron.split_whitespace().collect();
     if plain.is_ok() || fields.len() != 6 {
         return Ok(plain?.next_after(after));
@@ -338,7 +344,8 @@ fn commands(mut commands: Vec<Command>, index: &Index, source: &Source) -> Vec<C
             discovery: Discovery { selector: Some(Selector::default()), r#static: None },
             limits: None,
         });
-        let (programs, bundles) = (offer("k0s", "").1, offer("airgapBundle", "").1);
+        let programs = offer("k0s", "").1;
+        let bundles = offer("airgapBundle", "").1;
         let has_images =
             !bundles.is_empty() && programs.keys().all(|platform| bundles.contains_key(platform));
         let airgapupdate =

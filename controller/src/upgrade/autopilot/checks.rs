@@ -42,7 +42,9 @@ pub async fn examine(
     steps: &[preflight::Step],
     to: &str,
 ) -> Result<Objection, Failure> {
-    let (plan, fleet, prober) = (Plan::of(object), cx.fleet()?, cx.prober());
+    let plan = Plan::of(object);
+    let fleet = cx.fleet()?;
+    let prober = cx.prober();
     let is_forced = plan.commands.iter().any(|command| command.is_forced);
     let members = steps.iter().filter_map(|(id, _)| fleet.0.get(id));
     let drained: Vec<_> = members
@@ -60,7 +62,8 @@ pub async fn examine(
         };
         return Ok(Some((state, text.clone() + &way_out.unwrap_or_default())));
     }
-    let (mut baseline, last) = (prober.baseline().await, Rollout::read(&cx.client).await?);
+    let mut baseline = prober.baseline().await;
+    let last = Rollout::read(&cx.client).await?;
     let rollout = last.continued_by(&plan.attempt, plan.upgrade());
     if last.stage != Stage::Running && !fleet.upgraded(&rollout).is_empty() {
         // A leader of release 100 has begun the Plan, so the new release may be the cause.
@@ -76,7 +79,9 @@ pub async fn examine(
     );
     news.insert(0, events::normal("Checked", format!("the machines and the cluster are ready for {to}")));
     let machines = steps.iter().map(|((_, name), _)| name.clone()).collect();
-    let (add_ons, was_paused, keeps) = (prober.add_ons().await?, plan.is_paused, plan.keeps);
+    let add_ons = prober.add_ons().await?;
+    let was_paused = plan.is_paused;
+    let keeps = plan.keeps;
     Rollout { to: to.to_owned(), machines, baseline, add_ons, was_paused, keeps, ..rollout }
         .write(&cx.client)
         .await?;
@@ -86,7 +91,9 @@ pub async fn examine(
 
 /// Add-ons may change after the controllers' trials, when the last node has their images.
 pub async fn conclude(cx: &Context, object: &resource::Plan) -> Result<Objection, Failure> {
-    let (plan, prober, rollout) = (Plan::of(object), cx.prober(), Rollout::read(&cx.client).await?);
+    let plan = Plan::of(object);
+    let prober = cx.prober();
+    let rollout = Rollout::read(&cx.client).await?;
     let fleet = cx.fleet()?;
     let minor = |release: &str| Some(Kubernetes::parse(release)?.minor);
     if fleet.upgraded(&rollout).iter().any(|(_, member)| member.minor() > minor(&member.standing.previous)) {
@@ -177,7 +184,8 @@ pub async fn older_server(cx: &Context, worker: &Id, release: &str) -> Result<Op
 pub async fn changing_network(cx: &Context) -> kube::Result<Option<String>> {
     let before = Rollout::read(&cx.client).await?.add_ons;
     let is_changing = |set: &DaemonSet| {
-        let (status, name) = (set.status.clone().unwrap_or_default(), set.name_any());
+        let status = set.status.clone().unwrap_or_default();
+        let name = set.name_any();
         let is_settled = status.observed_generation == set.metadata.generation
             && [status.updated_number_scheduled, status.number_available]
                 .iter()

@@ -43,7 +43,8 @@ pub async fn step(
     }
     let on_node = ListParams::default()
         .fields(&format!("spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed"));
-    let (mut refused, mut stopping) = (None, None);
+    let mut refused = None;
+    let mut stopping = None;
     let all = Api::<Pod>::all(client.clone()).list_metadata(&on_node).await?;
     let first = first.get_or_insert_with(|| all.iter().filter_map(ResourceExt::uid).collect());
     for pod in all.iter().filter(|pod| pod.uid().is_some_and(|uid| first.contains(&uid))) {
@@ -53,7 +54,8 @@ pub async fn step(
         if !is_evicted(&pod.metadata) || is_overdue && readiness(&node) != Some(true) {
             continue;
         }
-        let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
+        let namespace = pod.namespace().unwrap_or_default();
+        let name = pod.name_any();
         let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
         let evicted = match pod.metadata.deletion_timestamp {
             None => api::optional(pods.evict(&name, &EvictParams::default()).await).map(drop),

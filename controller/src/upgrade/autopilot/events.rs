@@ -40,7 +40,8 @@ pub fn between(plan: &Plan, old: Option<&Status>, new: &Status) -> Vec<News> {
     }
     let is_paused =
         |status: &Status| status.commands.iter().any(|command| command.description.contains(PAUSED));
-    let (reason, says) = (format!("{:?}", new.state), |what: &str| format!("the Plan {} {what}", plan.id));
+    let reason = format!("{:?}", new.state);
+    let says = |what: &str| format!("the Plan {} {what}", plan.id);
     news.extend(match (old.map(|old| old.state), new.state) {
         _ if is_paused(new) && !old.is_some_and(is_paused) => Some(normal("Paused", says("is paused"))),
         (Some(old), new) if old == new => None,

@@ -49,13 +49,15 @@ pub fn reopen(facts: &Facts, plan: &Plan, status: &mut Status, decision: &mut De
         status.describe(State::Completed, ROLLED_BACK.to_owned());
         return false;
     }
-    let (to, fleet) = (release(facts, plan), &facts.fleet.0);
+    let to = release(facts, plan);
+    let fleet = &facts.fleet.0;
     if status.targets().any(|(_, id, _)| {
         id.0 == Role::Controller && fleet.get(&id).is_some_and(|member| member.release() != to)
     }) {
         return false;
     }
-    let (newcomers, mut waiting) = (newcomers(facts, plan), Vec::new());
+    let newcomers = newcomers(facts, plan);
+    let mut waiting = Vec::new();
     for (at, (command, progress)) in plan.commands.iter().zip(&mut status.commands).enumerate() {
         let Some(targets) = progress.k0supdate.as_mut().or(progress.airgapupdate.as_mut()) else { continue };
         let selected = facts.discovered.get(&at).and_then(|found| found.as_ref().ok());

@@ -47,7 +47,8 @@ pub fn decide(facts: &Facts, decision: &mut Decision<Step>) {
     let is_busy = has_other_signals || stored.as_ref().is_some_and(|status| !status.state.is_final());
     decision.again_after = is_busy.then_some(ROUND_EVERY);
     let Some((object, plan)) = plan.filter(|_| !has_other_signals) else { return };
-    let (mut status, mut marks) = (stored.clone().unwrap_or_else(|| plan.begin()), Vec::new());
+    let mut status = stored.clone().unwrap_or_else(|| plan.begin());
+    let mut marks = Vec::new();
     if stored.is_some() && !status.state.is_final() {
         marks = advance(facts, (object, &plan), &mut status, decision);
     }

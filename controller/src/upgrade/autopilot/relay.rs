@@ -28,7 +28,8 @@ pub struct Relay {
 
 /// The value of the annotation that tells the machines where to ask.
 pub fn urls(cx: &Context) -> Result<String, Failure> {
-    let (fleet, external) = (cx.fleet()?, &cx.own.spec.api.external_address);
+    let fleet = cx.fleet()?;
+    let external = &cx.own.spec.api.external_address;
     let hosts = fleet
         .of_role(Role::Controller)
         .filter(|(_, member)| !member.is_witness)
@@ -39,7 +40,8 @@ pub fn urls(cx: &Context) -> Result<String, Failure> {
 }
 
 fn offered(object: resource::Plan) -> Option<Offered> {
-    let (plan, mut files) = (Plan::of(&object), Vec::new());
+    let plan = Plan::of(&object);
+    let mut files = Vec::new();
     plan.status_in(&object).filter(|status| !status.state.is_final())?;
     for download in plan.commands.iter().flat_map(|command| command.platforms.values()) {
         let source = Source::parse(download.url.trim()).ok()?;
@@ -79,7 +81,8 @@ impl Part for Relay {
     }
 
     async fn act(&self, offered: &Self::Step) -> Result<(), Failure> {
-        let (paths, api) = (&self.cx.settings.paths, &self.cx.own.spec.api);
+        let paths = &self.cx.settings.paths;
+        let api = &self.cx.own.spec.api;
         let done = match offered {
             None => relay::remove_copies(paths, |_| false),
             Some((attempt, files)) => {

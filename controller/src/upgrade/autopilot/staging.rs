@@ -84,7 +84,9 @@ fn get_files(
     status: &mut Status,
     decision: &mut Decision<Step>,
 ) -> Option<Vec<String>> {
-    let (mut seen, mut busy, mut room) = (BTreeSet::new(), Vec::new(), DOWNLOADS_MAX);
+    let mut seen = BTreeSet::new();
+    let mut busy = Vec::new();
+    let mut room = DOWNLOADS_MAX;
     let first = status
         .targets()
         .filter(|(_, id, state)| *state != TargetState::SignalCompleted && seen.insert(id.clone()));

@@ -30,7 +30,9 @@ pub fn advance(
     status: &mut Status,
     decision: &mut Decision<Step>,
 ) -> Vec<String> {
-    let (mut notes, mut holds, mut has_failed) = (Vec::new(), Vec::new(), false);
+    let mut notes = Vec::new();
+    let mut holds = Vec::new();
+    let mut has_failed = false;
     let is_left_out =
         |state| matches!(state, TargetState::SignalMissingNode | TargetState::SignalApplyFailed);
     let left_out: Vec<_> = status
@@ -44,7 +46,8 @@ pub fn advance(
     let progress = &mut status.commands[at];
     for (role, n) in progress.due(plan.commands[at].concurrent(), plan.is_reopened) {
         let target = progress.targets(role)[n].clone();
-        let (id, is_pending) = ((role, target.name.clone()), target.state == TargetState::SignalPending);
+        let id = (role, target.name.clone());
+        let is_pending = target.state == TargetState::SignalPending;
         let standing = match facts
             .machines
             .get(&id)

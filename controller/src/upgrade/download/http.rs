@@ -129,7 +129,9 @@ impl Transfer {
 
     /// `None` after the last piece.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
-        let (mut begun, mut retry, mut attempts) = (Instant::now(), RETRY, 0);
+        let mut begun = Instant::now();
+        let mut retry = RETRY;
+        let mut attempts = 0;
         loop {
             let failure = match self.attempt().await {
                 Ok(piece) => return Ok(piece),

@@ -47,7 +47,8 @@ mod tests {
     fn only_a_signature_of_these_bytes_by_one_of_the_keys_counts() {
         let [old, new, other] = [(); 3].map(|()| KeyPair::generate().unwrap());
         let keys = Keys::parse((old.public_key_pem() + &new.public_key_pem()).as_bytes()).unwrap();
-        let (digest, signature) = (Sha256::digest(b"k0s"), new.sign(b"k0s").unwrap());
+        let digest = Sha256::digest(b"k0s");
+        let signature = new.sign(b"k0s").unwrap();
         assert!(keys.have_signed(&digest, &signature));
         assert!(keys.have_signed(&digest, format!("{}\n", STANDARD.encode(&signature)).as_bytes()));
         assert!(!keys.have_signed(&Sha256::digest(b"k3s"), &signature));

@@ -77,8 +77,8 @@ pub async fn in_the_way(client: &Client, nodes: &[String]) -> kube::Result<Vec<F
 }
 
 fn of_pod(pod: &ObjectMeta, budgets: &[PodDisruptionBudget]) -> Option<Finding> {
-    let (labels, namespace) =
-        (pod.labels.clone().unwrap_or_default(), pod.namespace.as_deref().unwrap_or_default());
+    let labels = pod.labels.clone().unwrap_or_default();
+    let namespace = pod.namespace.as_deref().unwrap_or_default();
     let selector =
         |budget: &PodDisruptionBudget| Selector::try_from(budget.spec.as_ref()?.selector.clone()?).ok();
     let mut own =
@@ -149,8 +149,8 @@ mod tests {
                 .unwrap(),
             )
         };
-        let (role, cordon) =
-            (Some("node-role.kubernetes.io/control-plane"), Some("node.kubernetes.io/unschedulable"));
+        let role = Some("node-role.kubernetes.io/control-plane");
+        let cordon = Some("node.kubernetes.io/unschedulable");
         for (from, to, expected) in
             [(role, role, true), (role, None, true), (None, role, false), (cordon, cordon, false)]
         {

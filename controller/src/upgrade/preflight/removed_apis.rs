@@ -24,7 +24,8 @@ type Versions = BTreeMap<Resource, BTreeSet<String>>;
 
 pub async fn in_use(prober: &Prober, minor: u32) -> Result<Vec<Finding>, Failure> {
     let client = prober.client()?;
-    let (served, mut examples) = (built_in(&client).await?, BTreeMap::new());
+    let served = built_in(&client).await?;
+    let mut examples = BTreeMap::new();
     for (id @ (group, resource), versions) in
         served.iter().filter(|(_, versions)| versions.iter().all(|version| !is_stable(version)))
     {
@@ -60,7 +61,8 @@ fn get(path: &str) -> Request<Vec<u8>> {
 /// Kubernetes' own resources that have objects, without the core group.
 async fn built_in(client: &Client) -> kube::Result<Versions> {
     let own = "/apis/apiregistration.k8s.io/v1/apiservices?labelSelector=kube-aggregator.kubernetes.io/automanaged%3Donstart";
-    let (services, mut served) = (client.request::<Value>(get(own)).await?, Versions::new());
+    let services = client.request::<Value>(get(own)).await?;
+    let mut served = Versions::new();
     let groups: Vec<_> = items(&services["items"])
         .map(|service| ["group", "version"].map(|field| text(&service["spec"][field])))
         .collect();

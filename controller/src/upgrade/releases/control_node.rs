@@ -33,7 +33,9 @@ fn subject() -> Subject {
 
 impl OwnControlNode {
     pub fn new(cx: Context, watches: &mut Watches) -> OwnControlNode {
-        let (objects, settings, name) = (cx.define(watches), &cx.settings, cx.settings.control_node());
+        let objects = cx.define(watches);
+        let settings = &cx.settings;
+        let name = cx.settings.control_node();
         watches.changes(objects.clone(), named(&name));
         let host_name = name[..name.floor_char_boundary(LABEL_BYTES_MAX)].trim_end_matches(['-', '.']);
         let labels = [

@@ -67,7 +67,8 @@ impl ClusterRollback {
     }
 
     async fn record(&self, mut rollout: Rollout) -> Result<(), Failure> {
-        let (cx, fleet) = (&self.cx, Fleet::read(&self.cx.client).await?);
+        let cx = &self.cx;
+        let fleet = Fleet::read(&self.cx.client).await?;
         if rollout.stage == Stage::RollingBack
             && let Some(reason) = fleet.point_of_no_return(&cx.client, &rollout).await?
         {
@@ -112,10 +113,8 @@ fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Ro
         });
     };
     let plan = Plan::of(object);
-    let (status, own) = (
-        plan.status_in(object)?,
-        Rollout { keeps: plan.keeps, ..rollout.continued_by(&plan.attempt, plan.upgrade()) },
-    );
+    let status = plan.status_in(object)?;
+    let own = Rollout { keeps: plan.keeps, ..rollout.continued_by(&plan.attempt, plan.upgrade()) };
     // A leader of release 100 keeps no record.
     let is_unrecorded =
         rollout.attempt != plan.attempt && !plan.is_reopened && !fleet.upgraded(&own).is_empty();
@@ -155,9 +154,10 @@ impl Part for ClusterRollback {
 
     async fn observe(&self) -> Result<Facts, Failure> {
         // In this order, a record is never judged by a Plan from before it.
-        let (rollout, object) =
-            (Rollout::read(&self.cx.client).await?, self.plans.get_opt(resource::NAME).await?);
-        let (fleet, mut seen) = (self.cx.fleet()?, self.seen.get());
+        let rollout = Rollout::read(&self.cx.client).await?;
+        let object = self.plans.get_opt(resource::NAME).await?;
+        let fleet = self.cx.fleet()?;
+        let mut seen = self.seen.get();
         let now = (object.is_some(), rollout.stage, fleet.to_roll_back(&rollout).len());
         seen.take_if(|(last, _)| *last != now || fleet.0.values().any(|member| member.has_open_signal));
         let waited = seen.get_or_insert((now, Instant::now())).1.elapsed();
@@ -165,7 +165,8 @@ impl Part for ClusterRollback {
     }
 
     fn decide(facts: Facts, decision: &mut Decision<Step>) {
-        let (subject, to_roll_back) = (Subject::warning(SUBJECT), facts.fleet.to_roll_back(&facts.rollout));
+        let subject = Subject::warning(SUBJECT);
+        let to_roll_back = facts.fleet.to_roll_back(&facts.rollout);
         let is_deleted = facts.object.is_none() && facts.rollout.stage == Stage::Running;
         decision.again_after = (is_deleted || !to_roll_back.is_empty()).then_some(LOOK_EVERY);
         if facts.fleet.0.values().any(|member| member.has_open_signal) {

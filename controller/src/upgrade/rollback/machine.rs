@@ -68,7 +68,8 @@ pub async fn examine(paths: &Paths, installed: &Installed) -> Result<(), String>
     if !previous.is_some_and(Release::follows_rotations) {
         refuse_own_rotation(paths).map_err(|error| error.to_string())?;
     }
-    let (file, any) = (installed.previous(), Expected { releases: Vec::new(), older: Older::Allowed });
+    let file = installed.previous();
+    let any = Expected { releases: Vec::new(), older: Older::Allowed };
     examine::new_file(&file, &any, paths)
         .await
         .map(drop)

@@ -59,7 +59,8 @@ impl Request {
     /// Returns the failures that count, or `None` if no controller has answered.
     pub async fn ask(mut self, client: &Client, node: &str) -> kube::Result<Option<Vec<Failed>>> {
         self.number = rand::random();
-        let (nodes, end) = (Api::<Node>::all(client.clone()), Instant::now() + self.limit() + BEGUN_WITHIN);
+        let nodes = Api::<Node>::all(client.clone());
+        let end = Instant::now() + self.limit() + BEGUN_WITHIN;
         let patch = |request: Option<String>| json!({"metadata": {"labels": {REQUEST: request.as_ref().map(|_| "true")}, "annotations": {REQUEST: request, ANSWER: Value::Null}}});
         api::merge(&nodes, node, patch(Some(json!(self).to_string()))).await?;
         let mut answer = None;

@@ -93,7 +93,8 @@ impl Prober {
         let mut baseline = Baseline { nodes: present, ..Baseline::default() };
         let limit = FIRST_WITHIN + Duration::from_secs(nodes.len() as u64);
         for is_patient in [false, true] {
-            let (known, absent) = (baseline.clone(), absent.clone());
+            let known = baseline.clone();
+            let absent = absent.clone();
             let is_of_present = move |failed: &Failed| {
                 failed.probe != Probe::Check && !absent.iter().any(|node| failed.concerns(node))
             };
@@ -125,7 +126,8 @@ impl Prober {
         baseline: Option<Baseline>,
         limit: Duration,
     ) -> Result<Vec<Failed>, Failure> {
-        let (nodes, add_ons) = (self.nodes().await?, self.add_ons().await?);
+        let nodes = self.nodes().await?;
+        let add_ons = self.add_ons().await?;
         let is_fit = |name: &String| match &baseline {
             Some(baseline) => nodes[name].is_some() && baseline.nodes.contains(name),
             None => nodes[name] == Some(true),
@@ -189,7 +191,8 @@ impl Prober {
     }
 
     pub async fn add_ons(&self) -> Result<AddOns, Failure> {
-        let (client, all) = (self.client()?, ListParams::default());
+        let client = self.client()?;
+        let all = ListParams::default();
         let daemons = Api::<DaemonSet>::namespaced(client.clone(), SYSTEM).list_metadata(&all).await?;
         let others = Api::<Deployment>::namespaced(client, SYSTEM).list_metadata(&all).await?;
         let workloads =

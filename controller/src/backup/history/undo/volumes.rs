@@ -86,7 +86,8 @@ pub async fn reserve(client: &Client, claim: &Value) -> kube::Result<()> {
     if let Some(name) = of_claim(claim)
         && let Some(volume) = get(client, &name).await?.filter(|volume| is_free_for(volume, claim))
     {
-        let (of_claim, version) = (&claim["metadata"], &volume["metadata"]["resourceVersion"]);
+        let of_claim = &claim["metadata"];
+        let version = &volume["metadata"]["resourceVersion"];
         let holder = json!({"namespace": of_claim["namespace"], "name": of_claim["name"], "uid": null, "resourceVersion": null});
         let patch = json!({"metadata": {"resourceVersion": version}, "spec": {"claimRef": holder}});
         api::merge(&Api::<PersistentVolume>::all(client.clone()), &name.name, patch).await?;

@@ -142,10 +142,8 @@ pub async fn put(
     }
     let object: DynamicObject =
         serde_json::from_value(object).map_err(|_| "its metadata is damaged".to_owned())?;
-    let (objects, parameters) = (
-        served.api(&resource, &name.namespace),
-        PostParams { dry_run: false, field_manager: Some(api::FIELD_MANAGER.to_owned()) },
-    );
+    let objects = served.api(&resource, &name.namespace);
+    let parameters = PostParams { dry_run: false, field_manager: Some(api::FIELD_MANAGER.to_owned()) };
     let verb = match live {
         Some(_) => {
             objects.replace(&api::path_segment(&name.name), &parameters, &object).await.map(|_| "replaced")?
@@ -172,8 +170,8 @@ async fn create(
     let mut verb = "created";
     loop {
         let Err(error) = objects.create(parameters, &object).await else { return Ok(verb) };
-        let (before, is_about) =
-            (object.data.clone(), |field| name.resource == "services" && api::reason(&error).contains(field));
+        let before = object.data.clone();
+        let is_about = |field| name.resource == "services" && api::reason(&error).contains(field);
         if is_about("spec.clusterIPs") {
             remove(&mut object.data, "/spec", &["clusterIP", "clusterIPs"]);
         } else if is_about("port is already allocated") {

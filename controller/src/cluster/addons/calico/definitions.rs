@@ -75,8 +75,10 @@ fn list(items: &Value) -> Value {
 fn policy(kind: &str) -> Value {
     let [text, integer, number, switch] =
         ["string", "integer", "number", "boolean"].map(|kind| json!({"type": kind}));
-    let (texts, number_or_name) = (list(&text), json!({"x-kubernetes-int-or-string": true}));
-    let (ports, icmp) = (list(&number_or_name), object(json!({"type": integer, "code": integer})));
+    let texts = list(&text);
+    let number_or_name = json!({"x-kubernetes-int-or-string": true});
+    let ports = list(&number_or_name);
+    let icmp = object(json!({"type": integer, "code": integer}));
     let peer = object(json!({
         "selector": text, "notSelector": text, "namespaceSelector": text,
         "nets": texts, "notNets": texts, "ports": ports, "notPorts": ports,

@@ -38,7 +38,8 @@ const ZERO_COUNTS: [&str; 3] = ["/featureGates/", "/localhostNodePorts=", "/masq
 
 /// What the configuration sets in a template, and what users commonly patch.
 pub fn of_pod(template: &Value) -> Settings {
-    let (pod, mut settings) = (&template["spec"], Settings::new());
+    let pod = &template["spec"];
+    let mut settings = Settings::new();
     for field in ["nodeSelector", "tolerations", "imagePullSecrets"] {
         add(field, &pod[field], &mut settings);
     }

@@ -53,7 +53,8 @@ fn changes(before: &[Value], after: &[Value]) -> Vec<String> {
     let settings =
         |object: &Value| &settings::of_pod(template(object)) | &settings::of_files(&object["data"]);
     let change = |old: &Value| {
-        let (kind, name) = (old["kind"].as_str()?, old["metadata"]["name"].as_str()?);
+        let kind = old["kind"].as_str()?;
+        let name = old["metadata"]["name"].as_str()?;
         let new = after.iter().find(|new| new["kind"] == kind && new["metadata"]["name"] == name).unwrap();
         for fixed in ["selector", "clusterIP"] {
             assert_eq!(old["spec"][fixed], new["spec"][fixed], "{name}");

@@ -134,7 +134,8 @@ impl Ledger {
         if id.is_namespace() {
             return all.any(|other| other.namespace.as_ref() == Some(&id.name));
         }
-        let (group, kind) = (&object["spec"]["group"], &object["spec"]["names"]["kind"]);
+        let group = &object["spec"]["group"];
+        let kind = &object["spec"]["names"]["kind"];
         id.is_definition() && all.any(|other| *group == other.group && *kind == other.kind)
     }
 }
@@ -153,7 +154,8 @@ mod tests {
 
     #[test]
     fn objects_are_told_apart_by_their_namespace_only_if_they_have_one() {
-        let (mut ledger, resource) = (Ledger::default(), ApiResource::erase::<ConfigMap>(&()));
+        let mut ledger = Ledger::default();
+        let resource = ApiResource::erase::<ConfigMap>(&());
         let [here, there] = ["", "there"].map(|namespace| manifest("v1", "ConfigMap", namespace, "c"));
         let class = manifest("storage.k8s.io/v1", "StorageClass", "ignored", "c");
         let class_id = Id { namespace: None, ..Id::of(&class) };

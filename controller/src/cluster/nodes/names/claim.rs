@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn a_name_goes_to_another_machine_only_when_it_is_free() {
-        let (node, nobody) = (holder("True", 0), Holder::default());
+        let node = holder("True", 0);
+        let nobody = Holder::default();
         let [promised, mut deleted] = [(); 2].map(|()| Holder { node: None, ..holder("True", 0) });
         deleted.lease.as_mut().unwrap().owner_references_mut().push(Default::default());
         let living = || Err(Refusal::Living("box".into()));
@@ -173,7 +174,8 @@ mod tests {
 
     #[test]
     fn neither_a_wrong_clock_nor_a_wrong_condition_makes_a_node_silent() {
-        let (clock, now) = (Timestamp::from_second(1000).unwrap(), Instant::now());
+        let clock = Timestamp::from_second(1000).unwrap();
+        let now = Instant::now();
         let seen = |ready, renewed, last| Silence::of(&holder(ready, renewed), last, clock, now);
         assert!(seen("Unknown", 1, None).is_long(now));
         assert!(!seen("True", 1, None).is_long(now) && !seen("Unknown", 999, None).is_long(now));
@@ -189,7 +191,8 @@ mod tests {
             subject.distinguished_name.push(DnType::OrganizationName, organization);
             subject.distinguished_name.push(DnType::CommonName, common_name);
             let pem = subject.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
-            let (request, groups) = (ByteString(pem.repeat(blocks).into()), Some(vec![group.to_owned()]));
+            let request = ByteString(pem.repeat(blocks).into());
+            let groups = Some(vec![group.to_owned()]);
             Claim::of(&CertificateSigningRequestSpec { request, groups, ..Default::default() })
                 .map(|claim| claim.name)
         };
