@@ -1,22 +1,32 @@
-//! Keeps a controller's datastore, and moves it to another storage while the cluster runs.
+//! Runs the controller's datastore, and moves it to another storage on request while the cluster runs.
 //!
 //! ```text
 //! check ─► copy a snapshot ─► mirror the changes, compare ─► all open the new store ─► all hold their clients ─► mark ─► switch ─► retire
 //! ```
 //! Invariant: the mark is written after every controller has closed its clients' connections, and the switch after the new store has
 //! everything up to the mark. So it has all that any client has seen. The switch is one conditional write to the old store; until then any
-//! controller can end the move by another one. `record` is what the controllers share, `attempt` has the steps before the switch, and
-//! `outcome` those after it.
+//! controller can end the move by another one.
+//!
+//! | module | job |
+//! |---|---|
+//! | `begin` | Checks whether a move may begin, and writes its record (`operation::move_record`). |
+//! | `attempt`, `outcome` | One controller's steps before the switch, and after it. |
+//! | `decide`, `roll_call` | The decisions in those steps. Pure. |
+//! | `prune`, `export` | Remove what a move has left; save the data for upstream's etcd. |
 
 mod attempt;
+pub mod begin;
 mod checks;
 mod copy;
+mod decide;
 mod etcd_child;
+pub mod export;
 pub mod files;
 mod leftover;
 mod mirror;
 mod outcome;
 pub mod prune;
+mod roll_call;
 mod site;
 mod team;
 #[cfg(test)]
@@ -25,7 +35,7 @@ mod tests;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use worker::host::causes::with_causes;
@@ -33,6 +43,7 @@ use worker::status::problems::{Reporter, Severity};
 use worker::supervise::Group;
 
 use self::copy::NewStore;
+use self::decide::Duty;
 pub use self::site::{Route, Site};
 use crate::config::{Datastore, DatastoreKind};
 use crate::datastore::members::Place;
@@ -40,7 +51,8 @@ use crate::datastore::moves::Moves;
 use crate::datastore::socket::Socket;
 use crate::datastore::store::Store;
 use crate::datastore::{InUse, existing};
-use crate::operation::move_record::{Board, MoveRecord, MoveState};
+use crate::operation::move_record::{Board, MoveRecord};
+use crate::os::failure_log::FailureLog;
 
 /// A start does not wait longer for an external etcd, whose fence protects it from writes.
 const FIRST_LOOK_WITHIN: Duration = Duration::from_secs(3);
@@ -88,10 +100,14 @@ impl Keeper {
         if !keeper.site.is_local()? {
             let board = Board::of(keeper.store.channel());
             if let Ok(Ok(Some(record))) = timeout(FIRST_LOOK_WITHIN, board.record()).await
-                && !keeper.has_switched(&record)?
+                && keeper.duty(&record)? != Duty::ReportArrival
             {
                 let reason = format!("{} has started meanwhile", keeper.site.name());
-                keeper.refuse_if_left(board.end(record.id, reason).await?)?;
+                if let Some(ended) = board.end(record.id, reason).await?
+                    && keeper.duty(&ended)? == Duty::Stop
+                {
+                    return Err(keeper.left_behind(&ended)?);
+                }
             }
         }
         if Moves::in_use(&keeper.site.paths).is_some() && keeper.site.is_configured()? {
@@ -159,17 +175,23 @@ impl Keeper {
     async fn next_move(&self) -> Result<MoveRecord> {
         let board = &Board::of(self.store.channel());
         let mut pause = LOOK_AGAIN_AFTER;
+        let mut failures = FailureLog::new("cannot follow the record of the datastore's moves");
+        let mut late = FailureLog::new("cannot report that this controller uses the new store");
         loop {
-            if let Ok(seen) = board.read().await {
+            if let Some(seen) = note(&mut failures, board.read().await) {
                 pause = LOOK_AGAIN_AFTER;
-                let is_settled = match seen.record {
-                    Some(record) if self.has_switched(&record)? => {
-                        self.report_arrival(board, record.id).await.is_ok()
+                let mut done = Ok(());
+                if let Some(record) = seen.record {
+                    match self.duty(&record)? {
+                        Duty::Serve => {}
+                        Duty::TakePart => return Ok(record),
+                        Duty::ReportArrival => done = self.report_arrival(board, record.id).await,
+                        Duty::Stop => return Err(self.left_behind(&record)?),
                     }
-                    Some(record) if record.state.is_in_flight() => return Ok(record),
-                    record => self.refuse_if_left(record).map(|()| true)?,
-                };
-                if is_settled && board.changed(seen.revision).await.is_ok() {
+                }
+                if note(&mut late, done).is_some()
+                    && note(&mut failures, board.changed(seen.revision).await).is_some()
+                {
                     continue;
                 }
             }
@@ -180,13 +202,12 @@ impl Keeper {
         }
     }
 
-    /// True if this controller has come to its store by that move.
-    fn has_switched(&self, record: &MoveRecord) -> Result<bool> {
-        Ok(record.state != MoveState::Switched && Moves::read(&self.site.paths)?.last == Some(record.id))
+    fn duty(&self, record: &MoveRecord) -> Result<Duty> {
+        Ok(decide::duty(record, Moves::read(&self.site.paths)?.last))
     }
 
-    fn refuse_if_left(&self, record: Option<MoveRecord>) -> Result<()> {
-        let Some(record) = record.filter(|record| record.state == MoveState::Switched) else { return Ok(()) };
+    /// The reason why this controller stops, after the cluster has switched without it.
+    fn left_behind(&self, record: &MoveRecord) -> Result<anyhow::Error> {
         let Site { paths, spec, .. } = &self.site;
         let target = record.secrets(paths).map(|secrets| secrets.target).ok();
         let kind = target.as_ref().and_then(|target| target.datastore(&spec.storage, paths).ok());
@@ -196,13 +217,17 @@ impl Keeper {
             }
             _ => "join again with an empty data directory".to_owned(),
         };
-        bail!(
+        Ok(anyhow!(
             "the cluster has moved from {} to {}: {}; then {then}",
             self.site.place()?,
             record.to,
             target.map_or("configure that".to_owned(), |target| target.remedy())
-        )
+        ))
     }
+}
+
+fn note<T>(failures: &mut FailureLog, result: Result<T>) -> Option<T> {
+    failures.note(result.map_err(|error| with_causes(&*error)))
 }
 
 async fn stop_etcd(etcd: &mut Group) {

@@ -1,7 +1,7 @@
 //! `k0s datastore`: moves the cluster to another storage, exports it for upstream's k0s, and removes what those leave.
 
 mod export;
-mod transfer;
+mod moving;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
@@ -26,7 +26,7 @@ pub struct Datastore {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Move the running cluster to another storage
-    Move(transfer::Move),
+    Move(moving::Move),
     /// End all writes, and save the data for upstream's etcd
     Export(export::Export),
     /// Remove the old data of this controller's moves and takeovers

@@ -23,6 +23,7 @@ use crate::operation::move_record::{
     self, Board, MoveRecord, MoveState, Report, Secrets, Step, answer, database,
 };
 use crate::os::blocking::blocking;
+use crate::os::failure_log::FailureLog;
 use crate::pki::certificate::CertifiedKey;
 use crate::pki::member;
 
@@ -112,7 +113,7 @@ impl Attempt<'_> {
         let Attempt { team, site, .. } = self;
         if let Datastore::ExternalEtcd(external) = site.datastore()? {
             team.progress("restarting the API servers, one at a time", 0)(0);
-            team.after(Step::Routed, |name| *name < team.name).await;
+            team.turn(Step::Routed).await;
             site.route.send_replace(Route::Changing);
             let restarted =
                 async { site.route.subscribe().wait_for(|route| *route == Route::Socket).await.is_ok() };
@@ -184,11 +185,14 @@ impl Attempt<'_> {
             team.meet(Step::Copied).await;
             for (name, address) in team.others().into_iter().filter(|_| store.in_use.is_raft()) {
                 let added = async {
+                    let mut failures = FailureLog::new(format!("the new group does not admit {name}"));
                     loop {
                         // It is refused until the last change of members has taken effect.
-                        match members.add_learner(&peer_url_at(&address, record.peer_port)).await {
-                            Ok(place) => return place,
-                            Err(_) => sleep(ASK_AGAIN_AFTER).await,
+                        match failures
+                            .note(members.add_learner(&peer_url_at(&address, record.peer_port)).await)
+                        {
+                            Some(place) => return place,
+                            None => sleep(ASK_AGAIN_AFTER).await,
                         }
                     }
                 };

@@ -14,13 +14,16 @@ use worker::status::problems::{Reporter, Severity};
 use worker::supervise::Group;
 
 use super::copy::{NewStore, Origin};
+use super::decide::{self, OldStore};
 use super::site::{Route, Site};
-use super::{DRAIN_WITHIN, Keeper, files, stop_etcd};
-use crate::config::{self, Datastore, PEER_PORT, StorageType};
+use super::{DRAIN_WITHIN, Keeper, files, note, stop_etcd};
+use crate::config::{self, Datastore, StorageType};
 use crate::datastore::DatastoreError;
 use crate::datastore::moves::{Moves, Switch, Target};
 use crate::datastore::store::Store;
 use crate::operation::move_record::{Board, MoveRecord, MoveState, Report, Step, database};
+use crate::operation::turns::{self, Patience};
+use crate::os::failure_log::FailureLog;
 
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 const SHOWN_AFTER: Duration = Duration::from_secs(5);
@@ -61,7 +64,7 @@ impl Keeper {
         let was_local = self.site.is_local()?;
         // After the decision, no start comes back to the old store.
         let is_fenced = fence(&self.store, FENCE_WITHIN).await;
-        decide(&mut self.site, switch)?;
+        record_switch(&mut self.site, switch)?;
         let mut old =
             std::mem::replace(&mut self.store, self.new.open.take().context("the new store is not open")?);
         self.store.own().inspect(|(own, _)| own.lessor().set_mirror(false, Instant::now()));
@@ -91,17 +94,8 @@ impl Keeper {
 
     async fn wait_for_turn(&self, board: &Board) {
         let own = self.site.name();
-        let begun = Instant::now();
-        loop {
-            let reports = until_ok(|| board.read()).await.reports;
-            let mut earlier = reports.range(..own.clone());
-            if begun.elapsed() > TURN_WITHIN * earlier.clone().count() as u32
-                || earlier.all(|(_, report)| report.step == Step::Done)
-            {
-                return;
-            }
-            sleep(ASK_AGAIN_AFTER).await;
-        }
+        let look = || async { decide::queue(&until_ok(|| board.read()).await.reports, Step::Done, &own) };
+        turns::wait(&own, Patience { turn_within: TURN_WITHIN, look_every: ASK_AGAIN_AFTER }, look).await;
     }
 
     /// The last step, in the new store. It can be repeated.
@@ -165,7 +159,7 @@ pub async fn recover(site: &mut Site, etcd: &mut Group) -> Result<()> {
         fence_server(old).await;
     }
     match has_switched {
-        true => decide(site, switch)?,
+        true => record_switch(site, switch)?,
         false => Moves::update(&site.paths, |moves| moves.switch = None)?,
     }
     if let Some(mut old) = old {
@@ -182,32 +176,25 @@ pub async fn recover(site: &mut Site, etcd: &mut Group) -> Result<()> {
 /// Ends the move unless it has switched, and returns whether it has.
 async fn ask_old(old: &Store, id: u64, reason: &str) -> bool {
     let board = Board::of(old.channel());
-    let state = until_ok(|| board.end(id, reason.to_owned()))
-        .await
-        .filter(|record| record.id == id)
-        .map(|record| record.state);
-    if let Some(MoveState::Failed(reason)) = &state {
+    let Some(record) = until_ok(|| board.end(id, reason.to_owned())).await else { return false };
+    if let (true, MoveState::Failed(reason)) = (record.id == id, &record.state) {
         tracing::warn!("the datastore was not moved: {reason}");
     }
-    // `Arrived` if a controller that has restarted was given the new store in its configuration.
-    matches!(state, Some(MoveState::Switched | MoveState::Arrived))
+    decide::old_store_shows_switch(&record, id)
 }
 
 /// Completes if the new store shows that the cluster uses it.
 async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
     let Some(switch) = switch else { return pending().await };
     let database = switch.target.datastore(&site.spec.storage, &site.paths).ok().as_ref().and_then(database);
-    // A later move that began there has replaced the record.
-    let is_used = |record: &MoveRecord| {
-        record.from == switch.cluster_id || record.id == switch.id && record.state == MoveState::Arrived
-    };
+    let mut failures = FailureLog::new("cannot ask the new store whether the move has switched");
     let waiting = Reporter::new("datastore");
     let begun = Instant::now();
     loop {
         if begun.elapsed() > SHOWN_AFTER {
             waiting.report(
                 Severity::NotReady,
-                "was being moved, and waits for the old or the new store to tell the outcome",
+                "was being moved, and neither the old store nor the new one has confirmed whether the move has switched",
                 "start the other controllers, and the servers of both stores",
             );
         }
@@ -216,7 +203,10 @@ async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
             (None, Some(database)) => MoveRecord::in_database(database).await,
             (None, None) => Ok(None),
         };
-        if record.is_ok_and(|record| record.as_ref().is_some_and(is_used)) {
+        if note(&mut failures, record)
+            .flatten()
+            .is_some_and(|record| decide::new_store_shows_switch(&record, switch))
+        {
             return;
         }
         sleep(ASK_AGAIN_AFTER).await;
@@ -224,7 +214,7 @@ async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
 }
 
 /// Records that the new store is in use, in one write.
-fn decide(site: &mut Site, switch: Switch) -> Result<()> {
+fn record_switch(site: &mut Site, switch: Switch) -> Result<()> {
     let old = site.datastore()?;
     let place = site.place()?;
     let old_database = database(&old).map(|_| Target::of(StorageType::Kine, site.spec.storage.kine.as_ref()));
@@ -232,16 +222,8 @@ fn decide(site: &mut Site, switch: Switch) -> Result<()> {
     if matches!(old, Datastore::ExternalEtcd(_)) {
         site.route.send_replace(Route::Socket);
     }
-    Ok(Moves::update(&site.paths, |moves| {
-        moves.unused.retain(|_, unused| *unused != switch.target);
-        moves.unused.extend(old_database.map(|old| (switch.id, old)));
-        moves.left.insert(place);
-        moves.runs_etcd = false;
-        moves.last = Some(switch.id);
-        moves.in_use = Some(switch.target.clone());
-        moves.interim_port = Some(switch.peer_port).filter(|port| *port != PEER_PORT);
-        moves.switch = Some(Switch { is_decided: true, ..switch });
-    })?)
+    let old = OldStore { place, database: old_database };
+    Ok(Moves::update(&site.paths, |moves| decide::note_switch(moves, switch, old))?)
 }
 
 async fn fence(old: &Store, limit: Duration) -> bool {
@@ -257,12 +239,12 @@ async fn fence_server(old: &Store) {
     }
 }
 
-/// Without a store there is nothing else to do. The datastore's monitor reports that.
+/// Without a store there is nothing else to do.
 async fn until_ok<T, F: Future<Output = Result<T>>>(ask: impl Fn() -> F) -> T {
+    let mut failures = FailureLog::new("the move of the datastore waits");
     loop {
-        match ask().await {
-            Ok(answer) => return answer,
-            Err(error) => tracing::debug!("{}", with_causes(&*error)),
+        if let Some(answer) = note(&mut failures, ask().await) {
+            return answer;
         }
         sleep(ASK_AGAIN_AFTER).await;
     }

@@ -4,17 +4,19 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, ensure};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::decide;
+use super::roll_call::RollCall;
 use crate::operation::move_record::{Board, MoveRecord, Report, Step};
+use crate::operation::turns;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 const READ_EVERY: Duration = Duration::from_millis(100);
 /// While clients wait, or are about to.
 const READ_URGENTLY_EVERY: Duration = Duration::from_millis(10);
-const SILENT_MAX: Duration = Duration::from_secs(20);
 
 type Reports = BTreeMap<String, Report>;
 
@@ -33,34 +35,15 @@ impl Team<'_> {
     /// Fails when the move has ended, or a controller is silent.
     pub async fn exchange(&self, board: &Board) -> Result<Infallible> {
         let begun = Instant::now();
-        let expected = &self.record.controllers;
+        let mut roll_call = RollCall::default();
         let mut written = None::<(Report, Instant)>;
-        let mut heard = BTreeMap::new();
         loop {
             let seen = board.read().await?;
-            ensure!(
-                seen.record.is_some_and(|record| record.id == self.record.id && record.state.is_in_flight()),
-                "the move has ended"
-            );
+            roll_call.check(self.record, &seen, begun.elapsed())?;
             ensure!(
                 written.is_some() || !seen.reports.contains_key(&self.name),
                 "it has restarted meanwhile"
             );
-            for (name, report) in &seen.reports {
-                let (revision, at) = heard.entry(name.clone()).or_insert((0, begun));
-                if std::mem::replace(revision, report.revision) != report.revision {
-                    *at = Instant::now();
-                }
-                ensure!(at.elapsed() < SILENT_MAX, "{name} has been silent for {SILENT_MAX:?}");
-            }
-            if heard.len() > expected.len() || heard.len() < expected.len() && begun.elapsed() > SILENT_MAX {
-                bail!(
-                    "the cluster has the controllers {}, but answers came from {}. Each must run this release of k0s; remove a member \
-                     that is gone with `k0s etcd leave --peer-address`",
-                    expected.join(", "),
-                    Vec::from_iter(heard.into_keys()).join(", ")
-                );
-            }
             self.all.send_replace(seen.reports);
             let own = self.own.borrow().clone();
             if written.as_ref().is_none_or(|(last, at)| {
@@ -86,6 +69,14 @@ impl Team<'_> {
         self.until(|all| {
             (all.len() == self.record.controllers.len() && all.values().all(|report| report.step >= step))
                 .then_some(())
+        })
+        .await;
+    }
+
+    /// Waits until this controller may take a step that restarts something. A silent controller ends the move, so none is passed over.
+    pub async fn turn(&self, step: Step) {
+        self.until(|all| {
+            turns::next(decide::queue(all, step, &self.name)).holder().filter(|name| *name == self.name)
         })
         .await;
     }

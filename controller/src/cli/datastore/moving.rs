@@ -1,0 +1,175 @@
+//! `k0s datastore move`. `moving::begin` writes the record, the controllers do the work, and this command watches it.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use tokio::time::{Instant, sleep};
+use worker::host::progress;
+
+use super::Controller;
+use crate::cli::instance::Located;
+use crate::cli::print;
+use crate::config::{Datastore, Kine, Secret, Source, StorageType, hidden_in};
+use crate::datastore::existing;
+use crate::datastore::moves::Target;
+use crate::kubernetes::api_client;
+use crate::kubernetes::resources::etcd_member::EtcdMember;
+use crate::moving::begin::{self, Request};
+use crate::operation::move_record::{Board, MoveState, Step};
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Longer than the controllers wait for each other.
+const UNCHANGED_MAX: Duration = Duration::from_secs(90);
+
+#[derive(Debug, Args)]
+pub struct Move {
+    /// The new storage
+    #[arg(long, value_parser = ["raft", "sqlite", "postgres", "mysql"], required_unless_present = "cancel")]
+    to: Option<String>,
+    /// URL of the database, without a password
+    #[arg(long, value_name = "URL")]
+    data_source: Option<Secret>,
+    /// Take the database from this k0s.yaml
+    #[arg(long, short, value_name = "FILE", conflicts_with = "data_source")]
+    config: Option<PathBuf>,
+    /// Only check
+    #[arg(long)]
+    dry_run: bool,
+    /// Confirm that only this cluster uses the external etcd
+    #[arg(long)]
+    no_other_clients: bool,
+    /// Port of raft while upstream's etcd has 2380
+    #[arg(long, value_name = "PORT", default_value_t = 2382, value_parser = clap::value_parser!(u16).range(1..))]
+    interim_port: u16,
+    /// End the move in flight
+    #[arg(long, conflicts_with_all = ["to", "dry_run"])]
+    cancel: bool,
+}
+
+impl Move {
+    pub(super) async fn run(self, controller: &Controller, located: &Located) -> anyhow::Result<()> {
+        let Controller { paths, spec, board } = controller;
+        let seen = board.read().await.context(
+            "the datastore must run (`k0s status`), and in an etcd with authentication k0s needs the role root",
+        )?;
+        let Some(kind) = &self.to else {
+            begin::cancel(board, &seen).await?;
+            return print("The move is cancelled.\n");
+        };
+        let target = self.target(kind.parse()?, located)?;
+        let new = target.datastore(&spec.storage, paths)?;
+        let is_upstream = existing::runs_etcd(&spec.datastore(&paths.data_dir)?, paths);
+        let request = Request {
+            paths,
+            spec,
+            target: &target,
+            is_dry_run: self.dry_run,
+            is_only_client: self.no_other_clients,
+            interim_port: self.interim_port,
+        };
+        let to = request.name()?;
+        let Some(id) = request.begin(board, &seen).await? else {
+            return print(&format!("The cluster uses {to} already.\n"));
+        };
+        watch(board, id).await?;
+        if self.dry_run {
+            return print(&format!("The cluster can move to {to}.\n"));
+        }
+        if !matches!(new, Datastore::Raft { .. }) {
+            // They would only mislead. A cluster that never had members lacks the kind.
+            let members = EtcdMember::api(&api_client::admin(paths, &spec.api)?);
+            members.delete_collection(&Default::default(), &Default::default()).await.ok();
+        }
+        print(&format!("The cluster uses {to}.\n"))?;
+        if !(is_upstream && matches!(new, Datastore::Raft { .. })) {
+            print(&format!("On each controller, {}.\n", target.remedy()))?;
+        }
+        print("When `k0s check` passes, remove the old data with `k0s datastore prune` on each controller.\n")
+    }
+
+    fn target(&self, kind: StorageType, located: &Located) -> anyhow::Result<Target> {
+        if matches!(kind, StorageType::Raft | StorageType::Sqlite) {
+            ensure!(
+                self.data_source.is_none() && self.config.is_none(),
+                "{kind} is kept in the data directory: leave out --data-source and --config"
+            );
+            return Ok(Target::of(kind, None));
+        }
+        let kine = match (&self.data_source, &self.config) {
+            (Some(url), _) => {
+                ensure!(
+                    hidden_in(url.reveal()) == url.reveal(),
+                    "--data-source has a password, which other users could see: use its parameter password_file, or --config"
+                );
+                Kine { data_source: url.clone(), ..Kine::default() }
+            }
+            (None, Some(file)) => {
+                let kine = located.config_of(&Source::from_flag(Some(file)))?.spec.storage.kine;
+                kine.with_context(|| format!("{} has no spec.storage.kine.dataSource", file.display()))?
+            }
+            (None, None) => bail!("name the database with --data-source or --config"),
+        };
+        Ok(Target::of(kind, Some(&kine)))
+    }
+}
+
+/// Shows the progress until the move has ended on all controllers.
+async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
+    let mut shown = String::new();
+    let mut bar = None;
+    let mut news = (Vec::new(), Instant::now());
+    let mut outstanding = String::new();
+    while news.1.elapsed() < UNCHANGED_MAX {
+        sleep(LOOK_EVERY).await;
+        let seen = match board.read().await {
+            Ok(seen) => seen,
+            Err(error) => {
+                outstanding = format!("this controller's datastore does not answer ({error:#})");
+                continue;
+            }
+        };
+        let record = seen.record.filter(|record| record.id == id).context("another move has begun since")?;
+        let late = Vec::from_iter(
+            seen.reports
+                .iter()
+                .filter(|(_, report)| report.step != Step::Done)
+                .map(|(name, _)| name.as_str()),
+        );
+        outstanding = "the controllers do not go on".to_owned();
+        let (work, done, total) = match record.state {
+            MoveState::Failed(reason) => bail!("the old datastore stays in use: {reason}"),
+            MoveState::Checked => return Ok(()),
+            MoveState::Arrived if late.is_empty() => return Ok(()),
+            MoveState::Arrived => {
+                outstanding =
+                    format!("the cluster uses {}, but {} has yet to follow", record.to, late.join(", "));
+                ("switched; retiring the old store".to_owned(), 0, 0)
+            }
+            _ => seen.reports.get(&record.leader).and_then(|leader| leader.progress.clone()).unwrap_or((
+                "checking all controllers".to_owned(),
+                0,
+                0,
+            )),
+        };
+        let revisions = Vec::from_iter(seen.reports.values().map(|report| report.revision));
+        if revisions != news.0 {
+            news = (revisions, Instant::now());
+        }
+        if work != shown {
+            drop(bar.take());
+            let new = bar.insert(if total > 0 {
+                progress::bytes(&work, Some(total))
+            } else {
+                progress::waiting(&work)
+            });
+            if new.is_hidden() {
+                eprintln!("{work}");
+            }
+            shown = work;
+        }
+        bar.iter().for_each(|bar| bar.set_position(done));
+    }
+    bail!("{outstanding}: see `k0s status` on each, and repeat the command when all run")
+}
