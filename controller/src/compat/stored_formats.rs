@@ -29,7 +29,7 @@ use crate::datastore::tests::Machine;
 use crate::operation::machine_release::MachineRelease;
 use crate::operation::move_record::{Board, MoveState, Step};
 use crate::operation::rollout::{Rollout, Stage};
-use crate::operation::rotation_record::{Phase, RotationStore};
+use crate::operation::rotation_record::{self, Phase, RotationStore};
 use crate::pki::journal::{self, Journal};
 use crate::pki::succession::Key;
 use crate::upgrade::guard::before::Before;
@@ -79,7 +79,11 @@ fn a_backup_target_has_its_lineage_and_is_restored_at_each_point() {
     ] {
         let machine = Machine::without_keys();
         let (lineage, chain) = catalog.route(point, Choice::default()).unwrap();
-        backup::fetch(&reader, lineage, &chain, &machine.paths).unwrap().0.complete().unwrap();
+        backup::fetch(&reader, lineage, &chain, backup::Destination::Vacant(&machine.paths))
+            .unwrap()
+            .0
+            .complete()
+            .unwrap();
         let manifest = machine.paths.data_dir.join("manifests/added/namespace.yaml");
         assert_eq!(manifest.exists(), has_manifest, "{config_maps}");
         reader.runtime.block_on(async {
@@ -123,7 +127,7 @@ async fn the_record_of_a_rotation_gives_a_controller_the_sealed_keys_and_drops_t
         record.apply(&pki).unwrap();
         assert_eq!(keys_in(&pki), keys_in(&fixture.path(&format!("rotation/pki-{name}"))));
         for key in Key::ALL {
-            assert_eq!(key_rotation::in_use(&pki, key).as_ref(), Some(&record.keys[&key]), "{key}");
+            assert_eq!(rotation_record::in_use(&pki, key).as_ref(), Some(&record.keys[&key]), "{key}");
         }
     }
     running.stop().await;

@@ -14,7 +14,7 @@ use crate::config::{ClusterSpec, HostAddresses, K0sConfig, PEER_PORT};
 use crate::datastore::client::{self, Client};
 use crate::datastore::moves::{Switch, Target};
 use crate::datastore::tests::{Machine, PKI};
-use crate::operation::move_record::{Report, Secrets, Step};
+use crate::operation::move_record::{self, MoveState, Report, Secrets, Step};
 use crate::os::accounts::Accounts;
 use crate::os::blocking::blocking;
 
@@ -78,9 +78,9 @@ impl<'a> Controller<'a> {
         let seen = self.board.read().await.unwrap();
         let leader = Site::name_with(&self.spec);
         let id = rand::random();
-        let record = Record {
+        let record = MoveRecord {
             id,
-            state: State::Running,
+            state: MoveState::Running,
             from: seen.cluster_id,
             to: "the test's database".to_owned(),
             leader: leader.clone(),
@@ -89,7 +89,7 @@ impl<'a> Controller<'a> {
             is_dry_run: false,
             sealed: Secrets { target: target.clone(), ca: None }.seal(&self.machine.paths).unwrap(),
         };
-        assert!(self.board.replace(&seen, &record).await.unwrap());
+        assert!(self.board.replace(&seen, &record, &[]).await.unwrap());
         let ended = async {
             loop {
                 // The leader waits for this controller once it has made the copy.
@@ -98,7 +98,7 @@ impl<'a> Controller<'a> {
                     .await
                     .unwrap();
                 let seen = self.board.read().await.unwrap();
-                if let State::Failed(reason) = seen.record.unwrap().state {
+                if let MoveState::Failed(reason) = seen.record.unwrap().state {
                     return reason;
                 }
                 if seen.reports.get(&leader).is_some_and(|report| report.step == Step::Copied) {
@@ -153,7 +153,7 @@ fn renamed(database: &Target) -> Target {
 }
 
 fn options(database: &Target) -> kine_rs::backend::SqlOptions {
-    record::database(&crate::datastore::tests::postgres(&database.data_source)).unwrap()
+    move_record::database(&crate::datastore::tests::postgres(&database.data_source)).unwrap()
 }
 
 async fn contents(database: &Target) -> SqlContents {
@@ -275,7 +275,7 @@ fn joined_machine() -> Machine {
 /// A controller of an external etcd that was killed while it held its clients for the switch to this database.
 async fn machine_killed_in_the_switch(database: &Target) -> Machine {
     let machine = machine_that_used(ETCD);
-    let id = Record::in_database(&options(database)).await.unwrap().unwrap().id;
+    let id = MoveRecord::in_database(&options(database)).await.unwrap().unwrap().id;
     let SqlContents::Store { cluster_id } = contents(database).await else { panic!("there is no copy") };
     let target = database.clone();
     let switch = Switch { id, target, peer_port: PEER_PORT, cluster_id, old_file: None, is_decided: false };
@@ -356,7 +356,7 @@ async fn controllers_that_missed_a_successful_switch_follow_it() {
     // No controller has told the new store of the switch yet.
     let controller = Controller::start(&killed_after_it, &database).await.unwrap();
     let arrived = async {
-        while controller.board.record().await.unwrap().unwrap().state != State::Arrived {
+        while controller.board.record().await.unwrap().unwrap().state != MoveState::Arrived {
             sleep(Duration::from_millis(10)).await;
         }
     };
@@ -373,10 +373,10 @@ async fn controllers_that_missed_a_successful_switch_follow_it() {
 async fn a_store_that_was_converted_with_a_move_in_flight_opens() {
     let failed = new_database();
     let machine = machine_with_copy_in(&failed).await;
-    let in_flight = options(&failed).last_value(record::KEY.as_bytes()).await.unwrap().unwrap();
+    let in_flight = options(&failed).last_value(move_record::KEY.as_bytes()).await.unwrap().unwrap();
     // This datastore takes no part in moves, so the record stays in flight.
     let running = machine.start(&machine.sqlite()).await.unwrap();
-    Client::of(&running.socket).unwrap().put(record::KEY, in_flight).await.unwrap();
+    Client::of(&running.socket).unwrap().put(move_record::KEY, in_flight).await.unwrap();
     running.stop().await;
     let database = new_database();
     for machine in [&machine, &machine, &joined_machine()] {

@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn backups_are_found_by_name_or_content_but_not_behind_links() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = include_bytes!("../../../conformance/fixtures/backup.tar.gz").as_slice();
+        let archive = include_bytes!("../../../../conformance/fixtures/backup.tar.gz").as_slice();
         for (name, content) in [
             ("data/upgrade/backup.tar.gz", archive),
             ("data/mine/before-friday", archive),
