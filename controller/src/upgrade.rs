@@ -6,6 +6,15 @@
 //! ```
 //! Invariant: the installed file is one that has worked. Until the trial has passed it is the old release, which decides, so a new file
 //! that does not even start strands nothing. Every step can be repeated after a power cut. `k0s upgrade` and `agent` call this.
+//!
+//! | module | job |
+//! |---|---|
+//! | `artifacts`, `download`, `preflight` | Get and examine the new files, and check the cluster, before anything stops. |
+//! | `guard`, `trial` | The old release's side of a trial, and the new release's. |
+//! | `by_hand` | Takes `k0s upgrade` through the gate of `operation`. |
+//! | `autopilot`, `agent` | The leader's side of a Plan, and each machine's. They talk through a `signal`, and `plan` has the rules. |
+//! | `rollback` | Returns one machine, or the whole cluster, to the previous release. |
+//! | `releases`, `fleet` | Keep track of the release of every machine. |
 
 pub mod agent;
 pub(crate) mod artifacts;

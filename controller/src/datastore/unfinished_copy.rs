@@ -131,7 +131,7 @@ fn judge(cluster_id: u64, last_move: &LastMove, history: History) -> Verdict {
         MoveState::Running | MoveState::Marked if history == History::None => Verdict::Refuse,
         // No copy is made with the state `Failed`: a controller has served this store, or the data was converted or restored.
         MoveState::Running | MoveState::Marked | MoveState::Failed(_) => Verdict::ServeWithWarning,
-        // `migration` refuses a store that the cluster has left.
+        // `moving` refuses a store that the cluster has left.
         MoveState::Arrived | MoveState::Checked | MoveState::Switched => Verdict::Serve,
     }
 }

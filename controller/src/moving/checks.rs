@@ -98,7 +98,7 @@ fn disk(paths: &Paths, bytes: u64) -> Result<()> {
         free >> 20,
         needed >> 20
     );
-    // They get other names after the switch, when there is no way back.
+    // They get other names after the switch, which cannot be undone.
     for old in super::files::of_store(paths)?.into_iter().chain([paths.etcd_dir().join("member/snap")]) {
         if let (Ok(own), Some(Ok(parent))) = (old.symlink_metadata(), old.parent().map(std::fs::metadata)) {
             ensure!(

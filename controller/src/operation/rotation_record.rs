@@ -5,8 +5,8 @@
 //!           controllers,  controllers   system pods,  machines               controllers,
 //!           nodes                       nodes         that return            nodes
 //! ```
-//! `k0s certificate` writes it and watches. The leader gives one machine after the other its turn (`cluster::certificates`); a controller
-//! follows in `run::own_keys`, and a node in `worker::role::trust`.
+//! `k0s certificate` writes it and watches. The leader gives one machine after the other its turn (`rotation::leader`); a controller
+//! follows in `rotation::own_keys`, and a node in `worker::role::trust`.
 //!
 //! Invariant: nothing is signed with a new key before every controller that runs trusts it, and a controller that starts catches up before
 //! its API server does. Only the operator begins the drop.

@@ -1,6 +1,6 @@
 //! Publishes the cluster's CAs for the nodes, and leads a rotation of keys: gives one machine or system pod after the other its turn.
 //!
-//! A machine that is off holds up no phase; it gets its turn when it returns. `key_rotation` has the phases and the invariant, `next` decides,
+//! A machine that is off holds up no phase; it gets its turn when it returns. `operation::rotation_record` has the phases and the invariant, `next` decides,
 //! and `survey` answers `k0s certificate`.
 
 mod next;

@@ -1,6 +1,6 @@
 //! A controller's side of a rotation of keys: in its turn it changes its files, has its components restarted, and notes that.
 //!
-//! It runs while the API server restarts, so it is not among the parts of `cluster`. `key_rotation` has the invariant.
+//! It runs while the API server restarts, so it is not among the parts of `cluster`. `operation::rotation_record` has the invariant.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -40,6 +40,7 @@ fn runners(cx: &Context, fleet: &SharedFleet) -> Vec<Runner> {
     each.add("ranges", ranges::Ranges::new, true);
     each.add("nodes", reachability::Nodes::new, true);
     each.add("releases", with_fleet(fleet, drift::Releases::new), runs("autopilot"));
+    // The name is a label of released metrics.
     each.add("retreat", with_fleet(fleet, ClusterRollback::new), runs("autopilot"));
     each.add("relay", with_fleet(fleet, autopilot::Relay::new), runs("autopilot"));
     each.add("members", members::EtcdMembers::new, settings.has_peers && cx.members().is_some());

@@ -1,4 +1,4 @@
-//! The checks of the cluster before the first restart of an upgrade. `examine` has those of one machine.
+//! The checks of the cluster before the first restart of an upgrade. `artifacts::examine` has those of one machine.
 
 pub mod budgets;
 mod removed_apis;

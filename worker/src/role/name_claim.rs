@@ -2,7 +2,7 @@
 //!
 //! The machine has a key that lasts until a reset. It requests its first certificate with that key, and the node's Lease has the key's
 //! fingerprint. So the cluster tells a machine that joins again from a second one with the same host name. The leader decides
-//! (`cluster::node_names` in crate `controller`); the kubelet renews the certificate with keys of its own.
+//! (`cluster::nodes::names` in crate `controller`); the kubelet renews the certificate with keys of its own.
 
 use std::convert::Infallible;
 use std::fs;

@@ -1,7 +1,7 @@
 //! The system images that this node has: tells the cluster, and chooses the pause image.
 //!
 //! Our builds have other names than the k0s project's, and no registry has them. The leader uses them when all nodes have reported them
-//! (`cluster::image_names` in crate `controller`). The pause image is in no object, so each node decides alone.
+//! (`cluster::images::selection` in crate `controller`). The pause image is in no object, so each node decides alone.
 
 use std::convert::Infallible;
 use std::fs;

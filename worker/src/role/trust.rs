@@ -1,6 +1,6 @@
 //! Follows the cluster's CAs, and replaces the kubelet's keys when a rotation asks for that.
 //!
-//! The leader keeps both in a ConfigMap (`cluster::certificates` in crate `controller`). During a rotation, that names a step and the nodes
+//! The leader keeps both in a ConfigMap (`rotation::leader` in crate `controller`). During a rotation, that names a step and the nodes
 //! whose turn it is; a node answers with an annotation. Invariant: other CAs are taken only from a server that the current ones vouch for,
 //! and only if they vouch for it, too.
 

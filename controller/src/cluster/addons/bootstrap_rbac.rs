@@ -1,6 +1,6 @@
 //! The rights that a node needs to join: request a client certificate with its bootstrap token, and renew it later.
 //!
-//! `node_names` approves the first request, kube-controller-manager the renewals, and `approvals` serving certificates.
+//! `nodes::names` approves the first request, kube-controller-manager the renewals, and `nodes::approvals` serving certificates.
 
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::{Api, Client};

@@ -1,7 +1,7 @@
 //! Chooses between our builds of the system images and the k0s project's, and records the choice in the cluster.
 //!
 //! Invariant: the cluster changes to an image that no registry has only when every node has reported it, and records that before a
-//! manifest names it. `image_choice` decides, `image_pulls` delays a change, and `stacks` puts the result in place of the defaults of `spec.images`.
+//! manifest names it. `addons::image_choice` decides, `pulls` delays a change, and `stacks` puts the result in place of the defaults of `spec.images`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

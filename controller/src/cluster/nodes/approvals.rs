@@ -1,6 +1,6 @@
 //! Approves the serving certificates of kubelets.
 //!
-//! `node_names` approves their client certificates, but nobody in Kubernetes approves serving certificates, which
+//! `names` approves their client certificates, but nobody in Kubernetes approves serving certificates, which
 //! kube-apiserver needs for `kubectl logs` and `exec`. Invariant: only a node gets one, for its own name, and never for a name
 //! under which the cluster's clients look for the API server, unless it is a controller's machine. A request that breaks a rule
 //! stays pending, and is reported until it is approved or removed.

@@ -130,7 +130,7 @@ fn end_failure(facts: &Facts, plan: &Plan, status: &mut Status) {
     status.settle();
 }
 
-/// Withdraws the signals of a Plan that has changed, ended or gone, after the machine's trial. Returns true if there are any.
+/// Closes the signals of a Plan that has changed, ended or gone, after the machine's trial. Returns true if there are any.
 fn close_other_signals(facts: &Facts, attempt: Option<&String>, decision: &mut Decision<Step>) -> bool {
     let mut has_any = false;
     for (id, machine) in facts.machines.iter().filter(|(_, machine)| machine.is_open) {

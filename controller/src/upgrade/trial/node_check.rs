@@ -1,6 +1,6 @@
 //! A worker's request for `k0s check` of its node, and a controller's answer: two annotations of the Node.
 //!
-//! A node may not create pods. `cluster::node_checks` answers.
+//! A node may not create pods. `responder` answers.
 
 use std::time::Duration;
 
