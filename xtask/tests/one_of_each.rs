@@ -80,7 +80,13 @@ fn one_place_downloads() {
 
 #[test]
 fn one_place_makes_a_kubernetes_client() {
-    check(&["ClientBuilder::", "Client::try_", "kube::Client::new"], "worker/src/host/kube_client.rs", &[]);
+    // This file has only tests, and their client talks to a stand-in.
+    let tests = "controller/src/compat/stored_formats.rs";
+    check(
+        &["ClientBuilder::", "Client::try_", "kube::Client::new"],
+        "worker/src/host/kube_client.rs",
+        &[tests],
+    );
 }
 
 #[test]
