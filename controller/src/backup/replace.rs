@@ -151,6 +151,10 @@ impl Outside {
         }
         // SQLite follows a link, and keeps its other files beside the real one.
         let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
+        let lock = fs::File::open(file.with_added_extension("lock"));
+        if lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock))) {
+            return Err(ReplaceError::InUse(format!("SQLite database {}", file.display())));
+        }
         let directory = atomic_file::directory_of(&file);
         fs::create_dir_all(directory).map_err(FileError::on("create directory", directory))?;
         let restored = file.with_added_extension("restoring");

@@ -22,7 +22,7 @@ use crate::datastore::existing::{self, Held, Remembered};
 
 const KEPT: &str = "retired-by-restore-";
 /// Files in `db` that belong to the store, beside [`LEFTOVERS`]. Most are those of an unfinished move or conversion.
-const OF_STORE: [&str; 7] = [
+const OF_STORE: [&str; 8] = [
     "arrived",
     "incoming",
     "raft.converted",
@@ -30,6 +30,7 @@ const OF_STORE: [&str; 7] = [
     "state.db.converted",
     "state.db.converted-shm",
     "state.db.converted-wal",
+    "state.db.lock",
 ];
 /// Paths in the data directory that tie a controller to its cluster, beside the store and the record of its place.
 const OF_CLUSTER: [&str; 4] = ["etcd/member", "datastore.batch", "datastore.moves", KEYS];

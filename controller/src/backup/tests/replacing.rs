@@ -115,6 +115,10 @@ async fn sqlite_is_replaced_at_the_path_of_the_configuration() {
     let other = Datastore::Sqlite { file: elsewhere.path().join("other.db") };
     fs::write(elsewhere.path().join("other.db"), "another program's").unwrap();
     assert!(try_replace(ARCHIVE, &machine.paths, Some(&other)).unwrap_err().contains("has not used"));
+    let second = Machine::with_keys();
+    let running = second.start(&datastore).await.unwrap();
+    assert!(try_replace(ARCHIVE, &machine.paths, Some(&datastore)).unwrap_err().contains("still uses"));
+    running.stop().await;
     is_replaced_twice_and_kept(&machine, &datastore).await;
     let error = machine.start(&machine.sqlite()).await.err().unwrap().to_string();
     assert!(error.contains("kept its data in") && error.contains("own.db"), "{error}");
