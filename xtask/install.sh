@@ -1,7 +1,8 @@
 #!/bin/sh
-# Installs k0s @RELEASE@ and its images, after checking their checksums and signatures. `make release` fills in the release and the key.
+# Installs k0s @RELEASE@ and its images, after checking their checksums and signatures. `make release` fills in the release, the key and the address.
 #
-# Usage, as root: sh install.sh ADDRESS      ADDRESS is the URL or the directory that has this script.
+# Usage, as root: sh install.sh [ADDRESS]    ADDRESS is the URL or the directory that has this script.
+#                                            It is optional if the release was made with --url.
 #
 # Variables: K0S_INSTALL_PATH  directory for k0s (/usr/local/bin)
 #            K0S_DATA_DIR      data directory, which gets the images (/var/lib/k0s); empty: no images
@@ -11,6 +12,7 @@ set -eu
 
 release='@RELEASE@'
 key='@KEY@'
+published_at='@ADDRESS@'
 
 fail() {
     echo "install.sh: $*" >&2
@@ -65,6 +67,7 @@ is_newer() {
 }
 
 main() {
+    case $#,$published_at in 0,*://*) set -- "$published_at" ;; esac
     [ $# -eq 1 ] || fail "give the URL or the directory of the release: sh install.sh ADDRESS"
     address=${1%/}
     bin_dir=${K0S_INSTALL_PATH:-/usr/local/bin} data_dir=${K0S_DATA_DIR-/var/lib/k0s} key_file=${K0S_RELEASE_KEY:-/etc/k0s/release.pub}

@@ -33,6 +33,9 @@ pub struct Options {
     /// Private ECDSA key in PEM format; it is made if the file does not exist [default: release.key, in the cache directory]
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
+    /// URL at which the files will be published; install.sh then needs no argument
+    #[arg(long, value_name = "URL", value_parser = url)]
+    url: Option<String>,
     /// Pack this k0s instead of building one; for one architecture
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
@@ -99,6 +102,7 @@ pub fn write(root: &Path, cache: &Cache, versions: &Versions, options: &Options)
     }
     let script = INSTALL_SCRIPT
         .replace("@RELEASE@", &release)
+        .replace("@ADDRESS@", options.url.as_deref().unwrap_or_default())
         .replace("@KEY@", files::read_text(&dir.join("release.pub"))?.trim());
     files::write(&dir.join("install.sh"), script)?;
     publish("install.sh")?;
@@ -109,6 +113,12 @@ pub fn write(root: &Path, cache: &Cache, versions: &Versions, options: &Options)
     )?;
     files::write(&dir.join("sha256sums.txt"), sums)?;
     sign(&dir.join("sha256sums.txt"), &key).map(|()| dir)
+}
+
+/// The URL goes between single quotes in the install script.
+fn url(text: &str) -> Result<String, &'static str> {
+    let is_plain = !text.contains(|letter: char| letter == '\'' || letter.is_whitespace());
+    (text.contains("://") && is_plain).then(|| text.to_owned()).ok_or("give a URL without quotes and spaces")
 }
 
 fn of_target(

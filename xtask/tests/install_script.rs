@@ -10,7 +10,7 @@ const FUNCTIONS: &str = r#"
     openssl pkey -pubout -in key -out key.pub
     release() (
         mkdir $1; cd $1
-        sed "s/@RELEASE@/v1.37.3+k0s.$1/" "$SCRIPT" >install.sh
+        sed "s/@RELEASE@/v1.37.3+k0s.$1/; s|@ADDRESS@|${2:-}|" "$SCRIPT" >install.sh
         printf '#!/bin/sh\necho v1.37.3+k0s.%s\n' $1 >k0s-v1.37.3+k0s.$1-$arch
         echo "k0s-rs.invalid/kube-proxy:v1.37.3-k0s.$1-7a" >index.json
         tar -cf k0s-airgap-bundle-v1.37.3+k0s.$1-$arch index.json
@@ -26,6 +26,12 @@ const FUNCTIONS: &str = r#"
 fn only_the_files_of_its_release_are_installed_and_an_older_one_only_when_asked() {
     for (script, message, installed) in [
         ("install 101; install 101; bin/k0s.previous", "--start\nv1.37.3+k0s.100", "101"),
+        ("sh 101/install.sh 2>&1 || true", "give the URL", "100"),
+        (
+            "release 102 file://$PWD/102; K0S_INSTALL_PATH=bin K0S_DATA_DIR=data K0S_RELEASE_KEY=key.pub sh <102/install.sh",
+            "k0s.102 is installed",
+            "102",
+        ),
         ("install 99", "is older", "100"),
         ("export K0S_ALLOW_DOWNGRADE=1; install 99", "k0s.99 is installed", "99"),
         ("swap 99/k0s-v*$arch 101/k0s-v*$arch; install 101", "is v1.37.3+k0s.99, so", "100"),
