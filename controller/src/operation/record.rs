@@ -30,7 +30,7 @@ pub struct Record<T> {
 
 enum Place {
     Datastore(Client),
-    Secret(Api<Secret>),
+    Secret(Box<Api<Secret>>),
 }
 
 impl<T: Serialize + DeserializeOwned> Record<T> {
@@ -41,7 +41,8 @@ impl<T: Serialize + DeserializeOwned> Record<T> {
 
     /// A record in a Secret of `kube-system`, for an external etcd, in which k0s has no keys of its own.
     pub fn in_secret(client: kube::Client, name: &'static str) -> Record<T> {
-        Record { name, place: Place::Secret(Api::namespaced(client, "kube-system")), content: PhantomData }
+        let secrets = Api::namespaced(client, "kube-system");
+        Record { name, place: Place::Secret(Box::new(secrets)), content: PhantomData }
     }
 
     pub async fn read(&self) -> io::Result<(T, Version)>
