@@ -15,11 +15,11 @@ use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use proto::mvccpb::event::EventType;
 use proto::mvccpb::{Event, KeyValue};
+use testkit::server::connect;
 use tokio_stream::StreamExt;
 use tonic::transport::Channel;
 
 use crate::render;
-use crate::server::connect;
 
 /// A key that no list below `/` has.
 const BESIDE: &str = "no/slash/in/front";

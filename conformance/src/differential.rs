@@ -6,10 +6,10 @@
 use std::fmt::Write as _;
 
 use anyhow::{Context, Result};
+use testkit::server::{Flavor, Options, Server};
 
 use crate::command::Command;
 use crate::print;
-use crate::server::{Flavor, Options, Server};
 use crate::session::Session;
 
 /// Commands that a side may be ahead before answers are compared.

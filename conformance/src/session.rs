@@ -25,6 +25,7 @@ use proto::etcdserverpb::{
     TxnResponse, WatchCreateRequest, response_op,
 };
 use proto::mvccpb::KeyValue;
+use testkit::server;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,7 +35,6 @@ use tonic::{Request, Status, Streaming};
 
 use crate::command::{Command, StreamCommand};
 use crate::render::{self, Names};
-use crate::server;
 use crate::streams::{ANSWER_DEADLINE, Caught, Stream};
 use crate::symbol;
 

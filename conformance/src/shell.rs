@@ -13,8 +13,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use testkit::server::{Flavor, Options};
 
-use crate::server::{Flavor, Options};
 use parse::{Action, Script, Step};
 use side::{Outcome, Side};
 

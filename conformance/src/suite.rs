@@ -16,8 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 use tempfile::TempDir;
-
-use crate::server::upstream_path;
+use testkit::server::upstream_path;
 
 /// A test that hangs ends its binary with the stacks of all goroutines before CI gives up.
 const BINARY_DEADLINE: Duration = Duration::from_secs(30 * 60);

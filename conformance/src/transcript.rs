@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use testkit::server::{Flavor, Options, Server};
 
 use crate::command::Command;
 use crate::parse;
-use crate::server::{Flavor, Options, Server};
 use crate::session::Session;
 
 const OURS: &str = "@ours because ";

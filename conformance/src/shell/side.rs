@@ -18,12 +18,12 @@ use proto::etcdserverpb::MemberListRequest;
 use proto::etcdserverpb::cluster_client::ClusterClient;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::http::metrics;
+use testkit::server::{Flavor, Options, Server, connect, upstream_path};
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::normal::Names;
-use crate::server::{Flavor, Options, Server, connect, upstream_path};
 
 /// Longer than any command of etcdctl waits by itself.
 const DEADLINE: Duration = Duration::from_secs(60);

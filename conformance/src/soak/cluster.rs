@@ -11,6 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RangeResponse, StatusRequest};
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::server::connect;
 use testkit::{http, process};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
@@ -19,7 +20,6 @@ use tonic::{Code, Response, Status};
 use super::compare::revision_of;
 use super::storage::{Files, Storage};
 use super::write::kv;
-use crate::server::connect;
 
 /// Time for the answer to any request, a defragmentation of gigabytes on a busy machine included.
 pub const ANSWER_MAX: Duration = Duration::from_secs(180);

@@ -12,11 +12,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
+use testkit::database::{Database, Durable, Engine};
+use testkit::ports::free_port;
+use testkit::server::{kine_path, upstream_path};
 use tokio::time::timeout;
-
-use crate::database::{Database, Durable, Engine};
-use crate::ports::free_port;
-use crate::server::{kine_path, upstream_path};
 
 /// More than any run needs: a history without compactions is several times as large as the data.
 pub const QUOTA_BYTES: u64 = 64 << 30;
