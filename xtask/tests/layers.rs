@@ -117,6 +117,8 @@ fn living_code_may_only_re_export_compat() {
     for living in [
         "pub use crate::compat::a::Old;",
         "pub use crate::Renamed;",
+        "choice! { enum Kind { Old = \"Old\" } }",
+        "fn f(_: old::OfAnotherCrate) {}",
         "fn f(old: New) -> New { shadowed(); old }",
         "#[cfg(test)] mod tests { use super::Old; }",
     ] {
@@ -195,10 +197,10 @@ fn uses_of_compat(source: &Source) -> Vec<String> {
     let modules = source.modules.iter().filter(|(path, _)| !is_compat(path));
     let living_functions: BTreeSet<&[String]> =
         modules.clone().flat_map(|(_, module)| &module.functions).map(|function| &function[..]).collect();
-    // Types are compared by their names alone, so a function that a living type of that name also has does not count.
+    // The functions that compat adds to living types. Types are compared by their names alone, so ambiguous names do not count.
     let is_function_of_compat = |path: &[String]| {
         let end = &path[path.len().saturating_sub(2)..];
-        compat_functions.contains(end) && !living_functions.contains(end) && source.is_living_type(&end[0])
+        compat_functions.contains(end) && !living_functions.contains(end) && !source.compat_defines(&end[0])
     };
     let mut found = BTreeSet::new();
     for (from, module) in modules {
@@ -284,7 +286,12 @@ impl Source {
     fn reaches_compat(&self, from: &[String], path: &[String], hops: usize) -> bool {
         let Some(hops) = hops.checked_sub(1) else { return false };
         let mut at = from.to_vec();
-        for name in path {
+        for (n, name) in path.iter().enumerate() {
+            let next = self.follow(&at, std::slice::from_ref(name), HOPS_MAX, &mut Vec::new());
+            // The name of another crate, which a function of this module may have, too.
+            if next.is_none() && n + 1 < path.len() && name.starts_with(char::is_lowercase) {
+                return false;
+            }
             if let Some(owner) = self.owner(&at, name, hops) {
                 let module = &self.modules[&owner];
                 // The other imports are reported where they are written.
@@ -294,10 +301,8 @@ impl Source {
                     return true;
                 }
             }
-            match self.follow(&at, std::slice::from_ref(name), HOPS_MAX, &mut Vec::new()) {
-                Some(next) => at = next,
-                None => return false,
-            }
+            let Some(next) = next else { return false };
+            at = next;
         }
         is_compat(&at)
     }
@@ -315,8 +320,8 @@ impl Source {
         })
     }
 
-    fn is_living_type(&self, name: &str) -> bool {
-        self.modules.iter().any(|(path, module)| !is_compat(path) && module.items.contains(name))
+    fn compat_defines(&self, name: &str) -> bool {
+        self.modules.iter().any(|(path, module)| is_compat(path) && module.items.contains(name))
     }
 
     /// Adds the modules that `path` leads through to `passed`. Returns the module that it names, if it names one.
@@ -503,6 +508,10 @@ impl Visit<'_> for Reader<'_> {
             if matches!(&token, TokenTree::Punct(punct) if punct.as_char() == ':') {
                 colons += 1;
                 continue;
+            }
+            // A macro declares this name, as `choice!` does with a variant.
+            if matches!(&token, TokenTree::Punct(punct) if punct.as_char() == '=') && path.len() == 1 {
+                self.add_import(&std::mem::take(&mut path));
             }
             if std::mem::take(&mut colons) != 2 {
                 self.add_path(&std::mem::take(&mut path));
