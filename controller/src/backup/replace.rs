@@ -261,6 +261,10 @@ fn next_datastore(
 fn datastore_of_archive(restore: &Restore<'_>) -> Option<Datastore> {
     let data_dir = &restore.paths().data_dir;
     let overrides = Overrides { storage: None, default_storage: StorageType::Etcd, data_dir };
-    let loaded = config::parse(restore.configuration.as_ref()?, &overrides, &HostAddresses::detect().ok()?);
+    let loaded = config::LoadedConfig::parse(
+        restore.configuration.as_ref()?,
+        &overrides,
+        &HostAddresses::detect().ok()?,
+    );
     loaded.ok()?.config.spec.datastore(data_dir).ok()
 }

@@ -190,7 +190,6 @@ impl Controller {
             is_sole: self.sole_controller,
             is_witness: self.witness,
             has_strict_node_names: self.strict_node_names,
-            has_selinux: self.node.selinux,
             worker,
             config,
             datastore,
@@ -246,7 +245,7 @@ impl Controller {
         paths: &Paths,
         config: &K0sConfig,
         levels: &LogLevels,
-    ) -> anyhow::Result<Option<role::Options>> {
+    ) -> anyhow::Result<Option<role::Config>> {
         if !self.single && !self.enable_worker {
             return Ok(None);
         }

@@ -119,7 +119,7 @@ impl Install {
 fn check_start(
     definition: &Definition,
     controller: Option<&ControllerOptions>,
-    node: Option<&role::Options>,
+    node: Option<&role::Config>,
 ) -> anyhow::Result<()> {
     let of_variable =
         definition.environment.iter().rfind(|(name, value)| name == "K0S_TOKEN" && !value.is_empty());
@@ -147,7 +147,7 @@ fn check_start(
         }
         (None, None) => unreachable!("a service is a controller or a worker"),
     };
-    problems.extend(node.and_then(|node| runtime.block_on(check::programs::worker(node))));
+    problems.extend(node.and_then(|node| runtime.block_on(check::programs::of_worker(node))));
     let ignore = service::value(&definition.arguments, "ignore-pre-flight-checks")
         .is_some_and(|value| usage::parse_bool(&value) == Ok(true));
     let roles = Roles { controller: controller.is_some(), worker: node.is_some() };

@@ -85,7 +85,7 @@ pub struct NodeFlags {
     cri_socket: Option<String>,
     /// Confine containers by SELinux; needs the policy container-selinux
     #[arg(long, conflicts_with = "cri_socket")]
-    pub(super) selinux: bool,
+    selinux: bool,
     /// Where iptables keeps its rules: nft, legacy or auto
     #[arg(long, value_name = "MODE", default_value = "auto")]
     iptables_mode: ModeChoice,
@@ -123,10 +123,9 @@ impl Worker {
         let choices = PathChoices { bin_dir: self.bin_dir, ..self.paths.choices() };
         let paths = Paths::resolve(choices, super::is_root())?;
         let levels = LogLevels::with(self.logging);
-        let has_selinux = self.node.selinux;
         let role = self.node.options(paths, Join::Cluster(None), &Images::default().pause, &levels)?;
         let metrics_port = self.enable_metrics_scraper.then_some(self.metrics_port);
-        Ok(WorkerOptions { role, has_selinux, metrics_port, token: None, started })
+        Ok(WorkerOptions { role, metrics_port, token: None, started })
     }
 }
 
@@ -161,7 +160,7 @@ impl NodeFlags {
         join: Join,
         pause: &Image,
         levels: &LogLevels,
-    ) -> anyhow::Result<role::Options> {
+    ) -> anyhow::Result<role::Config> {
         // containerd would go on without it.
         ensure!(
             !self.selinux || std::path::Path::new("/sys/fs/selinux/enforce").exists(),
@@ -186,7 +185,7 @@ impl NodeFlags {
                 "--kubelet-extra-args: --node-ip={given} must be one IP address, or one of each family"
             );
         }
-        Ok(role::Options {
+        let mut config = role::Config::from(role::Options {
             join,
             kubelet: KubeletOptions {
                 root_dir,
@@ -204,7 +203,9 @@ impl NodeFlags {
             containerd_log_level: levels.of("containerd").to_owned(),
             environment: memory::environment(),
             paths,
-        })
+        });
+        config.has_selinux = self.selinux;
+        Ok(config)
     }
 }
 

@@ -65,7 +65,7 @@ impl Options {
             controller_manager_extra_args: self.controller_manager_extra_args.clone(),
             api_server_stop_timeout: self.api_server_stop_timeout,
             single: self.single,
-            worker: self.worker.clone(),
+            worker: self.worker.clone().map(role::Config::from),
             has_dynamic_config: self.has_dynamic_config,
             cloud_provider_period: self.cloud_provider_period,
             metrics_port: self.metrics_port,
@@ -77,7 +77,6 @@ impl Options {
             is_sole: false,
             is_witness: false,
             has_strict_node_names: false,
-            has_selinux: false,
         }
     }
 }
@@ -135,6 +134,11 @@ pub mod check {
         pub async fn controller(options: &Options) -> Vec<String> {
             check::programs::of_controller(&options.to_living()).await
         }
+
+        /// The kubelet's objection to its arguments.
+        pub async fn worker(options: &::worker::role::Options) -> Option<String> {
+            check::programs::of_worker(&options.clone().into()).await
+        }
     }
 }
 
@@ -154,8 +158,7 @@ pub mod worker {
     /// Runs a worker until a signal asks it to stop. That is the only way to return without an error.
     pub async fn run(options: &Options) -> Result<(), RunError> {
         let living = WorkerOptions {
-            role: options.role.clone(),
-            has_selinux: false,
+            role: options.role.clone().into(),
             metrics_port: None,
             token: options.token.clone(),
             started: options.started,

@@ -1,13 +1,21 @@
 //! Released items of `controller::upgrade`.
 
 use worker::host::paths::Paths;
+use worker::role;
 
 use crate::operation::upgrade_record::BY_HAND;
 pub use crate::operation::upgrade_record::{UpgradeRecord as Record, UpgradeState as State};
+use crate::upgrade::agent::Agent;
 use crate::upgrade::artifacts::expected::Older;
 use crate::upgrade::artifacts::fetch::Fetcher;
 use crate::upgrade::rollback::machine;
 use crate::upgrade::{Installed, Upgrade, UpgradeError, Wanted, refuse_own_rotation};
+
+impl Agent {
+    pub fn of_node(options: &role::Options) -> Agent {
+        Agent::of_worker(&options.clone().into())
+    }
+}
 
 impl Upgrade {
     /// Gets the new file and examines it. Nothing that runs is changed.

@@ -8,7 +8,6 @@ use worker::host::paths::Paths;
 
 use crate::config::Datastore;
 use crate::config::release::Kubernetes;
-
 use crate::os::accounts::Accounts;
 use crate::pki::member::lifetime;
 use crate::pki::names::{ServerNameFacts, server_names};

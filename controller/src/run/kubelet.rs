@@ -10,11 +10,13 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use worker::host::causes::with_causes;
 use worker::host::paths::same_file;
 use worker::role;
 use worker::status::problems::{Reporter, Severity};
 
 use crate::config::release::Kubernetes;
+use crate::os::failure_log::FailureLog;
 use crate::plan::programs::{self, DEFAULT_CONTAINERD_SOCKET, KUBELET, Program};
 
 const FLAG_UNTIL_MINOR: u32 = 36;
@@ -56,13 +58,16 @@ impl Fitted {
     /// Reports a kubelet that does not fit the cluster's API server, until it does.
     pub async fn compare_with_server(&self) -> Infallible {
         let problem = Reporter::new("version skew");
+        let mut failures = FailureLog::new("cannot ask the API server for its release");
         let server = async || {
+            let kubeconfig = self.config.paths.kubelet_kubeconfig_in_use();
             let client =
-                role::api_client::of_file(&self.config.paths.kubelet_kubeconfig_in_use()).await.ok()?;
-            Kubernetes::parse(&client.apiserver_version().await.ok()?.git_version)
+                role::api_client::of_file(&kubeconfig).await.map_err(|error| with_causes(&*error))?;
+            let version = client.apiserver_version().await.map_err(|error| with_causes(&error))?.git_version;
+            Kubernetes::parse(&version).ok_or_else(|| format!("{version:?} is no release of Kubernetes"))
         };
         while let Some(kubelet) = &self.program {
-            match server().await.map(|server| kubelet.misfit(KUBELET, server)) {
+            match failures.note(server().await).map(|server| kubelet.misfit(KUBELET, server)) {
                 Some(Some(misfit)) => problem.report(Severity::Warning, misfit, ""),
                 Some(None) => break,
                 None => {}

@@ -239,7 +239,7 @@ impl Node {
                 &options.config.spec.api,
                 configuration,
             );
-            for agent in options.worker.iter().map(Agent::of_node).chain([own]) {
+            for agent in options.worker.iter().map(Agent::of_worker).chain([own]) {
                 let agent = agent.run_on(self.channels.activity.driver.clone());
                 self.tasks.spawn("upgrade agent", async { match agent.await {} });
             }

@@ -38,10 +38,8 @@ pub(crate) struct ControllerOptions {
     pub is_witness: bool,
     /// `--strict-node-names`.
     pub has_strict_node_names: bool,
-    /// `--selinux`.
-    pub has_selinux: bool,
     /// `None` runs no pods on this machine.
-    pub worker: Option<role::Options>,
+    pub worker: Option<role::Config>,
     /// `--enable-dynamic-config`.
     pub has_dynamic_config: bool,
     /// Time after which the cloud provider checks all nodes again; `None` runs no cloud provider.
@@ -59,13 +57,6 @@ pub(crate) struct ControllerOptions {
 }
 
 impl ControllerOptions {
-    /// `None` runs no pods on this machine.
-    pub(super) fn worker_config(&self) -> Option<role::Config> {
-        let mut config = role::Config::from(self.worker.clone()?);
-        config.has_selinux = self.has_selinux;
-        Some(config)
-    }
-
     /// True if no second controller can exist.
     pub(super) fn is_only_controller(&self) -> bool {
         self.is_sole || !self.datastore.kind().is_shared()

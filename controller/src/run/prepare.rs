@@ -49,7 +49,7 @@ pub(super) fn claim_directories(paths: &Paths, is_repeatable: bool) -> Result<Ru
 }
 
 /// Makes and marks the kubelet's directory, unless it is a part of the data directory.
-pub(super) fn claim_kubelet_directory(worker: &role::Options) -> Result<(), RunError> {
+pub(super) fn claim_kubelet_directory(worker: &role::Config) -> Result<(), RunError> {
     let path = &worker.kubelet.root_dir;
     match *path == worker.paths.kubelet_dir() && !path.is_symlink() {
         true => Ok(()),

@@ -29,9 +29,7 @@ use crate::upgrade::trial::{self, Judge};
 
 #[derive(Debug)]
 pub(crate) struct WorkerOptions {
-    pub role: role::Options,
-    /// `--selinux`.
-    pub has_selinux: bool,
+    pub role: role::Config,
     /// `None` serves no metrics.
     pub metrics_port: Option<u16>,
     /// Source of the join token, which the status must not show.
@@ -94,15 +92,13 @@ impl Serves for Alone<'_> {
         };
         tasks.spawn("announcement", announcement.run(components));
         tasks.spawn("trial", trial::follow(options.role.paths.clone(), Judge::of_worker(&options.role)));
-        let agent = Agent::of_node(&options.role);
+        let agent = Agent::of_worker(&options.role);
         tasks.spawn("upgrade agent", async { match agent.run().await {} });
         let ready = async || {
             are_ready.send(()).ok();
             tracing::info!("all components are ready after {:.1} s", options.started.elapsed().as_secs_f64());
         };
-        let mut config = role::Config::from(options.role.clone());
-        config.has_selinux = options.has_selinux;
-        let kubelet = Fitted::new(config).await;
+        let kubelet = Fitted::new(options.role.clone()).await;
         tokio::select! {
             ended = worker.run_with(&kubelet.config, ready) => Ok(ended?),
             never = kubelet.compare_with_server() => match never {},

@@ -219,7 +219,7 @@ impl Agent {
         }
     }
 
-    pub fn of_node(options: &role::Options) -> Agent {
+    pub(crate) fn of_worker(options: &role::Config) -> Agent {
         let paths = options.paths.clone();
         let kubeconfig = options.paths.kubelet_kubeconfig_in_use();
         let connect: Connect = Arc::new(move || {
@@ -228,7 +228,7 @@ impl Agent {
         });
         let profile = profile::Source {
             profile: options.profile.clone(),
-            release: options.release.clone(),
+            release: options.kubernetes_minor.clone(),
             paths: paths.clone(),
         };
         let takes_k0s = matches!(options.join, role::bootstrap::Join::Cluster(_));

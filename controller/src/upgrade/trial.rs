@@ -67,10 +67,10 @@ fn wait(problem: &Reporter) {
 }
 
 impl Judge {
-    pub fn of_worker(options: &role::Options) -> Judge {
+    pub fn of_worker(options: &role::Config) -> Judge {
         let source = profile::Source {
             profile: options.profile.clone(),
-            release: options.release.clone(),
+            release: options.kubernetes_minor.clone(),
             paths: options.paths.clone(),
         };
         Judge::Worker { node: options.kubelet.node_name(), profile: source.name() }

@@ -58,7 +58,11 @@ impl Controller {
             default_storage: StorageType::Etcd,
             data_dir,
         };
-        let loaded = config::load(&Source::from_flag(file.as_deref()), &overrides, &HostAddresses::detect()?);
+        let loaded = config::LoadedConfig::load(
+            &Source::from_flag(file.as_deref()),
+            &overrides,
+            &HostAddresses::detect()?,
+        );
         let spec = loaded.context("cannot find out which storage the restored cluster will use")?.config.spec;
         Ok(Some(spec.datastore(data_dir)?))
     }

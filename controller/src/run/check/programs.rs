@@ -13,7 +13,7 @@ use worker::host::paths::Paths;
 use worker::role;
 
 use super::plan_of;
-pub use crate::compat::run::check::programs::controller;
+pub use crate::compat::run::check::programs::{controller, worker};
 use crate::datastore::skew::Evidence;
 use crate::plan::programs::Program;
 use crate::plan::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
@@ -67,7 +67,7 @@ async fn skew(options: &ControllerOptions) -> Option<String> {
     evidence.refusal_of_start(&Program::ask(&options.paths, KUBE_APISERVER).await?, &options.config.spec.api)
 }
 
-pub async fn worker(options: &role::Options) -> Option<String> {
+pub(crate) async fn of_worker(options: &role::Config) -> Option<String> {
     let args: Vec<String> =
         options.kubelet.extra_args.iter().map(|(name, value)| format!("--{name}={value}")).collect();
     if args.is_empty() {

@@ -73,7 +73,7 @@ impl Node {
     ) -> Result<Infallible, NodeError> {
         let (server, kubelet) = tokio::join!(
             Program::ask(&options.paths, plan::KUBE_APISERVER),
-            OptionFuture::from(options.worker_config().map(Fitted::new))
+            OptionFuture::from(options.worker.clone().map(Fitted::new))
         );
         let configured = configure(options, server).await?;
         let handle = self.assemble_controller(options, &configured).await?;

@@ -59,7 +59,7 @@ impl Node {
     ) -> Result<Infallible, RunError> {
         let configured = configure(options).await?;
         let handle = self.assemble_witness(options, &configured).await?;
-        let kubelet = OptionFuture::from(options.worker_config().map(Fitted::new)).await;
+        let kubelet = OptionFuture::from(options.worker.clone().map(Fitted::new)).await;
 
         let Node { group, worker, tasks, cluster, channels, starting, .. } = self;
         let resources = Resources { group, cluster: cluster.insert(handle), options, channels };
