@@ -167,7 +167,7 @@ section! {
 }
 
 choice! {
-    pub enum Hardening {
+    pub(crate) enum Hardening {
         Cis = "cis",
     }
 }

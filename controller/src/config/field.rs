@@ -143,14 +143,14 @@ macro_rules! section {
 macro_rules! choice {
     (
         $(#[$meta:meta])*
-        pub enum $name:ident {
+        $vis:vis enum $name:ident {
             $(#[$first_meta:meta])* $first:ident = $first_text:literal
             $(, $(#[$variant_meta:meta])* $variant:ident = $text:literal )* $(,)?
         }
     ) => {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub enum $name {
+        $vis enum $name {
             #[default]
             $(#[$first_meta])* $first,
             $( $(#[$variant_meta])* $variant, )*
