@@ -10,6 +10,7 @@
 #   soak         the soak test on every storage and on three members, SOAK_DURATION each (10m)
 #   upgrade      a group of three under load, from each earlier release to this one, or from the kine in K0S_TEST_OLD_KINE
 #   plan         five machines under load, by Plans from the last release, from +k0s.100 and from the last minor release of Kubernetes
+#   rollback     restores in place that +k0s.101 then opens, on SQLite, raft and PostgreSQL
 #   addons       MetalLB, cert-manager and a storage class; with K0S_TEST_PULLS=1 also Calico, whose images this machine must pull
 #   suites       the test suites of etcd and of Kubernetes' storage
 #   scale        a control plane with 500 simulated nodes and 5,000 pods
@@ -30,6 +31,7 @@ readonly OF_CLUSTERS='binary_id(controller::e2e)'
 readonly OF_PROGRAMS='test(/^long::(official|first_run)::/)'
 readonly OF_BREAKAGES='test(/^long::breakages::/)'
 readonly OF_PLANS='test(/^long::autopilot::/)'
+readonly OF_ROLLBACKS='test(/^long::rollback::/)'
 readonly OF_ADDONS='test(/^long::addons::/)'
 mapfile -t fuzz_targets < <(basename -s .rs fuzz/targets/*.rs)
 
@@ -38,7 +40,7 @@ list_parts() {
     seq -f fuzz-%g $(((${#fuzz_targets[@]} - 1) / FUZZ_TARGETS_PER_PART + 1))
     printf '%s\n' soak-{sqlite,raft,group,postgres,mysql}
     if [ -n "${K0S_TEST_OLD_KINE:-}" ]; then echo upgrade-given; else printf 'upgrade-%s\n' "${RELEASED[@]}"; fi
-    printf '%s\n' plan-{released,58b1806,minor} addons-charts ${K0S_TEST_PULLS:+addons-calico} suites scale conformance programs-official
+    printf '%s\n' plan-{released,58b1806,minor} rollback addons-charts ${K0S_TEST_PULLS:+addons-calico} suites scale conformance programs-official
     basename -s .mod upstream/kubernetes/1.*.mod | sed 's/^/programs-/'
     printf '%s\n' vm-{systemd,openrc,worker,single}
 }
@@ -60,7 +62,7 @@ run_part() {
         full-clusters) full "$OF_CLUSTERS & not test(/^long::/)" ;;
         full-long)
             path=$(release_files)
-            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not ($OF_PROGRAMS | $OF_BREAKAGES | $OF_PLANS | $OF_ADDONS)"
+            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not ($OF_PROGRAMS | $OF_BREAKAGES | $OF_PLANS | $OF_ROLLBACKS | $OF_ADDONS)"
             ;;
         full-breakages) full "$OF_BREAKAGES" ;;
         fuzz-*) fuzz/run.sh "${FUZZ_SECONDS:-600}" "${fuzz_targets[@]:(variant - 1) * FUZZ_TARGETS_PER_PART:FUZZ_TARGETS_PER_PART}" ;;
@@ -76,6 +78,10 @@ run_part() {
         plan-minor)
             path=$(earlier_minor)
             K0S_TEST_EARLIER_MINOR=$path tests "$OF_PLANS & test(the_next_minor)"
+            ;;
+        rollback)
+            path=$(released e0b5c2f0 controller k0s)
+            K0S_TEST_OLD_K0S=$path tests "$OF_ROLLBACKS"
             ;;
         addons-charts)
             path=$(cargo xtask addons)
