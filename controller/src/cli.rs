@@ -145,7 +145,7 @@ enum Command {
     Stop(stop::Stop),
     /// Save the cluster's data, keys and configuration to one archive while the controller runs
     Backup(backup::Backup),
-    /// Restore a backup into an empty data directory
+    /// Restore a backup into an empty data directory, or over a stopped cluster
     Restore(restore::Restore),
     /// Show objects as they were, from the scheduled backups
     #[command(subcommand_required = true, arg_required_else_help = true)]

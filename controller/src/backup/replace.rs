@@ -59,6 +59,11 @@ pub(crate) enum ReplaceError {
          spec.storage.kine.dataSource"
     )]
     Unsaved { database: String, source: Box<ConversionError> },
+    #[error(
+        "this controller has the restored cluster, which has not started yet: start it, and run --rejoin only on the other controllers; \
+         to discard the restored data all the same, remove {0} and repeat the command"
+    )]
+    JustRestored(PathBuf),
     #[error("{0} contains no data of a controller: check --data-dir")]
     NoController(PathBuf),
     #[error(transparent)]
@@ -119,6 +124,10 @@ pub(crate) fn prepare_to_rejoin(paths: &Paths) -> Result<(), ReplaceError> {
         return Err(ReplaceError::NoController(paths.data_dir.clone()));
     }
     let _lock = restore::lock(paths)?;
+    let note = paths.database_dir().join(super::new_life::NOTE);
+    if note.exists() {
+        return Err(ReplaceError::JustRestored(note));
+    }
     restore::claim(paths)?;
     restore::make_database_dir(paths)?;
     let replaced = Replaced::begin(paths)?;

@@ -86,7 +86,7 @@ pub struct OfTarget<'a> {
 
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    #[error("{0}: k0s must be down during the restore operation, stop it with `k0s stop`")]
+    #[error("k0s must be down during the restore operation, stop it with `k0s stop`: {0}")]
     Running(#[from] RuntimeConfigError),
     #[error(
         "{0} already contains a cluster: add --replace to restore in its place, or name another directory with --data-dir"
