@@ -98,6 +98,11 @@ impl Installed {
         self.beside("", "previous")
     }
 
+    /// The binary that the last rollback has replaced. It may be the only one that can restore the upgrade's backup in place.
+    pub(crate) fn rolled_back(&self) -> PathBuf {
+        self.beside("", "rolled-back")
+    }
+
     /// Makes `new` the installed file, and keeps the old one as the previous.
     fn replace_by(&self, new: &Path) -> Result<(), FileError> {
         if worker::host::paths::same_file(new, &self.0) {
@@ -113,6 +118,7 @@ impl Installed {
         }
         rename(&old_link, &self.previous())?;
         rename(&new_link, &self.0)?;
+        remove(&self.rolled_back())?;
         // A rename between two links to one file leaves both.
         remove(&old_link)
     }

@@ -238,6 +238,12 @@ async fn roll_back(located: &Located, installed: &Installed, running: Option<Sta
         }
         machine::roll_back(paths, installed, BY_HAND.to_owned())?;
         eprintln!("{} is the k0s from before the last upgrade again", installed.0.display());
+        if installed.rolled_back().exists() {
+            eprintln!(
+                "the newer binary is kept as {}: use it for `restore --replace` if the older one refuses the data",
+                installed.rolled_back().display()
+            );
+        }
         restart(paths, running).await
     };
     // This cancels an operation, and begins none.

@@ -267,7 +267,7 @@ fn a_new_file_is_installed_only_after_it_has_been_healthy() {
     the_installed_file_leaves_the_rollback_alone(&cluster, &sound, forced);
 
     cluster.k0s(&["upgrade", "--rollback"]);
-    assert_eq!(size(&installed), old);
+    assert_eq!((size(&installed), size(&dir.join("k0s.rolled-back"))), (old, new));
     cluster.wait_until_ready();
     assert_eq!(size(Path::new(&format!("/proc/{}/exe", cluster.pid()))), old);
     cluster.kubectl(&["get", "configmap", "kept"]);

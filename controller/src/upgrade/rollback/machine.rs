@@ -9,7 +9,7 @@ use crate::operation::upgrade_record::{UpgradeRecord, UpgradeState};
 use crate::plan::programs::Program;
 use crate::upgrade::artifacts::examine::{self, ValidationError};
 use crate::upgrade::artifacts::expected::{Expected, Older};
-use crate::upgrade::{Installed, UpgradeError, lock, note_rollback, refuse_own_rotation, rename};
+use crate::upgrade::{Installed, UpgradeError, lock, note_rollback, refuse_own_rotation, remove, rename};
 
 /// Ends a trial, or else puts the previous binary back. A running k0s must be restarted afterwards.
 pub fn roll_back(paths: &Paths, installed: &Installed, reason: String) -> Result<(), UpgradeError> {
@@ -22,6 +22,11 @@ pub fn roll_back(paths: &Paths, installed: &Installed, reason: String) -> Result
         let previous = installed.previous();
         if !previous.is_file() {
             return Err(UpgradeError::Refused(format!("there is no {} to go back to", previous.display())));
+        }
+        remove(&installed.rolled_back())?;
+        // A link needs no room, and the rollback must work on a full disk.
+        if let Err(error) = std::fs::hard_link(&installed.0, installed.rolled_back()) {
+            tracing::warn!("the newer binary is not kept as {}: {error}", installed.rolled_back().display());
         }
         rename(&previous, &installed.0)?;
     }
