@@ -128,7 +128,10 @@ impl Controller {
             self.store.update(&record, RotationRecord::cancel).await?;
         }
         let is_cancelled = self.store.read().await?.0.is_cancelled();
-        ensure!(is_cancelled, "the new keys are in use already: end this rotation, and begin another");
+        ensure!(
+            is_cancelled,
+            "the new keys are in use already: end this rotation with `k0s certificate drop-old`, and begin another"
+        );
         self.wait().await
     }
 

@@ -172,15 +172,15 @@ fn intent(asked: &Asked<'_>, seen: &Seen) -> Intent {
     }
 }
 
-pub async fn cancel(board: &Board, seen: &Seen) -> Result<()> {
+/// Returns the recorded reason, which names a copy that remains.
+pub async fn cancel(board: &Board, seen: &Seen) -> Result<String> {
     let in_flight = seen.record.as_ref().filter(|record| record.state.is_in_flight());
     let ended =
         board.end(in_flight.context("no move is in flight")?.id, "it was cancelled".to_owned()).await?;
-    ensure!(
-        ended.is_some_and(|record| matches!(record.state, MoveState::Failed(_))),
-        "the cluster has switched already"
-    );
-    Ok(())
+    match ended.map(|record| record.state) {
+        Some(MoveState::Failed(reason)) => Ok(reason),
+        _ => bail!("the cluster has switched already"),
+    }
 }
 
 /// Our storages keep the record of the last rotation under a key, and an external etcd has it in a Secret.

@@ -99,7 +99,7 @@ pub fn earlier(claims: &[Lease], own: Option<u64>, now: Timestamp) -> Vec<InFlig
             operation,
             progress: format!("it is just beginning on the controller {controller}"),
             remedy: format!(
-                "try again in a minute; if its command no longer runs, cancel it with `k0s kubectl delete lease -n {SYSTEM} {}`",
+                "if its command no longer runs, cancel it with `k0s kubectl delete lease -n {SYSTEM} {}`",
                 lease.name_any()
             ),
             restarts: restarts.then_some(Restarted { address: Some(controller) }),

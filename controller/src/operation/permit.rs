@@ -90,7 +90,11 @@ async fn decide_after_earlier_claims(
         let permit = decide(wanted, survey)?;
         let Err(refusal) = earlier else { return Ok(permit) };
         let since = waiting_since.get_or_insert_with(|| {
-            tracing::info!("waiting for another operation: {}", refusal.running.progress);
+            tracing::warn!(
+                "waiting up to {:?} for another command to end: {}",
+                claim::LASTS,
+                refusal.running
+            );
             Instant::now()
         });
         if since.elapsed() > claim::LASTS {

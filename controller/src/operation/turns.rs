@@ -2,6 +2,14 @@
 //!
 //! Invariant: one controller restarts at a time, and only while the others are healthy. Every operation that restarts controllers asks
 //! [`next`]. Controllers of different releases may each ask it for themselves, so a caller must not change the order that it passes.
+//!
+//! | operation | order | chosen in |
+//! |---|---|---|
+//! | Plan | that of its list, or by name with a witness last | `upgrade::autopilot::targets` |
+//! | rollback of the cluster | a witness first, then by name | `upgrade::rollback::cluster` |
+//! | rotation | by name, with the leader last | `rotation::leader::next` |
+//! | move | by name | `moving::decide` |
+//! | end of an emulation | by address | `upgrade::releases::emulation_end` |
 
 mod waiting;
 
@@ -29,7 +37,7 @@ pub enum Progress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
     Ordinary,
-    /// For the leader, whose restart interrupts the operation, and for a witness.
+    /// After all ordinary ones. A rotation gives this rank to its leader, whose restart interrupts it.
     Last,
 }
 

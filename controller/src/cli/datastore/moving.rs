@@ -55,7 +55,7 @@ impl Move {
             "the datastore must run (`k0s status`), and in an etcd with authentication k0s needs the role root",
         )?;
         let Some(kind) = &self.to else {
-            begin::cancel(board, &seen).await?;
+            eprintln!("the old datastore stays in use: {}", begin::cancel(board, &seen).await?);
             return print("The move is cancelled.\n");
         };
         let target = self.target(kind.parse()?, located)?;
