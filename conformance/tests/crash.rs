@@ -239,7 +239,11 @@ async fn accidents_lose_nothing(flavor: Flavor, rounds: u64, options: Options, a
     let mut known = Known::default();
     let options = Options { durable: true, ..options };
     let mut server = Server::start(flavor, options).await.unwrap();
-    for number in 0..rounds {
+    for number in 0.. {
+        if !server.lacks_starts_from_images(rounds as usize / 2) && number >= rounds {
+            break;
+        }
+        assert!(number < rounds * 10, "too few of {number} starts have read an image of the index");
         round(&mut server, &mut known, random.random_range(1..200), accident).await;
         server.resume().await.unwrap_or_else(|error| panic!("round {number}, seed {seed}: {error:#}"));
         check(&server, &mut known).await;
@@ -253,5 +257,4 @@ async fn accidents_lose_nothing(flavor: Flavor, rounds: u64, options: Options, a
         assert_eq!(history[revision], *write, "revision {revision}");
     }
     assert!(known.acknowledged.len() as u64 >= rounds);
-    server.assert_images_read(rounds as usize / 2);
 }

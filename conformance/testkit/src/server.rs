@@ -415,21 +415,16 @@ impl Server {
         Ok(command)
     }
 
-    /// Asserts that at least `starts_min` starts of our server on a file have read an image of its index, and that every image could be
-    /// used. Otherwise a test of restarts would only test those that read all rows.
+    /// Whether fewer than `starts_min` starts of our server on a file have read an image of its index. A test of restarts goes on until
+    /// enough have, because images are written in the background, and it would otherwise only test starts that read all rows.
     ///
     /// # Panics
-    /// When it is not so.
-    pub fn assert_images_read(&self, starts_min: usize) {
+    /// When an image could not be used.
+    pub fn lacks_starts_from_images(&self, starts_min: usize) -> bool {
         let log = fs::read_to_string(self.log_path()).expect("the server has a log");
-        let lines = |text: &str| log.lines().filter(|line| line.contains(text)).count();
-        if self.flavor != Flavor::KineSqlite {
-            // Others log warnings only.
-            return;
-        }
-        let read = lines("read the image of the index");
-        assert!(read >= starts_min, "{read} starts read an image of the index");
-        assert_eq!(lines("the image of the index can't be used"), 0);
+        assert!(!log.contains("the image of the index cannot be used"), "{}", self.log());
+        // The other flavors log warnings only.
+        self.flavor == Flavor::KineSqlite && log.matches("read the image of the index").count() < starts_min
     }
 
     fn log_path(&self) -> PathBuf {

@@ -6,6 +6,8 @@ use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
 use testkit::http::exchange;
 use testkit::ports::free_port;
+use testkit::server::STORAGE_VERSION_UNSETTLED;
+use testkit::wait::until;
 
 /// A CA in `ca.pem` of the program's directory, and a certificate of it for `localhost`.
 fn certificates(program: &Program) {
@@ -68,8 +70,11 @@ fn a_socket_is_the_path_of_its_url_also_with_a_port() {
             let running = start(program, &url, &[]);
             let is_socket = path.metadata().expect("there").file_type().is_socket();
             let got = works(program, &url, &[]);
-            let mut stream = UnixStream::connect(&path).expect("it listens");
-            let version = exchange(&mut stream, "GET /version HTTP/1.1\r\nHost: x\r\n", "");
+            let version = until("etcd to give its storage the cluster's version", || {
+                let mut stream = UnixStream::connect(&path).expect("it listens");
+                let answer = exchange(&mut stream, "GET /version HTTP/1.1\r\nHost: x\r\n", "");
+                (!answer.body.contains(STORAGE_VERSION_UNSETTLED)).then_some(answer)
+            });
             running.end();
             std::fs::remove_dir_all(program.file("data")).expect("removed");
             (is_socket, got, version, path.exists())

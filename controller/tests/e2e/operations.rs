@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use testkit::node::Cluster;
-use testkit::process::{Process, run};
+use testkit::process::{Process, run, stderr};
 use testkit::wait::until;
 
 use crate::charts::apply;
@@ -155,10 +155,14 @@ fn a_rotation_waits_for_a_move_that_has_begun_an_instant_earlier(cluster: &Clust
         cluster,
         &json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata, "spec": spec}),
     );
-    let refusal = error_of(cluster.command(&ROTATE));
+    let output = cluster.command(&ROTATE).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let said = stderr(&output);
+    let (waiting, refusal) = said.split_once("\nError: ").unwrap_or_else(|| panic!("{said}"));
+    assert!(waiting.contains("for another command to end"), "{waiting}");
     assert!(refusal.contains("a move of the datastore is in flight: it is just beginning"), "{refusal}");
     assert_eq!(rotation::status(cluster)["number"], 0);
-    follow(cluster, &refusal, "k0s kubectl delete lease");
+    follow(cluster, refusal, "k0s kubectl delete lease");
     cluster.k0s(&ROTATE);
     assert_eq!(cluster.kubectl(&["get", "leases", "-nkube-system", "-oname", "-l", CLAIM]), "");
 }

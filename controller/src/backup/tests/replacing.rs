@@ -275,6 +275,9 @@ async fn a_controller_that_shall_rejoin_keeps_its_data_and_founds_no_cluster() {
         prepare_to_rejoin(&Machine::without_keys().paths).unwrap_err().to_string().contains("--data-dir")
     );
     let (machine, datastore) = stopped_cluster(|_| raft()).await;
+    assert!(prepare_to_rejoin(&machine.paths).unwrap_err().to_string().contains("has not started yet"));
+    // The first start of a whole controller removes this note.
+    fs::remove_file(machine.paths.database_dir().join(crate::backup::new_life::NOTE)).unwrap();
     (0..2).for_each(|_| prepare_to_rejoin(&machine.paths).unwrap());
     assert_eq!(datastore::standing(&datastore, &machine.paths).unwrap(), Standing::New);
     assert!(authorities::are_imported(&machine.paths.pki_dir()));
