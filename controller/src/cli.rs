@@ -147,7 +147,7 @@ enum Command {
     Backup(backup::Backup),
     /// Restore a backup into an empty data directory, or over a stopped cluster
     Restore(restore::Restore),
-    /// Show objects as they were, from the scheduled backups
+    /// Show objects as they were, and undo changes and deletions
     #[command(subcommand_required = true, arg_required_else_help = true)]
     History(history::History),
     /// Manage the encryption of Secrets in the datastore

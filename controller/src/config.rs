@@ -21,6 +21,7 @@ mod feature_gates;
 mod field;
 #[cfg(test)]
 pub(crate) mod generated_page;
+mod history;
 mod images;
 mod kube_proxy;
 mod kubelet;
@@ -87,6 +88,7 @@ pub use worker_profiles::WorkerProfile;
 
 pub(crate) use field::Field;
 use field::{choice, section};
+use history::HistorySpec;
 use problem::rendered;
 pub(crate) use problem::{Report, Warning};
 use registries::Registry;
@@ -159,6 +161,8 @@ section! {
         metrics_server "metricsServer": Option<MetricsServer> = None,
         /// Backups that k0s takes by itself.
         backup "backup": Option<BackupSpec> = None,
+        /// The local history, from which `k0s history undo` puts objects back. It is not a backup.
+        history "history": Option<HistorySpec> = None,
         /// `cis` applies the settings of the CIS Kubernetes Benchmark. The same on all controllers.
         hardening "hardening" (zero_is_default): Option<Hardening> = None,
         /// Mirrors, CAs and logins of registries, for all nodes. A change needs no restart.
@@ -359,6 +363,11 @@ impl K0sConfig {
 }
 
 impl ClusterSpec {
+    /// `None` leaves it to the cluster's default.
+    pub fn keeps_history(&self) -> Option<bool> {
+        self.history.as_ref()?.enabled
+    }
+
     /// The datastore to run.
     ///
     /// # Errors

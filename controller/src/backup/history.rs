@@ -1,8 +1,12 @@
 //! The objects of a cluster at an earlier time, and their changes, read from the target of its backups. Blocks.
+//!
+//! `local` answers the same questions from the history that a controller keeps by default.
 
-mod api_server;
+pub mod api_server;
 mod census;
 mod decoder;
+pub mod local;
+mod manager;
 pub mod manifest;
 mod names;
 pub mod scratch;
@@ -17,8 +21,8 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use kine_rs::bbolt::etcd::{SnapshotReader, TrailerPolicy};
 use prost::Message;
-use proto::mvccpb::KeyValue;
 use proto::mvccpb::event::EventType;
+use proto::mvccpb::{Event, KeyValue};
 
 use crate::backup::catalog::{Catalog, Choice};
 use crate::backup::names::shown;
@@ -45,6 +49,17 @@ pub struct Change {
     /// `created`, `changed` or `deleted`.
     pub verb: &'static str,
     pub name: Name,
+    /// The program that made the change, or empty if the object does not say.
+    pub manager: String,
+}
+
+/// The value of [`Change::verb`] for an event.
+fn verb(event: &Event) -> &'static str {
+    match event.r#type() {
+        EventType::Delete => "deleted",
+        EventType::Put if event.kv.as_ref().is_some_and(|pair| pair.version == 1) => "created",
+        EventType::Put => "changed",
+    }
 }
 
 /// Memory is that of the wanted objects.
@@ -134,12 +149,9 @@ pub fn changes(
             for (event, pair) in revision.events.iter().filter_map(|event| Some((event, event.kv.as_ref()?)))
             {
                 let Some(name) = Name::of(&pair.key).filter(|name| selection.has(name)) else { continue };
-                let verb = match event.r#type() {
-                    EventType::Delete => "deleted",
-                    EventType::Put if pair.version == 1 => "created",
-                    EventType::Put => "changed",
-                };
-                visit(Change { time: revision.time(), revision: revision.number(), verb, name })?;
+                let time = revision.time();
+                let manager = manager::of(&pair.value, time);
+                visit(Change { time, revision: revision.number(), verb: verb(event), name, manager })?;
             }
         }
         *seen = file.last.max(*seen);

@@ -1,7 +1,9 @@
 //! `k0s history`.
 
 mod printer;
+mod source;
 
+use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
@@ -11,14 +13,13 @@ use kube::Client;
 use worker::host::executables::SearchPath;
 
 use self::printer::Printer;
+use self::source::HistorySource;
 use super::instance::{self, Located};
 use super::target::{ChoiceFlags, PointFlags, TargetFlags, past};
 use super::{LogFlags, PathFlags, print, status};
-use crate::backup::catalog::{Catalog, Choice, Detail};
 use crate::backup::history::undo::{self, Undo};
-use crate::backup::history::{self, Decoder, Name, Selection, Served, State};
+use crate::backup::history::{Decoder, Name, Selection, Served, State};
 use crate::backup::names::shown;
-use crate::backup::reader::Reader;
 use crate::backup::route::Point;
 use crate::config::Source;
 use crate::kubernetes::api_client;
@@ -94,7 +95,7 @@ struct Objects {
     /// Namespace of the objects [default: all]
     #[arg(short, long)]
     namespace: Option<String>,
-    /// A directory or s3://bucket/prefix [default: spec.backup.target]
+    /// A directory or s3://bucket/prefix [default: the local history, unless spec.backup is continuous]
     #[arg(long)]
     target: Option<String>,
     #[command(flatten)]
@@ -112,9 +113,14 @@ impl History {
         | Command::Show { objects, .. }
         | Command::Diff { objects, .. }
         | Command::Undo { objects, .. }) = &self.command;
-        let (reader, catalog) = objects.flags.open(objects.target.as_deref(), &located, Detail::EachFile)?;
+        let source = HistorySource::open(
+            objects.target.as_deref(),
+            &objects.flags,
+            objects.choice.choice(),
+            &located,
+        )?;
         let selection = Selection { namespace: objects.namespace.clone(), object: objects.object.clone() };
-        let query = Query { located, reader, catalog, choice: objects.choice.choice(), selection };
+        let query = Query { located, source, selection };
         match &self.command {
             Command::List { since, .. } => query.list(past("--since", since)?),
             Command::Show { point, show_secrets, .. } => query.show(point.point()?, *show_secrets),
@@ -132,19 +138,16 @@ impl History {
 
 struct Query<'a> {
     located: Located,
-    reader: Reader,
-    catalog: Catalog,
-    choice: Choice<'a>,
+    source: HistorySource<'a>,
     selection: Selection,
 }
 
 impl Query<'_> {
     fn state(&self, point: Point, is_wanted: fn(&Selection, &Name) -> bool) -> anyhow::Result<State> {
-        let state = history::state(&self.reader, &self.catalog, (point, self.choice), |name| {
-            is_wanted(&self.selection, name)
-        })?;
+        let state = self.source.state(point, |name| is_wanted(&self.selection, name))?;
         eprintln!(
-            "the last change that the target has by then is of {}, revision {}",
+            "the last change that {} has by then is of {}, revision {}",
+            self.source.name(),
             shown(state.reached.0),
             state.reached.1
         );
@@ -168,7 +171,7 @@ impl Query<'_> {
     fn client(&self) -> anyhow::Result<Client> {
         ensure!(status::of(&self.located)?.role == "controller", "run this command on a controller");
         let api = self.located.config(&Source::Default)?.spec.api;
-        self.reader.runtime.block_on(async {
+        self.source.runtime().block_on(async {
             let client = api_client::admin(&self.located.paths, &api)?;
             client.apiserver_version().await.context("the API server does not answer")?;
             Ok(client)
@@ -176,17 +179,21 @@ impl Query<'_> {
     }
 
     fn list(&self, since: Timestamp) -> anyhow::Result<()> {
-        let row = |[time, revision, verb, namespace, object]: [&str; 5]| {
-            print(&format!("{time:<25}  {revision:>10}  {verb:<7}  {namespace:<15}  {object}\n"))
+        let is_terminal = std::io::stdout().is_terminal();
+        let row = |[time, revision, verb, manager, namespace, object]: [&str; 6]| {
+            let manager = if is_terminal { format!("{manager:<23}  ") } else { String::new() };
+            print(&format!("{time:<25}  {revision:>10}  {verb:<7}  {manager}{namespace:<15}  {object}\n"))
         };
-        row(["TIME", "REVISION", "CHANGE", "NAMESPACE", "OBJECT"])?;
-        history::changes(&self.reader, &self.catalog, (since, self.choice), &self.selection, |change| {
+        row(["TIME", "REVISION", "CHANGE", "BY", "NAMESPACE", "OBJECT"])?;
+        self.source.changes(since, &self.selection, |change| {
+            let manager = change.manager.replace(char::is_control, "?");
             let Name { resource, namespace, name } = &change.name;
             let namespace = if namespace.is_empty() { "-" } else { namespace };
             row([
                 &shown(change.time),
                 &change.revision.to_string(),
                 change.verb,
+                if manager.is_empty() { "-" } else { &manager },
                 namespace,
                 &format!("{resource}/{name}"),
             ])
@@ -200,7 +207,7 @@ impl Query<'_> {
         let served = self.client().ok().map(Served::new);
         printer.show(&state, |name, object| {
             if let Some(Err(reason)) =
-                served.as_ref().map(|served| self.reader.runtime.block_on(served.fit(name, object)))
+                served.as_ref().map(|served| self.source.runtime().block_on(served.fit(name, object)))
             {
                 tracing::warn!("{name} may not be accepted: {reason}");
             }
@@ -208,16 +215,13 @@ impl Query<'_> {
     }
 
     fn diff(&self, mut from: Timestamp, to: Option<Timestamp>, shows_secrets: bool) -> anyhow::Result<()> {
-        // `--since 1d` is a fair question to a target that is an hour old.
-        let mut archives =
-            self.catalog.lineage(self.choice).into_iter().flat_map(|lineage| lineage.archives());
-        if let Some((_, oldest)) =
-            archives.find(|(_, archive)| self.choice.archive.is_none_or(|name| archive.file.name == name))
-            && from < oldest.time
-            && to.is_none_or(|to| to >= oldest.time)
+        // `--since 1d` is a fair question to a history that is an hour old.
+        if let Some(oldest) = self.source.beginning()?
+            && from < oldest
+            && to.is_none_or(|to| to >= oldest)
         {
-            tracing::warn!("the target begins at {}: comparing from there", shown(oldest.time));
-            from = oldest.time;
+            tracing::warn!("{} begins at {}: comparing from there", self.source.name(), shown(oldest));
+            from = oldest;
         }
         let [earlier, later] = [Point::Time(from), to.map_or(Point::Newest, Point::Time)];
         self.printer(shows_secrets)?
@@ -230,7 +234,7 @@ impl Query<'_> {
         let state = self.state(point, undo::may_need)?;
         self.check_found(&state)?;
         let mut undo =
-            Undo::plan(&self.reader.runtime, client, (&state, &mut printer.decoder), &self.selection)?;
+            Undo::plan(self.source.runtime(), client, (&state, &mut printer.decoder), &self.selection)?;
         for step in &undo.steps {
             printer.difference(&step.name, step.difference.clone(), ["now", &shown(state.reached.0)])?;
         }

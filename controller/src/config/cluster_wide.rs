@@ -10,9 +10,10 @@ use super::problem::{FieldPath, Report};
 use super::{ClusterSpec, DualStack, K0sConfig, Repository};
 
 /// Sections and fields of `spec` that are read from each controller's file.
-const NODE_OWN: [&str; 8] = [
+const NODE_OWN: [&str; 9] = [
     "/api",
     "/backup",
+    "/history",
     "/installConfig",
     "/storage",
     "/network/clusterDomain",
@@ -24,10 +25,10 @@ const NODE_OWN: [&str; 8] = [
 /// The cluster-wide part of the object in place of the configuration's own.
 pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig {
     let mut spec = object.get("spec").cloned().unwrap_or_default();
-    if spec["backup"].is_object() {
+    for name in ["backup", "history"].into_iter().filter(|name| spec[name].is_object()) {
         report.warn_of(
-            &"spec.backup".into(),
-            "spec.backup is read from the file of each controller, not from this object",
+            &FieldPath::from("spec").child(name),
+            format!("spec.{name} is read from the file of each controller, not from this object"),
         );
     }
     for path in NODE_OWN {
@@ -42,8 +43,9 @@ pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig
         );
     }
     config.spec.hardening = own.spec.hardening;
-    let ClusterSpec { api, storage, install_config, network, backup, .. } = own.spec.clone();
+    let ClusterSpec { api, storage, install_config, network, backup, history, .. } = own.spec.clone();
     config.spec.backup = backup;
+    config.spec.history = history;
     config.spec.extensions.helm.repositories.iter_mut().for_each(Repository::settle);
     (config.spec.api, config.spec.storage, config.spec.install_config) = (api, storage, install_config);
     let merged = &mut config.spec.network;

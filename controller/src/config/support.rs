@@ -7,9 +7,9 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::K0sConfig;
 use super::field::Field;
 use super::problem::{FieldError, FieldPath, Report};
+use super::{Datastore, K0sConfig};
 
 /// Fields that must be empty while there is control plane load balancing, and the way out.
 pub(super) const NEED_KEEPALIVED: &[(&str, &str)] = &[
@@ -60,8 +60,14 @@ pub fn check(config: &K0sConfig, default: &K0sConfig, data_dir: &Path, report: &
             report.warn_of(&FieldPath::from(*path), format!("{path} has no effect: {why}"));
         }
     }
-    if let Err(error) = config.spec.storage.datastore(data_dir) {
-        report.add(error);
+    match config.spec.storage.datastore(data_dir) {
+        Err(error) => report.add(error),
+        Ok(Datastore::ExternalEtcd(_)) if config.spec.keeps_history() == Some(true) => report.invalid(
+            &FieldPath::from("spec.history.enabled"),
+            "true",
+            "k0s keeps no history of an external etcd: remove the field, or move the cluster with `k0s datastore move`",
+        ),
+        Ok(_) => {}
     }
 }
 

@@ -168,13 +168,17 @@ impl Client {
         end: &'static str,
         start_revision: i64,
     ) -> io::Result<Streaming<WatchResponse>> {
-        use futures::stream::{StreamExt, iter, pending};
         let create = WatchCreateRequest {
             key: key.into(),
             range_end: end.into(),
             start_revision,
             ..WatchCreateRequest::default()
         };
+        self.watch_as(create).await
+    }
+
+    pub(crate) async fn watch_as(&self, create: WatchCreateRequest) -> io::Result<Streaming<WatchResponse>> {
+        use futures::stream::{StreamExt, iter, pending};
         let request =
             WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
         let mut client = WatchClient::new(self.0.clone()).max_decoding_message_size(usize::MAX);

@@ -72,6 +72,11 @@ impl Name {
         Name { resource: resource.to_owned(), namespace: String::new(), name: name.to_owned() }
     }
 
+    /// True for events and leases, which change all the time.
+    pub fn is_noisy(&self) -> bool {
+        NOISY.contains(&self.resource.as_str())
+    }
+
     /// Objects are created in this order.
     pub fn rank(&self) -> (u8, usize) {
         let place = |list: &str| list.split_whitespace().position(|resource| resource == self.resource);
@@ -124,8 +129,7 @@ impl Selection {
         let Some(given) = &self.object else {
             // A namespace includes its own object.
             let home = if object.resource == "namespaces" { &object.name } else { &object.namespace };
-            return !NOISY.contains(&object.resource.as_str())
-                && self.namespace.as_ref().is_none_or(|wanted| wanted == home);
+            return !object.is_noisy() && self.namespace.as_ref().is_none_or(|wanted| wanted == home);
         };
         let (kinds, name) = given.split_once('/').unwrap_or((given, &object.name));
         let is_inside = object.namespace.is_empty()

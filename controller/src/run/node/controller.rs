@@ -18,6 +18,7 @@ use worker::host::causes::with_causes;
 use worker::host::ports;
 
 use super::{DATASTORE_STOP_WITHIN, Node, beside};
+use crate::backup::history;
 use crate::cluster::task::Handle;
 use crate::cluster::{ControllerSettings, Roster};
 use crate::config::{self, Datastore, DatastoreKind};
@@ -213,6 +214,11 @@ async fn run_control_plane(
     if is_own_store {
         backup::new_life::begin(paths).await;
     }
+    let decide = || history::local::is_wanted(paths, &config.spec);
+    let keeps_history = is_own_store && until_read("the default of spec.history", decide).await;
+    if !keeps_history {
+        history::local::remove(paths).await;
+    }
     own_keys.catch_up(&mut prepared.certificates).await;
     if is_own_store {
         prepare_secrets(options, &mut prepared).await?;
@@ -230,6 +236,7 @@ async fn run_control_plane(
         ended = components => Ok(ended?),
         never = Box::pin(driver.run("own-keys", |_| own_keys)) => match never {},
         never = Box::pin(secrets_keys.run(driver)), if has_keyring => match never {},
+        never = Box::pin(history::local::record(paths)), if keeps_history => match never {},
     }
 }
 

@@ -1,0 +1,80 @@
+//! The local history: the changes of the last 24 hours, which each controller records for `k0s history` without any set-up.
+//!
+//! ```text
+//! watch of all keys ─► recorder ─► segments in <data>/db/history ─► query ◄─ the present values in the datastore
+//! ```
+//! For each change it keeps the value *before* the change. An earlier state is the present one with the later changes reversed. So the
+//! history needs no copy of the datastore, and dropping its oldest file only shortens it. For the same reason it is no backup.
+//!
+//! Every controller records for itself, so a change of the leader does not matter.
+
+mod query;
+mod recorder;
+mod segments;
+#[cfg(test)]
+mod tests;
+
+use std::convert::Infallible;
+use std::io;
+use std::path::PathBuf;
+
+use proto::etcdserverpb::WatchCreateRequest;
+use worker::host::paths::Paths;
+
+use super::Name;
+use crate::config::ClusterSpec;
+use crate::datastore::client::Client;
+use crate::datastore::secrets::KEYRING;
+use crate::operation::move_record::PREFIX;
+use crate::os::blocking::blocking;
+pub use query::LocalHistory;
+
+/// This key exists in a cluster that has had the history from its first start, and therefore keeps it by default.
+const MARK: &str = "/k0s/local-history";
+
+fn directory(paths: &Paths) -> PathBuf {
+    paths.database_dir().join("history")
+}
+
+/// True for the keys whose changes are recorded. Earlier values of Secrets need the keyring of their time.
+fn is_kept(key: &[u8]) -> bool {
+    key == KEYRING.as_bytes() || Name::of(key).is_some_and(|name| !name.is_noisy())
+}
+
+fn changes_from(start_revision: i64) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        start_revision,
+        prev_kv: true,
+        ..WatchCreateRequest::default()
+    }
+}
+
+/// Decides whether this controller keeps the history. It must run before kube-apiserver does, to recognise a new cluster.
+pub async fn is_wanted(paths: &Paths, spec: &ClusterSpec) -> io::Result<bool> {
+    let datastore = Client::of(&paths.datastore_socket())?;
+    let is_empty =
+        datastore.page("/registry/", None).await?.is_empty() && datastore.get(PREFIX).await?.is_none();
+    if is_empty {
+        datastore.replace(MARK, 0, "on by default".into()).await?;
+    }
+    let is_marked = datastore.get(MARK).await?.is_some();
+    Ok(spec.keeps_history().unwrap_or(is_marked && spec.backup.is_none()))
+}
+
+/// Records until it is dropped.
+pub async fn record(paths: &Paths) -> Infallible {
+    recorder::run(&paths.datastore_socket(), directory(paths)).await
+}
+
+/// Deletes a history that is no longer wanted, because nothing else would ever expire the Secrets in it.
+pub async fn remove(paths: &Paths) {
+    let directory = directory(paths);
+    blocking(move || match std::fs::remove_dir_all(&directory) {
+        Ok(()) => tracing::info!("deleted the local history, which is turned off"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => tracing::warn!("cannot delete the local history in {}: {error}", directory.display()),
+    })
+    .await;
+}
