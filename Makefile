@@ -23,8 +23,9 @@ endif
 # make run: directory of the cluster's state, and a directory with the programs to use instead of compiling them.
 DATA_DIR ?= $(CURDIR)/.run
 BIN_DIR ?=
-# make run: built, or published for the makers' own files and images; and a server with copies of those files.
-PROGRAMS ?= built
+# make run: built, published (the makers' own files and images) or conda, by default the fastest that works; and a server with copies of
+# the published files.
+PROGRAMS ?=
 MIRROR ?=
 # More arguments: for `k0s controller` in make run, for `cargo nextest run` in make unit.
 ARGS ?=
@@ -37,15 +38,16 @@ PREFIX ?= /usr/local
 # make test-long: the parts to run, by default all. PART=--list shows them.
 PART ?=
 
-.PHONY: help run build install release test test-long check mine lint deny unit fuzz upstream bench docs
+.PHONY: help run build install image release test test-long check mine lint deny unit fuzz upstream bench docs
 
 help:
-	@echo "make run     build what is missing and run a cluster in the foreground; pods need root (KUBERNETES=, PROGRAMS=published, DATA_DIR=, BIN_DIR=, ARGS=)"
+	@echo "make run     build what is missing and run a cluster in the foreground; pods need root (KUBERNETES=, PROGRAMS=built|published|conda, DATA_DIR=, BIN_DIR=, ARGS=)"
 	echo "make test    everything CI runs"
 	echo "make unit    the tests alone, or some of them (ARGS='--test crash')"
 	echo "make test-long  the check before a release; takes many hours (PART=)"
 	echo "make build   k0s and kine, release profile, into $(RELEASE)"
 	echo "make install k0s as one file, with its images, into $(PREFIX)/bin (KUBERNETES=, PREFIX=, DESTDIR=)"
+	echo "make image   the container image, as an archive for podman or docker"
 	echo "make release the signed files for x86-64, arm64 and armv7 (KUBERNETES=, ARGS='--arches=amd64 --key=FILE --output=DIR')"
 	echo "make bench   compare with real etcd and kine; takes an hour (a look: make bench ARGS=--quick)"
 	echo "make docs    the manual as a book, into $(K0S_CACHE_DIR)/book"
@@ -78,6 +80,12 @@ install: mine
 	sudo=; mkdir -p "$$directory" 2>/dev/null && [ -w "$$directory" ] || sudo=sudo
 	$$sudo install -D -m 755 "$$bundle" "$$directory/k0s"
 	echo "Installed $$directory/k0s. Start a cluster, as root: k0s install controller --single --start"
+
+image: mine
+	@xtask/prerequisites.sh rust gcc go
+	. xtask/steps.sh
+	archive=$$(step 1/1 "Compiling everything, and packing the container image" cargo xtask image)
+	echo "Load the image localhost/k0s with: sudo podman load --input $$archive (or docker load)"
 
 release: mine
 	@xtask/prerequisites.sh rust gcc go

@@ -1,4 +1,4 @@
-//! The cost of continuous backups for a busy controller, and the times of a restore and of a drill.
+//! The cost of continuous backups and of the local history for a busy controller, and the times of a restore and of a drill.
 
 mod moves;
 
@@ -34,6 +34,14 @@ pub struct Backup {
     pub upstream: PathBuf,
 }
 
+/// What a controller keeps besides its datastore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Keeping {
+    Nothing,
+    History,
+    Backups,
+}
+
 /// A controller on raft, with kube-apiserver as its only component.
 struct Controller {
     running: Running,
@@ -43,12 +51,21 @@ struct Controller {
 impl Backup {
     /// Prints a line for each round. The target is a directory beside the data.
     pub async fn writes(&self, work_dir: &Path, rounds: u32) -> Result<()> {
+        self.compare(work_dir, rounds, Keeping::Backups).await
+    }
+
+    /// As [`Backup::writes`], for the local history.
+    pub async fn writes_with_history(&self, work_dir: &Path, rounds: u32) -> Result<()> {
+        self.compare(work_dir, rounds, Keeping::History).await
+    }
+
+    async fn compare(&self, work_dir: &Path, rounds: u32, with: Keeping) -> Result<()> {
         println!("| creates/s without | with | memory (peak RSS) without | with |");
         for _ in 0..rounds {
             let mut figures = Vec::new();
-            for saves in [false, true] {
+            for keeping in [Keeping::Nothing, with] {
                 let dir = tempfile::tempdir_in(work_dir)?;
-                let controller = self.start(dir.path(), saves).await?;
+                let controller = self.start(dir.path(), keeping).await?;
                 let process = Process { pid: controller.running.child.id() };
                 let created = controller.create(Effort::FULL.closed()).await?;
                 figures.push((created.per_second(), mb(process.peak_rss_bytes()?)));
@@ -65,11 +82,11 @@ impl Backup {
     pub async fn restores(&self, work_dir: &Path, rounds: u32) -> Result<()> {
         let dir = tempfile::tempdir_in(work_dir)?;
         let dir = dir.path();
-        let controller = self.start(dir, false).await?;
+        let controller = self.start(dir, Keeping::Nothing).await?;
         let store = async |n| controller.connections[0].kv().put(config_map(n)).await.map(drop);
         stream::iter(0..CONFIG_MAPS).map(Ok).try_for_each_concurrent(CLIENTS as usize, store).await?;
         controller.running.stop().await?;
-        let controller = self.start(dir, true).await?;
+        let controller = self.start(dir, Keeping::Backups).await?;
         let archived = self.wait_for_revision(dir, 0).await?["revision"].to_string();
         let per_second = 10_000.0;
         let duration = Duration::from_secs_f64(CHANGES as f64 / per_second);
@@ -99,11 +116,13 @@ impl Backup {
         command
     }
 
-    async fn start(&self, dir: &Path, saves: bool) -> Result<Controller> {
+    async fn start(&self, dir: &Path, keeping: Keeping) -> Result<Controller> {
+        let saves = keeping == Keeping::Backups;
         let [port, join_port] = free_ports(2)?[..] else { unreachable!("two were asked for") };
         let mut spec = json!({
             "api": {"port": port, "k0sApiPort": join_port, "extraArgs": {"watch-cache": "false"}},
             "storage": {"type": "etcd", "etcd": {"peerAddress": "127.0.0.1"}},
+            "history": {"enabled": keeping == Keeping::History},
         });
         if saves {
             spec["backup"] = json!({"target": dir.join("target"), "continuous": true, "schedule": "@yearly"});
@@ -157,7 +176,8 @@ impl Controller {
     async fn create(&self, plan: Plan) -> Result<load::Outcome> {
         let create = |client: u64| Create {
             kv: self.connections[client as usize % self.connections.len()].kv(),
-            prefix: "/created/".into(),
+            // The history keeps only keys that look like objects. kube-apiserver does not read this resource.
+            prefix: "/registry/creations/default/".into(),
             value_bytes: CREATE_BYTES,
             next: client,
             step: CLIENTS,

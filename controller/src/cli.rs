@@ -23,6 +23,7 @@ mod logs;
 mod reference;
 mod reset;
 mod restore;
+mod sandbox;
 mod secrets_encrypt;
 mod start;
 mod status;
@@ -83,6 +84,8 @@ enum Command {
     Controller(Box<controller::Controller>),
     /// Run a worker: join a cluster and run its pods
     Worker(Box<worker::Worker>),
+    /// Run a throw-away control plane for tests, or to browse a backup. It needs no root
+    Sandbox(Box<sandbox::Sandbox>),
     /// Run kubectl with the administrator's credentials of the cluster on this machine
     // Only for the help: its arguments are kubectl's and are recognised earlier.
     #[command(visible_alias = "kc", disable_help_flag = true)]
@@ -283,6 +286,7 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
     match cli.command {
         Command::Controller(controller) => controller.run(started),
         Command::Worker(worker) => worker.run(started),
+        Command::Sandbox(sandbox) => sandbox.run(started),
         Command::Kubectl | Command::Ctr => unreachable!("these arguments were recognised above"),
         Command::Kubeconfig(kubeconfig) => kubeconfig.run(),
         Command::Config { flags, command } => command.run(flags),

@@ -20,6 +20,7 @@ pub mod pki;
 pub mod plan;
 mod rotation;
 pub mod run;
+mod sandbox;
 pub mod upgrade;
 pub mod virtual_address;
 

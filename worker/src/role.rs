@@ -21,6 +21,7 @@ pub mod containerd;
 pub mod controller_health;
 mod controller_ports;
 mod deprecations;
+mod dns_relay;
 mod failures;
 pub mod identity;
 pub mod images;

@@ -8,7 +8,7 @@ use std::env;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use sha2::{Digest, Sha256};
 
 const KEY_HEX_DIGITS: usize = 16;
@@ -16,6 +16,8 @@ const KEY_HEX_DIGITS: usize = 16;
 #[derive(Debug)]
 pub struct Cache {
     dir: PathBuf,
+    /// False makes a missing entry an error.
+    fills: bool,
 }
 
 impl Cache {
@@ -32,7 +34,12 @@ impl Cache {
     pub fn at(dir: &Path) -> Result<Self> {
         let dir =
             std::path::absolute(dir).with_context(|| format!("not a usable path: {}", dir.display()))?;
-        Ok(Self { dir: dir.join("upstream") })
+        Ok(Self { dir: dir.join("upstream"), fills: true })
+    }
+
+    /// This cache for callers that only ask whether something is finished.
+    pub fn read_only(self) -> Self {
+        Self { fills: false, ..self }
     }
 
     /// Directory beside the entries, for output that is not cached and for temporary data.
@@ -46,6 +53,7 @@ impl Cache {
         if finished.is_dir() {
             return Ok(finished);
         }
+        ensure!(self.fills, "{name} is not in the cache");
         fs::create_dir_all(&self.dir).with_context(|| format!("cannot create {}", self.dir.display()))?;
         let _held = self.lock(name)?;
         if finished.is_dir() {

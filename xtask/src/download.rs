@@ -11,16 +11,18 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use sha2::{Digest, Sha256};
 
 use crate::arch::Arch;
 use crate::cache::{self, Cache};
 use crate::cargo;
-use crate::versions::Group;
+use crate::versions::{Download, Group};
 
 /// Limit on the number of times that a broken transfer is resumed. Each attempt must have received something.
 const RESUMPTIONS_MAX: u32 = 20;
+/// A server that takes longer counts as unreachable when `make run` chooses its programs.
+const PROBE_SECONDS: &str = "4";
 /// Exit statuses of curl when the server does not support ranges or the file cannot be completed.
 const CANNOT_RESUME: [i32; 2] = [33, 36];
 /// End of curl's message when the local file is longer than the server's.
@@ -55,12 +57,7 @@ pub fn install(cache: &Cache, group: &Group, base_url: Option<&str>) -> Result<P
         eprintln!("downloading {name} {} from {base_url}", group.version);
         fs::create_dir_all(&fetched).with_context(|| format!("cannot create {}", fetched.display()))?;
         for binary in group.official_programs() {
-            let filled = |text: &str| {
-                text.replace("{path}", &download.path)
-                    .replace("{version}", &group.version)
-                    .replace("{arch}", arch)
-                    .replace("{name}", binary)
-            };
+            let filled = |text: &str| fill(text, group, download, binary);
             let url = format!("{base_url}/{}", filled(&download.path));
             let checksums =
                 format!("{base_url}/{}", filled(download.checksums.as_deref().unwrap_or("{path}.sha256")));
@@ -89,6 +86,28 @@ pub fn install(cache: &Cache, group: &Group, base_url: Option<&str>) -> Result<P
         }
         fs::remove_dir_all(&fetched).with_context(|| format!("cannot remove {}", fetched.display()))
     })
+}
+
+/// Fails unless the server sends the checksum of the group's first program within [`PROBE_SECONDS`].
+pub fn probe(group: &Group, base_url: &str) -> Result<()> {
+    let download = group.download.as_ref().context("the group is not published")?;
+    let program = group.official_programs().next().context("the group has no program")?;
+    let path = fill(download.checksums.as_deref().unwrap_or("{path}.sha256"), group, download, program);
+    let output = Command::new("curl")
+        .args(["--fail", "--location", "--silent", "--show-error", "--proto", "=https,http"])
+        .args(["--max-time", PROBE_SECONDS, "--output", "/dev/null", "--", &format!("{base_url}/{path}")])
+        .output()
+        .map_err(DownloadError::NoCurl)?;
+    ensure!(output.status.success(), "{}: {}", group.name, String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}
+
+/// Replaces the placeholders in a path of `versions.toml`.
+fn fill(text: &str, group: &Group, download: &Download, program: &str) -> String {
+    text.replace("{path}", &download.path)
+        .replace("{version}", &group.version)
+        .replace("{arch}", Arch::target().name())
+        .replace("{name}", program)
 }
 
 fn fetch_verified(url: &str, expected: &str, file: &Path) -> Result<()> {

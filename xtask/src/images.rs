@@ -52,6 +52,8 @@ enum Bundle {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Definitions {
+    /// Names of the images that a first pod needs.
+    first: Vec<String>,
     debian: Debian,
     layers: BTreeMap<String, Layer>,
     /// By name without the tag.
@@ -117,37 +119,65 @@ struct PackedLayer {
     blob: Blob,
     /// Digest of the uncompressed archive.
     diff_id: String,
+    media_type: &'static str,
 }
 
 /// The bundles, built now unless the cache has them.
 pub fn build(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<Bundles> {
-    let dir = pack(cache, versions, upstream, &[Bundle::System, Bundle::Tests])?;
+    let dir = pack(cache, versions, Definitions::read(upstream)?, &[Bundle::System, Bundle::Tests])?;
     Ok(Bundles { system: Bundle::System.in_directory(&dir), tests: Bundle::Tests.in_directory(&dir) })
+}
+
+/// As the system bundle of [`build`], with only the images that a first pod needs. They have the same tags.
+pub fn for_first_pod(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<PathBuf> {
+    let mut definitions = Definitions::read(upstream)?;
+    definitions.images.retain(|name, _| definitions.first.contains(name));
+    Ok(Bundle::System.in_directory(&pack(cache, versions, definitions, &[Bundle::System, Bundle::Tests])?))
 }
 
 /// Images under the names that Kubernetes' conformance tests use.
 pub fn for_conformance(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<PathBuf> {
-    Ok(Bundle::Conformance.in_directory(&pack(cache, versions, upstream, &[Bundle::Conformance])?))
+    Ok(Bundle::Conformance.in_directory(&pack(
+        cache,
+        versions,
+        Definitions::read(upstream)?,
+        &[Bundle::Conformance],
+    )?))
 }
 
 pub fn of_addons(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<PathBuf> {
-    Ok(Bundle::Addons.in_directory(&pack(cache, versions, upstream, &[Bundle::Addons])?))
+    Ok(Bundle::Addons.in_directory(&pack(cache, versions, Definitions::read(upstream)?, &[Bundle::Addons])?))
 }
 
-/// Writes the image of k0s to `path`: its layers, then the one file. The release is its tag.
+/// Writes the image of k0s to `path`: its layers, then the system images, the entry point and the k0s binary. The release is its tag.
+///
+/// Docker loads the archive, too. Older releases of Docker cannot read zstd, and the large files are compressed already, so the layers are plain.
 pub fn of_k0s(cache: &Cache, versions: &Versions, upstream: &Path, bundle: &Path, path: &Path) -> Result<()> {
     let mut definitions = Definitions::read(upstream)?.only(&[Bundle::K0s]);
     let sources = Sources::fetch(cache, versions, &definitions)?;
-    let tag = versions.release()?.replace('+', "-");
-    for image in definitions.images.values_mut() {
-        image.tag.clone_from(&tag);
-        image.layers.push("k0s".to_owned());
+    let mut layers = BTreeMap::new();
+    for (name, layer) in &definitions.layers {
+        layers.insert(name.as_str(), PackedLayer::plain(&sources.tree(name, layer, &definitions.debian)?)?);
     }
-    let (mut layers, mut tree) = (definitions.pack_layers(&sources)?, Tree::default());
+    let mut tree = Tree::default();
     tree.add_file(Path::new("usr/local/bin/k0s"), bundle.to_owned())?;
-    layers.insert("k0s", PackedLayer::pack(&tree)?);
+    tree.add_file(Path::new("usr/local/bin/k0s-entrypoint"), upstream.join("k0s-entrypoint.sh"))?;
+    tree.add_file(Path::new("usr/share/k0s/k0s-images.tar"), build(cache, versions, upstream)?.system)?;
+    layers.insert("k0s", PackedLayer::plain(&tree)?);
+    let (name, image) = definitions.images.iter_mut().next().context("images.toml has no image of k0s")?;
+    image.tag = versions.release()?.replace('+', "-");
+    image.layers.push("k0s".to_owned());
+
+    let mut archive = layout([(name, &*image)].into_iter(), &layers);
+    let used = Vec::from_iter(image.layers.iter().map(|layer| &layers[layer.as_str()]));
+    let for_docker = json!([{
+        "Config": Blob::from_json(&image.config(&used)).path(),
+        "RepoTags": Vec::from_iter([&image.tag].into_iter().chain(&image.more_tags).map(|tag| format!("{name}:{tag}"))),
+        "Layers": Vec::from_iter(used.iter().map(|layer| layer.blob.path())),
+    }]);
+    archive.add_text(Path::new("manifest.json"), for_docker.to_string().into(), 0o644);
     let file = fs::File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
-    layout(definitions.images.iter(), &layers).write(file).map(drop)
+    archive.write(file).map(drop)
 }
 
 /// Programs and packages in the system images.
@@ -166,8 +196,8 @@ pub fn materials(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<
     Ok(materials)
 }
 
-fn pack(cache: &Cache, versions: &Versions, upstream: &Path, bundles: &[Bundle]) -> Result<PathBuf> {
-    let mut definitions = Definitions::read(upstream)?.only(bundles);
+fn pack(cache: &Cache, versions: &Versions, all: Definitions, bundles: &[Bundle]) -> Result<PathBuf> {
+    let mut definitions = all.only(bundles);
     let sources = Sources::fetch(cache, versions, &definitions)?;
     definitions.fill_tags(versions, &sources.recipes)?;
     let recipe = format!("{definitions:?}");
@@ -366,7 +396,7 @@ fn layout<'a>(
 ) -> Tree {
     let mut tree = Tree::default();
     let mut add = |path: &str, content: &[u8]| tree.add_text(Path::new(path), content.to_vec(), 0o644);
-    let mut add_blob = |blob: &Blob| add(&format!("blobs/{}", blob.digest.replace(':', "/")), &blob.content);
+    let mut add_blob = |blob: &Blob| add(&blob.path(), &blob.content);
     let mut manifests = Vec::new();
     for (name, image) in images {
         let used: Vec<&PackedLayer> = image.layers.iter().map(|layer| &layers[layer.as_str()]).collect();
@@ -395,8 +425,7 @@ fn layout<'a>(
 }
 
 fn manifest(config: &Blob, layers: &[&PackedLayer]) -> Value {
-    let layers =
-        layers.iter().map(|layer| layer.blob.descriptor("application/vnd.oci.image.layer.v1.tar+zstd"));
+    let layers = layers.iter().map(|layer| layer.blob.descriptor(layer.media_type));
     json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -411,7 +440,16 @@ impl PackedLayer {
         let written = tree.write(Hashed { hash: Sha256::new(), out: compressed })?;
         let diff_id = format!("sha256:{}", hex::encode(written.hash.finalize()));
         let content = written.out.finish().context("cannot compress")?;
-        Ok(Self { blob: Blob::new(content), diff_id })
+        Ok(Self {
+            blob: Blob::new(content),
+            diff_id,
+            media_type: "application/vnd.oci.image.layer.v1.tar+zstd",
+        })
+    }
+
+    fn plain(tree: &Tree) -> Result<Self> {
+        let blob = Blob::new(tree.write(Vec::new())?);
+        Ok(Self { diff_id: blob.digest.clone(), blob, media_type: "application/vnd.oci.image.layer.v1.tar" })
     }
 }
 
@@ -422,6 +460,11 @@ impl Blob {
 
     fn from_json(value: &Value) -> Self {
         Self::new(value.to_string().into_bytes())
+    }
+
+    /// Its place in an archive.
+    fn path(&self) -> String {
+        format!("blobs/{}", self.digest.replace(':', "/"))
     }
 
     fn descriptor(&self, media_type: &str) -> Value {
@@ -524,6 +567,7 @@ mod tests {
         for layer in definitions.images.values().flat_map(|image| &image.layers) {
             assert!(definitions.layers.contains_key(layer), "no layer {layer}");
         }
+        assert!(definitions.first.iter().all(|name| definitions.images.contains_key(name)));
         for name in definitions.layers.values().flat_map(|layer| layer.programs.values()) {
             let (group, program) = group_and_program(name);
             assert!(versions.group(group).unwrap().programs().any(|known| known == program), "no {name}");

@@ -53,6 +53,9 @@ struct Cli {
     /// Directory with official programs, which bundle, images and node take instead of building them
     #[arg(long, global = true, value_name = "DIR")]
     from: Option<PathBuf>,
+    /// Fail instead of building or downloading a program or an image that the cache lacks
+    #[arg(long, global = true)]
+    cached: bool,
     #[command(subcommand)]
     task: Task,
 }
@@ -62,17 +65,34 @@ enum Task {
     /// Build the Kubernetes binaries (or download the official ones) and print their directory
     Kubernetes(Kubernetes),
     /// Build every program that k0s starts on a node (Kubernetes, containerd, runc, konnectivity) and print the directory
-    Node,
+    Node {
+        /// Leave out konnectivity and Helm, which a first pod does not need
+        #[arg(long)]
+        first: bool,
+    },
     /// Download the makers' own files of Kubernetes, containerd, runc and Helm, verify their SHA-256, and print the directory
     Published {
         /// Server that has the files under <URL>/<maker's host>/<path>
         #[arg(long, value_name = "URL")]
         mirror: Option<String>,
+        /// Download nothing, and fail unless every server answers within a few seconds
+        #[arg(long)]
+        probe: bool,
     },
     /// Serve an HTTP proxy on the loopback of the host that xtask/host.sh starts with DIR, for make run
     Proxy { dir: PathBuf, port: u16 },
     /// Build the system images as one file that k0s imports, and print its path
-    Images,
+    Images {
+        /// Build only the images that a first pod needs
+        #[arg(long)]
+        first: bool,
+    },
+    /// Build the container image of k0s, and print the path of its archive
+    Image {
+        /// Pack this k0s binary, which `bundle` has made, instead of building one
+        #[arg(long, value_name = "FILE")]
+        bundle: Option<PathBuf>,
+    },
     /// Build k0s as one file with all programs inside, and print its path
     Bundle(bundle::Options),
     /// Build the signed files of a release for every architecture, and print their directory
@@ -134,12 +154,13 @@ fn main() -> Result<()> {
         Versions::read(&sources)?.with_minor(&std::env::var(versions::KUBERNETES).unwrap_or_default())?;
     if let Some(dir) = &cli.from {
         anyhow::ensure!(
-            matches!(cli.task, Task::Bundle(_) | Task::Images | Task::Node),
+            matches!(cli.task, Task::Bundle(_) | Task::Images { .. } | Task::Node { .. }),
             "--from is for bundle, images and node"
         );
         official::adopt(&mut versions, dir)?;
     }
     let cache = Cache::from_environment()?;
+    let cache = if cli.cached { cache.read_only() } else { cache };
     match cli.task {
         Task::Kubernetes(Kubernetes { download: true, base_url }) => {
             print_path(download::install(&cache, versions.group("kubernetes")?, base_url.as_deref())?)
@@ -147,10 +168,16 @@ fn main() -> Result<()> {
         Task::Kubernetes(_) => {
             print_path(upstream::build(&cache, &versions, &["kubernetes", "konnectivity"])?)
         }
-        Task::Node => print_path(upstream::for_node(&cache, &versions)?),
-        Task::Published { mirror } => print_path(upstream::published(&cache, &versions, mirror.as_deref())?),
+        Task::Node { first: false } => print_path(upstream::for_node(&cache, &versions)?),
+        Task::Node { first: true } => print_path(upstream::for_first_pod(&cache, &versions)?),
+        Task::Published { mirror, probe: true } => upstream::probe_published(&versions, mirror.as_deref()),
+        Task::Published { mirror, .. } => {
+            print_path(upstream::published(&cache, &versions, mirror.as_deref())?)
+        }
         Task::Proxy { dir, port } => proxy::run(&dir, port),
-        Task::Images => print_path(images::build(&cache, &versions, &sources)?.system),
+        Task::Images { first: false } => print_path(images::build(&cache, &versions, &sources)?.system),
+        Task::Images { first: true } => print_path(images::for_first_pod(&cache, &versions, &sources)?),
+        Task::Image { bundle } => print_path(release::image(&root, &cache, &versions, bundle)?),
         Task::Bundle(options) => print_path(bundle::run(&root, &cache, &versions, &options)?),
         Task::Release(options) => print_path(release::write(&root, &cache, &versions, &options)?),
         Task::Programs { dir } => bundle::copy_programs(&root, &cache, &versions, &dir),

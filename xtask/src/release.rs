@@ -115,6 +115,15 @@ pub fn write(root: &Path, cache: &Cache, versions: &Versions, options: &Options)
     sign(&dir.join("sha256sums.txt"), &key).map(|()| dir)
 }
 
+/// `cargo xtask image`: the container image alone. `given` is a k0s binary with its programs inside.
+pub fn image(root: &Path, cache: &Cache, versions: &Versions, given: Option<PathBuf>) -> Result<PathBuf> {
+    let k0s = given.map_or_else(|| bundle::run(root, cache, versions, &bundle::Options::default()), Ok)?;
+    let dir = cache.scratch("bundle");
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let path = dir.join(format!("k0s-image-{}-{}", versions.release()?, Arch::target().name()));
+    images::of_k0s(cache, versions, &root.join("upstream"), &k0s, &path).map(|()| path)
+}
+
 /// The URL goes between single quotes in the install script.
 fn url(text: &str) -> Result<String, &'static str> {
     let is_plain = !text.contains(|letter: char| letter == '\'' || letter.is_whitespace());

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use crate::cache::{self, Cache};
 use crate::go::Go;
 use crate::patched::DATA;
-use crate::versions::Versions;
+use crate::versions::{Group, Versions};
 use crate::{download, images, python, xtables};
 
 /// Name in the collecting directory, and the file it leads to.
@@ -31,26 +31,51 @@ pub fn build(cache: &Cache, versions: &Versions, groups: &[&str]) -> Result<Path
 
 /// Directory with every program that k0s starts on a node.
 pub fn for_node(cache: &Cache, versions: &Versions) -> Result<PathBuf> {
-    collect(cache, "node", &of_node(&Go::find(&versions.go)?, cache, versions)?)
+    collect(cache, "node", &of_node(&Go::find(&versions.go)?, cache, versions, NODE)?)
+}
+
+/// Directory with the programs without which a single node runs no pod.
+pub fn for_first_pod(cache: &Cache, versions: &Versions) -> Result<PathBuf> {
+    collect(
+        cache,
+        "first",
+        &of_node(&Go::find(&versions.go)?, cache, versions, &["containerd", "runc", "kubernetes"])?,
+    )
 }
 
 /// Directory with the makers' own files of a node. konnectivity-server and iptables have none. A mirror has each below its server's name.
 pub fn published(cache: &Cache, versions: &Versions, mirror: Option<&str>) -> Result<PathBuf> {
     let mut links = Vec::new();
-    for group in versions.groups() {
-        let Some(source) = &group.download else { continue };
-        let mirrored =
-            mirror.map(|mirror| source.base_url.replacen("https:/", mirror.trim_end_matches('/'), 1));
-        let dir = download::install(cache, group, mirrored.as_deref())?;
+    for (group, base_url) in servers(versions, mirror) {
+        let dir = download::install(cache, group, Some(&base_url))?;
         links.extend(group.official_programs().map(|name| (name.clone(), dir.join(name))));
     }
     collect(cache, "published", &links)
 }
 
+/// Fails unless every server of [`published`] has its files. All are asked at once.
+pub fn probe_published(versions: &Versions, mirror: Option<&str>) -> Result<()> {
+    std::thread::scope(|scope| {
+        let probes = Vec::from_iter(
+            servers(versions, mirror)
+                .map(|(group, base_url)| scope.spawn(move || download::probe(group, &base_url))),
+        );
+        probes.into_iter().try_for_each(|probe| probe.join().expect("a probe does not panic"))
+    })
+}
+
+/// The groups that their makers publish, each with the URL below which its files are.
+fn servers<'a>(versions: &'a Versions, mirror: Option<&'a str>) -> impl Iterator<Item = (&'a Group, String)> {
+    let prefix = mirror.map_or("https:/", |mirror| mirror.trim_end_matches('/'));
+    versions.groups().filter_map(move |group| {
+        Some((group, group.download.as_ref()?.base_url.replacen("https:/", prefix, 1)))
+    })
+}
+
 /// Directory with everything that tests need besides our own programs: programs of a node, clients, test suites, and images for pods.
 pub fn for_tests(cache: &Cache, versions: &Versions, root: &Path) -> Result<PathBuf> {
     let go = Go::find(&versions.go)?;
-    let mut files = of_node(&go, cache, versions)?;
+    let mut files = of_node(&go, cache, versions, NODE)?;
     files.extend(links(&go, cache, versions, &["etcd", "kine", "go-client", "kubernetes-suites"])?);
     files.push((OFFICIAL.to_owned(), go.build(cache, versions.group("kubernetes-official")?)?));
     files.push(("python".to_owned(), python::build(cache, &root.join("conformance/clients/python"))?));
@@ -74,8 +99,8 @@ pub fn addons(cache: &Cache, versions: &Versions, upstream: &Path) -> Result<Pat
     collect(cache, "addons", &files)
 }
 
-fn of_node(go: &Go, cache: &Cache, versions: &Versions) -> Result<Vec<Link>> {
-    let mut programs = links(go, cache, versions, NODE)?;
+fn of_node(go: &Go, cache: &Cache, versions: &Versions, groups: &[&str]) -> Result<Vec<Link>> {
+    let mut programs = links(go, cache, versions, groups)?;
     let iptables = xtables::build(cache)?;
     programs.extend(xtables::PROGRAMS.map(|name| (name.to_owned(), iptables.join(name))));
     Ok(programs)

@@ -16,6 +16,7 @@
 #   scale        a control plane with 500 simulated nodes and 5,000 pods
 #   conformance  Kubernetes' conformance tests
 #   programs     nodes on programs that are linked alone, on conda-forge's and on each earlier minor release; make run with pulls
+#   container    the container image under podman: a single node, and the cluster of compose.yaml
 #   vm           the bundle in virtual machines: with systemd, with OpenRC, and with little memory
 set -euo pipefail
 shopt -s inherit_errexit
@@ -42,7 +43,7 @@ list_parts() {
     if [ -n "${K0S_TEST_OLD_KINE:-}" ]; then echo upgrade-given; else printf 'upgrade-%s\n' "${RELEASED[@]}"; fi
     printf '%s\n' plan-{released,58b1806,minor} rollback addons-charts ${K0S_TEST_PULLS:+addons-calico} suites scale conformance programs-official
     basename -s .mod upstream/kubernetes/1.*.mod | sed 's/^/programs-/'
-    printf '%s\n' vm-{systemd,openrc,worker,single}
+    printf '%s\n' container vm-{systemd,openrc,worker,single}
 }
 
 run_part() {
@@ -96,6 +97,10 @@ run_part() {
         conformance) cargo xtask conformance --parallel 10 ;;
         programs-official) official_programs ;;
         programs-*) K0S_KUBERNETES=$variant cargo xtask conformance 'sig-network. (DNS|Services)' ;;
+        container)
+            path=$(cargo xtask image)
+            xtask/container-check.sh "$path"
+            ;;
         vm-*)
             path=$(cargo xtask bundle)
             xtask/vm.sh "$variant" "$path"

@@ -36,9 +36,14 @@ impl Checkout {
         let checkout = Checkout::new();
         checkout.write("xtask/test/long-parts.sh", include_str!("../test/long-parts.sh"));
         let note = "#!/bin/sh\necho \"${0##*/} $*\" $K0S_TEST_OLD_KINE $K0S_TEST_OLD_K0S >>\"$HOME/ran\"\n";
-        for program in
-            ["xtask/test.sh", "xtask/vm.sh", "xtask/prerequisites.sh", "fuzz/run.sh", "../bin/micromamba"]
-        {
+        for program in [
+            "xtask/test.sh",
+            "xtask/vm.sh",
+            "xtask/container-check.sh",
+            "xtask/prerequisites.sh",
+            "fuzz/run.sh",
+            "../bin/micromamba",
+        ] {
             checkout.write(program, note);
         }
         checkout.write("../bin/cargo", &format!("{note}echo \"$HOME/bin\"; [ -z \"$BROKEN\" ]"));
@@ -162,7 +167,7 @@ fn the_groups_cover_every_part_fuzz_target_and_release() {
     assert_eq!(released_programs("upgrade"), ["e0b5c2f0/kine", "58b1806/kine", "df62ae4/kine"]);
     assert_eq!(released_programs("plan"), ["e0b5c2f0/k0s", "58b1806/k0s"]);
     assert_eq!(released_programs("rollback"), ["e0b5c2f0/k0s"]);
-    checkout.run("test-long.sh build full addons programs soak suites scale conformance vm", 0);
+    checkout.run("test-long.sh build full addons programs soak suites scale conformance container vm", 0);
     assert_eq!(checkout.run("test-long.sh", 0), NONE);
 }
 

@@ -15,7 +15,7 @@ use serde_json::json;
 use testkit::database::{Database, Durable, Engine};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use super::{Backup, POLL, config_map};
+use super::{Backup, Keeping, POLL, config_map};
 use crate::effort::{CLIENTS, CREATE_BYTES, mb};
 use crate::request::value;
 use crate::running::Running;
@@ -34,7 +34,7 @@ impl Backup {
             Database::start(Engine::Postgres, Durable::Yes)?,
             Database::start(Engine::Mariadb, Durable::Yes)?,
         );
-        let controller = self.start(dir, false).await?;
+        let controller = self.start(dir, Keeping::Nothing).await?;
         let store = async |n| controller.connections[0].kv().put(config_map(n)).await.map(drop);
         stream::iter(0..config_maps).map(Ok).try_for_each_concurrent(CLIENTS as usize, store).await?;
 

@@ -10,6 +10,8 @@ use clap::{Args, ValueEnum};
 enum Experiment {
     /// Creates with and without continuous backup
     Writes,
+    /// Creates with and without the local history
+    History,
     /// Restores of 1 GB, with and without 100,000 later changes, and drills
     Restores,
     /// Moves of 1 GB between storages under 500 writes a second, beside a snapshot and a restore
@@ -49,6 +51,7 @@ impl Options {
         match self.experiment {
             Experiment::Moves => backup.moves(&work_dir, &self.route, self.objects).await,
             Experiment::Writes => backup.writes(&work_dir, self.rounds).await,
+            Experiment::History => backup.writes_with_history(&work_dir, self.rounds).await,
             Experiment::Restores => backup.restores(&work_dir, self.rounds).await,
         }
     }

@@ -4,6 +4,7 @@
 
 pub mod api_server;
 mod census;
+pub mod copy;
 mod decoder;
 pub mod local;
 mod manager;

@@ -1,26 +1,25 @@
 //! `k0s restore`.
 
 mod in_place;
+pub mod source;
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use clap::Args;
 use worker::host::files::{self, Access};
 use worker::host::paths::{PathChoices, Paths};
-use worker::host::progress;
 
 use self::in_place::Controller;
+use self::source::BackupSource;
 use super::target::{ChoiceFlags, PointFlags, TargetFlags};
 use super::worker::STDIN;
-use super::{LogFlags, PathFlags, instance};
+use super::{LogFlags, PathFlags};
 use crate::backup;
 use crate::backup::Destination;
-use crate::backup::catalog::Detail;
-use crate::backup::names::shown;
 use crate::config::{document, release};
 use crate::datastore::skew::Evidence;
 use crate::plan::KUBE_APISERVER;
@@ -82,11 +81,13 @@ impl Restore {
             fs::create_dir_all(directory)
                 .with_context(|| format!("--config-out: cannot create {}", directory.display()))?;
         }
-        let is_file = |source: &&PathBuf| !source.is_dir() && !source.to_string_lossy().contains("://");
-        let (restore, archive) = match self.source.as_ref().filter(is_file) {
-            Some(file) => (self.of_file(file, destination)?, file.clone()),
-            None => self.of_target(destination)?,
+        let source = BackupSource {
+            name: self.source.as_deref(),
+            point: &self.point,
+            choice: &self.choice,
+            target: &self.target,
         };
+        let (restore, archive) = source.prepare(destination, self.paths.clone().choices())?;
         if let Some(reason) = skew(&restore, &paths)? {
             bail!("nothing was restored: {reason}");
         }
@@ -130,44 +131,6 @@ impl Restore {
         }
         eprintln!("restored the cluster to {}; start it with: {next}", paths.data_dir.display());
         Ok(())
-    }
-
-    fn of_file<'a>(&self, file: &Path, destination: Destination<'a>) -> anyhow::Result<backup::Restore<'a>> {
-        let choice = self.choice.choice();
-        ensure!(
-            self.point.at.is_none()
-                && self.point.at_revision.is_none()
-                && choice.archive.or(choice.series).is_none(),
-            "--at, --at-revision, --archive and --series need the directory or the bucket of scheduled backups, and {} is neither",
-            file.display()
-        );
-        let archive: Box<dyn Read> = match file.as_os_str() == STDIN {
-            true => Box::new(std::io::stdin().lock()),
-            false => Box::new(File::open(file).with_context(|| format!("cannot open {}", file.display()))?),
-        };
-        let size = fs::metadata(file).ok().filter(|file| file.is_file()).map(|file| file.len());
-        let bar = progress::bytes("restoring", size);
-        let archive = self.target.identities()?.open(bar.wrap_read(archive));
-        Ok(backup::Restore::of_archive(
-            archive.with_context(|| format!("cannot read {}", file.display()))?,
-            destination,
-        )?)
-    }
-
-    /// Also returns the name of the archive.
-    fn of_target<'a>(&self, destination: Destination<'a>) -> anyhow::Result<(backup::Restore<'a>, PathBuf)> {
-        let point = self.point.point()?;
-        let given = self.source.as_ref().map(|source| source.to_string_lossy());
-        let (reader, catalog) = self.target.open(
-            given.as_deref(),
-            &instance::locate(self.paths.clone().choices())?,
-            Detail::EachFile,
-        )?;
-        let (lineage, chain) =
-            catalog.route(point, self.choice.choice()).context("nothing was restored from the target")?;
-        let (restore, reached) = backup::fetch(&reader, lineage, &chain, destination)?;
-        eprintln!("restoring the cluster as it was at {}, revision {}", shown(reached.0), reached.1);
-        Ok((restore, chain.files.unwrap_or(chain.archive).file.name.clone().into()))
     }
 }
 
@@ -232,6 +195,8 @@ fn configuration_file(archive: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+
     use super::*;
 
     #[test]

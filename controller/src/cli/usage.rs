@@ -44,11 +44,16 @@ pub fn command_first(mut arguments: Vec<OsString>) -> Vec<OsString> {
     arguments
 }
 
-/// Removes each of `flags` that has an empty value: `--flag=` or `--flag ""`.
+/// Removes each of `flags` that has an empty value: `--flag=` or `--flag ""`. Words after `--` belong to another program.
 pub fn without_empty(flags: &[&str], arguments: Vec<OsString>) -> Vec<OsString> {
     let mut kept = Vec::new();
     let mut arguments = arguments.into_iter().peekable();
     while let Some(argument) = arguments.next() {
+        if argument == "--" {
+            kept.push(argument);
+            kept.extend(arguments);
+            break;
+        }
         let word = argument.to_str().unwrap_or_default();
         let is_empty = match word.strip_suffix('=') {
             Some(flag) => flags.contains(&flag),

@@ -13,7 +13,7 @@ use testkit::wait::until;
 use crate::pods::apply;
 use crate::refusals::error_of;
 
-const SHOP: &str = "
+pub const SHOP: &str = "
 {apiVersion: v1, kind: Namespace, metadata: {name: shop}}
 ---
 {apiVersion: v1, kind: Secret, metadata: {name: login, namespace: shop}, stringData: {password: hunter2}}

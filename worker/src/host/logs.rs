@@ -34,6 +34,9 @@ use crate::host::paths::Paths;
 /// were printed already.
 pub const REPEATS_START: &str = "K0S_REPEATS_START";
 
+/// With the value `steps`, a pipe gets the same lines as a terminal. `make run` sets it.
+const CONSOLE: &str = "K0S_CONSOLE";
+
 /// Crates whose debug output drowns ours.
 const QUIET_CRATES: [&str; 6] = ["h2", "hyper", "hyper_util", "rustls", "tonic", "tower"];
 /// Target of the lines that components write.
@@ -66,6 +69,8 @@ struct Output {
     /// Of the console. Files get level info at least.
     level: Level,
     is_terminal: bool,
+    /// True if a person reads the console: it is a terminal, or [`CONSOLE`] says so.
+    has_reader: bool,
     is_journal: bool,
     colours: Colours,
     is_quiet: AtomicBool,
@@ -84,6 +89,7 @@ pub fn install(console: Console, level: Level) {
         console,
         level,
         is_terminal,
+        has_reader: is_terminal || env::var_os(CONSOLE).is_some_and(|value| value == "steps"),
         is_journal: !is_short && journal::reads_stdout(),
         colours: if is_terminal && !no_color { Colours::On } else { Colours::Off },
         is_quiet: AtomicBool::new(!is_short && env::var_os(REPEATS_START).is_some()),
@@ -113,9 +119,9 @@ pub fn keep_in(paths: &Paths) {
     }
 }
 
-/// Prints plain text between the lines of the log, on a terminal only.
+/// Prints plain text between the lines of the log, only if a person reads it.
 pub fn show(text: &str) {
-    if let Some(output) = OUTPUT.get().filter(|output| output.is_terminal) {
+    if let Some(output) = OUTPUT.get().filter(|output| output.has_reader) {
         output.print(format!("{}\n", text.strip_suffix('\n').unwrap_or(text)));
     }
 }
@@ -192,7 +198,7 @@ impl Output {
         if *metadata.level() > self.level || self.is_quiet.load(Ordering::Relaxed) {
             return None;
         }
-        match self.console == Console::Steps && self.is_terminal {
+        match self.console == Console::Steps && self.has_reader {
             true => is_step(metadata.target(), *metadata.level()).then(|| line.brief(self.colours)),
             false if self.is_journal => {
                 Some(journal::with_priority(&line.full(self.colours), *metadata.level()))
@@ -238,6 +244,7 @@ mod tests {
             console,
             level: Level::INFO,
             is_terminal: false,
+            has_reader: false,
             is_journal: false,
             colours: Colours::Off,
             is_quiet: AtomicBool::new(false),
@@ -280,10 +287,10 @@ mod tests {
             tracing::warn!(target: "kine_rs::backend", "slow disk");
             tracing::info!(target: "controller::run", "step");
         };
-        let steps = logged(Output { is_terminal: true, ..output(Console::Steps) }, log);
+        let steps = logged(Output { has_reader: true, ..output(Console::Steps) }, log);
         let steps: Vec<&str> = steps.lines().map(|line| &line["04:30:00 ".len()..]).collect();
         assert_eq!(steps, ["warning: slow disk", "step"]);
-        let all = logged(Output { is_terminal: true, ..output(Console::LongRunning) }, log);
+        let all = logged(Output { has_reader: true, ..output(Console::LongRunning) }, log);
         assert_eq!(all.lines().count(), 4);
     }
 }

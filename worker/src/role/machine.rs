@@ -15,7 +15,7 @@ use super::certificates::{self, Certificate};
 use super::failures::Failures;
 use super::network::{self, MissingFamily};
 use super::profile::NodeProfile;
-use super::{Config, WorkerError, kernel, resolv_conf};
+use super::{Config, WorkerError, dns_relay, kernel, resolv_conf};
 use crate::host::addresses::HostAddresses;
 use crate::host::causes::with_causes;
 use crate::host::files::FileError;
@@ -134,6 +134,7 @@ impl<'a> Machine<'a> {
         let pods = resolv_conf::Pods {
             families: &network::families(self.profile),
             cluster_dns: self.profile.cluster_dns(),
+            relay: dns_relay::address(),
         };
         let chosen =
             resolv_conf::for_pods(&resolv_conf::OF_HOST, &pods, &self.config.paths.kubelet_run_dir())?;

@@ -26,6 +26,8 @@ const MODE: u32 = 0o644;
 pub(super) struct Pods<'a> {
     pub families: &'a [Family],
     pub cluster_dns: Option<IpAddr>,
+    /// Address at which `dns_relay` stands in for the servers on loopback.
+    pub relay: Option<IpAddr>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -36,7 +38,7 @@ pub(super) struct Chosen {
 }
 
 /// The first of `candidates` with a server that pods can reach. If it names others too, a copy without them is written to `run_dir`,
-/// and a placeholder if there is no such candidate.
+/// and without such a candidate a file that names the relay, or else a placeholder.
 pub(super) fn for_pods(
     candidates: &[impl AsRef<Path>],
     pods: &Pods<'_>,
@@ -57,7 +59,21 @@ pub(super) fn for_pods(
             (true, false) => return written(&(kept.join("\n") + "\n"), true),
         }
     }
-    written(PLACEHOLDER, false)
+    let own = candidates.first().and_then(|file| fs::read(file).ok()).unwrap_or_default();
+    let own = String::from_utf8_lossy(&own);
+    match pods.relay.filter(|relay| pods.reach(&relay.to_string()) && on_loopback(&own).is_some()) {
+        Some(relay) => {
+            let settings: String =
+                own.lines().filter(|line| server(line).is_none()).flat_map(|line| [line, "\n"]).collect();
+            written(&format!("{settings}nameserver {relay}\n"), true)
+        }
+        None => written(PLACEHOLDER, false),
+    }
+}
+
+/// The first server on loopback in the text of a `resolv.conf`.
+pub(super) fn on_loopback(text: &str) -> Option<IpAddr> {
+    text.lines().filter_map(|line| server(line)?.parse().ok()).find(IpAddr::is_loopback)
 }
 
 fn server(line: &str) -> Option<&str> {
@@ -88,7 +104,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let candidates = ["host", "cache"].map(|name| dir.path().join(name));
         let [host, cache] = &candidates;
-        let pods = Pods { families: &[Family::Ipv4], cluster_dns: "10.96.0.10".parse().ok() };
+        let pods = Pods { families: &[Family::Ipv4], cluster_dns: "10.96.0.10".parse().ok(), relay: None };
         let chosen = || for_pods(&candidates, &pods, dir.path()).unwrap();
         let text = || fs::read_to_string(chosen().file).unwrap();
         assert_eq!((chosen().has_servers, text().as_str()), (false, PLACEHOLDER));
@@ -107,5 +123,12 @@ mod tests {
         // Clouds have their name server at a link-local address.
         fs::write(host, b"# B\xfcro\nnameserver 169.254.169.254\n").unwrap();
         assert_eq!(chosen().file, *host);
+
+        fs::remove_file(cache).unwrap();
+        fs::write(host, "nameserver 127.0.0.11\noptions ndots:0").unwrap();
+        let relayed =
+            for_pods(&candidates, &Pods { relay: "169.254.53.53".parse().ok(), ..pods }, dir.path());
+        let text = fs::read_to_string(relayed.unwrap().file).unwrap();
+        assert_eq!(text, "options ndots:0\nnameserver 169.254.53.53\n");
     }
 }

@@ -99,6 +99,7 @@ impl Worker {
         tokio::select! {
             ended = joined => ended,
             never = Box::pin(trust.follow()) => match never {},
+            never = Box::pin(super::dns_relay::run()) => match never {},
             never = deprecations => match never {},
             never = system_images::report(config, connection, name) => match never {},
             never = Box::pin(registries::follow(config, connection)) => match never {},

@@ -1,6 +1,7 @@
-//! A kube-apiserver and its datastore for the time of a command: it reads a restored cluster, or decodes and converts single values.
+//! A kube-apiserver and its datastore for the time of a command: it reads a restored cluster, decodes single values, or serves a sandbox.
 //!
-//! The server listens on loopback, and takes only a token that this process has made. It reaches no webhook and no node.
+//! The server listens on loopback, and takes only credentials that this process has made. With a real cluster's data it reaches no
+//! webhook and no node.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
@@ -10,10 +11,13 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use kine_rs::backend::Endpoint;
 use kine_rs::config::{Config, Connections, Listen};
 use kine_rs::embed;
 use kube::Client;
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -32,6 +36,29 @@ const CONNECTIONS_MAX: usize = 3_000;
 const ASK_EVERY: Duration = Duration::from_millis(100);
 /// Every value is stored under this name, which the server's own controllers leave alone. The reply has the name in the value.
 const PLACE: &str = "k0s-history";
+/// Another process can take a free port before the server binds it.
+const PORTS_TRIED_MAX: usize = 3;
+
+/// Files in the server's directory.
+pub const KUBECONFIG: &str = "kubeconfig";
+pub const CA_CERTIFICATE: &str = "client-ca-file";
+pub const CA_KEY: &str = "ca.key";
+pub const ACCOUNTS_KEY: &str = "service-account-signing-key-file";
+
+/// What the store of a server has.
+#[derive(Clone, Copy)]
+pub enum Content<'a> {
+    /// Data of a real cluster. The server must not connect to anything that this data names.
+    Copy(&'a Keyring),
+    /// Nothing yet. The server behaves like that of a real cluster.
+    New,
+}
+
+/// A program that ends with this value, and with this process.
+pub struct Program {
+    child: Child,
+    log: PathBuf,
+}
 
 pub struct Store {
     running: Option<embed::Datastore>,
@@ -41,7 +68,7 @@ pub struct Store {
 }
 
 pub struct ApiServer {
-    child: Child,
+    pub program: Program,
     pub client: Client,
     pub served: Served,
     pub store: Store,
@@ -80,83 +107,166 @@ fn closed_egress() -> String {
     json!({"apiVersion": "apiserver.k8s.io/v1beta1", "kind": "EgressSelectorConfiguration", "egressSelections": selections}).to_string()
 }
 
+impl Program {
+    /// `directory` is the program's working directory, and gets its log.
+    pub fn start(file: &Path, arguments: &[String], directory: &Path) -> anyhow::Result<Program> {
+        let log = directory.join(file.file_name().unwrap_or_default()).with_extension("log");
+        let mut command = Command::new(file);
+        command.args(arguments).current_dir(directory).env_clear();
+        // In a process group of its own, it does not get the terminal's Ctrl-C.
+        command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
+        // SAFETY: the closure makes one system call, and allocates nothing.
+        unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
+        Ok(Program { child: command.spawn().with_context(|| format!("cannot run {}", file.display()))?, log })
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Fails with the last line of its log if it has exited.
+    pub fn check(&mut self) -> anyhow::Result<()> {
+        let Some(status) = self.child.try_wait()? else { return Ok(()) };
+        let name = self.log.file_stem().unwrap_or_default().display();
+        bail!("{name} has exited ({status}): {}", self.last_line())
+    }
+
+    fn last_line(&self) -> String {
+        let log = fs::read(&self.log).unwrap_or_default();
+        String::from_utf8_lossy(&log).lines().last().unwrap_or_default().to_owned()
+    }
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        self.child.kill().and_then(|()| self.child.wait()).ok();
+    }
+}
+
+/// The keys and the token of one server.
+struct Credentials {
+    ca: rcgen::Certificate,
+    token: String,
+}
+
+impl Credentials {
+    /// Writes the files, and returns the arguments that name them.
+    fn write(directory: &Path, content: Content<'_>) -> anyhow::Result<(Credentials, Vec<String>)> {
+        let token = format!("{:032x}", rand::random::<u128>());
+        let ca_key = KeyPair::generate()?;
+        let mut ca_parameters = CertificateParams::default();
+        ca_parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        ca_parameters.distinguished_name.push(DnType::CommonName, "k0s temporary CA");
+        let ca = ca_parameters.self_signed(&ca_key)?;
+        let write = |name: &str, text: &str| {
+            files::replace(&directory.join(name), text.as_bytes(), Access::new(0o600))
+        };
+        write(CA_KEY, &ca_key.serialize_pem())?;
+        let key = KeyPair::generate()?;
+        let certificate = CertificateParams::new(["127.0.0.1".to_owned()])?
+            .signed_by(&key, &Issuer::new(ca_parameters, ca_key))?;
+        let mut inputs = vec![
+            ("token-auth-file", format!("{token},k0s,k0s,system:masters")),
+            (CA_CERTIFICATE, ca.pem()),
+            ("tls-cert-file", certificate.pem()),
+            ("tls-private-key-file", key.serialize_pem()),
+            (ACCOUNTS_KEY, key.serialize_pem()),
+            ("service-account-key-file", key.public_key_pem()),
+        ];
+        if let Content::Copy(keyring) = content {
+            inputs.push(("egress-selector-config-file", closed_egress()));
+            inputs.extend(
+                (!keyring.keys.is_empty()).then(|| ("encryption-provider-config", keyring.configuration())),
+            );
+        }
+        inputs.iter().try_for_each(|(flag, text)| write(flag, text))?;
+        Ok((Credentials { ca, token }, inputs.iter().map(|(flag, _)| format!("--{flag}={flag}")).collect()))
+    }
+
+    fn kubeconfig(&self, url: &str) -> String {
+        let cluster = json!({"server": url, "certificate-authority-data": STANDARD.encode(self.ca.pem())});
+        json!({
+            "apiVersion": "v1", "kind": "Config", "current-context": "sandbox",
+            "clusters": [{"name": "sandbox", "cluster": cluster}],
+            "users": [{"name": "admin", "user": {"token": self.token}}],
+            "contexts": [{"name": "sandbox", "context": {"cluster": "sandbox", "user": "admin"}}],
+        })
+        .to_string()
+    }
+}
+
+impl Content<'_> {
+    fn arguments(self) -> &'static [&'static str] {
+        match self {
+            Content::Copy(_) => &[
+                "--authorization-mode=AlwaysDeny",
+                "--watch-cache=false",
+                "--enable-priority-and-fairness=false",
+                "--disable-admission-plugins=MutatingAdmissionWebhook,ValidatingAdmissionWebhook",
+            ],
+            Content::New => &["--authorization-mode=Node,RBAC", "--service-cluster-ip-range=10.96.0.0/12"],
+        }
+    }
+}
+
 impl ApiServer {
     pub fn start(
-        program: &Path,
+        file: &Path,
         store: Store,
-        keyring: &Keyring,
-        arguments: &[String],
+        content: Content<'_>,
+        further: &[String],
     ) -> anyhow::Result<ApiServer> {
-        let at = |name: &str| store.directory.path().join(name);
-        let token = format!("{:032x}", rand::random::<u128>());
-        let tls = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
-        let mut command = Command::new(program);
-        let inputs = [
-            ("token-auth-file", format!("{token},k0s,k0s,system:masters")),
-            ("egress-selector-config-file", closed_egress()),
-            ("tls-cert-file", tls.cert.pem()),
-            ("tls-private-key-file", tls.signing_key.serialize_pem()),
-            ("service-account-signing-key-file", tls.signing_key.serialize_pem()),
-            ("service-account-key-file", tls.signing_key.public_key_pem()),
-        ];
-        let encryption =
-            (!keyring.keys.is_empty()).then(|| ("encryption-provider-config", keyring.configuration()));
-        for (flag, content) in inputs.into_iter().chain(encryption) {
-            files::replace(&at(flag), content.as_bytes(), Access::new(0o600))?;
-            command.arg(format!("--{flag}={flag}"));
-        }
-        let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
-        command.args([
-            format!("--secure-port={port}"),
-            format!("--etcd-servers=unix://{}", at("socket").display()),
-        ]);
-        command.args([
+        let directory = store.directory.path();
+        let (credentials, mut arguments) = Credentials::write(directory, content)?;
+        arguments.push(format!("--etcd-servers=unix://{}", directory.join("socket").display()));
+        let usual = [
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
             "--endpoint-reconciler-type=none",
-        ]);
-        command.args([
             "--anonymous-auth=false",
-            "--authorization-mode=AlwaysDeny",
-            "--service-account-issuer=k0s",
-            "--watch-cache=false",
-            "--enable-priority-and-fairness=false",
-            "--disable-admission-plugins=MutatingAdmissionWebhook,ValidatingAdmissionWebhook",
-        ]);
-        command
-            .args(arguments)
-            .current_dir(store.directory.path())
-            .env_clear()
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(File::create(at("log"))?);
-        // SAFETY: the closure makes one system call, and allocates nothing.
-        unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
-
-        let mut config = kube::Config::new(format!("https://127.0.0.1:{port}").parse()?);
-        (config.root_cert, config.auth_info.token) =
-            (Some(vec![tls.cert.der().to_vec()]), Some(token.into()));
-        let client = store.runtime.block_on(async { kube_client::build(config, Usage::TemporaryServer) })?;
-        let child = command.spawn().with_context(|| format!("cannot run {}", program.display()))?;
-        let mut server = ApiServer { child, served: Served::new(client.clone()), client, store };
-        server.until_up().with_context(|| {
-            format!("{} is needed to decode objects, and does not start", program.display())
-        })?;
-        Ok(server)
+            "--allow-privileged=true",
+            "--service-account-issuer=https://kubernetes.default.svc",
+        ];
+        arguments.extend(usual.iter().chain(content.arguments()).map(|argument| (*argument).to_owned()));
+        arguments.extend_from_slice(further);
+        let mut attempts = 1;
+        loop {
+            let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+            let url = format!("https://127.0.0.1:{port}");
+            files::replace(
+                &directory.join(KUBECONFIG),
+                credentials.kubeconfig(&url).as_bytes(),
+                Access::new(0o600),
+            )?;
+            let mut config = kube::Config::new(url.parse()?);
+            config.root_cert = Some(vec![credentials.ca.der().to_vec()]);
+            config.auth_info.token = Some(credentials.token.clone().into());
+            let client =
+                store.runtime.block_on(async { kube_client::build(config, Usage::TemporaryServer) })?;
+            let mut program = Program::start(
+                file,
+                &[&arguments[..], &[format!("--secure-port={port}")]].concat(),
+                directory,
+            )?;
+            // Readiness would also need every object to be readable.
+            match until_served(&store.runtime, &client, "/livez", &mut program) {
+                Ok(()) => {
+                    return Ok(ApiServer { program, served: Served::new(client.clone()), client, store });
+                }
+                Err(_)
+                    if attempts < PORTS_TRIED_MAX
+                        && program.last_line().contains("address already in use") =>
+                {
+                    attempts += 1;
+                }
+                Err(error) => return Err(error.context(format!("{} does not start", file.display()))),
+            }
+        }
     }
 
-    /// Readiness would also need every object to be readable.
-    fn until_up(&mut self) -> anyhow::Result<()> {
-        let begun = Instant::now();
-        let request = || hyper::Request::get("/livez").body(Vec::new());
-        while let Err(error) = self.store.runtime.block_on(self.client.request_text(request()?)) {
-            if self.child.try_wait()?.is_some() || begun.elapsed() > READY_WITHIN {
-                let log = fs::read_to_string(self.store.directory.path().join("log"))?;
-                bail!("{} ({error})", log.lines().last().unwrap_or_default());
-            }
-            std::thread::sleep(ASK_EVERY);
-        }
-        Ok(())
+    /// It has the files that this module's constants name.
+    pub fn directory(&self) -> &Path {
+        self.store.directory.path()
     }
 
     /// `None` if the server cannot read the value. Its error may quote the value, which may be a secret.
@@ -178,8 +288,21 @@ impl ApiServer {
     }
 }
 
-impl Drop for ApiServer {
-    fn drop(&mut self) {
-        self.child.kill().and_then(|()| self.child.wait()).ok();
+/// Waits until a request for `path` succeeds, which `program` brings about.
+pub fn until_served(
+    runtime: &Runtime,
+    client: &Client,
+    path: &str,
+    program: &mut Program,
+) -> anyhow::Result<()> {
+    let begun = Instant::now();
+    while let Err(error) = runtime.block_on(client.request_text(hyper::Request::get(path).body(Vec::new())?))
+    {
+        program.check()?;
+        if begun.elapsed() > READY_WITHIN {
+            bail!("{} ({error})", program.last_line());
+        }
+        std::thread::sleep(ASK_EVERY);
     }
+    Ok(())
 }

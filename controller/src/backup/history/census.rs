@@ -3,24 +3,20 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::Context;
 use kube::api::ListParams;
 
-use super::api_server::{ApiServer, Store};
+use super::api_server::ApiServer;
+use super::copy::RestoredCopy;
 use super::names::Name;
 use super::served::Kind;
-use crate::backup::{KEYS, Restore};
-use crate::config::{self, HostAddresses, Overrides, StorageType};
+use crate::backup::Restore;
 use crate::datastore::client::Client;
-use crate::datastore::secrets::{KEYRING, Keyring, Seals};
 use crate::kubernetes::reconcile::api;
-use crate::plan::KUBE_APISERVER;
 
 /// Objects in one reply; each has 1.5 MB at most.
 const PAGE: u32 = 100;
 /// They expire, or the API server deletes them, while they are counted.
 const PASSING: [&str; 3] = ["events", "leases", "ipaddresses"];
-const OWN_KEYS: &str = "encryption-provider-config";
 
 #[derive(Default)]
 pub struct Census {
@@ -34,16 +30,13 @@ pub struct Census {
 impl Census {
     /// `data_dir` is the directory that the paths in the configuration are about.
     pub fn of(restore: &Restore<'_>, program: &Path, data_dir: &Path) -> anyhow::Result<Census> {
-        let store = Store::open(Some(restore.database()))?;
-        let keyring = match store.runtime.block_on(store.values.get(KEYRING))? {
-            Some(sealed) => Seals::of(&restore.directory().join(KEYS))?.open(&sealed.value)?.0,
-            None => Keyring::default(),
-        };
+        let copy = RestoredCopy::open(restore, data_dir)?;
+        let store = &copy.store;
         let stored = store.runtime.block_on(count(&store.values))?;
         let encrypted = store
             .runtime
             .block_on(count_where(&store.values, "secrets", |value| value.starts_with(b"k8s:enc:")))?;
-        let server = ApiServer::start(program, store, &keyring, &arguments(restore, data_dir)?)?;
+        let server = copy.serve(program)?;
         let mut census = Census::default();
         for (resource, count) in stored {
             server.store.runtime.block_on(census.add(&server, resource, count))?;
@@ -118,24 +111,4 @@ async fn count_where(
             return Ok(count);
         }
     }
-}
-
-/// The settings of the cluster's API server that decide what it can read.
-fn arguments(restore: &Restore<'_>, data_dir: &Path) -> anyhow::Result<Vec<String>> {
-    let Some(text) = &restore.configuration else { return Ok(Vec::new()) };
-    let overrides = Overrides { storage: None, default_storage: StorageType::Etcd, data_dir };
-    let spec = config::LoadedConfig::parse(text, &overrides, &HostAddresses::detect()?)
-        .context("this k0s refuses the restored configuration")?
-        .config
-        .spec;
-    let given = |name: &str| spec.api.extra_args.get(name).cloned();
-    let own_keys = given(OWN_KEYS).map(|file| {
-        restore.directory().join(Path::new(&file).strip_prefix(data_dir).unwrap_or(file.as_ref()))
-    });
-    let all = [
-        ("feature-gates", spec.feature_gates_argument(KUBE_APISERVER, given("feature-gates").as_deref())),
-        ("runtime-config", given("runtime-config")),
-        (OWN_KEYS, own_keys.map(|file| file.display().to_string())),
-    ];
-    Ok(all.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?))).collect())
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use worker::host::executables::SearchPath;
 
 use super::Name;
-use super::api_server::{ApiServer, Store};
+use super::api_server::{ApiServer, Content, Store};
 use super::names::is_custom;
 use crate::datastore::secrets::Keyring;
 use crate::plan::KUBE_APISERVER;
@@ -69,9 +69,10 @@ impl Decoder {
         };
         let server = match self.servers.entry(keyring.configuration()) {
             Entry::Occupied(running) => running.into_mut(),
-            Entry::Vacant(place) => {
-                place.insert(ApiServer::start(program, Store::open(None)?, keyring, &[])?)
-            }
+            Entry::Vacant(place) => place.insert(
+                ApiServer::start(program, Store::open(None)?, Content::Copy(keyring), &[])
+                    .context("kube-apiserver is needed to decode objects")?,
+            ),
         };
         Ok(server.decode(name, value)?.map_or(stored, Ok))
     }

@@ -3,6 +3,7 @@
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, Once};
 
 use anyhow::Context;
@@ -17,6 +18,7 @@ const MARK: &str = "locked";
 const INTERRUPTED: i32 = 130;
 
 static OWN: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+static CALLER_HAS_SIGNALS: AtomicBool = AtomicBool::new(false);
 
 pub struct Scratch {
     directory: TempDir,
@@ -57,14 +59,25 @@ pub fn directory() -> anyhow::Result<Scratch> {
         fs::write(directory.path().join(MARK), "").map(|()| Scratch { directory, _lock: lock })
     };
     make().with_context(|| {
-        format!("cannot unpack an archive in {}: name another directory in TMPDIR", parent.display())
+        format!(
+            "cannot create a temporary directory in {}: name another directory in TMPDIR",
+            parent.display()
+        )
     })
+}
+
+/// From now on, a signal neither removes the directories nor ends the process. The caller handles it, and drops them.
+pub fn leave_signals_to_caller() {
+    CALLER_HAS_SIGNALS.store(true, Ordering::SeqCst);
 }
 
 fn remove_at_signal() -> std::io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals = runtime.block_on(async { Signals::listen() })?;
     runtime.block_on(signals.stop());
+    if CALLER_HAS_SIGNALS.load(Ordering::SeqCst) {
+        return Ok(());
+    }
     for directory in OWN.lock().expect("no holder panics").iter() {
         fs::remove_dir_all(directory).ok();
     }

@@ -1,0 +1,72 @@
+//! A throw-away control plane for `k0s sandbox`: new, or a copy of a backup. Blocks.
+//!
+//! It is kube-apiserver on a private datastore, with kube-controller-manager and kube-scheduler as its clients. None of a controller's
+//! parts runs, so a copy takes no backup, installs no chart and follows no Plan. `family` keeps its processes from outliving the command.
+
+pub mod family;
+
+use std::path::PathBuf;
+
+use worker::host::executables::SearchPath;
+
+use crate::backup::history::api_server::{
+    self, ACCOUNTS_KEY, ApiServer, CA_CERTIFICATE, CA_KEY, Content, KUBECONFIG, Program, Store,
+};
+use crate::plan::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
+
+/// kube-controller-manager creates this account. Until then, no pod is admitted.
+const DEFAULT_ACCOUNT: &str = "/api/v1/namespaces/default/serviceaccounts/default";
+
+pub struct Sandbox {
+    // The clients end before their server.
+    clients: Vec<Program>,
+    server: ApiServer,
+}
+
+impl Sandbox {
+    /// Returns when the controllers work.
+    pub fn start_new(search: &SearchPath) -> anyhow::Result<Sandbox> {
+        let file = search.find(KUBE_APISERVER)?;
+        let mut sandbox = Sandbox::of(ApiServer::start(&file, Store::open(None)?, Content::New, &[])?);
+        sandbox.start_controllers(search)?;
+        let Sandbox { clients, server } = &mut sandbox;
+        api_server::until_served(&server.store.runtime, &server.client, DEFAULT_ACCOUNT, &mut clients[0])?;
+        Ok(sandbox)
+    }
+
+    /// A sandbox without controllers.
+    pub fn of(server: ApiServer) -> Sandbox {
+        Sandbox { clients: Vec::new(), server }
+    }
+
+    pub fn start_controllers(&mut self, search: &SearchPath) -> anyhow::Result<()> {
+        let common = [
+            format!("--kubeconfig={KUBECONFIG}"),
+            "--leader-elect=false".to_owned(),
+            "--secure-port=0".to_owned(),
+            "--kube-api-qps=200".to_owned(),
+            "--kube-api-burst=400".to_owned(),
+        ];
+        let of_manager = vec![
+            format!("--root-ca-file={CA_CERTIFICATE}"),
+            format!("--cluster-signing-cert-file={CA_CERTIFICATE}"),
+            format!("--cluster-signing-key-file={CA_KEY}"),
+            format!("--service-account-private-key-file={ACCOUNTS_KEY}"),
+            // By default it creates and searches a directory of the machine.
+            "--flex-volume-plugin-dir=volume-plugins".to_owned(),
+        ];
+        for (name, mut arguments) in [(KUBE_CONTROLLER_MANAGER, of_manager), (KUBE_SCHEDULER, Vec::new())] {
+            arguments.extend_from_slice(&common);
+            self.clients.push(Program::start(&search.find(name)?, &arguments, self.server.directory())?);
+        }
+        Ok(())
+    }
+
+    pub fn kubeconfig(&self) -> PathBuf {
+        self.server.directory().join(KUBECONFIG)
+    }
+
+    pub fn programs(&mut self) -> impl Iterator<Item = &mut Program> {
+        self.clients.iter_mut().chain([&mut self.server.program])
+    }
+}

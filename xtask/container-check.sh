@@ -1,0 +1,77 @@
+#!/usr/bin/env bash
+# Tries the container image with podman: a single node that gets a new address, an unprivileged controller, and the cluster of compose.yaml.
+# It runs on a host of host.sh. The kubelets in the containers still set this machine's kernel.panic and vm.overcommit_memory.
+#
+# Usage, as root: xtask/container-check.sh IMAGE    IMAGE is the archive that `cargo xtask image` has made.
+set -euo pipefail
+here=$(dirname "$(realpath "$0")")
+image=$(realpath "$1")
+readonly WITHIN=600
+
+if [ $# = 1 ]; then
+    for program in podman podman-compose; do
+        command -v $program >/dev/null || { echo "$program is missing: apt-get install podman podman-compose runc netavark aardvark-dns iptables" >&2 && exit 1; }
+    done
+    dir=$(mktemp -d)
+    "$here/host.sh" "$dir" "$0" "$image" "$dir" || { echo "failed; the containers' files are in $dir" >&2 && exit 1; }
+    exec rm -rf --one-file-system "$dir"
+fi
+
+dir=$2
+export CONTAINERS_CONF=$dir/containers.conf CONTAINERS_STORAGE_CONF=$dir/storage.conf
+unset {http,https,no}_proxy {HTTP,HTTPS,NO}_PROXY
+cat >"$CONTAINERS_CONF" <<END
+containers = { default_ulimits = ["nofile=$(ulimit -Hn):$(ulimit -Hn)", "nproc=$(ulimit -Hu | sed s/unlimited/-1/):$(ulimit -Hu | sed s/unlimited/-1/)"], log_driver = "k8s-file" }
+engine = { cgroup_manager = "cgroupfs", runtime = "runc", events_logger = "file" }
+network = { network_backend = "netavark" }
+END
+echo "storage = { driver = 'overlay', graphroot = '$dir/storage', runroot = '/run/containers/storage' }" >"$CONTAINERS_STORAGE_CONF"
+
+step() { echo "$SECONDS s: $*"; }
+
+eventually() {
+    local deadline=$((SECONDS + WITHIN))
+    until "$@" >"$dir/output" 2>&1; do
+        [ "$SECONDS" -lt "$deadline" ] || { echo "never succeeded: $*" && cat "$dir/output" && return 1; }
+        sleep 3
+    done
+}
+
+has_nodes() { [ "$(podman exec "$1" k0s kubectl get nodes | grep -c ' Ready ')" = "$2" ]; }
+has_address() { podman exec single k0s kubectl get nodes -o wide | grep -F " $1 "; }
+
+podman load --quiet --input "$image"
+podman network create --subnet 10.89.7.0/24 lab
+single() { podman run --detach --name single --hostname single --network lab --privileged --volume single:/var/lib/k0s "$@" localhost/k0s; }
+single --ip 10.89.7.10
+eventually has_nodes single 1
+eventually podman exec single k0s check
+step "a single node runs pods"
+
+podman exec single k0s kubectl create configmap kept
+podman rm --force --time 30 single
+single --ip 10.89.7.11
+eventually has_address 10.89.7.11
+eventually podman exec single k0s check
+podman exec single k0s kubectl get configmap kept
+step "it has survived a new address"
+podman rm --force --time 30 single
+
+podman run --detach --name plain --env 'K0S_CONFIG=spec: {api: {port: 7443}}' localhost/k0s
+eventually podman exec plain k0s kubectl get namespace default
+podman exec plain k0s kubectl config view | grep -F :7443
+podman exec plain k0s status | grep -x 'Workloads: false'
+podman rm --force --time 30 plain
+step "without privileges, it is a controller with the configuration of K0S_CONFIG"
+
+compose() { podman-compose --project-name k0s --file "$here/../compose.yaml" "$@" >>"$dir/compose.log" 2>&1; }
+compose up --detach
+eventually has_nodes k0s_controller_1 2
+eventually podman exec k0s_controller_1 k0s check
+step "the cluster of compose.yaml runs pods"
+compose down
+compose up --detach
+eventually podman exec k0s_controller_1 k0s check
+step "it has survived new containers"
+compose down
+echo "all checks passed"

@@ -1,0 +1,6 @@
+# run.yaml for a cluster whose system images are built on this machine. A system pod waits for its image, and asks no registry meanwhile.
+spec:
+  api:
+    onlyBindToAddress: true
+  images:
+    default_pull_policy: Never
