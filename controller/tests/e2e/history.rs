@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 
+use testkit::effort;
 use testkit::node::Cluster;
 use testkit::process::run;
 
@@ -28,8 +29,8 @@ fn a_new_cluster_undoes_a_deletion_without_any_set_up() {
     let time = jiff::Timestamp::now().to_string();
     cluster.kubectl(&["-n", "shop", "delete", "deployment/web", "configmap/prices", "secret/login"]);
     cluster.kubectl(&["-n", "shop", "label", "service/web", "wrong=1"]);
-    // The key of the deleted Secret leaves the keyring, and the history goes on after a kill.
-    for _ in 0..2 {
+    // After two rotations, which take minutes, the key of the deleted Secret has left the keyring.
+    for _ in 0..effort::choose(0, 2) {
         cluster.k0s(&["secrets-encrypt", "rotate"]);
     }
     cluster.kill();
