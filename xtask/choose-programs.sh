@@ -16,10 +16,15 @@ newest=$(sed -n '/^\[groups\.kubernetes\]/,/^version/s/^version = "\(.*\)\..*"$/
 
 refuse() { echo "$*" >&2 && exit 2; }
 
-# A cluster has its release in the names of two ConfigMaps, and the datastore's files have all keys as plain text.
+# The datastore's files have all keys as plain text. The first ConfigMap records the release. A cluster that is too old to have it shows
+# the release in its worker profile; a newer one has profiles for several releases.
 minor_of_data() {
-    grep -rahoE '/registry/configmaps/kube-system/(k0s-kubernetes|worker-config-default)-1\.[0-9]{2}' --exclude-dir=history "$data_dir/db" 2>/dev/null |
-        sed 's/.*-//' | sort -u | tail -n 1 || true
+    local name
+    for name in k0s-kubernetes worker-config-default; do
+        grep -rahoE "/registry/configmaps/kube-system/$name-1\.[0-9]{2}" --exclude-dir=history "$data_dir/db" 2>/dev/null |
+            sed 's/.*-//' | sort -u | tail -n 1 | grep . && return
+    done
+    return 0
 }
 
 xtask() { K0S_KUBERNETES=$minor CARGO_MANIFEST_DIR=$here "$xtask" "$@" >/dev/null 2>&1; }

@@ -30,11 +30,12 @@ fn choose(mirror_status: u16, data: &str, variables: &[(&str, &str)]) -> (String
     fs::write(home.join("micromamba"), MICROMAMBA).unwrap();
     fs::set_permissions(home.join("micromamba"), fs::Permissions::from_mode(0o755)).unwrap();
     fs::create_dir(home.join("db")).unwrap();
-    fs::write(
-        home.join("db/state.db"),
-        format!("\0/registry/configmaps/kube-system/k0s-kubernetes-{data}\0"),
-    )
-    .unwrap();
+    if !data.is_empty() {
+        // A cluster also has the worker profile of the release that k0s was built for.
+        let keys = [format!("k0s-kubernetes-{data}"), "worker-config-default-1.37".to_owned()];
+        let keys = keys.map(|name| format!("\0/registry/configmaps/kube-system/{name}"));
+        fs::write(home.join("db/state.db"), keys.concat()).unwrap();
+    }
     let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/choose-programs.sh"))
         .arg(home)
         .arg(env!("CARGO_BIN_EXE_xtask"))
