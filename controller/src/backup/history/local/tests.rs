@@ -45,7 +45,9 @@ impl Site {
     }
 
     fn use_database(&mut self, name: &str) {
-        self.running.take().map(|running| running.stop(Duration::ZERO));
+        if let Some(running) = self.running.take() {
+            running.stop(Duration::ZERO);
+        }
         let config = Config {
             endpoint: Endpoint::sqlite(self.paths.data_dir.join(name)),
             listen: vec![Listen::Unix(self.paths.datastore_socket())],
