@@ -114,7 +114,7 @@ async fn kills_leave_what_was_watched(flavor: Flavor, rounds: usize) {
     check(&channel, &mut model, &mut events, &mut writers).await;
     println!("{rounds} kills, {acknowledged} acknowledged writes, {} revisions, none lost", model.revision);
     assert!(acknowledged > 20 * rounds as u64, "hardly any load: {acknowledged} writes");
-    assert!(!server.lacks_starts_from_images(rounds / 2), "too few starts have read an image of the index");
+    server.assert_images_read(rounds / 2);
 }
 
 async fn start(flavor: Flavor) -> Server {

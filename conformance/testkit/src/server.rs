@@ -427,6 +427,12 @@ impl Server {
         self.flavor == Flavor::KineSqlite && log.matches("read the image of the index").count() < starts_min
     }
 
+    /// # Panics
+    /// When [`Self::lacks_starts_from_images`].
+    pub fn assert_images_read(&self, starts_min: usize) {
+        assert!(!self.lacks_starts_from_images(starts_min), "too few starts have read an image of the index");
+    }
+
     fn log_path(&self) -> PathBuf {
         self.dir().join("server.log")
     }
