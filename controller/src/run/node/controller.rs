@@ -214,11 +214,7 @@ async fn run_control_plane(
     if is_own_store {
         backup::new_life::begin(paths).await;
     }
-    let decide = || history::local::is_wanted(paths, &config.spec);
-    let keeps_history = is_own_store && until_read("the default of spec.history", decide).await;
-    if !keeps_history {
-        history::local::remove(paths).await;
-    }
+    let keeps_history = decide_on_history(options, &datastore).await;
     own_keys.catch_up(&mut prepared.certificates).await;
     if is_own_store {
         prepare_secrets(options, &mut prepared).await?;
@@ -238,6 +234,22 @@ async fn run_control_plane(
         never = Box::pin(secrets_keys.run(driver)), if has_keyring => match never {},
         never = Box::pin(history::local::record(paths)), if keeps_history => match never {},
     }
+}
+
+/// Returns true if this controller keeps the local history, and deletes one that it does not keep.
+async fn decide_on_history(options: &ControllerOptions, datastore: &Datastore) -> bool {
+    let ControllerOptions { paths, config, .. } = options;
+    // A real etcd's cluster may return to the k0s project, which would never expire the history.
+    let is_etcd = matches!(datastore, Datastore::ExternalEtcd(_)) || existing::runs_etcd(datastore, paths);
+    if is_etcd && config.spec.keeps_history() == Some(true) {
+        tracing::warn!("spec.history.enabled takes effect at the first start after `k0s datastore move`");
+    }
+    let decide = || history::local::is_wanted(paths, &config.spec);
+    let keeps = !is_etcd && until_read("the default of spec.history", decide).await;
+    if !keeps {
+        history::local::remove(paths).await;
+    }
+    keeps
 }
 
 /// Returns the datastore that is in use then. Only a raft group has anything to wait for.
