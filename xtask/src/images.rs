@@ -161,7 +161,7 @@ pub fn of_k0s(cache: &Cache, versions: &Versions, upstream: &Path, bundle: &Path
     }
     let mut tree = Tree::default();
     tree.add_file(Path::new("usr/local/bin/k0s"), bundle.to_owned())?;
-    tree.add_file(Path::new("usr/local/bin/k0s-entrypoint"), upstream.join("k0s-entrypoint.sh"))?;
+    tree.add_file(Path::new("usr/local/bin/k0s-entrypoint"), upstream.join("../xtask/k0s-entrypoint.sh"))?;
     tree.add_file(Path::new("usr/share/k0s/k0s-images.tar"), build(cache, versions, upstream)?.system)?;
     layers.insert("k0s", PackedLayer::plain(&tree)?);
     let (name, image) = definitions.images.iter_mut().next().context("images.toml has no image of k0s")?;
