@@ -7,6 +7,7 @@
 //!   manifests/ images/ helmhome/ charts/
 //!   k0s.yaml                   the configuration
 //!   k0s-origin.json            the release and the flags
+//!   named-files/               other files that the configuration names; see `named`
 //! ```
 //! `take` writes an archive while the controller runs, `restore` puts one into a data directory, and `unpack` reads what may come from
 //! hostile hands. `replace` restores over a stopped cluster, whose data `replaced` keeps. Called by `k0s backup` and `k0s restore`.
@@ -29,10 +30,12 @@ pub(crate) mod history;
 pub(crate) mod lineage;
 #[cfg(test)]
 mod model;
+pub(crate) mod named;
 pub(crate) mod names;
 pub(crate) mod new_life;
 mod origin;
 mod ownership;
+mod plan_end;
 mod prune;
 pub(crate) mod reader;
 pub(crate) mod record;

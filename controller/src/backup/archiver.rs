@@ -21,7 +21,7 @@ use super::route::Point;
 use super::scheduled::Job;
 use super::target::Target;
 use super::term::Term;
-use super::{prune, take};
+use super::{plan_end, prune, take};
 use crate::config::Schedule;
 use crate::operation::rotation_record::RotationStore;
 
@@ -120,13 +120,15 @@ impl Archiver<'_> {
             self.record(saved).await;
         }
         if !job.settings.continuous {
-            self.files.look(job).await;
+            self.files.look(job, self.in_charge).await;
             let since = self.files_differ_since.unwrap_or_else(Instant::now);
             self.files_differ_since = (self.files.digest != record.saved.files).then_some(since);
         }
+        let plan_end = plan_end::read(&term.datastore).await?;
         let is_wanted = record.wanted_revision > record.saved.revision
             || record.saved.recipients != job.recipients()
             || self.files_differ_since.is_some_and(|since| since.elapsed() >= FILES_AFTER)
+            || !plan_end.is_empty() && plan_end != record.saved.plan_end
             || RotationStore::in_datastore(&job.paths).read().await?.0.lacks_archive;
         if is_wanted || self.due <= Timestamp::now() || self.survey_at <= Instant::now() {
             return self.round(record.saved, is_wanted).await;
@@ -184,6 +186,7 @@ impl Archiver<'_> {
         let job = self.term.job;
         let rotations = RotationStore::in_datastore(&self.term.job.paths);
         let (rotation, _) = rotations.read().await?;
+        let plan_end = plan_end::read(&self.term.datastore).await?;
         take::check_current(&job.paths).await.map_err(|error| io::Error::other(with_causes(&error)))?;
         let write = |job: &Job, out: &mut dyn io::Write| {
             take::write_without_images(out, &job.paths, &job.current_configuration())
@@ -195,6 +198,7 @@ impl Archiver<'_> {
             revision: archive.revision,
             files: self.files.digest.clone(),
             recipients: job.recipients(),
+            plan_end,
         };
         self.record(saved.clone()).await;
         if rotation.lacks_archive {

@@ -48,6 +48,7 @@ pub struct InCharge {
     monitor: Monitor,
     target: String,
     pub old_files: Reporter,
+    pub named_files: Reporter,
     rival: Reporter,
     future: Reporter,
 }
@@ -70,9 +71,15 @@ fn text(time: Timestamp) -> String {
 
 impl InCharge {
     pub fn new(monitor: &Monitor, settings: &BackupSpec) -> InCharge {
-        let [old_files, rival, future] = [SUBJECT; 3].map(Reporter::new);
-        let in_charge =
-            InCharge { monitor: monitor.clone(), target: settings.target.clone(), old_files, rival, future };
+        let [old_files, named_files, rival, future] = [SUBJECT; 4].map(Reporter::new);
+        let in_charge = InCharge {
+            monitor: monitor.clone(),
+            target: settings.target.clone(),
+            old_files,
+            named_files,
+            rival,
+            future,
+        };
         in_charge.note(|condition| {
             (condition.is_in_charge, condition.is_continuous) = (true, settings.continuous)
         });

@@ -11,8 +11,10 @@ use backoff::Backoff;
 use jiff::Timestamp;
 use sha2::{Digest, Sha256};
 use tokio::time::sleep;
+use worker::status::problems::Severity;
 
 use super::condition::InCharge;
+use super::named::{NamedFiles, NeededBy};
 use super::names::{FILES, checksum};
 use super::scheduled::Job;
 use super::term::Term;
@@ -32,11 +34,15 @@ type Stamp = (PathBuf, u64, u64, (i64, i64));
 #[derive(Default)]
 pub struct Files {
     stamps: Vec<Stamp>,
+    /// The files that the configuration named at the last change.
+    named: Vec<PathBuf>,
+    /// What a backup would lack of them.
+    lacks: Vec<String>,
     pub digest: String,
 }
 
 impl Files {
-    pub async fn look(&mut self, job: &Job) {
+    pub async fn look(&mut self, job: &Job, in_charge: &InCharge) {
         let mut own = std::mem::take(self);
         let job = job.clone();
         *self = blocking(move || {
@@ -44,6 +50,11 @@ impl Files {
             own
         })
         .await;
+        in_charge.named_files.show(
+            Severity::Warning,
+            (!self.lacks.is_empty()).then(|| self.lacks.join("; ")),
+            "correct the file or the configuration if you can; otherwise keep what a restore needs off the site",
+        );
     }
 
     fn update(&mut self, job: &Job) {
@@ -52,6 +63,7 @@ impl Files {
         for path in directories.iter().chain(&job.config_file).chain([&origin::file(&job.paths)]) {
             stamp(path, &mut stamps);
         }
+        self.named.iter().filter(|path| path.is_file()).for_each(|path| stamp(path, &mut stamps));
         stamps.retain(|(path, ..)| {
             !path.strip_prefix(job.paths.pki_dir()).is_ok_and(leaves::is_issued_at_start)
         });
@@ -62,16 +74,35 @@ impl Files {
             stamps.retain(|(path, ..)| !own.iter().any(|stack| path.starts_with(stack)));
         }
         stamps.sort();
-        if stamps == self.stamps {
+        stamps.dedup();
+        if stamps == self.stamps && !self.digest.is_empty() {
             return;
         }
-        let mut hash = Sha256::new_with_prefix(job.current_configuration());
-        for (path, ..) in stamps.iter().filter(|(path, ..)| Some(path) != job.config_file.as_ref()) {
-            hash.update(path.as_os_str().as_encoded_bytes());
-            // Writing the archive reports a file that cannot be read.
-            File::open(path).and_then(|mut file| io::copy(&mut file, &mut hash)).ok();
+        let configuration = job.current_configuration();
+        let named = NamedFiles::on_machine(&configuration, &job.paths);
+        let paths = Vec::from_iter(named.paths().map(|(path, _)| path));
+        if paths != self.named {
+            self.named = paths;
+            self.digest.clear();
+            return self.update(job);
         }
-        *self = Files { stamps, digest: checksum(&hash.finalize()) };
+        // Logins may be renewed every hour, and so many archives would displace the scheduled ones.
+        let waits_for_archive = |path: &Path| {
+            !job.settings.continuous
+                && !directories.iter().any(|directory| path.starts_with(directory))
+                && named.paths().any(|(named, needed_by)| named == path && needed_by == NeededBy::K0s)
+        };
+        let mut hash = Sha256::new_with_prefix(configuration);
+        for (path, ..) in &stamps {
+            if Some(path) != job.config_file.as_ref() && !waits_for_archive(path) {
+                hash.update(path.as_os_str().as_encoded_bytes());
+                // Writing the archive reports a file that cannot be read.
+                File::open(path).and_then(|mut file| io::copy(&mut file, &mut hash)).ok();
+            }
+        }
+        self.stamps = stamps;
+        self.lacks = named.lacks().iter().map(ToString::to_string).collect();
+        self.digest = checksum(&hash.finalize());
     }
 }
 
@@ -97,7 +128,7 @@ pub async fn send(term: &Term<'_>, in_charge: &InCharge) -> Infallible {
     let mut retry = RETRY;
     let problem = in_charge.failure("the configuration and the manifests");
     loop {
-        files.look(term.job).await;
+        files.look(term.job, in_charge).await;
         if files.digest != sent {
             let upload = async {
                 let moment = (Timestamp::now(), term.datastore.put(KEY, files.digest.clone().into()).await?);
@@ -112,5 +143,42 @@ pub async fn send(term: &Term<'_>, in_charge: &InCharge) -> Infallible {
             }
         }
         sleep(LOOK_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::config::BackupSpec;
+    use crate::datastore::tests::Machine;
+
+    #[test]
+    fn a_new_key_is_a_change_at_once_and_a_new_login_only_with_continuous_backups() {
+        let machine = Machine::with_keys();
+        let keys = machine.paths.data_dir.join("keys.yaml");
+        let login = machine.paths.data_dir.join("login");
+        let spec = json!({"api": {"extraArgs": {"encryption-provider-config": keys}}, "registries": [{"loginFile": login}]});
+        for continuous in [false, true] {
+            let job = Job {
+                paths: machine.paths.clone(),
+                settings: BackupSpec { continuous, ..BackupSpec::default() },
+                configuration: json!({"spec": spec}).to_string(),
+                config_file: None,
+                own_stacks: Vec::new(),
+            };
+            let mut files = Files::default();
+            files.update(&job);
+            assert_eq!(files.lacks.len(), 2);
+            for (file, is_change) in [(&keys, true), (&login, continuous)] {
+                let before = files.digest.clone();
+                fs::write(file, "new").unwrap();
+                files.update(&job);
+                assert_eq!(files.digest != before, is_change, "{file:?}");
+            }
+            assert!(files.lacks.is_empty());
+            [&keys, &login].iter().for_each(|file| fs::remove_file(file).unwrap());
+        }
     }
 }

@@ -159,8 +159,13 @@ impl World {
             return None;
         }
         let promise = self.put_archive(cluster, ARCHIVE);
-        cluster.record.saved =
-            Saved { name: promise.archive.clone()?, revision: promise.state.revision, files, recipients };
+        cluster.record.saved = Saved {
+            name: promise.archive.clone()?,
+            revision: promise.state.revision,
+            files,
+            recipients,
+            ..Saved::default()
+        };
         Some(promise)
     }
 

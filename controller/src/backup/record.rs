@@ -53,6 +53,9 @@ pub struct Saved {
     /// Digests of its files and of `encryptTo`.
     pub files: String,
     pub recipients: String,
+    /// The end of a Plan that it has, as `plan_end::read` names it.
+    #[serde(rename = "planEnd", skip_serializing_if = "String::is_empty")]
+    pub plan_end: String,
 }
 
 /// The status of the controller in charge, for the others.

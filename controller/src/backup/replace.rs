@@ -17,6 +17,7 @@ use tokio::runtime::Runtime;
 use worker::host::files::FileError;
 use worker::host::paths::Paths;
 
+use super::named::Outcome;
 use super::replaced::{self, Replaced};
 use super::restore::{self, Restore, RestoreError, check_complete, move_into};
 use super::{CHANGING, KEYS};
@@ -80,7 +81,7 @@ pub(crate) fn replace(
     restore: Restore<'_>,
     configured: Option<Datastore>,
     runtime: &Runtime,
-) -> Result<(), ReplaceError> {
+) -> Result<Vec<Outcome>, ReplaceError> {
     let paths = restore.paths();
     check_same_cluster(&restore)?;
     let known = replaced::known_stores(paths)?;
@@ -113,8 +114,9 @@ pub(crate) fn replace(
         // Otherwise a start with another storage would find no data, and begin an empty cluster.
         existing::remember(&datastore, paths)?;
     }
-    restore.move_to_place()?;
-    Ok(replaced.end()?)
+    let outcomes = restore.move_to_place()?;
+    replaced.end()?;
+    Ok(outcomes)
 }
 
 /// Sets this controller's data aside, so that its next start can only join a cluster. A database server is not touched.

@@ -17,12 +17,14 @@ use kine_rs::backend::{Endpoint, sqlite_has_data};
 use kine_rs::bbolt::etcd::{SnapshotReader, TrailerPolicy};
 use kine_rs::conversion::{self, ConversionError};
 use kine_rs::snapshot::{self, Restore as Options};
+use sha2::{Digest, Sha256};
 use worker::host::causes::with_causes;
 use worker::host::files::{self, Access, FileError};
 use worker::host::instance::{RuntimeConfigError, RuntimeLock};
 use worker::host::ownership::{Purpose, Share};
 use worker::host::paths::Paths;
 
+use super::named::{NamedFiles, Outcome};
 use super::origin::{self, Origin};
 use super::record::Restored;
 use super::unpack::{UnpackError, unpack};
@@ -242,6 +244,11 @@ impl<'a> Restore<'a> {
         Origin::read(&self.directory)
     }
 
+    /// The files that the archive's configuration names. An archive of an earlier release is taken to come from `data_dir`.
+    pub(crate) fn named_files(&self, data_dir: &Path) -> NamedFiles {
+        NamedFiles::in_archive(&self.directory, self.configuration.as_deref().unwrap_or_default(), data_dir)
+    }
+
     pub(super) fn paths(&self) -> &'a Paths {
         self.paths
     }
@@ -260,7 +267,13 @@ impl<'a> Restore<'a> {
     ///
     /// # Errors
     /// When the disk fails. The restore has to be repeated then.
-    pub fn complete(mut self) -> Result<(), RestoreError> {
+    pub fn complete(self) -> Result<(), RestoreError> {
+        self.complete_and_list()?.iter().for_each(|outcome| tracing::warn!("{outcome}"));
+        Ok(())
+    }
+
+    /// [`Restore::complete`] for a caller that reports what has become of the named files.
+    pub(crate) fn complete_and_list(mut self) -> Result<Vec<Outcome>, RestoreError> {
         let data_dir = &self.paths.data_dir;
         claim(self.paths)?;
         sync(data_dir)?;
@@ -275,13 +288,16 @@ impl<'a> Restore<'a> {
         }
         remove(&data_dir.join(KEYS))?;
         LEFTOVERS.iter().try_for_each(|name| remove(&data_dir.join(DATABASE).join(name)))?;
-        self.move_to_place()?;
+        let outcomes = self.move_to_place()?;
         sync(data_dir)?;
         remove(&self.directory)?;
-        Ok(sync(data_dir)?)
+        sync(data_dir)?;
+        Ok(outcomes)
     }
 
-    pub(super) fn move_to_place(&self) -> Result<(), FileError> {
+    pub(super) fn move_to_place(&self) -> Result<Vec<Outcome>, FileError> {
+        let named = self.named_files(&self.paths.data_dir);
+        rename_rival_bundles(&self.directory.join("images"), &self.paths.images_dir())?;
         for name in SHARED.iter().chain(&[KEYS, DATABASE]) {
             let from = self.directory.join(name);
             let to = self.paths.data_dir.join(name);
@@ -290,7 +306,7 @@ impl<'a> Restore<'a> {
                 move_into(&from, &to)?;
             }
         }
-        Ok(())
+        named.put_back(self.paths)
     }
 }
 
@@ -329,6 +345,33 @@ fn replace_files(files: impl Read, directory: &Path) -> Result<(), RestoreError>
         .chain(&[CONFIGURATION, origin::NAME])
         .try_for_each(|name| remove(&directory.join(name)))?;
     Ok(unpack(files, directory)?)
+}
+
+/// Gives each bundle of the archive another name if this machine has a different one under its name, which may be the only copy.
+fn rename_rival_bundles(unpacked: &Path, images: &Path) -> Result<(), FileError> {
+    let digest = |path: &Path| {
+        let mut hash = Sha256::new();
+        File::open(path)
+            .and_then(|mut file| io::copy(&mut file, &mut hash))
+            .map_err(FileError::on("read", path))?;
+        Ok::<_, FileError>(hex::encode(&hash.finalize()[..8]))
+    };
+    for entry in Vec::from_iter(fs::read_dir(unpacked).into_iter().flatten().flatten()) {
+        let own = images.join(entry.file_name());
+        if !own.is_file() {
+            continue;
+        }
+        let saved = digest(&entry.path())?;
+        if saved != digest(&own)? {
+            let name = format!("restored-{saved}-{}", entry.file_name().display());
+            tracing::warn!(
+                "{} differs from the bundle in the backup, which is restored as {name}",
+                own.display()
+            );
+            rename(&entry.path(), &unpacked.join(name))?;
+        }
+    }
+    Ok(())
 }
 
 fn mark_unconfirmed(directory: &Path) -> Result<(), FileError> {

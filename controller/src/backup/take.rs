@@ -5,7 +5,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use flate2::{Compression, write::GzEncoder};
@@ -19,6 +19,7 @@ use worker::host::files::FileError;
 use worker::host::paths::Paths;
 use worker::host::progress;
 
+use super::named::{self, NamedFiles};
 use super::{CHANGING, CONFIGURATION, ETCD_SNAPSHOT, KEYS, SHARED, origin};
 use crate::config::{Datastore, HostAddresses, K0sConfig};
 use crate::datastore::client::call::{CallError, current_revision};
@@ -31,8 +32,6 @@ const SECRET_MODE: u32 = 0o600;
 const CURRENT_WITHIN: Duration = Duration::from_secs(20);
 /// A snapshot ends with the SHA-256 of everything before.
 const DIGEST_BYTES: u64 = 32;
-/// Arguments that name a file which the component writes.
-const OUTPUT_ARGUMENTS: [&str; 2] = ["audit-log-path", "log-file"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -104,7 +103,7 @@ fn write_all_but(
             .map_err(BackupError::Datastore)?;
     }
     let taken = (time, snapshot.revision().unwrap_or_default());
-    pack(out, paths, configuration, |archive| {
+    let named = pack(out, paths, configuration, named::IN_ARCHIVE, |archive| {
         archive.add_snapshot(snapshot)?;
         for name in [KEYS].iter().chain(&SHARED).filter(|name| Some(**name) != left_out) {
             let directory = paths.data_dir.join(name);
@@ -115,31 +114,30 @@ fn write_all_but(
         tracing::info!("Backup step: k0s-config");
         Ok(())
     })?;
-    for (field, file) in files_left_out(configuration, &paths.data_dir) {
-        tracing::warn!(
-            "the archive lacks {}, which {field} names: keep a copy with the archive, and put it back before the restored cluster starts",
-            file.display()
-        );
+    for lack in named.lacks() {
+        tracing::warn!("{lack}");
     }
     Ok(taken)
 }
 
 /// Writes an archive of the files that change while the cluster runs. Blocks.
 pub(super) fn write_files(out: impl Write, paths: &Paths, configuration: &str) -> Result<(), BackupError> {
-    pack(out, paths, configuration, |archive| {
+    pack(out, paths, configuration, named::IN_FILES, |archive| {
         CHANGING
             .iter()
             .try_for_each(|name| archive.add_directory(&paths.data_dir.join(name), Path::new(name)))
     })
+    .map(drop)
 }
 
-/// Writes an archive of what `fill` adds, the configuration and the origin.
+/// Writes an archive of what `fill` adds, the configuration, the files that it names, and the origin.
 fn pack<W: Write>(
     out: W,
     paths: &Paths,
     configuration: &str,
+    directory_of_named: &str,
     fill: impl FnOnce(&mut Archive<W>) -> Result<(), BackupError>,
-) -> Result<(), BackupError> {
+) -> Result<NamedFiles, BackupError> {
     let problems = authorities::problems(&paths.pki_dir());
     if !problems.is_empty() {
         return Err(BackupError::Keys(problems));
@@ -148,17 +146,22 @@ fn pack<W: Write>(
         builder: Builder::new(GzEncoder::new(Closable(Some(out)), Compression::fast())),
         time: OffsetDateTime::now_utc().unix_timestamp().unsigned_abs(),
     };
-    let origin = fs::read_to_string(origin::file(paths)).ok();
-    let moved = after_move(configuration, paths);
-    let mut texts = origin
-        .as_deref()
-        .map(|text| (origin::NAME, text))
-        .into_iter()
-        .chain([(CONFIGURATION, moved.as_deref().unwrap_or(configuration))]);
+    let configuration = after_move(configuration, paths).unwrap_or_else(|| configuration.to_owned());
     let filled = fill(&mut archive).and_then(|()| {
-        texts.try_for_each(|(name, text)| {
-            archive.add(Path::new(name), SECRET_MODE, text.len() as u64, text.as_bytes())
-        })
+        // After the snapshot, so that they have every key which its Secrets need.
+        let named = NamedFiles::on_machine(&configuration, paths);
+        let mut small = Vec::from_iter(
+            named
+                .to_directory()
+                .into_iter()
+                .map(|(name, bytes)| (format!("{directory_of_named}/{name}"), bytes)),
+        );
+        small.extend(fs::read(origin::file(paths)).ok().map(|bytes| (origin::NAME.to_owned(), bytes)));
+        small.push((CONFIGURATION.to_owned(), configuration.into_bytes()));
+        for (name, bytes) in small {
+            archive.add(Path::new(&name), SECRET_MODE, bytes.len() as u64, &bytes[..])?;
+        }
+        Ok(named)
     });
     if filled.is_err() {
         // The drop writes the end of the archive, and a pipe's reader would take it for a whole one.
@@ -170,7 +173,8 @@ fn pack<W: Write>(
         .into_inner()
         .and_then(GzEncoder::finish)
         .and_then(|mut out| out.flush())
-        .map_err(BackupError::Write)
+        .map_err(BackupError::Write)?;
+    filled
 }
 
 /// The configuration with the storage to which the cluster has moved since it was read.
@@ -182,42 +186,6 @@ fn after_move(configuration: &str, paths: &Paths) -> Option<String> {
     }
     document["spec"]["storage"] = storage;
     Some(crate::config::to_yaml(document.as_object()?))
-}
-
-/// Existing files that the components' extra arguments name and the archive does not have, each with its field.
-fn files_left_out(configuration: &str, data_dir: &Path) -> Vec<(String, PathBuf)> {
-    let document: Value = serde_saphyr::from_str(configuration).unwrap_or_default();
-    let mut arguments = Vec::new();
-    for section in ["api", "controllerManager", "scheduler", "storage/etcd", "storage/kine"] {
-        let Some(component) = document.pointer(&format!("/spec/{section}")) else { continue };
-        let field = format!("spec.{}", section.replace('/', "."));
-        for (name, value) in component["extraArgs"].as_object().into_iter().flatten() {
-            arguments.extend(
-                value.as_str().map(|value| (format!("{field}.extraArgs.{name}"), name.as_str(), value)),
-            );
-        }
-        let mut name = "";
-        for word in component["rawArgs"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-            let mut value = word;
-            if let Some(flag) = word.strip_prefix("--") {
-                (name, value) = flag.split_once('=').unwrap_or((flag, ""));
-            }
-            arguments.push((format!("{field}.rawArgs"), name, value));
-        }
-    }
-    let is_archived = |file: &Path| {
-        let is_below = [KEYS].iter().chain(&SHARED).any(|name| file.starts_with(data_dir.join(name)));
-        is_below && file.components().all(|part| part != Component::ParentDir)
-    };
-    let mut left_out = Vec::new();
-    for (field, _, value) in arguments.into_iter().filter(|(_, name, _)| !OUTPUT_ARGUMENTS.contains(name)) {
-        // A value may be a list, as in `a.crt,a.key:example.com`. Components run in the data directory.
-        let files = value.split([',', ':']).map(|part| data_dir.join(part));
-        left_out.extend(
-            files.filter(|file| file.is_file() && !is_archived(file)).map(|file| (field.clone(), file)),
-        );
-    }
-    left_out
 }
 
 /// A snapshot that is compared with its digest while it is read.
@@ -347,33 +315,10 @@ fn existing<T>(result: io::Result<T>, path: &Path) -> Result<Option<T>, FileErro
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use worker::host::paths::PathChoices;
 
     use super::super::unpack::unpack;
     use super::*;
-
-    #[test]
-    fn files_of_extra_arguments_that_the_archive_lacks_are_found() {
-        let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        fs::create_dir(at("pki")).unwrap();
-        for name in ["enc.yaml", "pki/a.crt", "a.key", "audit.log", "scheduler.yaml"] {
-            fs::write(at(name), "").unwrap();
-        }
-        let extra = json!({
-            "audit-log-path": at("audit.log"),
-            "encryption-provider-config": at("enc.yaml"),
-            "tls-sni-cert-key": "pki/a.crt,a.key:example.com",
-            "v": "2",
-        });
-        let spec = json!({"api": {"extraArgs": extra}, "scheduler": {"rawArgs": ["--config", at("scheduler.yaml")]}});
-        let found = files_left_out(&json!({"spec": spec}).to_string(), dir.path());
-        assert_eq!(found[0].0, "spec.api.extraArgs.encryption-provider-config");
-        let files: Vec<PathBuf> = found.into_iter().map(|(_, file)| file).collect();
-        assert_eq!(files, ["enc.yaml", "a.key", "scheduler.yaml"].map(at));
-    }
 
     #[test]
     fn a_backup_that_failed_is_no_archive() {

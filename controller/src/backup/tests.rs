@@ -202,6 +202,24 @@ fn a_file_in_pki_that_the_archive_lacks_is_kept() {
 }
 
 #[test]
+fn a_different_bundle_of_the_same_name_stays_beside_that_of_the_archive() {
+    let machine = Machine::without_keys();
+    let images = machine.paths.images_dir();
+    fs::create_dir(&images).unwrap();
+    fs::write(images.join("a.tar"), "own").unwrap();
+    fs::write(images.join("b.tar"), "same").unwrap();
+    let bundles = [("images/a.tar", "saved"), ("images/b.tar", "same")];
+    let archive = changed(|files| files.extend(bundles.map(|(name, text)| (name.to_owned(), text.into()))));
+    restore(&archive, &machine).unwrap();
+    let mut names = Vec::from_iter(fs::read_dir(&images).unwrap().map(|entry| entry.unwrap().path()));
+    names.sort();
+    assert_eq!(
+        Vec::from_iter(names.iter().map(|file| fs::read_to_string(file).unwrap())),
+        ["own", "same", "saved"]
+    );
+}
+
+#[test]
 fn the_directory_of_an_interrupted_restore_does_not_let_the_next_one_delete_a_cluster() {
     for sign in ["datastore", "etcd/member/wal"] {
         let machine = Machine::with_keys();

@@ -20,6 +20,7 @@ use super::worker::STDIN;
 use super::{LogFlags, PathFlags};
 use crate::backup;
 use crate::backup::Destination;
+use crate::backup::named::Outcome;
 use crate::config::{document, release};
 use crate::datastore::skew::Evidence;
 use crate::plan::KUBE_APISERVER;
@@ -100,10 +101,15 @@ impl Restore {
                 tracing::warn!("the cluster ran k0s {}, and this is {}", origin.release, release::K0S);
             }
         }
-        next.extend(
-            self.paths.choices().data_dir.map(|_| format!(" --data-dir {}", paths.data_dir.display())),
-        );
-        next.extend(paths.bin_dir.iter().map(|dir| format!(" --bin-dir {}", dir.display())));
+        let given = self.paths.choices();
+        for (flag, path) in [
+            ("data-dir", given.data_dir.and(Some(&paths.data_dir))),
+            ("run-dir", given.run_dir.and(Some(&paths.run_dir))),
+            ("status-socket", given.status_socket.and(Some(&paths.status_socket))),
+            ("bin-dir", paths.bin_dir.as_ref()),
+        ] {
+            next.extend(path.map(|path| argument(flag, path)));
+        }
         restore.configuration.iter().for_each(|configuration| advise_on_backups(configuration));
         // A machine that keeps its own configuration needs that of the archive only on request.
         let is_wanted = configured.is_none() || self.config_out.is_some();
@@ -117,21 +123,33 @@ impl Restore {
                 let file = std::path::absolute(&file).context("cannot find the working directory")?;
                 save(&file, configuration)?;
                 if file.is_file() && configured.is_none() {
-                    next = format!("{next} --config {}", file.display());
+                    next += &argument("config", &file);
                 }
             }
         }
-        match &replaced {
+        let outcomes = match &replaced {
             Some(controller) => {
-                next.extend(self.target.config.map(|file| format!(" --config {}", file.display())));
+                next.extend(self.target.config.map(|file| argument("config", &file)));
                 next = controller.start_command().unwrap_or(next);
-                controller.replace(restore, configured)?;
+                controller.replace(restore, configured)?
             }
-            None => restore.complete()?,
+            None => restore.complete_and_list()?,
+        };
+        for outcome in outcomes {
+            match outcome {
+                Outcome::Created(_) => eprintln!("{outcome}"),
+                _ => tracing::warn!("{outcome}"),
+            }
         }
         eprintln!("restored the cluster to {}; start it with: {next}", paths.data_dir.display());
         Ok(())
     }
+}
+
+/// A flag with its value and a leading blank, as a shell needs it.
+fn argument(flag: &str, path: &Path) -> String {
+    let text = path.to_string_lossy();
+    format!(" --{flag} {}", shlex::try_quote(&text).expect("a path has no null byte"))
 }
 
 /// The reason why the kube-apiserver of `paths` must not run on the restored data.
@@ -144,14 +162,10 @@ pub fn skew(restore: &backup::Restore<'_>, paths: &Paths) -> anyhow::Result<Opti
 
 fn advise_on_backups(configuration: &[u8]) {
     let documents = document::parse_all(configuration).unwrap_or_default();
-    let Some(backup) = documents.first().and_then(|root| root.pointer("/spec/backup")) else { return };
-    eprintln!(
-        "unless this is a trial, run `k0s backup adopt` after the start, so that the cluster goes on with its backups"
-    );
-    for field in ["caFile", "credentialsFile"] {
-        if let Some(file) = backup["s3"][field].as_str().filter(|file| !Path::new(file).exists()) {
-            tracing::warn!("spec.backup.s3.{field} is {file}, which this machine lacks");
-        }
+    if documents.first().is_some_and(|root| root.pointer("/spec/backup").is_some()) {
+        eprintln!(
+            "unless this is a trial, run `k0s backup adopt` after the start, so that the cluster goes on with its backups"
+        );
     }
 }
 

@@ -9,7 +9,6 @@ use anyhow::{Context, bail};
 use clap::{ArgGroup, Args};
 use worker::host::executables::{LAUNCHED_FROM, SearchPath};
 use worker::host::logs;
-use worker::host::paths::{PathChoices, Paths};
 
 use super::restore::source::BackupSource;
 use super::target::{ChoiceFlags, PointFlags, TargetFlags};
@@ -26,7 +25,8 @@ const EXAMPLES: &str = "Examples:
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, group = ArgGroup::new("of_copy").multiple(true).requires("from")
-    .args(["at", "at_revision", "archive", "series", "config", "identity", "controllers"]))]
+    .args(["at", "at_revision", "archive", "series", "config", "identity", "controllers", "allow_unencrypted",
+        "s3_endpoint", "s3_region", "s3_ca_file", "s3_credentials_file", "s3_path_style", "s3_use_metadata_service"]))]
 pub struct Sandbox {
     #[command(flatten)]
     paths: PathFlags,
@@ -71,15 +71,16 @@ impl Sandbox {
             return self.keep(sandbox::Sandbox::start_new(&search)?, &server, started);
         };
         let directory = scratch::directory()?;
-        let choices = PathChoices { data_dir: Some(directory.path().join("data")), ..PathChoices::default() };
-        let paths = Paths::resolve(choices, false)?;
+        let paths = directory.paths()?;
         let source =
             BackupSource { name: Some(from), point: &self.point, choice: &self.choice, target: &self.target };
         let (restored, _) = source.prepare(Destination::Vacant(&paths), self.paths.clone().choices())?;
         if let Some(reason) = restore::skew(&restored, &own)? {
             bail!("this k0s cannot open the backup: {reason}");
         }
-        let mut sandbox = sandbox::Sandbox::of(RestoredCopy::open(&restored, &own.data_dir)?.serve(&server)?);
+        let named = restored.named_files(&own.data_dir);
+        named.lacks().iter().for_each(|lack| tracing::warn!("{lack}"));
+        let mut sandbox = sandbox::Sandbox::of(RestoredCopy::open(&restored, &named)?.serve(&server)?);
         if self.controllers {
             sandbox.start_controllers(&search)?;
         }

@@ -45,7 +45,7 @@ pub const CA_CERTIFICATE: &str = "client-ca-file";
 pub const CA_KEY: &str = "ca.key";
 pub const ACCOUNTS_KEY: &str = "service-account-signing-key-file";
 
-/// What the store of a server has.
+/// The kind of data in a server's store.
 #[derive(Clone, Copy)]
 pub enum Content<'a> {
     /// Data of a real cluster. The server must not connect to anything that this data names.

@@ -10,6 +10,7 @@ use super::copy::RestoredCopy;
 use super::names::Name;
 use super::served::Kind;
 use crate::backup::Restore;
+use crate::backup::named::{NamedFiles, NeededBy};
 use crate::datastore::client::Client;
 use crate::kubernetes::reconcile::api;
 
@@ -28,9 +29,8 @@ pub struct Census {
 }
 
 impl Census {
-    /// `data_dir` is the directory that the paths in the configuration are about.
-    pub fn of(restore: &Restore<'_>, program: &Path, data_dir: &Path) -> anyhow::Result<Census> {
-        let copy = RestoredCopy::open(restore, data_dir)?;
+    pub fn of(restore: &Restore<'_>, named: &NamedFiles, program: &Path) -> anyhow::Result<Census> {
+        let copy = RestoredCopy::open(restore, named)?;
         let store = &copy.store;
         let stored = store.runtime.block_on(count(&store.values))?;
         let encrypted = store
@@ -38,11 +38,23 @@ impl Census {
             .block_on(count_where(&store.values, "secrets", |value| value.starts_with(b"k8s:enc:")))?;
         let server = copy.serve(program)?;
         let mut census = Census::default();
+        census.add_files(named);
         for (resource, count) in stored {
             server.store.runtime.block_on(census.add(&server, resource, count))?;
         }
         census.decrypted = encrypted.min(census.objects.get("secrets").copied().unwrap_or(0));
         Ok(census)
+    }
+
+    /// A lacking file is a fault if the control plane does not start without it.
+    fn add_files(&mut self, named: &NamedFiles) {
+        for lack in named.lacks() {
+            let list = if lack.needed_by == NeededBy::K0s { &mut self.notes } else { &mut self.faults };
+            list.push(lack.to_string());
+        }
+        self.notes.extend(named.left_to_operator().iter().map(|path| {
+            format!("{} is saved, and a restore prints the command that puts it in place", path.display())
+        }));
     }
 
     async fn add(&mut self, server: &ApiServer, resource: String, stored: usize) -> anyhow::Result<()> {

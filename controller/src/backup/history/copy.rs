@@ -1,10 +1,14 @@
 //! Serves a restored backup through an isolated API server, for a drill or a sandbox. Blocks.
+//!
+//! Invariant: the server gets its keys and settings from the backup alone, and no file or KMS plugin of this machine.
 
 use std::path::Path;
 
 use anyhow::Context;
+use worker::host::files::{self, Access};
 
 use super::api_server::{ApiServer, Content, Store};
+use crate::backup::named::NamedFiles;
 use crate::backup::{KEYS, Restore};
 use crate::config::{self, HostAddresses, Overrides, StorageType};
 use crate::datastore::secrets::{KEYRING, Keyring, Seals};
@@ -20,14 +24,18 @@ pub struct RestoredCopy {
 }
 
 impl RestoredCopy {
-    /// `data_dir` is the directory that the paths in the configuration are about.
-    pub fn open(restore: &Restore<'_>, data_dir: &Path) -> anyhow::Result<RestoredCopy> {
+    pub fn open(restore: &Restore<'_>, named: &NamedFiles) -> anyhow::Result<RestoredCopy> {
         let store = Store::open(Some(restore.database()))?;
         let keyring = match store.runtime.block_on(store.values.get(KEYRING))? {
             Some(sealed) => Seals::of(&restore.directory().join(KEYS))?.open(&sealed.value)?.0,
             None => Keyring::default(),
         };
-        let mut arguments = arguments(restore, data_dir)?;
+        let mut arguments = arguments(restore)?;
+        if let Some(keys) = named.encryption_without_kms() {
+            let file = restore.directory().join(OWN_KEYS);
+            files::replace(&file, keys.as_bytes(), Access::new(0o600))?;
+            arguments.push(format!("--{OWN_KEYS}={}", file.display()));
+        }
         let prefix = store.runtime.block_on(store.values.get(PREFIX))?;
         arguments
             .extend(prefix.map(|pair| format!("--etcd-prefix={}", String::from_utf8_lossy(&pair.value))));
@@ -40,17 +48,15 @@ impl RestoredCopy {
 }
 
 /// The settings of the cluster's API server that decide what it can read.
-fn arguments(restore: &Restore<'_>, data_dir: &Path) -> anyhow::Result<Vec<String>> {
+fn arguments(restore: &Restore<'_>) -> anyhow::Result<Vec<String>> {
     let Some(text) = &restore.configuration else { return Ok(Vec::new()) };
-    let overrides = Overrides { storage: None, default_storage: StorageType::Etcd, data_dir };
+    let overrides =
+        Overrides { storage: None, default_storage: StorageType::Etcd, data_dir: restore.directory() };
     let spec = config::LoadedConfig::parse(text, &overrides, &HostAddresses::detect()?)
         .context("this k0s refuses the restored configuration")?
         .config
         .spec;
     let given = |name: &str| spec.api.extra_args.get(name).cloned();
-    let own_keys = given(OWN_KEYS).map(|file| {
-        restore.directory().join(Path::new(&file).strip_prefix(data_dir).unwrap_or(file.as_ref()))
-    });
     let all = [
         (
             "feature-gates",
@@ -58,7 +64,6 @@ fn arguments(restore: &Restore<'_>, data_dir: &Path) -> anyhow::Result<Vec<Strin
         ),
         ("service-cluster-ip-range", Some(plan::joined(&spec.service_cidrs()))),
         ("runtime-config", given("runtime-config")),
-        (OWN_KEYS, own_keys.map(|file| file.display().to_string())),
     ];
     Ok(all.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?))).collect())
 }

@@ -8,6 +8,7 @@ use std::sync::{Mutex, Once};
 
 use anyhow::Context;
 use tempfile::TempDir;
+use worker::host::paths::{PathChoices, Paths};
 
 use crate::os::signals::Signals;
 
@@ -28,6 +29,12 @@ pub struct Scratch {
 impl Scratch {
     pub fn path(&self) -> &Path {
         self.directory.path()
+    }
+
+    /// A data directory and a run directory in it, for the restore of a copy.
+    pub fn paths(&self) -> anyhow::Result<Paths> {
+        let choices = PathChoices { data_dir: Some(self.path().join("data")), ..PathChoices::default() };
+        Ok(Paths::resolve(choices, false)?)
     }
 }
 

@@ -17,7 +17,7 @@ const LATER: &str = "/registry/configmaps/default/later";
 fn try_replace(archive: &[u8], paths: &Paths, configured: Option<&Datastore>) -> Result<(), String> {
     let attempt = || {
         let restore = Restore::of_archive(archive, Destination::Occupied(paths))?;
-        replace(restore, configured.cloned(), &tokio::runtime::Runtime::new().unwrap())
+        replace(restore, configured.cloned(), &tokio::runtime::Runtime::new().unwrap()).map(drop)
     };
     tokio::task::block_in_place(attempt).map_err(|error| with_causes(&error).to_string())
 }

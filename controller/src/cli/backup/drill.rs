@@ -7,7 +7,6 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use serde_json::json;
 use worker::host::executables::SearchPath;
-use worker::host::paths::{PathChoices, Paths};
 
 use super::inspect::{AgeFlag, Named};
 use crate::backup::catalog::Detail;
@@ -46,17 +45,14 @@ impl Drill {
         let (lineage, chain) =
             catalog.route(self.point.point()?, self.choice.choice()).context("cannot use the target")?;
         let directory = scratch::directory()?;
-        let paths = Paths::resolve(
-            PathChoices { data_dir: Some(directory.path().join("data")), ..PathChoices::default() },
-            false,
-        )?;
+        let paths = directory.paths()?;
         let (restored, (time, revision)) =
             backup::fetch(&reader, lineage, &chain, backup::Destination::Vacant(&paths))?;
         if let Some(reason) = restore::skew(&restored, &located.paths)? {
             bail!("this k0s could not run the restored cluster: {reason}");
         }
         let restore_seconds = begun.elapsed().as_secs_f64();
-        let mut census = Census::of(&restored, &server, &located.paths.data_dir)?;
+        let mut census = Census::of(&restored, &restored.named_files(&located.paths.data_dir), &server)?;
         census.faults.extend(self.age.fault(time));
         let seconds = begun.elapsed().as_secs_f64();
         let objects = census.objects.values().sum::<usize>();

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use worker::host::paths::{self, PathChoices, Paths};
 
+use crate::backup::named::Outcome;
 use crate::backup::{self, replaced};
 use crate::cli::instance;
 use crate::config::{self, Datastore, HostAddresses, Overrides, Source, StorageType};
@@ -72,9 +73,13 @@ impl Controller {
         self.of_service.as_ref().map(|_| "k0s start".to_owned())
     }
 
-    pub fn replace(&self, restore: backup::Restore<'_>, configured: Option<Datastore>) -> anyhow::Result<()> {
+    pub fn replace(
+        &self,
+        restore: backup::Restore<'_>,
+        configured: Option<Datastore>,
+    ) -> anyhow::Result<Vec<Outcome>> {
         let release = restore.origin().map(|origin| origin.release);
-        backup::replace(restore, configured, &crate::cli::runtime()?)?;
+        let outcomes = backup::replace(restore, configured, &crate::cli::runtime()?)?;
         self.name_kept_data()?;
         eprintln!(
             "if the cluster has other controllers, run `k0s restore --rejoin` on each before it starts; otherwise they continue with the \
@@ -88,7 +93,7 @@ impl Controller {
                 "the backup is from before the last upgrade: to run {from} again, run `k0s upgrade --rollback` before the start"
             );
         }
-        Ok(())
+        Ok(outcomes)
     }
 
     pub fn prepare_to_rejoin(&self) -> anyhow::Result<()> {

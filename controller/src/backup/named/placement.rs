@@ -1,0 +1,207 @@
+//! Puts the named files of an archive back, and gives them to the users of the components at the next start.
+//!
+//! Invariant: an archive is untrusted, so a file is created only where nothing is, and only below `/etc/k0s` or the data directory. In
+//! every other case its copy goes to `<data>/db/restored-files`, and the operator decides.
+
+use std::fmt;
+use std::fs;
+use std::io;
+use std::os::unix::fs::lchown;
+use std::path::{Component, Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use worker::host::causes::with_causes;
+use worker::host::files::{self, Access, FileError};
+use worker::host::paths::Paths;
+
+use super::{Content, FileState, Lack, NamedFile, NamedFiles, NeededBy, read};
+use crate::backup::restore::{PRIVATE, make_database_dir};
+use crate::os::accounts::{Account, Accounts};
+
+const CONFIG_DIR: &str = "/etc/k0s";
+/// In the directory of the database. Only a reset deletes it.
+const KEPT: &str = "restored-files";
+/// In that directory: a list of [`Private`].
+const OWNERS: &str = "owners.json";
+const SECRET_MODE: u32 = 0o600;
+const PUBLIC_MODE: u32 = 0o644;
+
+/// What a restore has done about a file that this machine did not have in the same form.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Created(PathBuf),
+    /// The machine's own file stays.
+    Differs {
+        path: PathBuf,
+        copy: PathBuf,
+    },
+    /// The file was not created, for this reason.
+    Kept {
+        path: PathBuf,
+        copy: PathBuf,
+        mode: u32,
+        reason: String,
+    },
+    Lacking(Lack),
+}
+
+/// A restored file that only its owner can read. The system users may not exist before `k0s install`.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Private {
+    path: PathBuf,
+    needed_by: NeededBy,
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Outcome::Created(path) => write!(f, "restored {}, which the configuration names", quoted(path)),
+            Outcome::Differs { path, copy } => write!(
+                f,
+                "{} differs from the file in the backup, and was not replaced: compare it with {} before the start",
+                quoted(path),
+                quoted(copy)
+            ),
+            Outcome::Kept { path, copy, mode, reason } => write!(
+                f,
+                "the configuration names {path}, which was not restored: {reason}. To put it in place, run `install -D -m {mode:o} {} {path}`",
+                quoted(copy),
+                path = quoted(path)
+            ),
+            Outcome::Lacking(lack) => {
+                write!(f, "{lack}; make sure that this machine has it before the start")
+            }
+        }
+    }
+}
+
+/// For a shell. The name comes from the archive.
+fn quoted(path: &Path) -> String {
+    let text = path.to_string_lossy().replace(char::is_control, "?");
+    shlex::try_quote(&text).expect("it has no control characters").into_owned()
+}
+
+impl NamedFiles {
+    /// The saved files that a restore into the same data directory leaves to the operator.
+    pub fn left_to_operator(&self) -> Vec<PathBuf> {
+        let saved = self.files.iter().filter(|file| matches!(file.state, FileState::Read(_)));
+        let paths = saved.map(|file| self.data_dir.join(&file.reference.path));
+        paths.filter(|path| base_of(path, [Path::new(CONFIG_DIR), &self.data_dir]).is_none()).collect()
+    }
+
+    /// Call it when the archive's directories are in place. It can be repeated.
+    pub(in crate::backup) fn put_back(&self, paths: &Paths) -> Result<Vec<Outcome>, FileError> {
+        self.put_below(Path::new(CONFIG_DIR), paths)
+    }
+
+    pub(super) fn put_below(&self, config_dir: &Path, paths: &Paths) -> Result<Vec<Outcome>, FileError> {
+        let mut outcomes = Vec::from_iter(self.lacks().into_iter().map(Outcome::Lacking));
+        for NamedFile { reference, state } in &self.files {
+            let FileState::Read(content) = state else { continue };
+            let path = paths.data_dir.join(&reference.path);
+            if path.symlink_metadata().is_ok() {
+                if !read(&path).is_ok_and(|own| own.bytes == content.bytes) {
+                    outcomes.push(Outcome::Differs { copy: keep(&path, content, paths)?, path });
+                }
+                continue;
+            }
+            if !content.is_public && reference.needed_by != NeededBy::K0s {
+                note_owner(Private { path: path.clone(), needed_by: reference.needed_by }, paths)?;
+            }
+            let mode = if content.is_public { PUBLIC_MODE } else { SECRET_MODE };
+            outcomes.push(match create(&path, &content.bytes, mode, [config_dir, &paths.data_dir]) {
+                Ok(()) => Outcome::Created(path),
+                Err(reason) => Outcome::Kept { copy: keep(&path, content, paths)?, path, mode, reason },
+            });
+        }
+        Ok(outcomes)
+    }
+}
+
+/// The one of `bases` that a path is below, by its name alone.
+fn base_of<'a>(path: &Path, bases: [&'a Path; 2]) -> Option<&'a Path> {
+    let is_below = |rest: &Path| rest.components().all(|part| matches!(part, Component::Normal(_)));
+    bases.into_iter().find(|base| path != *base && path.strip_prefix(base).is_ok_and(is_below))
+}
+
+/// Fails with the reason why the file was not created.
+fn create(path: &Path, bytes: &[u8], mode: u32, bases: [&Path; 2]) -> Result<(), String> {
+    let base = base_of(path, bases).ok_or_else(|| {
+        format!("a restore creates files only in {} and in the data directory", bases[0].display())
+    })?;
+    // A pod can make links in the data directory.
+    if let Some(link) = path.ancestors().take_while(|part| *part != base).find(|part| part.is_symlink()) {
+        return Err(format!("{} is a link, and a restore does not follow links", quoted(link)));
+    }
+    let directory = atomic_file::directory_of(path);
+    fs::create_dir_all(directory)
+        .map_err(FileError::on("create directory", directory))
+        .and_then(|()| files::replace(path, bytes, Access::new(mode)))
+        .map_err(|error| with_causes(&error))
+}
+
+/// The name of the copy has a digest of its content, so that it replaces no other file.
+fn keep(path: &Path, content: &Content, paths: &Paths) -> Result<PathBuf, FileError> {
+    let digest = hex::encode(&Sha256::digest(&content.bytes)[..8]);
+    let name = path.file_name().unwrap_or_default().display();
+    let copy = make_directory(paths)?.join(format!("{digest}-{name}"));
+    files::replace(&copy, &content.bytes, Access::new(SECRET_MODE))?;
+    Ok(copy)
+}
+
+fn make_directory(paths: &Paths) -> Result<PathBuf, FileError> {
+    make_database_dir(paths)?;
+    let directory = paths.database_dir().join(KEPT);
+    files::ensure_directory(&directory, PRIVATE)?;
+    Ok(directory)
+}
+
+fn note_owner(file: Private, paths: &Paths) -> Result<(), FileError> {
+    let list = make_directory(paths)?.join(OWNERS);
+    let mut noted = read_owners(&list)?;
+    noted.retain(|other| other.path != file.path);
+    noted.push(file);
+    write_owners(&list, &noted)
+}
+
+fn read_owners(list: &Path) -> Result<Vec<Private>, FileError> {
+    match fs::read(list) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        text => text.and_then(|text| Ok(serde_json::from_slice(&text)?)).map_err(FileError::on("read", list)),
+    }
+}
+
+fn write_owners(list: &Path, noted: &[Private]) -> Result<(), FileError> {
+    let text = serde_json::to_vec(noted).map_err(|error| FileError::on("write", list)(error.into()))?;
+    files::replace(list, &text, Access::new(SECRET_MODE))
+}
+
+/// Gives each private file of a restore to the system user of its component, once, as soon as both exist. Blocks.
+pub fn give_to_components(paths: &Paths, accounts: &Accounts) {
+    let uid_of = |needed_by| {
+        let account =
+            if needed_by == NeededBy::Scheduler { Account::KubeScheduler } else { Account::KubeApiserver };
+        accounts.user(account).map(|user| user.uid)
+    };
+    if let Err(error) = give(paths, uid_of) {
+        tracing::warn!("a component may be unable to read a restored file: {}", with_causes(&error));
+    }
+}
+
+pub(super) fn give(paths: &Paths, uid_of: impl Fn(NeededBy) -> Option<u32>) -> Result<(), FileError> {
+    let list = paths.database_dir().join(KEPT).join(OWNERS);
+    let noted = read_owners(&list)?;
+    let count = noted.len();
+    let mut waiting = Vec::new();
+    for file in noted {
+        let is_file = file.path.symlink_metadata().is_ok_and(|found| found.is_file());
+        match uid_of(file.needed_by).filter(|_| is_file) {
+            Some(uid) => lchown(&file.path, Some(uid), None)
+                .map_err(FileError::on("change the owner of", &file.path))?,
+            None => waiting.push(file),
+        }
+    }
+    if waiting.len() < count { write_owners(&list, &waiting) } else { Ok(()) }
+}

@@ -1,0 +1,58 @@
+//! Recognises the end of a Plan, after which the archiver takes an archive.
+//!
+//! A change of the release takes one in the middle of the Plan, and a restore should not return to that moment. The archiver compares
+//! the Plan with its record instead of waiting for a message, so no end is missed while the controllers restart.
+
+use std::io;
+
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use super::names::checksum;
+use crate::datastore::client::Client;
+use crate::kubernetes::resources::plan::{ATTEMPT, NAME, State};
+use crate::operation::move_record::PREFIX;
+
+/// A digest of the Plan's end. It is empty if there is no Plan, if it runs, or if it is stored encrypted.
+pub async fn read(datastore: &Client) -> io::Result<String> {
+    let prefix = datastore.get(PREFIX).await?;
+    let prefix = prefix.as_ref().map_or("/registry".into(), |pair| String::from_utf8_lossy(&pair.value));
+    let key = format!("{}/autopilot.k0sproject.io/plans/{NAME}", prefix.trim_end_matches('/'));
+    let plan = datastore.get(&key).await?.and_then(|pair| serde_json::from_slice(&pair.value).ok());
+    Ok(plan.as_ref().and_then(digest).unwrap_or_default())
+}
+
+/// A Plan that is tried again and fails in the same way has the same digest, so that its archives do not displace the scheduled ones.
+fn digest(plan: &Value) -> Option<String> {
+    let end = match serde_json::from_value(plan["status"]["state"].clone()).ok()? {
+        State::Completed => json!([plan["metadata"]["uid"], plan["metadata"]["annotations"][ATTEMPT]]),
+        state if state.is_final() => json!([plan["spec"]["commands"], state]),
+        _ => return None,
+    };
+    Some(checksum(&Sha256::digest(end.to_string())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_end_is_new_except_a_repeated_failure() {
+        let end = |attempt: &str, version: &str, state: &str| {
+            digest(&json!({
+                "metadata": {"annotations": {ATTEMPT: attempt}},
+                "spec": {"commands": [{"k0supdate": {"version": version}}]},
+                "status": {"state": state},
+            }))
+        };
+        assert_eq!([end("1", "v2", "SchedulableWait"), digest(&json!({}))], [None, None]);
+        assert_eq!(end("1", "v2", "ApplyFailed"), end("2", "v2", "ApplyFailed"));
+        let ends = [
+            end("1", "v2", "ApplyFailed"),
+            end("2", "v3", "ApplyFailed"),
+            end("3", "v3", "Completed"),
+            end("4", "v3", "Completed"),
+        ];
+        assert_eq!(std::collections::BTreeSet::from(ends.map(Option::unwrap)).len(), 4);
+    }
+}
