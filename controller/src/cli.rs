@@ -35,6 +35,7 @@ mod token;
 mod upgrade;
 mod usage;
 mod version;
+mod witness;
 mod worker;
 
 use std::ffi::OsString;
@@ -46,7 +47,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::error::ErrorKind;
 use clap::{
-    ArgAction, Args, Command as ClapCommand, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum,
+    ArgAction, ArgMatches, Args, Command as ClapCommand, CommandFactory, FromArgMatches, Parser, Subcommand,
+    ValueEnum,
 };
 use tracing::Level;
 
@@ -279,10 +281,11 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
     }
     let arguments = usage::without_empty(&MAY_BE_EMPTY, arguments);
     let mut command = usage::as_upstream(Cli::command());
-    let cli = match parse(&mut command, &arguments) {
-        Ok(cli) => cli,
+    let (cli, matches) = match parse(&mut command, &arguments) {
+        Ok(parsed) => parsed,
         Err(error) => return help_or_error(&error, &command, &arguments),
     };
+    witness::check(&matches)?;
     match cli.command {
         Command::Controller(controller) => controller.run(started),
         Command::Worker(worker) => worker.run(started),
@@ -320,8 +323,9 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
     }
 }
 
-fn parse(command: &mut ClapCommand, arguments: &[OsString]) -> Result<Cli, clap::Error> {
-    Cli::from_arg_matches(&command.try_get_matches_from_mut(arguments)?)
+fn parse(command: &mut ClapCommand, arguments: &[OsString]) -> Result<(Cli, ArgMatches), clap::Error> {
+    let matches = command.try_get_matches_from_mut(arguments)?;
+    Ok((Cli::from_arg_matches(&matches)?, matches))
 }
 
 /// Requested help is output; anything else is an error without the usage text, as in upstream.
@@ -400,9 +404,11 @@ mod tests {
         let mut command = usage::as_upstream(Cli::command());
         let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
         let arguments = usage::without_empty(&MAY_BE_EMPTY, usage::command_first(arguments));
-        parse(&mut command, &arguments).map_err(|error| match help_or_error(&error, &command, &arguments) {
-            Ok(()) => "help".to_owned(),
-            Err(error) => error.to_string(),
+        parse(&mut command, &arguments).map(|(cli, _)| cli).map_err(|error| {
+            match help_or_error(&error, &command, &arguments) {
+                Ok(()) => "help".to_owned(),
+                Err(error) => error.to_string(),
+            }
         })
     }
 
@@ -524,6 +530,16 @@ mod tests {
             assert!(shown.contains("data_dir: Some(\"a\")"), "{line}: {shown}");
             assert!(shown.contains("out: Some(Json)") || shown.contains("verbose: true"), "{line}: {shown}");
         }
+    }
+
+    #[test]
+    fn a_sandbox_takes_the_flags_of_a_backup_only_with_a_backup() {
+        for flag in ["--s3-endpoint=a", "--s3-path-style", "--s3-use-metadata-service", "--allow-unencrypted"]
+        {
+            assert!(parsed(&format!("k0s sandbox {flag}")).unwrap_err().contains("from"), "{flag}");
+            parsed(&format!("k0s sandbox --from a {flag}")).unwrap();
+        }
+        parsed("k0s sandbox").unwrap();
     }
 
     #[test]

@@ -26,6 +26,7 @@ pub(crate) mod parts;
 mod prepare;
 mod status;
 mod tasks;
+pub(crate) mod witness_note;
 pub mod worker;
 
 use std::convert::Infallible;

@@ -16,6 +16,7 @@ use time::OffsetDateTime;
 use time::macros::format_description;
 use worker::host::files::{self, Access, Owner};
 
+use super::witness::Witness;
 use super::worker::STDIN;
 use super::{LogFlags, PathFlags, instance, status};
 use crate::backup::{self, BackupError};
@@ -71,10 +72,12 @@ impl Backup {
             directory.display()
         );
         let located = instance::locate(self.paths.choices())?;
-        let worker::status::Status { role, datastore, .. } = status::of(&located)?;
-        if datastore.and_then(|datastore| datastore.role).as_deref() == Some("witness") {
+        let worker::status::Status { role, .. } = status::of(&located)?;
+        if let Some(witness) = Witness::of(&located) {
             tracing::warn!(
-                "this is a witness: its backup has all objects and keys, but not the configuration and manifests of the controllers"
+                "this is a witness: its backup has all objects and keys, but not the configuration and manifests of the controllers; for \
+                 a complete backup, run this command on {}",
+                witness.controllers()
             );
         }
         ensure!(role == "controller", "backup command must be run on the controller node, have `{role}`");

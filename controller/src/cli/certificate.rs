@@ -15,8 +15,11 @@ use worker::host::paths::Paths;
 use self::report::{Kind, Report};
 use super::instance::{self, Located};
 use super::status::{self, Format};
+use super::witness::Witness;
 use super::{LogFlags, PathFlags, print};
+use crate::backup::record::BackupRecord;
 use crate::config::{ClusterSpec, Source, release};
+use crate::datastore::client::Client;
 use crate::kubernetes::api_client;
 use crate::operation::rotation_record::{Phase, RotationRecord, RotationStore};
 
@@ -66,6 +69,8 @@ struct Controller {
     paths: Paths,
     spec: ClusterSpec,
     store: RotationStore,
+    /// The cluster takes scheduled backups.
+    has_backups: bool,
 }
 
 impl Certificate {
@@ -114,7 +119,13 @@ impl Controller {
         );
         let paths = located.paths.clone();
         let spec = located.config(&Source::Default)?.spec;
-        super::runtime()?.block_on(work(&Controller { store: RotationStore::of(&paths, &spec), paths, spec }))
+        super::runtime()?.block_on(async {
+            // The configuration of a witness may lack the controllers' spec.backup.
+            let has_backups = spec.backup.is_some()
+                || Witness::of(located).is_some()
+                    && !BackupRecord::read(&Client::of(&paths.datastore_socket())?).await?.series.is_empty();
+            work(&Controller { store: RotationStore::of(&paths, &spec), paths, spec, has_backups }).await
+        })
     }
 
     fn client(&self) -> anyhow::Result<kube::Client> {

@@ -13,7 +13,7 @@ use worker::preflight::{self, Roles, Scope};
 
 use super::controller::{Controller, refuse};
 use super::feature_gates::FeatureGates;
-use super::{LogFlags, PathFlags, kubectl, usage};
+use super::{LogFlags, PathFlags, kubectl, usage, witness};
 use crate::config::{self, HostAddresses, ShowImages};
 use crate::datastore::existing;
 use crate::machine::service::{self, Role, Service};
@@ -110,7 +110,7 @@ fn validate(config: &Path, paths: PathFlags) -> anyhow::Result<()> {
         false => warnings.extend(check::machine::missing_addresses(&options)),
     }
     warnings.extend(check::surroundings::warnings(&options));
-    let roles = Roles { controller: true, worker: options.worker.is_some() };
+    let roles = Roles { controller: !options.is_witness, worker: options.worker.is_some() };
     let findings = preflight::examine(roles, &options.paths.data_dir, Scope::Start);
     warnings.extend(
         findings
@@ -150,6 +150,7 @@ fn controller_with(config: &Path, given: PathFlags) -> anyhow::Result<Controller
         let is_on = installed.iter().any(|word| word == switch || *word == format!("{switch}=true"));
         words.extend(is_on.then(|| switch.into()));
     }
+    words.extend(witness::is_in(&installed).then(|| "--witness".into()));
     for (flag, path) in
         [("--config", Some(config.to_owned())), ("--data-dir", given.data_dir), ("--run-dir", given.run_dir)]
     {

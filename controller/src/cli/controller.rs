@@ -237,6 +237,18 @@ impl Controller {
         if self.k0s_cloud_provider_port.is_some() {
             warn("--k0s-cloud-provider-port has no effect: the cloud provider listens on no port");
         }
+        let of_control_plane = [
+            ("--api-server-stop-timeout", self.api_server_stop_timeout.is_some()),
+            ("--enable-dynamic-config", self.enable_dynamic_config),
+            ("--enable-k0s-cloud-provider", self.enable_k0s_cloud_provider),
+            ("--kube-controller-manager-extra-args", !self.kube_controller_manager_extra_args.is_empty()),
+            ("--strict-node-names", self.strict_node_names),
+        ];
+        for (flag, _) in of_control_plane.iter().filter(|(_, is_given)| self.witness && *is_given) {
+            warn(&format!(
+                "{flag} has no effect on a witness, which runs no control plane: give it to the controllers"
+            ));
+        }
     }
 
     /// `None` if this machine runs no pods.
@@ -331,6 +343,17 @@ mod tests {
     struct Line {
         #[command(flatten)]
         controller: Controller,
+    }
+
+    #[test]
+    fn a_witness_names_the_flags_that_only_a_control_plane_uses() {
+        for (flags, count) in
+            [(&["k0s", "--strict-node-names"][..], 0), (&["k0s", "--strict-node-names", "--witness"], 1)]
+        {
+            let warnings = std::cell::Cell::new(0);
+            Line::parse_from(flags).controller.warn_of_flags(|_| warnings.set(warnings.get() + 1));
+            assert_eq!(warnings.get(), count);
+        }
     }
 
     #[test]

@@ -96,7 +96,10 @@ impl Install {
         let service = Service::installable(&definition, self.force)?;
         check_start(&definition, controller.as_ref(), node)?;
         let paths = controller.as_ref().map(|options| &options.paths).or(node.map(|node| &node.paths));
-        if let Some(doubt) = paths.and_then(|paths| check::machine::doubts(paths, controller.is_some())) {
+        let has_control_plane = controller.as_ref().is_some_and(|options| !options.is_witness);
+        // A witness without pods runs no other program.
+        let paths = paths.filter(|_| has_control_plane || node.is_some());
+        if let Some(doubt) = paths.and_then(|paths| check::machine::doubts(paths, has_control_plane)) {
             tracing::warn!("the service will not start as things are: {doubt}");
         }
 
@@ -150,7 +153,8 @@ fn check_start(
     problems.extend(node.and_then(|node| runtime.block_on(check::programs::of_worker(node))));
     let ignore = service::value(&definition.arguments, "ignore-pre-flight-checks")
         .is_some_and(|value| usage::parse_bool(&value) == Ok(true));
-    let roles = Roles { controller: controller.is_some(), worker: node.is_some() };
+    let roles =
+        Roles { controller: controller.is_some_and(|options| !options.is_witness), worker: node.is_some() };
     // Scripts take any output for a failure, and the service logs these warnings at its start.
     let examined = preflight::examine(roles, &paths.data_dir, preflight::Scope::Start);
     if std::io::stderr().is_terminal() || examined.iter().any(preflight::Finding::is_failure) {

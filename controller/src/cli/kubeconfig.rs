@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use worker::host::kubeconfig::Kubeconfig as Document;
 
 use super::instance::{self, Located};
-use super::{LogFlags, PathFlags};
+use super::{LogFlags, PathFlags, witness};
 use crate::config::{GoDuration, Source};
 use crate::pki::{self, certificate::Subject};
 
@@ -63,7 +63,7 @@ impl Kubeconfig {
 impl Create {
     fn run(self, located: &Located) -> anyhow::Result<()> {
         let Create { user, config, groups, certificate_expires_after, context_name } = self;
-        let server = located.config(&Source::from_flag(config.as_deref()))?.spec.api.url();
+        let server = server(located, &Source::from_flag(config.as_deref()))?;
         let lifetime = certificate_expires_after
             .to_std()
             .filter(|lifetime| !lifetime.is_zero())
@@ -85,8 +85,14 @@ impl Create {
     }
 }
 
+/// The URL of the API for other machines.
+fn server(located: &Located, source: &Source) -> anyhow::Result<String> {
+    let api = located.config(source)?.spec.api;
+    Ok(super::runtime()?.block_on(witness::api_for_others(located, &api, api.port.get()))?.url())
+}
+
 fn admin(located: &Located) -> anyhow::Result<()> {
-    let server = located.config(&Source::Default)?.spec.api.url();
+    let server = server(located, &Source::Default)?;
     let read = |file: &str| {
         let path = located.paths.pki(file);
         fs::read_to_string(&path).with_context(|| {

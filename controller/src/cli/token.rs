@@ -12,7 +12,7 @@ use worker::host::join_token::{self, BootstrapToken, JoinToken, Role};
 use worker::status::{self, client};
 
 use super::instance::{self, Located};
-use super::{LogFlags, PathFlags};
+use super::{LogFlags, PathFlags, witness};
 use crate::config::{DatastoreKind, GoDuration, K0sConfig, Source};
 use crate::join::token;
 use crate::kubernetes::api_client;
@@ -169,6 +169,8 @@ impl Create {
         let ca_certificate =
             fs::read_to_string(&ca).with_context(|| format!("cannot read {}", ca.display()))?;
         let client = api_client::admin(&located.paths, api)?;
+        let port = if self.role == Role::Worker { api.port } else { api.k0s_api_port };
+        let api = witness::api_for_others(located, api, port.get()).await?;
         let bootstrap = answered(token::create(&client, self.role, lifetime)).await?;
         let server = match self.role {
             Role::Worker => api.url(),

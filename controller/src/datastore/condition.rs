@@ -15,7 +15,7 @@ use worker::status::Datastore;
 use worker::status::problems::{Reporter, Severity};
 
 use super::InUse;
-use super::members::{Group, Members, Progress};
+use super::members::{Alarm, Group, Members, Progress};
 use crate::config::DatastoreKind;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
@@ -30,6 +30,7 @@ pub struct Condition {
     has_started: AtomicBool,
     own: Reporter,
     others: Reporter,
+    full_disks: Reporter,
     /// Exists after a repair of this member.
     evidence: PathBuf,
     repair: Reporter,
@@ -47,6 +48,7 @@ impl Condition {
             repair: Reporter::new("datastore"),
             quorum: Reporter::new("datastore"),
             others: Reporter::new("other controllers"),
+            full_disks: Reporter::new("other controllers"),
         })
     }
 
@@ -63,6 +65,7 @@ impl Condition {
         let kind = if in_use.is_upstream { "etcd".to_owned() } else { in_use.datastore.kind().to_string() };
         if !in_use.is_raft() {
             self.others.resolve();
+            self.full_disks.resolve();
             self.quorum.resolve();
         }
         let mut found = Datastore { kind, ..Datastore::default() };
@@ -152,8 +155,23 @@ _ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because i
                     self.others.report(Severity::Error, laggards.join(", "), remedy);
                 }
             }
+            // The alarm of the quota holds for all members, and was reported above.
+            if found.alarms.iter().any(|alarm| alarm == "NOSPACE") {
+                self.full_disks.resolve();
+            } else if let Ok(alarms) = self.members.alarms().await {
+                let remedy =
+                    "free disk space there; until then, the loss of another member can stop all writes";
+                self.full_disks.show(Severity::Warning, full_disks(&alarms, &group), remedy);
+            }
         }
     }
+}
+
+/// Names the members whose disk is full. Only the leader knows them, so the status of another member lacks their alarms.
+fn full_disks(alarms: &[Alarm], group: &Group) -> Option<String> {
+    let full = alarms.iter().filter(|alarm| alarm.kind == "NOSPACE");
+    let names = Vec::from_iter(full.filter_map(|alarm| Some(group.member(alarm.member_id)?.name.as_str())));
+    (!names.is_empty()).then(|| format!("the disk of {} is full (alarm NOSPACE)", names.join(" and of ")))
 }
 
 /// The voters that take no part in writes or lag, each with the reason.
@@ -176,6 +194,19 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+
+    #[test]
+    fn a_member_with_a_full_disk_is_named() {
+        let group =
+            from_value(json!({"members": [{"ID": "1", "name": "c1"}, {"ID": "2", "name": "witness"}]}))
+                .unwrap();
+        let alarm = |member_id, kind: &str| Alarm { member_id, kind: kind.to_owned() };
+        assert_eq!(full_disks(&[alarm(1, "CORRUPT")], &group), None);
+        assert_eq!(
+            full_disks(&[alarm(2, "NOSPACE")], &group).unwrap(),
+            "the disk of witness is full (alarm NOSPACE)"
+        );
+    }
 
     #[test]
     fn voters_that_are_unreachable_or_far_behind_are_named() {

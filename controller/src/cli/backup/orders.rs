@@ -15,6 +15,7 @@ use crate::backup::names::PINS;
 use crate::backup::record::BackupRecord;
 use crate::cli::instance::Located;
 use crate::cli::target::TargetFlags;
+use crate::cli::witness::Witness;
 use crate::cli::{print, runtime, status};
 use crate::config::{Location, Source};
 use crate::datastore::client::Client;
@@ -68,6 +69,7 @@ impl Order {
 
 /// `--save-path s3://...`.
 pub fn save_to(bucket: &str, located: &Located) -> anyhow::Result<()> {
+    Witness::of(located).map(|witness| witness.check_target(located)).transpose()?;
     let target = configured(located)?;
     ensure!(
         bucket.parse::<Location>() == target.parse(),

@@ -52,9 +52,7 @@ impl Report {
             activity: record.activity.clone(),
             keys: record.keys.keys().copied().collect(),
             dependents,
-            lacks_archive: record.phase == Phase::Waiting
-                && record.lacks_archive
-                && controller.spec.backup.is_some(),
+            lacks_archive: record.phase == Phase::Waiting && record.lacks_archive && controller.has_backups,
         })
     }
 

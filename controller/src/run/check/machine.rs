@@ -38,7 +38,9 @@ pub(crate) async fn of_controller(options: &ControllerOptions, token: Option<&To
     let mut problems = missing_addresses(options);
     problems.extend(directories(&options.paths));
     problems.extend(ports_in_use(options));
-    problems.extend(missing_files(options));
+    if !options.is_witness {
+        problems.extend(missing_files(options));
+    }
     problems.extend(authorities::check_existing(&options.paths.pki_dir()).err().map(text));
     problems.extend(store(options, token).err());
     problems.extend(other_members(options).await);

@@ -46,6 +46,7 @@ use crate::run::kubelet::Fitted;
 use crate::run::prepare::{Prepared, authorities, prepare};
 use crate::run::{
     ControllerOptions, NodeError, RunError, STOP_WITHIN, api_restart, facts, kubelet_certificate,
+    witness_note,
 };
 use crate::virtual_address::VirtualAddresses;
 use crate::{backup, join};
@@ -152,6 +153,8 @@ async fn configure(options: &ControllerOptions, server: Option<Program>) -> Resu
     };
     let (authorities, place) = authorities(options, Wanted::Place).await?;
     let mut prepared = prepare(options, authorities).await?;
+    witness_note::remove(&options.paths).map_err(RunError::from)?;
+    backup::named::give_to_components(&options.paths, &prepared.facts.accounts);
     if options.is_only_controller() {
         prepared.facts.has_peers = false;
         prepared.of_api_server =

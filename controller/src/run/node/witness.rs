@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join_all, join3, join4};
+use futures::future::{OptionFuture, join_all, join4};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 use worker::host::causes::with_causes;
@@ -23,7 +23,7 @@ use crate::cluster::{ControllerSettings, Roster};
 use crate::config::{self, join_host_port};
 use crate::datastore;
 use crate::datastore::client::Client;
-use crate::datastore::members::{Members, Place};
+use crate::datastore::members::{Member, Members, Place};
 use crate::join::entry::Wanted;
 use crate::kubernetes::api_client;
 use crate::os::accounts::Accounts;
@@ -33,7 +33,7 @@ use crate::rotation::own_keys::{Order, OwnKeys};
 use crate::run::components::Resources;
 use crate::run::kubelet::Fitted;
 use crate::run::prepare::{authorities, claim_kubelet_directory};
-use crate::run::{ControllerOptions, RunError, facts, kubelet_certificate};
+use crate::run::{ControllerOptions, RunError, facts, kubelet_certificate, witness_note};
 
 /// No API server reads here.
 const CACHE_BYTES: usize = 256 << 10;
@@ -120,12 +120,25 @@ async fn vote(
     let port = spec.api.port.get();
     // After a failure, the relay asks again and logs the error.
     let servers = watch::Sender::new(api_servers(paths, port).await.unwrap_or_default());
+    let mut failures = FailureLog::new("cannot note the controllers for this machine's commands");
+    failures.note(note_controllers(paths).await);
     tracing::info!("all components are ready: this witness votes");
     ready();
     let rotation = Box::pin(channels.activity.driver.run("own-keys", |_| own_keys));
-    Ok(join3(relay_api(paths, port, servers), keep_certificates(certificates, orders, cluster), rotation)
-        .await
-        .0)
+    let note = async {
+        loop {
+            sleep(LIST_EVERY).await;
+            failures.note(note_controllers(paths).await);
+        }
+    };
+    Ok(join4(
+        relay_api(paths, port, servers),
+        keep_certificates(certificates, orders, cluster),
+        rotation,
+        note,
+    )
+    .await
+    .0)
 }
 
 async fn keep_certificates(
@@ -200,16 +213,25 @@ async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>
     .0
 }
 
+async fn note_controllers(paths: &Paths) -> Result<(), String> {
+    witness_note::write(paths, &controllers(paths).await?).map_err(|error| with_causes(&error))
+}
+
+/// The other members of the datastore that are no witnesses.
+async fn controllers(paths: &Paths) -> Result<Vec<Member>, String> {
+    let members = Members::of(&paths.datastore_socket());
+    let (mut group, witnesses, own) =
+        tokio::try_join!(members.known(), members.witnesses(), members.status())
+            .map_err(|error| with_causes(&error))?;
+    // A witness that has just joined may not be listed as one yet.
+    group.members.retain(|member| !witnesses.contains(&member.id) && member.id != own.member_id());
+    Ok(group.members)
+}
+
 /// `host:port` of the API servers: the addresses that they advertise, and those of the other voters.
 async fn api_servers(paths: &Paths, port: u16) -> Result<Vec<String>, String> {
-    let members = Members::of(&paths.datastore_socket());
-    let (group, witnesses) =
-        tokio::try_join!(members.known(), members.witnesses()).map_err(|error| with_causes(&error))?;
-    let urls = group
-        .members
-        .iter()
-        .filter(|member| !witnesses.contains(&member.id))
-        .flat_map(|member| &member.peer_urls);
+    let controllers = controllers(paths).await?;
+    let urls = controllers.iter().flat_map(|member| &member.peer_urls);
     let peers =
         urls.filter_map(|url| Some(format!("{}:{port}", url.strip_prefix("https://")?.rsplit_once(':')?.0)));
     let listed = async { Client::of(&paths.datastore_socket())?.names(ADVERTISED).await };
