@@ -6,6 +6,7 @@
 # release of Kubernetes unless that is the default. It installs conda-forge's programs itself, to go on to the next source if that fails.
 #
 # Variables: PROGRAMS, MIRROR and K0S_KUBERNETES, as `make run` sets them
+#            LACKS_APT  set if the cluster needs images, and this machine cannot build them
 set -euo pipefail
 data_dir=$1 xtask=$2 asked=${PROGRAMS:-} minor=${K0S_KUBERNETES:-}
 here=$(dirname "$(realpath "$0")")
@@ -63,6 +64,10 @@ if [ "$asked" = conda ] || [ "$wanted" = "$conda_minor" ]; then
     take conda
 fi
 K0S_KUBERNETES=$minor "$here/prerequisites.sh"
+if [ -n "${LACKS_APT:-}" ] && [ "$asked" != published ]; then
+    echo "Building the images needs apt-get and dpkg-deb, so this cluster runs the published programs and images." >&2
+    take published
+fi
 [ -z "$asked" ] || take "$asked"
 ! xtask --cached groups kubernetes || take built
 ! { xtask --cached published ${MIRROR:+"--mirror=$MIRROR"} || xtask published --probe ${MIRROR:+"--mirror=$MIRROR"}; } || take published

@@ -72,11 +72,9 @@ has_apt() { { command -v apt-get && command -v dpkg-deb; } >/dev/null; }
 step 1/$steps "Compiling the build tool" "${build[@]}" xtask
 programs=given
 if [ -z "$bin_dir" ]; then
-    if [ -z "$needed" ] && [ "${PROGRAMS:-built}" = built ] && ! has_apt; then
-        echo "Building the images needs apt-get and dpkg-deb, so this cluster runs the published programs and images." >&2
-        export PROGRAMS=published
-    fi
-    choice=$("$here/choose-programs.sh" "$data_dir" "$built/xtask")
+    lacks_apt=''
+    [ -n "$needed" ] || has_apt || lacks_apt=1
+    choice=$(LACKS_APT=$lacks_apt "$here/choose-programs.sh" "$data_dir" "$built/xtask")
     read -r programs detail <<<"$choice"
     if [ "$programs" = conda ]; then
         unset K0S_KUBERNETES

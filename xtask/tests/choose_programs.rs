@@ -76,6 +76,8 @@ fn an_existing_cluster_keeps_its_minor_release() {
         (200, "1.34", &[][..], "conda"),
         (200, "1.34", &[("PROGRAMS", "built")], "refused"),
         (200, "1.34", &[("K0S_KUBERNETES", "1.35")], "published 1.35"),
+        (200, "1.34", &[("LACKS_APT", "1")], "conda"),
+        (404, "1.36", &[("LACKS_APT", "1")], "published 1.36"),
         (200, "1.36", &[], "published 1.36"),
         (404, "1.36", &[], "built 1.36"),
         (404, "1.37", &[], "built"),
