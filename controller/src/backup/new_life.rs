@@ -1,27 +1,39 @@
-//! The differences between a restored cluster and the one that was saved: higher revisions, no upgrade in flight, and no claim to the target.
+//! Keeps the cluster from following its store back in time, after a restore or a failover that has lost commits.
 //!
-//! The restore leaves a note beside the database. The first start acts on it before kube-apiserver runs, whatever the storage is then.
+//! A restore leaves a note beside the database, and the first start acts on it before kube-apiserver runs, whatever the storage is then.
+//! A failover happens while the controllers run, and shows only as a jump of the revisions, which [`follow`] looks for.
+//!
+//! Invariant: the records of operations from before either event move no machine. `docs/internals/going-back.md` lists every record.
 
+mod controllers;
+mod operations;
+#[cfg(test)]
+mod tests;
+
+use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde_json::{Value, json};
 use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
+pub use self::controllers::Own;
+use self::operations::Cause;
 use super::record::{BackupRecord, Restored};
 use crate::datastore::client::Client;
-use crate::kubernetes::resources::plan::{ATTEMPT, Progress, State, Status};
+use crate::operation::upgrade_record::UpgradeRecord;
+use crate::os::failure_log::FailureLog;
 
 /// In the directory of the database.
 pub const NOTE: &str = "restored";
-const PLAN: &str = "/registry/autopilot.k0sproject.io/plans/autopilot";
-/// Of the leases that let one controller do a part. Their holders are gone.
-const LEASES: [&str; 2] = [
-    "/registry/leases/kube-node-lease/k0s-backup",
-    "/registry/leases/kube-node-lease/k0s-endpoint-reconciler",
-];
+/// This key has no value. The distance between its revision and the store's shows whether the store has skipped revisions.
+const CONTINUITY: &str = "/k0s/continuity";
+/// The revisions that the datastore skips when it continues after lost commits.
+const JUMP_MIN: i64 = 1_000_000_000;
+/// The key is written again after so many revisions, so that ordinary writes never add up to a jump.
+const RENEW_AFTER: i64 = JUMP_MIN / 10;
+const LOOK_EVERY: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The beginning of 2026. Microseconds from there stay exact in JSON's numbers for 285 years.
 const EPOCH: Timestamp = Timestamp::constant(1_767_225_600, 0);
@@ -43,32 +55,26 @@ pub fn first_revision(highest_known: i64, now: Timestamp) -> i64 {
 }
 
 /// Waits until the datastore has taken the changes.
-pub async fn begin(paths: &Paths) {
+pub async fn begin(paths: &Paths, own: &Own) {
     let problem = Reporter::new("restore");
-    while let Err(error) = try_begin(paths).await {
+    while let Err(error) = try_begin(paths, own).await {
         problem.report(Severity::NotReady, format!("cannot complete it: {error}"), "");
         tokio::time::sleep(RETRY_AFTER).await;
     }
 }
 
-async fn try_begin(paths: &Paths) -> io::Result<()> {
+async fn try_begin(paths: &Paths, own: &Own) -> io::Result<()> {
     let note = paths.database_dir().join(NOTE);
     if !note.exists() {
         return Ok(());
     }
     let restored: Restored = serde_json::from_slice(&std::fs::read(&note)?).unwrap_or_default();
     let datastore = Client::of(&paths.datastore_socket())?;
-    // Release 100 ignores the note, and may have run since.
-    if let Some(plan) = datastore.get(PLAN).await?.filter(|plan| plan.mod_revision < restored.revision) {
-        match serde_json::from_slice(&plan.value) {
-            Ok(plan @ Value::Object(_)) => drop(datastore.put(PLAN, ended(plan).to_string().into()).await?),
-            // It is encrypted.
-            _ => datastore.delete(PLAN).await?,
-        }
-    }
-    for lease in LEASES {
-        datastore.delete(lease).await?;
-    }
+    let departed = controllers::Departed::find(&datastore, own, restored.revision).await?;
+    operations::end_upgrade(&datastore, Cause::Restore, restored.revision, &departed.nodes).await?;
+    operations::end_move(&datastore, restored.revision).await?;
+    departed.forget(&datastore).await?;
+    datastore.put(CONTINUITY, Vec::new()).await?;
     BackupRecord::update(&datastore, |record| {
         *record = BackupRecord { restored: Some(restored.clone()), ..BackupRecord::default() }
     })
@@ -77,36 +83,38 @@ async fn try_begin(paths: &Paths) -> io::Result<()> {
     std::fs::File::open(paths.database_dir())?.sync_all()
 }
 
-/// A Plan that has failed also keeps an UpdateConfig from making the next.
-fn ended(mut plan: Value) -> Value {
-    let mut status: Status = serde_json::from_value(plan["status"].clone()).unwrap_or_default();
-    if !status.state.is_final() {
-        status.commands.retain(|command| command.state == State::Completed);
-        let description = "the cluster was restored while it ran".to_owned();
-        status.commands.push(Progress {
-            id: status.commands.len(),
-            state: State::ApplyFailed,
-            description,
-            ..Progress::default()
-        });
-        plan["status"] = json!(Status { state: State::ApplyFailed, ..status });
+/// Ends the upgrade in flight whenever the datastore has lost commits, also if that happened while this controller was stopped.
+pub async fn follow(paths: &Paths) -> Infallible {
+    let mut failures = FailureLog::new("cannot find out whether the datastore has lost commits".to_owned());
+    // An earlier release keeps no such key. A jump from its time must not end the Plan that is installing this release.
+    let mut jumps = if UpgradeRecord::is_on_trial(paths) { Jumps::MayBeOld } else { Jumps::Count };
+    loop {
+        let looked = async { look(&Client::of(&paths.datastore_socket())?, jumps).await };
+        if failures.note(looked.await.map_err(|error| error.to_string())).is_some() {
+            jumps = Jumps::Count;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
     }
-    // Without it, a final status counts for any specification.
-    json_patch::merge(&mut plan, &json!({"metadata": {"annotations": {ATTEMPT: null}}}));
-    plan
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Jumps {
+    Count,
+    MayBeOld,
+}
 
-    #[test]
-    fn a_life_begins_above_the_known_revisions_whatever_the_clock_says() {
-        let year = Duration::from_hours(365 * 24);
-        let earlier = first_revision(500, EPOCH + year);
-        assert!(first_revision(400, EPOCH + year + Duration::from_secs(1)) >= earlier + 1_000_000);
-        for clock in [Timestamp::UNIX_EPOCH, EPOCH + year / 2] {
-            assert!([500, earlier].iter().all(|known| first_revision(*known, clock) >= known + UNSAVED_MAX));
+async fn look(datastore: &Client, jumps: Jumps) -> io::Result<()> {
+    let now = datastore.revision().await?;
+    let written = datastore.get(CONTINUITY).await?.map(|key| key.mod_revision);
+    match written {
+        Some(written) if now - written < RENEW_AFTER => return Ok(()),
+        Some(written) if now - written >= JUMP_MIN && jumps == Jumps::Count => {
+            tracing::warn!(
+                "the datastore has gone back in time: a running Plan is ended, and every machine keeps its release"
+            );
+            operations::end_upgrade(datastore, Cause::LostCommits, written + JUMP_MIN, &[]).await?;
         }
+        _ => {}
     }
+    datastore.replace(CONTINUITY, written.unwrap_or(0), Vec::new()).await.map(drop)
 }

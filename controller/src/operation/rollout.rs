@@ -15,7 +15,8 @@ use super::baseline::Baseline;
 
 pub const NAME: &str = "k0s-upgrade";
 pub const SYSTEM: &str = "kube-system";
-const KEY: &str = "record";
+/// The record's key in the ConfigMap.
+pub const KEY: &str = "record";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
@@ -50,6 +51,9 @@ pub struct Rollout {
     pub keeps: bool,
     /// Why it is rolled back, or why it has ended half way.
     pub reason: String,
+    /// The nodes of controllers whose ControlNodes a restore has removed. The Plan may have left them cordoned.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub to_uncordon: Vec<String>,
     /// `None` if the ConfigMap does not exist.
     #[serde(skip)]
     pub resource_version: Option<String>,

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use kube::ResourceExt;
+use kube::api::ObjectMeta;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -9,8 +11,22 @@ use serde::{Deserialize, Serialize};
 pub const NAME: &str = "autopilot";
 /// Annotation of the Plan with the attempt that its status is about.
 pub const ATTEMPT: &str = "autopilot.k0sproject.io/attempt";
+/// Annotation of a Plan. While it is `true`, no further machine begins.
+pub const PAUSED: &str = "autopilot.k0sproject.io/paused";
+/// Annotation of a Plan that was in the store when that went back in time. Its value is the result of [`edition`].
+pub(crate) const HISTORY: &str = "autopilot.k0sproject.io/history";
 
 pub type Plan = super::Object<Kind>;
+
+/// Names a Plan with its present specification.
+pub(crate) fn edition(metadata: &ObjectMeta) -> String {
+    format!("{}/{}", metadata.uid.as_deref().unwrap_or_default(), metadata.generation.unwrap_or_default())
+}
+
+/// True if the Plan dates from before a restore or a failover that lost commits, and nobody has changed it since. It must move no machine.
+pub(crate) fn is_history(plan: &Plan) -> bool {
+    plan.annotations().get(HISTORY) == Some(&edition(&plan.metadata))
+}
 
 #[derive(Debug, Clone, Default)]
 pub struct Kind;

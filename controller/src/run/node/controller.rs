@@ -20,7 +20,7 @@ use worker::host::ports;
 use super::{DATASTORE_STOP_WITHIN, Node, beside};
 use crate::backup::history;
 use crate::cluster::task::Handle;
-use crate::cluster::{ControllerSettings, Roster};
+use crate::cluster::{ControllerSettings, Roster, leases};
 use crate::config::{self, Datastore, DatastoreKind};
 use crate::datastore::client::Client;
 use crate::datastore::members::{Members, Place};
@@ -192,6 +192,10 @@ async fn run_control_plane(
     let Configured { server, mut evidence, mut prepared, settings, .. } = configured;
     let owner = prepared.facts.accounts.owner(Account::KubeApiserver);
     let roster = Roster::new(&settings, config.spec.api.address);
+    let own = backup::new_life::Own {
+        control_node: settings.control_node(),
+        leases: [roster.own().to_owned(), leases::lease(&settings.host_name)],
+    };
     let (own_keys, orders) = OwnKeys::new(paths, &config.spec, roster.own());
     let secrets_keys = SecretsKeys::new(paths.clone(), config.spec.api.clone(), owner, roster);
 
@@ -215,7 +219,7 @@ async fn run_control_plane(
         }
     }
     if is_own_store {
-        backup::new_life::begin(paths).await;
+        backup::new_life::begin(paths, &own).await;
     }
     let keeps_history = decide_on_history(options, &datastore).await;
     own_keys.catch_up(&mut prepared.certificates).await;
@@ -235,6 +239,7 @@ async fn run_control_plane(
         ended = components => Ok(ended?),
         never = Box::pin(driver.run("own-keys", |_| own_keys)) => match never {},
         never = Box::pin(secrets_keys.run(driver)), if has_keyring => match never {},
+        never = Box::pin(backup::new_life::follow(paths)), if is_own_store => match never {},
         never = Box::pin(history::local::record(paths)), if keeps_history => match never {},
     }
 }

@@ -15,7 +15,7 @@ use crate::kubernetes::resources::plan::{self as resource, State};
 use crate::operation::machine_release::ROLLBACK_ORDER;
 use crate::operation::rollout::{self, Rollout, Stage};
 use crate::operation::turns::{self, Rank};
-use crate::upgrade::autopilot::{checks, events, rights};
+use crate::upgrade::autopilot::{checks, drain, events, rights};
 use crate::upgrade::context::Context;
 use crate::upgrade::fleet::{self, Fleet, Id, Member};
 use crate::upgrade::plan::{KEEP, Plan};
@@ -55,6 +55,8 @@ pub enum Step {
     Record(Box<Rollout>),
     /// With the id of the machine's upgrade.
     Order(Id, String),
+    /// Uncordons the nodes that the record lists, and removes them from it.
+    Uncordon(Box<Rollout>),
 }
 
 impl ClusterRollback {
@@ -64,6 +66,13 @@ impl ClusterRollback {
         watches.changes(Rollout::api(&cx.client), named(rollout::NAME));
         watches.value(&cx.fleet);
         ClusterRollback { cx, plans, seen: Memory::default() }
+    }
+
+    async fn uncordon(&self, mut rollout: Rollout) -> Result<(), Failure> {
+        for node in std::mem::take(&mut rollout.to_uncordon) {
+            drain::uncordon(&self.cx.client, &node).await?;
+        }
+        Ok(rollout.write(&self.cx.client).await?)
     }
 
     async fn record(&self, mut rollout: Rollout) -> Result<(), Failure> {
@@ -112,6 +121,10 @@ fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Ro
             false => rolled_back(rollout.clone(), "the Plan was deleted".to_owned()),
         });
     };
+    // The failure of such a Plan says nothing about the machines.
+    if resource::is_history(object) {
+        return is_running.then(|| ended(rollout.clone(), String::new()));
+    }
     let plan = Plan::of(object);
     let status = plan.status_in(object)?;
     let own = Rollout { keeps: plan.keeps, ..rollout.continued_by(&plan.attempt, plan.upgrade()) };
@@ -172,6 +185,10 @@ impl Part for ClusterRollback {
         if facts.fleet.0.values().any(|member| member.has_open_signal) {
             return;
         }
+        if !facts.rollout.to_uncordon.is_empty() {
+            decision.step(subject, Step::Uncordon(Box::new(facts.rollout)));
+            return;
+        }
         if let Some(next) = next_stage(&facts) {
             decision.step(subject, Step::Record(Box::new(next)));
             return;
@@ -202,6 +219,7 @@ impl Part for ClusterRollback {
     async fn act(&self, step: &Step) -> Result<(), Failure> {
         let (cx, ((role, name), upgrade)) = match step {
             Step::Record(rollout) => return self.record(Rollout::clone(rollout)).await,
+            Step::Uncordon(rollout) => return self.uncordon(Rollout::clone(rollout)).await,
             Step::Order(id, upgrade) => (&self.cx, (id, upgrade)),
         };
         if *role == Role::Worker {
@@ -279,6 +297,25 @@ mod tests {
         let mut kept = facts(Stage::Running, &["c0"]);
         kept.rollout.keeps = true;
         Decision::of::<ClusterRollback>(kept).assert(&["stage: Ended"]);
+    }
+
+    #[test]
+    fn a_plan_that_a_restore_has_ended_rolls_nothing_back() {
+        let mut object = resource::Plan::new(resource::NAME, Default::default());
+        let failed = resource::Progress { state: State::ApplyFailed, ..Default::default() };
+        object.status = Some(resource::Status { state: State::ApplyFailed, commands: vec![failed] });
+        let with =
+            |object: &resource::Plan| Facts { object: Some(object.clone()), ..facts(Stage::Running, &["w"]) };
+        Decision::of::<ClusterRollback>(with(&object)).assert(&["stage: RollingBack"]);
+        let mark = (resource::HISTORY.to_owned(), resource::edition(&object.metadata));
+        object.metadata.annotations = Some([mark].into());
+        Decision::of::<ClusterRollback>(with(&object)).assert(&["stage: Ended"]);
+        object.metadata.generation = Some(2);
+        Decision::of::<ClusterRollback>(with(&object)).assert(&["stage: RollingBack"]);
+
+        let mut restored = facts(Stage::Ended, &["w"]);
+        restored.rollout.to_uncordon.push("c0".to_owned());
+        Decision::of::<ClusterRollback>(restored).assert(&["Uncordon("]);
     }
 
     #[test]

@@ -1,0 +1,135 @@
+//! Ends the operations whose records are from before the store went back in time.
+//!
+//! It writes to the datastore, because a machine would act on these records as soon as an API server shows them. A record that cannot be
+//! read there, because the user's own configuration encrypts it, is deleted.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use bytes::Bytes;
+use prost::Message;
+use proto::mvccpb::KeyValue;
+use serde_json::{Value, json};
+
+use crate::datastore::client::Client;
+use crate::datastore::moves::{self, MoveState};
+use crate::kubernetes::resources::plan::{self, ATTEMPT, HISTORY, Progress, State, Status};
+use crate::operation::rollout::{self, Rollout, Stage};
+
+pub const PLAN: &str = "/registry/autopilot.k0sproject.io/plans/autopilot";
+pub const ROLLOUT: &str = "/registry/configmaps/kube-system/k0s-upgrade";
+const PROTOBUF: &[u8] = b"k8s\0";
+
+#[derive(Clone, Copy)]
+pub enum Cause {
+    Restore,
+    LostCommits,
+}
+
+/// Kubernetes' `runtime.Unknown` around a ConfigMap.
+#[derive(Message)]
+struct Envelope {
+    #[prost(bytes = "bytes", tag = "1")]
+    kind: Bytes,
+    #[prost(message, required, tag = "2")]
+    object: ConfigMap,
+}
+
+#[derive(Message)]
+struct ConfigMap {
+    #[prost(bytes = "bytes", tag = "1")]
+    metadata: Bytes,
+    #[prost(btree_map = "string, string", tag = "2")]
+    data: BTreeMap<String, String>,
+}
+
+impl Cause {
+    fn reason(self) -> &'static str {
+        match self {
+            Cause::Restore => "the cluster was restored while it ran",
+            Cause::LostCommits => "the datastore lost commits while it ran",
+        }
+    }
+
+    fn precedes(self, plan: &KeyValue, first_revision: i64) -> bool {
+        match self {
+            // `+k0s.100` ignores a restore's note, and may have run since.
+            Cause::Restore => plan.mod_revision >= first_revision,
+            // The leader goes on writing an old Plan until the loss is noticed.
+            Cause::LostCommits => plan.create_revision >= first_revision,
+        }
+    }
+}
+
+/// Ends the Plan and the rollback of the cluster, unless the Plan is from `first_revision` or later. Every machine keeps its release.
+/// `departed` are the nodes of controllers whose ControlNodes are about to be removed.
+pub async fn end_upgrade(
+    datastore: &Client,
+    cause: Cause,
+    first_revision: i64,
+    departed: &[String],
+) -> io::Result<()> {
+    let plan = datastore.get(PLAN).await?;
+    if plan.as_ref().is_some_and(|plan| cause.precedes(plan, first_revision)) {
+        return Ok(());
+    }
+    // The rollout comes first: while it runs, a failed Plan starts a rollback.
+    if let Some(stored) = datastore.get(ROLLOUT).await? {
+        rewrite(datastore, ROLLOUT, &stored, ended_rollout(&stored.value, cause, departed)).await?;
+    }
+    if let Some(stored) = plan {
+        rewrite(datastore, PLAN, &stored, ended_plan(&stored.value, cause)).await?;
+    }
+    Ok(())
+}
+
+/// Ends a move that was in flight when the backup was taken. Its copy and its other controllers belong to the earlier cluster.
+pub async fn end_move(datastore: &Client, first_revision: i64) -> io::Result<()> {
+    let stored = datastore.get(moves::KEY).await?;
+    let Some(stored) = stored.filter(|stored| stored.mod_revision < first_revision) else { return Ok(()) };
+    let mut record: Value = serde_json::from_slice(&stored.value).unwrap_or_default();
+    if serde_json::from_value(record["state"].clone()).is_ok_and(|state: MoveState| state.is_in_flight()) {
+        record["state"] = json!(MoveState::Failed(Cause::Restore.reason().to_owned()));
+        rewrite(datastore, moves::KEY, &stored, Some(record.to_string().into())).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the key if there is no new value. Fails if the key has changed, so that the caller begins again.
+async fn rewrite(datastore: &Client, key: &str, stored: &KeyValue, new: Option<Vec<u8>>) -> io::Result<()> {
+    let Some(new) = new else { return datastore.delete(key).await };
+    let is_written = datastore.replace(key, stored.mod_revision, new).await?;
+    is_written.then_some(()).ok_or_else(|| io::Error::other(format!("{key} was changed at the same moment")))
+}
+
+fn ended_rollout(stored: &[u8], cause: Cause, departed: &[String]) -> Option<Vec<u8>> {
+    let mut envelope = Envelope::decode(stored.strip_prefix(PROTOBUF)?).ok()?;
+    let text = envelope.object.data.get_mut(rollout::KEY)?;
+    let mut record: Rollout = serde_json::from_str(text).ok()?;
+    if record.stage != Stage::Ended {
+        record.stage = Stage::Ended;
+        cause.reason().clone_into(&mut record.reason);
+        record.to_uncordon.extend_from_slice(departed);
+    }
+    *text = json!(record).to_string();
+    Some([PROTOBUF, &envelope.encode_to_vec()].concat())
+}
+
+fn ended_plan(stored: &[u8], cause: Cause) -> Option<Vec<u8>> {
+    let mut object: Value = serde_json::from_slice(stored).ok()?;
+    let edition = plan::edition(&serde_json::from_value(object["metadata"].clone()).ok()?);
+    let mut status: Status = serde_json::from_value(object["status"].clone()).unwrap_or_default();
+    if !status.state.is_final() {
+        status.commands.retain(|command| command.state == State::Completed);
+        status.commands.push(Progress {
+            id: status.commands.len(),
+            state: State::ApplyFailed,
+            description: cause.reason().to_owned(),
+            ..Progress::default()
+        });
+        object["status"] = json!(Status { state: State::ApplyFailed, ..status });
+    }
+    // Without the attempt, a final status counts for any specification.
+    json_patch::merge(&mut object, &json!({"metadata": {"annotations": {ATTEMPT: null, HISTORY: edition}}}));
+    Some(object.to_string().into())
+}
