@@ -1,5 +1,7 @@
 //! `k0s config`: prints and checks configuration files, edits the cluster-wide configuration and shows its state.
 
+mod restart;
+
 use std::ffi::OsString;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -11,6 +13,7 @@ use clap::{Args, Command, FromArgMatches, Subcommand};
 use worker::host::paths::{self, DEFAULT_DATA_DIR};
 use worker::preflight::{self, Roles, Scope};
 
+use self::restart::Restart;
 use super::controller::{Controller, refuse};
 use super::feature_gates::FeatureGates;
 use super::{LogFlags, PathFlags, kubectl, usage, witness};
@@ -93,10 +96,19 @@ impl Config {
 /// that cannot be taken over: tools call this before they stop the old k0s, and do not show warnings.
 fn validate(config: &Path, paths: PathFlags) -> anyhow::Result<()> {
     let warn = |warning: &str| eprintln!("Warning: {warning}");
-    let options = controller_with(config, paths)?.read(Instant::now(), warn)?;
+    let restart = Restart::requested(&paths)?;
+    let controller = match &restart {
+        Some(restart) if restart.is_of_worker() => return restart.check_worker(),
+        Some(restart) => restart.controller_with(config)?,
+        None => controller_with(config, paths)?,
+    };
+    let options = controller.read(Instant::now(), warn)?;
     let Findings { mut errors, mut warnings } = check::of_settings(&options);
     let runtime = super::runtime()?;
     errors.extend(runtime.block_on(check::programs::of_controller(&options)));
+    if let Some(node) = options.worker.as_ref().filter(|_| restart.is_some()) {
+        errors.extend(runtime.block_on(check::programs::of_worker(node)));
+    }
     errors.extend(
         existing::check_etcd_members(&options.datastore, &options.paths).err().map(|error| error.to_string()),
     );
@@ -146,7 +158,7 @@ fn controller_with(config: &Path, given: PathFlags) -> anyhow::Result<Controller
             .filter(|value| !value.is_empty())
             .map(|value| format!("--{flag}={value}").into())
     }));
-    for switch in ["--single", "--enable-worker"] {
+    for switch in ["--single", "--enable-worker", "--sole-controller"] {
         let is_on = installed.iter().any(|word| word == switch || *word == format!("{switch}=true"));
         words.extend(is_on.then(|| switch.into()));
     }

@@ -13,7 +13,7 @@ use worker::host::ports::PortClaim;
 
 use super::{ControllerOptions, facts};
 pub use crate::compat::run::check::settings;
-use crate::config::{Cidr, Datastore, PEER_PORT, Provider};
+use crate::config::{Cidr, Datastore, K0sConfig, PEER_PORT, Provider};
 use crate::os::accounts::Accounts;
 use crate::plan::check::{self, Findings};
 use crate::plan::{self, Facts, Konnectivity, Plan};
@@ -68,14 +68,17 @@ fn unknown_profile(options: &ControllerOptions) -> Option<String> {
     })
 }
 
-/// The plan without system users, and with konnectivity unless it is turned off.
 fn plan_of(options: &ControllerOptions) -> Plan {
+    plan_with(options, &options.config)
+}
+
+/// The plan without system users, and with konnectivity unless it is turned off.
+fn plan_with(options: &ControllerOptions, config: &K0sConfig) -> Plan {
     let is_off = options.single || is_disabled(options, plan::KONNECTIVITY_SERVER);
     let konnectivity = (!is_off).then(|| Konnectivity { server_id: String::new(), servers: 1 });
-    plan::of_control_plane(
-        &options.config,
-        &Facts { konnectivity, ..facts::of_plan(options, Accounts::default()) },
-    )
+    let mut facts = Facts { konnectivity, ..facts::of_plan(options, Accounts::default()) };
+    facts.has_peers &= !options.is_only_controller();
+    plan::of_control_plane(config, &facts)
 }
 
 fn is_disabled(options: &ControllerOptions, name: &str) -> bool {

@@ -1,30 +1,111 @@
 //! Asks the components whether they accept the user's arguments and feature gates, and whether their release fits the data.
 //!
 //! With `--version`, a component parses its arguments and exits. A component is asked only if the user has given it any, and a program
-//! that is missing or does not answer has no objection.
+//! that is missing or does not answer has no objection. The arguments are those of the start, including what k0s adds for a sole
+//! controller and for the emulation of the previous minor release.
 
 use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::process::Command;
 use worker::host::executables::SearchPath;
-use worker::host::instance::{self, Instance};
+use worker::host::instance::{self, Instance, RuntimeConfigSpec};
 use worker::host::paths::Paths;
 use worker::role;
 
-use super::plan_of;
+use super::plan_with;
 pub use crate::compat::run::check::programs::{controller, worker};
+use crate::config::{Datastore, K0sConfig};
 use crate::datastore::skew::Evidence;
+use crate::operation::upgrade_record::UpgradeRecord;
 use crate::plan::programs::Program;
-use crate::plan::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER};
+use crate::plan::{KUBE_APISERVER, KUBE_CONTROLLER_MANAGER, KUBE_SCHEDULER, emulation, sole};
 use crate::run::ControllerOptions;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 pub(crate) async fn of_controller(options: &ControllerOptions) -> Vec<String> {
+    // A witness runs none of the components.
+    if options.is_witness {
+        return Vec::new();
+    }
+    let server = Program::ask(&options.paths, KUBE_APISERVER).await;
+    let kubernetes = server.as_ref().and_then(|server| server.release).unwrap_or_default();
+    let config = match options.is_only_controller() {
+        true => sole::configured(&options.config, &options.disabled, kubernetes),
+        false => options.config.clone(),
+    };
+    let mut problems = objections(options, &config).await;
+    if let Some(server) = &server {
+        if problems.is_empty() {
+            problems = objections_to_emulation(options, &config, server).await.unwrap_or_default();
+        }
+        problems.extend(skew(options, server).await);
+    }
+    problems
+}
+
+/// `None` if the start would not emulate the previous minor release, or the components accept that.
+async fn objections_to_emulation(
+    options: &ControllerOptions,
+    config: &K0sConfig,
+    server: &Program,
+) -> Option<Vec<String>> {
+    // The next start of a running k0s may be the trial of an upgrade.
+    let may_be_trial = running(options).is_some() || UpgradeRecord::is_on_trial(&options.paths);
+    let has_peers = !options.is_only_controller() && !options.single;
+    let minor = server.release?.minor.checked_sub(1).filter(|_| has_peers || may_be_trial)?;
+    let problems = objections(options, &emulation::configured(config, Some(minor))).await;
+    // The data is read last, because that may take long.
+    if problems.is_empty() || release_of_data(options).await?.to_emulate(server, &config.spec.api).is_none() {
+        return None;
+    }
+    let explained = |problem| {
+        format!(
+            "{problem}. The components emulate Kubernetes 1.{minor} until all controllers have the new release, so add a setting \
+             of the new release only after the upgrade"
+        )
+    };
+    Some(problems.into_iter().map(explained).collect())
+}
+
+/// Asks the running datastore, or else searches the files of a stopped one. A database server is not asked.
+async fn release_of_data(options: &ControllerOptions) -> Option<Evidence> {
+    let paths = &options.paths;
+    if running(options).is_some()
+        && let Ok(live) = Evidence::in_datastore(paths).await
+    {
+        return Some(live);
+    }
+    let foreign = Evidence::before_start(&options.datastore, paths).ok().filter(Evidence::exists);
+    foreign.or_else(|| {
+        let files = match &options.datastore {
+            Datastore::Sqlite { file } => vec![file.clone(), format!("{}-wal", file.display()).into()],
+            Datastore::Raft { .. } => {
+                let rows = std::fs::read_dir(paths.database().with_extension("rows")).ok()?;
+                rows.flatten().map(|file| file.path()).collect()
+            }
+            Datastore::Postgres(_) | Datastore::Mysql(_) | Datastore::ExternalEtcd(_) => return None,
+        };
+        Evidence::in_files(&files).ok()
+    })
+}
+
+fn running(options: &ControllerOptions) -> Option<Box<RuntimeConfigSpec>> {
+    match instance::of_running_instance(&options.paths) {
+        // The run directory may be that of a cluster with another data directory.
+        Ok(Instance::Running(running)) if running.k0s_vars.paths().data_dir == options.paths.data_dir => {
+            Some(running)
+        }
+        _ => None,
+    }
+}
+
+/// `config` is the user's configuration with the additions of k0s.
+async fn objections(options: &ControllerOptions, config: &K0sConfig) -> Vec<String> {
     let spec = &options.config.spec;
     let mut problems = Vec::new();
-    for component in plan_of(options).stages.iter().flatten() {
+    for component in plan_with(options, config).stages.iter().flatten() {
         let name = component.name.as_str();
         let (section, given) = match name {
             KUBE_APISERVER => ("spec.api", spec.api.extra_args.len() + spec.api.raw_args.len()),
@@ -47,16 +128,13 @@ pub(crate) async fn of_controller(options: &ControllerOptions) -> Vec<String> {
             problems.push(format!("{name} refuses its arguments: {reason}; correct {section}.extraArgs, rawArgs or spec.featureGates"));
         }
     }
-    problems.extend(skew(options).await);
     problems
 }
 
 /// Compares kube-apiserver with the data of the k0s that runs here, or that has run here.
-async fn skew(options: &ControllerOptions) -> Option<String> {
+async fn skew(options: &ControllerOptions, server: &Program) -> Option<String> {
     let mut evidence = Evidence::before_start(&options.datastore, &options.paths).ok()?;
-    // The run directory may be that of a cluster with another data directory.
-    if let Ok(Instance::Running(running)) = instance::of_running_instance(&options.paths)
-        && running.k0s_vars.paths().data_dir == options.paths.data_dir
+    if let Some(running) = running(options)
         && let Ok(live) = Evidence::in_datastore(&options.paths).await
     {
         // Without a service, `config validate` does not know the `--bin-dir` of the next start.
@@ -64,7 +142,7 @@ async fn skew(options: &ControllerOptions) -> Option<String> {
         evidence = live;
     }
     evidence.exists().then_some(())?;
-    evidence.refusal_of_start(&Program::ask(&options.paths, KUBE_APISERVER).await?, &options.config.spec.api)
+    evidence.refusal_of_start(server, &options.config.spec.api)
 }
 
 pub(crate) async fn of_worker(options: &role::Config) -> Option<String> {

@@ -11,11 +11,15 @@ use tokio::time::timeout;
 use worker::host::causes::with_causes;
 use worker::host::instance::{self, Instance};
 use worker::host::paths::Paths;
+use worker::status::Status;
 
 use super::expected::Expected;
 use crate::config::release::Release;
 use crate::upgrade::guard;
 
+/// Has `config validate` take the flags of the running k0s, with which the upgrade restarts it. It is a variable and not a flag,
+/// because the binary may be of a release that does not know it.
+pub const FOR_RESTART: &str = "K0S_VALIDATE_FOR_RESTART";
 const COMMAND_WITHIN: Duration = Duration::from_secs(300);
 /// Room that must be left for the datastore and the logs.
 const SPARE_BYTES: u64 = 100_000_000;
@@ -33,6 +37,9 @@ pub async fn new_file(file: &Path, expected: &Expected, paths: &Paths) -> Result
     let version = version.map_err(|reason| format!("does not run on this machine: {reason}"))?;
     expected.check(&version, Release::own())?;
     check_room(paths, unpacked_bytes.unwrap_or(0) + SPARE_BYTES)?;
+    if Release::parse(&version) > Some(Release::own()) {
+        kubelet_arguments(file, paths).await?;
+    }
     configuration(file, paths).await.map(|()| version).map_err(|error| error.to_string())
 }
 
@@ -53,20 +60,38 @@ pub async fn configuration(file: &Path, paths: &Paths) -> Result<(), ValidationE
     {
         // The file as it is now, which the next start reads.
         let configured = std::fs::read(&running.k0s_vars.startup_config_path);
-        let mut validate = Command::new(file);
-        validate.args(["config", "validate", "--config=-", "--data-dir"]).arg(&paths.data_dir);
-        if let Ok(Some(payload)) = Payload::open(file) {
-            let room = check_room(paths, payload.unpacked_bytes());
-            room.map_err(|reason| ValidationError::NotTried(format!("it {reason}")))?;
-        }
-        // The programs of the new release would be unpacked there once more.
-        let cache = tempfile::tempdir_in(&paths.data_dir)
-            .map_err(|error| ValidationError::NotTried(error.to_string()))?;
-        validate.env("XDG_CACHE_HOME", cache.path());
-        let validated = run(&mut validate, &configured.unwrap_or_default()).await;
-        validated.map_err(ValidationError::Refused)?;
+        validate(file, paths, &configured.unwrap_or_default()).await?;
     }
     Ok(())
+}
+
+/// Has the kubelet of a newer release check the arguments of the worker that runs here.
+async fn kubelet_arguments(file: &Path, paths: &Paths) -> Result<(), String> {
+    let has_arguments = |status: Status| {
+        status.role == "worker" && status.args.iter().any(|word| word.starts_with("--kubelet-extra-args"))
+    };
+    if !crate::upgrade::status(paths).await.is_some_and(has_arguments) {
+        return Ok(());
+    }
+    validate(file, paths, b"").await.map_err(|error| match error {
+        ValidationError::Refused(reason) => format!("refuses this worker's flags: {reason}"),
+        not_tried @ ValidationError::NotTried(_) => not_tried.to_string(),
+    })
+}
+
+async fn validate(file: &Path, paths: &Paths, configuration: &[u8]) -> Result<(), ValidationError> {
+    let mut validate = Command::new(file);
+    validate.args(["config", "validate", "--config=-", "--data-dir"]).arg(&paths.data_dir);
+    validate.arg("--run-dir").arg(&paths.run_dir).env(FOR_RESTART, "1");
+    if let Ok(Some(payload)) = Payload::open(file) {
+        let room = check_room(paths, payload.unpacked_bytes());
+        room.map_err(|reason| ValidationError::NotTried(format!("it {reason}")))?;
+    }
+    // The programs of the new release would be unpacked there once more.
+    let cache = tempfile::tempdir_in(&paths.data_dir)
+        .map_err(|error| ValidationError::NotTried(error.to_string()))?;
+    validate.env("XDG_CACHE_HOME", cache.path());
+    run(&mut validate, configuration).await.map(drop).map_err(ValidationError::Refused)
 }
 
 fn check_room(paths: &Paths, needed: u64) -> Result<(), String> {
