@@ -3,7 +3,7 @@
 //! A node has an image when it reports it, or when it has made a container of it. The second works with any runtime, registry and release
 //! of the node: a pod names the image with a command that does not exist.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
@@ -79,13 +79,26 @@ pub fn keep_running(objects: &mut [Value], held: &BTreeMap<String, String>) {
     }
 }
 
+/// The names of the pods of pulls, including those that an earlier leader has left.
+pub async fn pods(cx: &Context) -> kube::Result<BTreeSet<String>> {
+    let of_pulls = ListParams::default().labels(&format!("{CHECK_LABEL}=pull"));
+    let pods = cx.within::<Pod>(SYSTEM).list_metadata(&of_pulls).await?;
+    Ok(pods.into_iter().filter_map(|pod| pod.metadata.name).collect())
+}
+
+pub async fn remove_pod(cx: &Context, name: &str) -> kube::Result<()> {
+    let at_once = DeleteParams::default().grace_period(0);
+    api::optional(cx.within::<Pod>(SYSTEM).delete(name, &at_once).await).map(drop)
+}
+
 impl Pull {
+    pub fn pod_name(&self) -> String {
+        format!("k0s-pull-{}", hex::encode(&Sha256::digest(format!("{} {}", self.node, self.image))[..8]))
+    }
+
     /// The inner error is the node's. A pod that an earlier leader has left is taken over by its name.
     pub async fn run(&self, cx: &Context, policy: &str) -> kube::Result<Result<(), String>> {
-        let name = format!(
-            "k0s-pull-{}",
-            hex::encode(&Sha256::digest(format!("{} {}", self.node, self.image))[..8])
-        );
+        let name = self.pod_name();
         let pods = cx.within::<Pod>(SYSTEM);
         let begun = Instant::now();
         if pods.get_metadata_opt(&name).await?.is_none() {
@@ -94,7 +107,7 @@ impl Pull {
         loop {
             sleep(LOOK_EVERY).await;
             if let Some(outcome) = outcome(&json!(pods.get(&name).await?.status), begun.elapsed()) {
-                api::optional(pods.delete(&name, &DeleteParams::default().grace_period(0)).await)?;
+                remove_pod(cx, &name).await?;
                 return Ok(outcome);
             }
         }

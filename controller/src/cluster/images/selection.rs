@@ -79,6 +79,8 @@ pub struct Facts {
     runs_pods: bool,
     running: Vec<String>,
     pulled: Pulled,
+    /// The names of the existing pods of pulls.
+    pull_pods: BTreeSet<String>,
     is_emulated: bool,
     /// As [`Trials::failed`].
     taken_back: BTreeMap<String, String>,
@@ -93,6 +95,8 @@ pub enum Step {
     },
     /// With this pull policy.
     Pull(Pull, &'static str),
+    /// Deletes the pod of a pull that is no longer needed, as after a rollback.
+    RemovePod(String),
 }
 
 impl Facts {
@@ -107,6 +111,7 @@ impl Facts {
     /// Has the nodes pull the images that are due, and returns those that must wait, with the running ones.
     fn hold(&self, choices: &Choices, decision: &mut Decision<Step>) -> BTreeMap<String, String> {
         let mut held = BTreeMap::new();
+        let mut unneeded = self.pull_pods.clone();
         for wanted in image_choice::of_release(&self.images, self.kubernetes, choices) {
             if let Some(last) = self.taken_back.get(&wanted) {
                 let subject = Subject::error(SUBJECT)
@@ -138,10 +143,16 @@ impl Facts {
                 held.insert(wanted, running.clone());
             }
             for pull in pulls.into_iter().filter(|pull| !self.pulled.contains_key(pull)) {
+                unneeded.remove(&pull.pod_name());
                 let subject = Subject::warning(SUBJECT).key(format!("{pull:?}"));
                 let step = Step::Pull(pull, self.images.default_pull_policy.as_str());
                 decision.step(subject, step).within(2 * PULL_WITHIN).in_flight_max(PULLS_IN_FLIGHT_MAX);
             }
+        }
+        for pod in unneeded {
+            decision
+                .step(Subject::warning(SUBJECT).key(&pod), Step::RemovePod(pod))
+                .in_flight_max(PULLS_IN_FLIGHT_MAX);
         }
         held
     }
@@ -166,6 +177,7 @@ impl Part for ImageNames {
         }
         let mut facts = Facts {
             running,
+            pull_pods: pulls::pods(cx).await?,
             pulled: self.pulled.borrow().clone(),
             is_emulated: cx.emulated.borrow().is_some(),
             images,
@@ -211,6 +223,11 @@ impl Part for ImageNames {
         let (record, publish) = match step {
             Step::Choose { record, publish } => (record, publish),
             Step::Pull(pull, policy) => return self.pull(pull, policy).await,
+            Step::RemovePod(pod) => {
+                return pulls::remove_pod(&self.cx, pod)
+                    .await
+                    .describe(&format!("cannot delete the pod {pod}"));
+            }
         };
         if let Some(choices) = record {
             let record = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": RECORD}, "data": choices});
@@ -337,6 +354,19 @@ mod tests {
             decision.assert(&[expected]);
             assert_eq!(decision.again_after.is_some(), awaits_reports);
         }
+    }
+
+    #[test]
+    fn the_pod_of_a_pull_is_deleted_unless_its_image_is_still_needed() {
+        let images = Images::default();
+        let needed = Pull { image: images.reference(&images.kube_proxy), node: "silent".to_owned() };
+        Decision::of::<ImageNames>(Facts {
+            nodes: [(needed.node.clone(), None)].into(),
+            running: vec!["a/kube-proxy:old".to_owned()],
+            pull_pods: [needed.pod_name(), "k0s-pull-left".to_owned()].into(),
+            ..Facts::default()
+        })
+        .assert(&["Pull(", "RemovePod(\"k0s-pull-left\")", "Choose"]);
     }
 
     #[test]
