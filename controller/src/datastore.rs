@@ -36,6 +36,7 @@ use worker::status;
 
 use self::existing::ExistingError;
 use self::members::{MembersError, Place};
+use self::moves::Moves;
 use self::shared_database::SharedDatabaseError;
 use self::upstream_etcd::TakeoverError;
 pub use crate::compat::datastore::{Datastore, StartOptions, Surroundings, gateway, member_name};
@@ -62,6 +63,8 @@ pub(crate) struct InUse {
     pub health: SqlHealth,
     pub removal: Removal,
     pub suggestions: Suggestions,
+    /// The cluster id of the store that this controller has left by a rollback.
+    pub abandoned: Option<u64>,
 }
 
 impl InUse {
@@ -72,6 +75,7 @@ impl InUse {
             health,
             removal: Removal::default(),
             suggestions: Suggestions::default(),
+            abandoned: None,
         }
     }
 
@@ -151,6 +155,19 @@ impl DatastoreError {
             .unwrap_or_else(|error| TakeoverError::Move(worker::host::causes::with_causes(&*error)).into())
     }
 
+    /// True if the cause may be that the store is lost or damaged.
+    pub(crate) fn may_be_loss(&self) -> bool {
+        use SharedDatabaseError::{Database, Empty, Foreign, NotJoined};
+        matches!(
+            self,
+            DatastoreError::Start(_)
+                | DatastoreError::Existing(ExistingError::Lost { .. })
+                | DatastoreError::SharedDatabase(
+                    Empty { .. } | Foreign { .. } | NotJoined { .. } | Database(_)
+                )
+        )
+    }
+
     pub(crate) fn is_unfinished_copy(&self) -> bool {
         matches!(self, DatastoreError::SharedDatabase(SharedDatabaseError::UnfinishedCopy(_)))
     }
@@ -211,6 +228,10 @@ pub fn standing(datastore: &config::Datastore, paths: &Paths) -> Result<Standing
     if left.exists() {
         let reason = fs::read_to_string(&left).map_err(FileError::on("read", &left))?;
         return Ok(if reason == NEVER_JOINED { Standing::NeverJoined } else { Standing::Left });
+    }
+    // Until the outcome of a switch is known, the files of a new member are in a directory of their own.
+    if Moves::read(paths)?.switch.is_some() {
+        return Ok(Standing::Belongs);
     }
     Ok(match existing::state(paths)? {
         DataDirState::Empty => Standing::New,

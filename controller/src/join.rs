@@ -9,6 +9,7 @@
 //! Invariant: a machine that was given a token never founds a cluster. Its directories are marked before the first request, and each
 //! step can be repeated after a crash. `run` calls [`entry`] before it issues certificates, and runs [`api`].
 
+pub(crate) mod abandoned;
 pub mod api;
 pub mod client;
 mod documents;

@@ -11,9 +11,13 @@
 //! |---|---|
 //! | `begin` | Checks whether a move may begin, and writes its record (`operation::move_record`). |
 //! | `attempt`, `outcome` | One controller's steps before the switch, and after it. |
+//! | `checks`, `agreement`, `limits` | The checks before the copy: of each machine, of the members' data, and of the two stores' limits. |
+//! | `recovery` | The start of a controller that has missed a switch. |
+//! | `rollback` | Returns to the old data, until that is pruned. |
 //! | `decide`, `roll_call` | The decisions in those steps. Pure. |
 //! | `prune`, `export` | Remove what a move has left; save the data for upstream's etcd. |
 
+mod agreement;
 mod attempt;
 pub mod begin;
 mod checks;
@@ -23,10 +27,13 @@ mod etcd_child;
 pub mod export;
 pub mod files;
 mod leftover;
+mod limits;
 mod mirror;
 mod outcome;
 pub mod prune;
+mod recovery;
 mod roll_call;
+pub mod rollback;
 mod site;
 mod team;
 #[cfg(test)]
@@ -36,6 +43,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
+use futures::future::try_join;
+use kine_rs::backend::SqlHealth;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use worker::host::causes::with_causes;
@@ -44,6 +53,7 @@ use worker::supervise::Group;
 
 use self::copy::NewStore;
 use self::decide::Duty;
+use self::rollback::Lookout;
 pub use self::site::{Route, Site};
 use crate::config::{Datastore, DatastoreKind};
 use crate::datastore::members::Place;
@@ -77,15 +87,32 @@ pub struct Keeper {
 impl Keeper {
     /// When this returns, kube-apiserver can connect.
     pub async fn start(
+        site: Site,
+        place: Option<Place>,
+        etcd: Group,
+        published: watch::Sender<InUse>,
+    ) -> Result<Keeper> {
+        let lookout = Lookout::new(&site, published.subscribe());
+        lookout.check().await?;
+        // Opening waits for a store that may be lost.
+        tokio::select! {
+            keeper = Box::pin(Keeper::open(site, place, etcd, published)) => keeper,
+            Err(error) = lookout.run() => Err(error),
+        }
+    }
+
+    async fn open(
         mut site: Site,
         place: Option<Place>,
         mut etcd: Group,
         published: watch::Sender<InUse>,
     ) -> Result<Keeper> {
-        outcome::recover(&mut site, &mut etcd).await?;
+        recovery::recover(&mut site, &mut etcd).await?;
         files::discard_copy(&site.paths)?;
+        rollback::make_room(&site).await?;
         let health = published.borrow().health.clone();
-        let store = site.open(place, health, &mut etcd).await?;
+        let store =
+            site.open(place, health, &mut etcd).await.map_err(|error| rollback::offer(error, &site.paths))?;
         let socket = Socket::bind(&site.paths, &site.accounts)?;
         let mut keeper = Keeper {
             site,
@@ -106,7 +133,7 @@ impl Keeper {
                 if let Some(ended) = board.end(record.id, reason).await?
                     && keeper.duty(&ended)? == Duty::Stop
                 {
-                    return Err(keeper.left_behind(&ended)?);
+                    keeper.follow_late(&ended).await?;
                 }
             }
         }
@@ -117,11 +144,26 @@ impl Keeper {
         Ok(keeper)
     }
 
+    /// Goes on with the store to which the cluster has moved while this controller did not run, or says what the operator must do.
+    async fn follow_late(&mut self, record: &MoveRecord) -> Result<()> {
+        match recovery::follow_late(&mut self.site, &mut self.store, record).await {
+            Ok(true) => {}
+            Ok(false) => return Err(self.left_behind(record)?),
+            Err(error) => {
+                tracing::warn!("cannot follow the move of the datastore: {}", with_causes(&*error));
+                return Err(self.left_behind(record)?);
+            }
+        }
+        self.store = self.site.open(None, SqlHealth::default(), &mut self.etcd).await?;
+        Ok(())
+    }
+
     /// Completes when the datastore has ended: by itself, or because `stop` was sent the time that requests in flight may take.
     pub async fn run(mut self, stop: oneshot::Receiver<Duration>) {
+        let lookout = Lookout::new(&self.site, self.published.subscribe());
         tokio::select! {
             Ok(grace) = stop => self.socket.drain(grace).await,
-            Err(error) = Box::pin(self.follow_moves()) => {
+            Err(error) = Box::pin(try_join(self.follow_moves(), lookout.run())) => {
                 tracing::error!("{}", with_causes(&*error));
                 self.socket.drain(Duration::ZERO).await;
             }
@@ -135,7 +177,8 @@ impl Keeper {
     /// Lets the clients in, and tells the rest of the controller which store they get.
     fn serve(&mut self) -> Result<()> {
         self.store.serve(&mut self.socket)?;
-        self.published.send_replace(self.store.in_use.clone());
+        let abandoned = Moves::read(&self.site.paths)?.rollback.and_then(|rollback| rollback.abandoned);
+        self.published.send_replace(InUse { abandoned, ..self.store.in_use.clone() });
         match Moves::in_use(&self.site.paths) {
             _ if self.store.in_use.is_upstream => self.unfinished.report(
                 Severity::Warning,

@@ -1,15 +1,21 @@
-//! `k0s datastore`: moves the cluster to another storage, exports it for upstream's k0s, and removes what those leave.
+//! `k0s datastore`: moves the cluster to another storage, rolls that back, exports it for upstream's k0s, and removes what those leave.
 
 mod export;
 mod moving;
+mod rollback;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
+use tokio::runtime::Runtime;
 use worker::host::paths::Paths;
 
+use super::instance::Located;
 use super::{LogFlags, PathFlags, instance, print, status};
-use crate::config::{ClusterSpec, Source};
+use crate::config::{self, ClusterSpec, DatastoreKind, Source};
 use crate::datastore::client;
+use crate::kubernetes::api_client;
+use crate::kubernetes::reconcile::api;
+use crate::kubernetes::resources::etcd_member::EtcdMember;
 use crate::moving::prune::{self, Mode, Outcome};
 use crate::operation::move_record::Board;
 
@@ -27,6 +33,8 @@ pub struct Datastore {
 enum Command {
     /// Move the running cluster to another storage
     Move(moving::Move),
+    /// Return the stopped cluster to the old data of its last move, and lose all later writes
+    Rollback(rollback::Rollback),
     /// End all writes, and save the data for upstream's etcd
     Export(export::Export),
     /// Remove the old data of this controller's moves and takeovers
@@ -48,23 +56,47 @@ impl Datastore {
     pub fn run(self) -> anyhow::Result<()> {
         self.logs.install();
         let located = instance::locate(self.paths.choices())?;
-        ensure!(status::of(&located)?.role == "controller", "run this command on a controller");
-        let paths = located.paths.clone();
-        let spec = located.config(&Source::Default)?.spec;
-        super::runtime()?.block_on(async {
-            let controller =
-                Controller { board: Board::of(client::channel(paths.datastore_socket())), paths, spec };
-            match self.command {
-                Command::Move(command) => command.run(&controller, &located).await,
-                Command::Export(command) => command.run(&controller).await,
-                Command::Prune { dry_run: true } => prune(&controller, Mode::DryRun).await,
-                Command::Prune { dry_run: false } => prune(&controller, Mode::Remove).await,
+        let runtime = super::runtime()?;
+        match self.command {
+            Command::Move(command) => {
+                runtime.block_on(command.run(&Controller::of(&located, &runtime)?, &located))
             }
-        })
+            Command::Rollback(command) => runtime.block_on(command.run(&located)),
+            Command::Export(command) => runtime.block_on(command.run(&Controller::of(&located, &runtime)?)),
+            Command::Prune { dry_run } => {
+                let mode = if dry_run { Mode::DryRun } else { Mode::Remove };
+                runtime.block_on(prune(&Controller::of(&located, &runtime)?, mode))
+            }
+        }
     }
 }
 
-async fn prune(Controller { paths, spec, board }: &Controller, mode: Mode) -> anyhow::Result<()> {
+impl Controller {
+    fn of(located: &Located, runtime: &Runtime) -> anyhow::Result<Controller> {
+        ensure!(status::of(located)?.role == "controller", "run this command on a controller");
+        let paths = located.paths.clone();
+        let spec = located.config(&Source::Default)?.spec;
+        let _entered = runtime.enter();
+        Ok(Controller { board: Board::of(client::channel(paths.datastore_socket())), paths, spec })
+    }
+
+    /// Deletes the EtcdMember objects of a raft group that the cluster has left. A cluster that never had members lacks the kind.
+    async fn remove_member_objects(&self, in_use: &config::Datastore) -> anyhow::Result<()> {
+        if in_use.kind() != DatastoreKind::Raft {
+            let members = EtcdMember::api(&api_client::admin(&self.paths, &self.spec.api)?);
+            let all = Default::default();
+            if let Err(error) = api::optional(members.delete_collection(&Default::default(), &all).await) {
+                eprintln!(
+                    "Warning: the EtcdMember objects of the old store remain until `k0s datastore prune`: {error}"
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn prune(controller: &Controller, mode: Mode) -> anyhow::Result<()> {
+    let Controller { paths, spec, board } = controller;
     let verb = if mode == Mode::DryRun { "would remove" } else { "removed" };
     let mut is_clean = true;
     let report = |outcome| {
@@ -82,5 +114,9 @@ async fn prune(Controller { paths, spec, board }: &Controller, mode: Mode) -> an
         Ok(())
     };
     prune::run(paths, (&spec.storage, board), mode, report).await?;
+    // The command for the move may have been killed before its end.
+    if mode == Mode::Remove && board.record().await?.is_some() {
+        controller.remove_member_objects(&spec.datastore(&paths.data_dir)?).await?;
+    }
     if is_clean { print("nothing to remove\n") } else { Ok(()) }
 }

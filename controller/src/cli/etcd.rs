@@ -16,8 +16,9 @@ use super::status::Format as Document;
 use super::{LogFlags, PathFlags};
 use crate::config::{self, Datastore, Source};
 use crate::datastore::members::{Alarm, Group, Member, Members, MembersError, Progress};
-use crate::datastore::{self, Standing};
+use crate::datastore::{self, Standing, client};
 use crate::operation::gate::Operation;
+use crate::operation::move_record::{self, Board};
 use crate::operation::permit;
 use crate::operation::survey::Surveyor;
 
@@ -138,6 +139,15 @@ impl Etcd {
         let located = instance::locate(self.paths.choices())?;
         let spec = located.config(&Source::Default)?.spec;
         let datastore = spec.datastore(&located.paths.data_dir)?;
+        if let (
+            Datastore::Postgres(_) | Datastore::Mysql(_),
+            EtcdCommand::Leave { peer_address: Some(address) },
+        ) = (&datastore, &self.command)
+            && let Some(name) = forget(address, &located)?
+        {
+            eprintln!("the move of the datastore no longer waits for {name}");
+            return Ok(());
+        }
         let own_address = match &datastore {
             Datastore::Raft { peer_address, .. } => peer_address.clone(),
             Datastore::ExternalEtcd(_) => bail!("command 'k0s etcd' does not support external etcd cluster"),
@@ -171,6 +181,15 @@ impl Etcd {
             .map_err(|error| unanswered(&located, error))
         })
     }
+}
+
+/// A database has no members. Only the record of the move to it can still list a machine that was lost during that move.
+fn forget(address: &str, located: &Located) -> anyhow::Result<Option<String>> {
+    let socket = located.paths.datastore_socket();
+    super::runtime()?.block_on(async {
+        Members::of(&socket).status().await.map_err(|error| unanswered(located, error.into()))?;
+        Board::of(client::channel(socket)).forget(address).await
+    })
 }
 
 /// Adds to an error that another user's k0s may be running.
@@ -247,7 +266,7 @@ fn table(members: &[Described]) -> String {
 async fn leave(members: &Members, address: &str, datastore: &Datastore, paths: &Paths) -> anyhow::Result<()> {
     let url = config::peer_url(address);
     let group = members.list().await?;
-    let Some(member) = group.at(&url) else {
+    let Some(member) = group.on_machine(address) else {
         let known: Vec<_> = group.members.iter().flat_map(|member| member.peer_urls.clone()).collect();
         bail!("no member has the peer URL {url}; the members are at {}", known.join(", "));
     };
@@ -280,6 +299,9 @@ async fn leave(members: &Members, address: &str, datastore: &Datastore, paths: &
             Ok(left) => left?,
             Err(_) => return Err(error.into()),
         }
+    }
+    if member.id != own {
+        move_record::forget_member(members, member).await;
     }
     tracing::info!("removed member {:x}", member.id);
     eprintln!("{} has left the datastore", if member.name.is_empty() { address } else { &member.name });

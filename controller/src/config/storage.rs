@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use kine_rs::about::MAX_REQUEST_BYTES;
 use kine_rs::backend::{Endpoint, SqlAddress, SqlOptions, SqlTls};
 use kine_rs::config::parse_endpoint_with;
 
@@ -51,9 +52,9 @@ section! {
     pub struct Etcd: rules {
         /// Address at which other controllers reach this one's datastore. By default the host's first public address.
         peer_address "peerAddress" (zero_is_default): String = "127.0.0.1".to_owned(),
-        /// Only `name`, `force-new-cluster`, `heartbeat-interval` and `election-timeout` have an effect, as in etcd.
+        /// Only `name`, `force-new-cluster`, `heartbeat-interval`, `election-timeout` and `max-request-bytes` have an effect, as in etcd. The last one also applies to SQLite, PostgreSQL and MySQL.
         extra_args "extraArgs": BTreeMap<String, String> = BTreeMap::new(),
-        /// No effect.
+        /// Only `--max-request-bytes` has an effect.
         raw_args "rawArgs": Vec<String> = Vec::new(),
         ca "ca": CertificateAuthority = CertificateAuthority::default(),
         /// An etcd that k0s does not manage, in place of its own datastore.
@@ -92,6 +93,9 @@ pub const PEER_PORT: u16 = 2380;
 const FORCE_NEW_CLUSTER: &str = "force-new-cluster";
 const TIMES: [(&str, u64); 2] = [("heartbeat-interval", 100), ("election-timeout", 1000)];
 const ELECTION_MS_MAX: u64 = 50_000;
+const REQUEST_BYTES: &str = "max-request-bytes";
+/// Higher values of that argument count as this one. It is half of an entry of the raft log, and of the memory for all requests.
+const REQUEST_BYTES_MAX: usize = 32 << 20;
 
 /// Arguments of kine for the connection to the database. The others have no meaning for our datastore.
 const KINE_TLS: [&str; 4] = ["ca-file", "cert-file", "key-file", "skip-verify"];
@@ -277,6 +281,7 @@ impl Storage {
         } else if let Some(kine) = &self.kine {
             kine.warn_of_arguments(&at.child("kine"), report);
         }
+        self.etcd.warn_of_request_bytes(&at.child("etcd"), report);
         let unused = [
             ("etcd", !etcd_is_used && !self.etcd.is_plain()),
             ("etcd.externalCluster", self.kind == StorageType::Raft && self.etcd.external_cluster.is_some()),
@@ -332,9 +337,45 @@ impl Etcd {
         self.extra_args.get("name").map(|name| name.trim()).filter(|name| !name.is_empty())
     }
 
-    /// Returns true if it contains only what `config create` writes: the address is that of the host where it ran.
+    /// The size of the largest request that this controller's datastore accepts, on every storage except a real etcd.
+    pub(crate) fn request_bytes_max(&self) -> usize {
+        let given = self.request_bytes_argument().0.and_then(|value| value.parse().ok());
+        given.filter(|bytes| *bytes > 0).unwrap_or(MAX_REQUEST_BYTES).min(REQUEST_BYTES_MAX)
+    }
+
+    /// The value of `max-request-bytes`, and the raw arguments without it. As on etcd's command line, the last raw argument wins.
+    fn request_bytes_argument(&self) -> (Option<&str>, Vec<String>) {
+        let mut value = self.extra_args.get(REQUEST_BYTES).map(String::as_str);
+        let mut others = Vec::new();
+        let mut words = self.raw_args.iter();
+        while let Some(word) = words.next() {
+            match word.trim_start_matches('-').strip_prefix(REQUEST_BYTES) {
+                Some("") => value = Some(words.next().map_or("", String::as_str)),
+                Some(rest) if rest.starts_with('=') => value = Some(&rest[1..]),
+                _ => others.push(word.clone()),
+            }
+        }
+        (value, others)
+    }
+
+    fn warn_of_request_bytes(&self, at: &FieldPath, report: &mut Report) {
+        let used = self.request_bytes_max();
+        if let Some(value) = self.request_bytes_argument().0.filter(|value| value.parse() != Ok(used)) {
+            report.warn_of(
+                &at.child("extraArgs").key(REQUEST_BYTES),
+                format!(
+                    "{at}: {REQUEST_BYTES} is {value:?}, but the datastore uses {used}: give a number of bytes from 1 to {REQUEST_BYTES_MAX}"
+                ),
+            );
+        }
+    }
+
+    /// Returns true if it contains only what `config create` writes, and settings that apply to every storage. The address is that of
+    /// the host where the command ran.
     fn is_plain(&self) -> bool {
-        *self == Self { peer_address: self.peer_address.clone(), ..Self::default() }
+        let mut rest = Self { raw_args: self.request_bytes_argument().1, ..self.clone() };
+        rest.extra_args.remove(REQUEST_BYTES);
+        rest == Self { peer_address: self.peer_address.clone(), ..Self::default() }
     }
 
     fn rules(&self, at: &FieldPath, report: &mut Report) {
@@ -354,10 +395,11 @@ impl Etcd {
             ));
         }
         let is_known = |name: &str| {
-            ["name", FORCE_NEW_CLUSTER].contains(&name) || TIMES.iter().any(|(time, _)| name == *time)
+            ["name", FORCE_NEW_CLUSTER, REQUEST_BYTES].contains(&name)
+                || TIMES.iter().any(|(time, _)| name == *time)
         };
         let without_effect = self.extra_args.keys().filter(|name| !is_known(name));
-        warn_of_arguments(without_effect, &self.raw_args, at, report);
+        warn_of_arguments(without_effect, &self.request_bytes_argument().1, at, report);
     }
 }
 
@@ -521,6 +563,37 @@ mod tests {
         let etcd = Etcd { external_cluster: Some(ExternalCluster::default()), ..Etcd::default() };
         assert!(choose(Storage { etcd, ..Storage::default() }, "raft").is_err());
         assert!("redis".parse::<StorageType>().is_err());
+    }
+
+    #[test]
+    fn max_request_bytes_applies_to_every_storage() {
+        // The extra argument, the raw arguments, the limit, and the number of warnings.
+        for (extra, raw, expected, warnings) in [
+            (None, "", MAX_REQUEST_BYTES, 0),
+            (Some("4194304"), "", 4 << 20, 0),
+            (Some("1"), "--max-request-bytes=4194304", 4 << 20, 0),
+            (None, "--max-request-bytes 4194304", 4 << 20, 0),
+            (None, "--max-request-bytes=4194304 --other", 4 << 20, 1),
+            (Some("4Mi"), "", MAX_REQUEST_BYTES, 1),
+            (Some("0"), "", MAX_REQUEST_BYTES, 1),
+            (Some("104857600"), "", REQUEST_BYTES_MAX, 1),
+        ] {
+            let etcd = Etcd {
+                extra_args: extra
+                    .map(|value| (REQUEST_BYTES.to_owned(), value.to_owned()))
+                    .into_iter()
+                    .collect(),
+                raw_args: raw.split_whitespace().map(str::to_owned).collect(),
+                ..Etcd::default()
+            };
+            assert_eq!(etcd.request_bytes_max(), expected, "{extra:?} {raw}");
+            for kind in [StorageType::Raft, StorageType::Sqlite] {
+                let mut report = Report::default();
+                Storage { kind, etcd: etcd.clone(), kine: None }
+                    .rules(&FieldPath::from("spec.storage"), &mut report);
+                assert_eq!(report.into_warnings().unwrap().len(), warnings, "{kind} {extra:?} {raw}");
+            }
+        }
     }
 
     #[test]

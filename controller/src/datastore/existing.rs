@@ -72,7 +72,7 @@ pub enum ExistingError {
     )]
     Beside { held: PathBuf, configured: String },
     #[error(
-        "{configured} contains no data, but this controller's cluster kept its data in {place}: bring that back (is the disk mounted?), \
+        "{configured} contains no data, but this controller's cluster kept its data in {place}: configure that storage, bring it back (is the disk mounted?), \
          restore a backup, or start with a join token of another controller; to begin with an empty cluster, remove {mark}"
     )]
     Lost { configured: String, place: String, mark: PathBuf },
@@ -177,6 +177,10 @@ pub(crate) fn moved_from(storage: &Storage, paths: &Paths) -> Option<Target> {
 
 /// Finds the refusals of [`settle`] that the data directory alone shows. Changes nothing.
 pub fn check(datastore: &Datastore, paths: &Paths) -> Result<(), ExistingError> {
+    // The start first finds out which of the two stores is the cluster's.
+    if Moves::read(paths)?.switch.is_some() {
+        return Ok(());
+    }
     if let Conversion::FromEtcd = Held::read(paths)?.conversion(datastore, paths)?
         && !runs_etcd(datastore, paths)
     {

@@ -4,6 +4,7 @@
 //! change the membership, and the leader refuses what would cost the group its quorum. Called by the start of a controller, the
 //! join API and `k0s etcd`.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -53,6 +54,12 @@ pub struct Member {
 pub struct Group {
     #[serde(default)]
     pub members: Vec<Member>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Voters {
+    pub controllers: Vec<String>,
+    pub witnesses: Vec<String>,
 }
 
 /// State of the member on this machine.
@@ -169,6 +176,11 @@ impl Member {
             is_learner: member.is_learner,
         }
     }
+
+    /// The host in its peer URL.
+    pub(crate) fn address(&self) -> &str {
+        self.peer_urls.first().map_or("", |url| host(url))
+    }
 }
 
 impl Group {
@@ -178,6 +190,11 @@ impl Group {
 
     pub fn at(&self, peer_url: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.peer_urls.iter().any(|url| url == peer_url))
+    }
+
+    /// The member on the machine with this address, whatever its port. A move from upstream's etcd lists the members at another port first.
+    pub(crate) fn on_machine(&self, address: &str) -> Option<&Member> {
+        self.members.iter().find(|member| member.peer_urls.iter().any(|url| is_same_host(url, address)))
     }
 }
 
@@ -192,6 +209,10 @@ impl Members {
     /// `socket` is the datastore's.
     pub fn of(socket: &Path) -> Members {
         Members { socket: socket.to_owned() }
+    }
+
+    pub(crate) fn socket(&self) -> &Path {
+        &self.socket
     }
 
     pub async fn status(&self) -> Result<Status, MembersError> {
@@ -251,6 +272,18 @@ impl Members {
         let mut members = self.listed(wire::MemberListRequest { linearizable: false }).await?;
         members.retain(|member| member.client_ur_ls.iter().any(|url| url == kine_rs::backend::WITNESS_URL));
         Ok(members.iter().map(|member| member.id).collect())
+    }
+
+    /// The names of the voters that this member knows: those of the controllers, and those of the witnesses.
+    pub(crate) async fn voter_names(&self) -> Result<Voters, MembersError> {
+        let witnesses = self.witnesses().await?;
+        let mut voters = Voters::default();
+        for member in self.known().await?.members.into_iter().filter(|member| !member.is_learner) {
+            let names =
+                if witnesses.contains(&member.id) { &mut voters.witnesses } else { &mut voters.controllers };
+            names.push(member.name);
+        }
+        Ok(voters)
     }
 
     /// True if no other voter runs Kubernetes.
@@ -429,6 +462,24 @@ impl Members {
     }
 }
 
+/// Compares two addresses, each of which may have a scheme and a port.
+pub(crate) fn is_same_host(one: &str, other: &str) -> bool {
+    match [one, other].map(|address| host(address).parse::<IpAddr>()) {
+        [Ok(one), Ok(other)] => one == other,
+        _ => host(one).eq_ignore_ascii_case(host(other)),
+    }
+}
+
+/// An address without its scheme and its port.
+pub(crate) fn host(address: &str) -> &str {
+    let address = address.split_once("://").map_or(address, |(_, rest)| rest);
+    match address.strip_prefix('[') {
+        Some(rest) => rest.split_once(']').map_or(rest, |(host, _)| host),
+        None if address.parse::<IpAddr>().is_ok() => address,
+        None => address.split_once(':').map_or(address, |(host, _)| host),
+    }
+}
+
 fn text<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(number)
 }
@@ -442,6 +493,34 @@ fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_is_found_by_its_address_at_any_port() {
+        let urls = [
+            "https://10.0.0.30:2380",
+            "https://10.0.0.3:2382",
+            "https://[fd00::1]:2382",
+            "https://c.example:2380",
+        ];
+        let member = |(url, id): (&str, u64)| Member {
+            id,
+            name: String::new(),
+            peer_urls: vec![url.to_owned()],
+            is_learner: false,
+        };
+        let group = Group { members: urls.into_iter().zip(1..).map(member).collect() };
+        for (address, expected) in [
+            ("10.0.0.3", Some(2)),
+            ("10.0.0.3:2382", Some(2)),
+            ("https://10.0.0.3:2380", Some(2)),
+            ("fd00:0::1", Some(3)),
+            ("C.example", Some(4)),
+            ("10.0.0.", None),
+            ("", None),
+        ] {
+            assert_eq!(group.on_machine(address).map(|member| member.id), expected, "{address}");
+        }
+    }
 
     #[test]
     fn an_answer_that_was_lost_is_no_refusal() {

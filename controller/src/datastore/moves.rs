@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 
-use crate::config::{Datastore, FieldError, Kine, Storage, StorageType, hidden_in};
+use crate::config::{Datastore, ExternalCluster, FieldError, Kine, Storage, StorageType, hidden_in};
 
 /// The key of the last move's record in a store.
 pub const KEY: &str = "/k0s/move";
@@ -42,6 +42,21 @@ pub struct Target {
     pub extra_args: BTreeMap<String, String>,
 }
 
+/// The storage that a move leaves.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
+pub enum Source {
+    /// One of our storages. Upstream's managed etcd counts as raft, as it does in `k0s.yaml`.
+    Own(Target),
+    ExternalEtcd {
+        endpoints: Vec<String>,
+        etcd_prefix: String,
+        ca_file: String,
+        client_cert_file: String,
+        client_key_file: String,
+    },
+}
+
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Moves {
@@ -60,10 +75,35 @@ pub struct Moves {
     pub unused: BTreeMap<u64, Target>,
     /// SQLite files whose names now end in `.moved`.
     pub unused_files: BTreeSet<PathBuf>,
+    /// The switch of the last move, until the old data is pruned.
+    pub completed: Option<Switch>,
+    /// The last rollback on this controller.
+    pub rollback: Option<Rollback>,
+    /// The address of another controller that has rolled back. This controller's store is no longer the cluster's.
+    pub superseded_by: Option<String>,
 }
 
-/// A switch in flight.
+/// The return to the old data of a move. It is noted like a move from the new store to a copy of that data.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Rollback {
+    pub id: u64,
+    /// The id of the move that it has undone.
+    pub undone: u64,
+    /// The cluster id of the store that it has left, if that is known.
+    pub abandoned: Option<u64>,
+    /// The storage in which the cluster continues.
+    pub storage: Target,
+    /// The last revision of the old data. The writes after it are lost.
+    pub last_revision: i64,
+    /// The time of that revision, in seconds since 1970. A move of `+k0s.101` has not recorded it.
+    pub last_second: Option<i64>,
+    /// The revision at which the cluster continues.
+    pub first_revision: i64,
+}
+
+/// A switch from one store to another.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Switch {
     pub id: u64,
@@ -75,6 +115,14 @@ pub struct Switch {
     pub old_file: Option<PathBuf>,
     /// The cluster uses the new store, and only this machine's files have to follow.
     pub is_decided: bool,
+    /// `None` in the notes of `+k0s.101`, which also lack the following fields.
+    pub source: Option<Source>,
+    /// The name of this controller in the move.
+    #[serde(default)]
+    pub name: String,
+    /// The addresses of the other controllers' join APIs.
+    #[serde(default)]
+    pub peers: Vec<String>,
 }
 
 impl MoveState {
@@ -121,6 +169,11 @@ impl Target {
 
     /// Tells the user what to configure, without a password.
     pub fn remedy(&self) -> String {
+        format!("in k0s.yaml, replace the old storage by `{}`, and leave out --storage", self.settings())
+    }
+
+    /// The fields of `k0s.yaml`, without a password.
+    pub fn settings(&self) -> String {
         let mut settings = format!("spec.storage.type: {}", self.kind);
         if !self.data_source.is_empty() {
             settings += &format!(", spec.storage.kine.dataSource: {}", hidden_in(&self.data_source));
@@ -128,7 +181,49 @@ impl Target {
         for (name, value) in &self.extra_args {
             settings += &format!(", spec.storage.kine.extraArgs.{name}: {}", hidden_in(value));
         }
-        format!("in k0s.yaml, replace the old storage by `{settings}`, and leave out --storage")
+        settings
+    }
+}
+
+impl Source {
+    /// `datastore` is the one that `storage` describes.
+    pub fn of(storage: &Storage, datastore: &Datastore) -> Source {
+        let kine = storage.kine.as_ref();
+        Source::Own(match datastore {
+            Datastore::Raft { .. } => Target::of(StorageType::Raft, None),
+            Datastore::Sqlite { .. } => Target::of(StorageType::Sqlite, kine),
+            Datastore::Postgres(_) => Target::of(StorageType::Postgres, kine),
+            Datastore::Mysql(_) => Target::of(StorageType::Mysql, kine),
+            Datastore::ExternalEtcd(external) => {
+                let ExternalCluster { endpoints, etcd_prefix, ca_file, client_cert_file, client_key_file } =
+                    external.clone();
+                return Source::ExternalEtcd {
+                    endpoints,
+                    etcd_prefix,
+                    ca_file,
+                    client_cert_file,
+                    client_key_file,
+                };
+            }
+        })
+    }
+
+    /// This machine's own settings stay, such as its peer address.
+    pub fn applied_to(&self, storage: &Storage) -> Storage {
+        match self.clone() {
+            Source::Own(target) => target.applied_to(storage),
+            Source::ExternalEtcd { endpoints, etcd_prefix, ca_file, client_cert_file, client_key_file } => {
+                let mut storage = Target::of(StorageType::Etcd, None).applied_to(storage);
+                storage.etcd.external_cluster = Some(ExternalCluster {
+                    endpoints,
+                    etcd_prefix,
+                    ca_file,
+                    client_cert_file,
+                    client_key_file,
+                });
+                storage
+            }
+        }
     }
 }
 
@@ -169,6 +264,11 @@ impl Moves {
             json!(after).to_string().as_bytes(),
             Access::new(super::FILE_MODE),
         )
+    }
+
+    /// The rollback that this controller has made, unless the cluster has moved again since.
+    pub fn current_rollback(&self) -> Option<&Rollback> {
+        self.rollback.as_ref().filter(|rollback| self.last == Some(rollback.id))
     }
 
     /// The storage in use, if a running controller's configuration may name another one.

@@ -3,7 +3,8 @@
 //! Invariant: a controller that has run or joined never serves an empty store, or that of another cluster: kubelets would trust it, and
 //! remove their pods. The store is known by its id, which the data directory records. Until there is a record, as after a join or an
 //! earlier release, it is known by the cluster's CA, which kube-apiserver publishes in it. The copy of a move has that CA,
-//! too, so `unfinished_copy` is asked first.
+//! too, so `unfinished_copy` is asked first. A store to which the cluster has moved without this controller names the recorded id in
+//! the record of that move.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -86,7 +87,8 @@ impl Expected {
             return Ok(());
         }
         let server = SqlOptions { address: self.address.clone(), health: health.clone() };
-        match blocking(move || server.survey()).await? {
+        let surveyed = server.clone();
+        match blocking(move || surveyed.survey()).await? {
             SqlContents::Nothing => Err(self.empty()),
             SqlContents::Store { cluster_id }
                 if self.cluster_id().is_none_or(|known| known == cluster_id)
@@ -94,7 +96,11 @@ impl Expected {
             {
                 Ok(())
             }
-            SqlContents::Store { .. } | SqlContents::GoKine => Err(self.foreign()),
+            SqlContents::Store { .. } => {
+                let last_move = server.last_value(moves::KEY.as_bytes()).await?.unwrap_or_default();
+                if self.is_successor(&last_move) { Ok(()) } else { Err(self.foreign()) }
+            }
+            SqlContents::GoKine => Err(self.foreign()),
         }
     }
 
@@ -108,12 +114,13 @@ impl Expected {
         let candidate = self.candidate(cluster_id);
         let request = RangeRequest { key: moves::KEY.into(), serializable: true, ..RangeRequest::default() };
         let last_move = range(socket, request, ANSWER_WITHIN).await.map_err(MembersError::from)?.kvs.pop();
-        if let Some(refusal) = candidate.refusal(&last_move.unwrap_or_default().value)? {
+        let last_move = last_move.unwrap_or_default().value;
+        if let Some(refusal) = candidate.refusal(&last_move)? {
             return Err(refusal.into());
         }
         let is_own = match self.cluster_id() {
             _ if candidate.has_consent() => true,
-            Some(known) => known == cluster_id,
+            Some(known) => known == cluster_id || self.is_successor(&last_move),
             None if self.is_new() => true,
             None => match reply.kvs.first().map(|found| &found.value).filter(|value| !value.is_empty()) {
                 Some(published) => published.starts_with(ENCRYPTED) || self.has_own_ca(published)?,
@@ -134,6 +141,10 @@ impl Expected {
 
     fn cluster_id(&self) -> Option<u64> {
         self.remembered.as_ref()?.cluster_id
+    }
+
+    fn is_successor(&self, last_move: &[u8]) -> bool {
+        self.cluster_id().is_some_and(|known| unfinished_copy::is_successor(last_move, known))
     }
 
     fn is_new(&self) -> bool {

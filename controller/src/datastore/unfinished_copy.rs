@@ -123,6 +123,12 @@ pub(super) async fn refusal_of_closed(
     Ok(Candidate { place, cluster_id, paths }.refusal(&record)?)
 }
 
+/// True if `record`, a store's value of [`KEY`], says that the cluster has moved to this store from the one with the id `old`.
+pub(super) fn is_successor(record: &[u8], old: u64) -> bool {
+    serde_json::from_slice::<LastMove>(record)
+        .is_ok_and(|last_move| last_move.from == old && last_move.state == MoveState::Arrived)
+}
+
 fn judge(cluster_id: u64, last_move: &LastMove, history: History) -> Verdict {
     if last_move.from == cluster_id || history == History::Switched {
         return Verdict::Serve;

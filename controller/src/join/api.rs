@@ -1,7 +1,7 @@
 //! The join API: gives controllers with a valid token the cluster's authorities and a place in its datastore.
 //!
-//! Invariant: nothing is answered without a token whose Secret exists, has not expired and is meant for controllers. The answer
-//! contains every private key of the cluster, so a controller's token is as powerful as root on a controller.
+//! Invariant: except for the question in `abandoned`, nothing is answered without a token whose Secret exists, has not expired and
+//! is meant for controllers. The answer contains every private key of the cluster, so a controller's token is as powerful as root on a controller.
 //! Strangers cost little: connections are limited in number, for each address, in time and in size. `run` starts it where other
 //! controllers can join; kube-apiserver knows the tokens, so it answers 503 while that is down.
 
@@ -13,6 +13,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
@@ -27,15 +28,15 @@ use worker::host::accept;
 use worker::host::join_token::BootstrapToken;
 
 use super::documents::{Authorities, CA_PATH, FURTHER_FILES, MEMBERS_PATH, MemberAnswer, MemberRequest};
-use super::token;
+use super::{abandoned, token};
 use crate::config::{self, DatastoreKind};
 use crate::datastore::InUse;
 use crate::datastore::members::{Members, MembersError, Place};
 use crate::kubernetes::api_client::ClientError;
 use crate::kubernetes::election::Elections;
 use crate::operation::gate::Operation;
-use crate::operation::permit;
 use crate::operation::survey::Surveyor;
+use crate::operation::{move_record, permit};
 use crate::os::https::{self, PerAddress};
 use crate::pki::{Bundle, leaves};
 
@@ -163,6 +164,12 @@ impl Service {
             }
             None => (self.settings.storage, self.settings.members.as_ref(), false),
         };
+        let abandoned = self.controller.get().and_then(|controller| controller.in_use.borrow().abandoned);
+        if abandoned.is_some_and(|cluster_id| request.uri().path() == abandoned::path(cluster_id)) {
+            let mut response = Response::default();
+            *response.status_mut() = StatusCode::NO_CONTENT;
+            return response;
+        }
         let expected = match request.uri().path() {
             CA_PATH => Method::GET,
             MEMBERS_PATH if members.is_some() => Method::POST,
@@ -274,8 +281,9 @@ impl Service {
         let url = config::peer_url(peer_address);
         let mut unstarted = self.addition.lock().await;
         let group = members.list().await?;
+        let predecessor = group.on_machine(peer_address);
         if let Some(same) =
-            group.members.iter().find(|member| member.name == *node && !member.peer_urls.contains(&url))
+            group.members.iter().find(|member| member.name == *node && Some(*member) != predecessor)
         {
             let known = same.peer_urls.join(", ");
             return Err(Refusal::new(
@@ -286,8 +294,11 @@ impl Service {
                 ),
             ));
         }
-        if let Some(same) = group.at(&url) {
-            if is_listening(&url).await {
+        if let Some(same) = predecessor {
+            let listed = same.peer_urls.first().filter(|listed| **listed != url);
+            if is_listening(&url).await
+                || OptionFuture::from(listed.map(|listed| is_listening(listed))).await == Some(true)
+            {
                 return Err(Refusal::new(
                     StatusCode::CONFLICT,
                     format!(
@@ -298,6 +309,7 @@ impl Service {
             // The machine that has this address starts anew, so its old part of the datastore is gone.
             tracing::info!(member = format!("{:x}", same.id), %url, "removing the member that the new one replaces");
             members.remove(same.id).await?;
+            move_record::forget_member(members, same).await;
         } else if let Some(other) = group.members.iter().find(|member| member.is_learner) {
             let first_seen = match *unstarted {
                 Some((id, first_seen)) if id == other.id => first_seen,
@@ -333,9 +345,9 @@ impl Service {
     }
 }
 
-/// Returns true if a process accepts connections at a peer URL.
-async fn is_listening(peer_url: &str) -> bool {
-    let Some((_, address)) = peer_url.split_once("://") else { return false };
+/// Returns true if a process accepts connections at a URL, which has a port and no path.
+pub(crate) async fn is_listening(url: &str) -> bool {
+    let Some((_, address)) = url.split_once("://") else { return false };
     let connected = tokio::time::timeout(PROBE_WITHIN, TcpStream::connect(address)).await;
     connected.is_ok_and(|connected| connected.is_ok())
 }

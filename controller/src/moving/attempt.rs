@@ -16,7 +16,7 @@ use super::team::{Team, within};
 use super::{DRAIN_WITHIN, checks};
 use crate::config::{Datastore, peer_url_at};
 use crate::datastore::client::Client;
-use crate::datastore::moves::{Moves, Switch, Target};
+use crate::datastore::moves::{Moves, Target};
 use crate::datastore::socket::Socket;
 use crate::datastore::store::Store;
 use crate::operation::move_record::{
@@ -51,15 +51,23 @@ pub async fn take_part(
     new: &mut NewStore,
 ) -> Result<()> {
     let board = Board::of(old.channel());
-    ensure!(board.read().await?.cluster_id == record.from, "the move was in flight in a backup");
+    let seen = board.read().await?;
+    ensure!(seen.cluster_id == record.from, "the move was in flight in a backup");
     let Secrets { target, ca } = record.secrets(&site.paths)?;
     let own = Report {
         id: record.id,
         peer_address: site.spec.storage.etcd.peer_address.clone(),
+        request_bytes_max: Some(site.spec.storage.etcd.request_bytes_max()),
+        join_address: Some(site.join_address()),
         ..Report::default()
     };
-    let team =
-        Team { record, name: site.name(), own: watch::Sender::new(own), all: watch::Sender::default() };
+    let team = Team {
+        record,
+        begun_at: seen.version,
+        name: site.name(),
+        own: watch::Sender::new(own),
+        all: watch::Sender::default(),
+    };
     let attempt = Attempt { team, board, site, old, target };
     tokio::select! {
         Err(error) = attempt.team.exchange(&attempt.board) => Err(error),
@@ -224,24 +232,13 @@ impl Attempt<'_> {
 
     /// From here on, a restart must find out whether the switch has happened.
     async fn get_ready(&self, store: &Store) -> Result<()> {
-        let MoveRecord { id, peer_port, .. } = self.team.record;
-        let paths = &self.site.paths;
+        let Attempt { team, site, target, .. } = self;
         let (own, _) = store.own().expect("it is ours");
         own.read(Freshness::Linearizable).await.context("the new store does not answer")?;
-        let old_file = match self.site.datastore()? {
-            Datastore::Sqlite { file } => Some(file),
-            _ => None,
-        };
-        let switch = Switch {
-            id: *id,
-            target: self.target.clone(),
-            peer_port: *peer_port,
-            cluster_id: own.identity().cluster_id,
-            old_file,
-            is_decided: false,
-        };
-        Moves::update(paths, |moves| moves.switch = Some(switch))?;
-        self.team.meet(Step::Joined).await;
+        let switch =
+            site.switch(team.record, &team.all.borrow(), target.clone(), own.identity().cluster_id)?;
+        Moves::update(&site.paths, |moves| moves.switch = Some(switch))?;
+        team.meet(Step::Joined).await;
         Ok(())
     }
 

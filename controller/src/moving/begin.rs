@@ -9,7 +9,7 @@ use super::site::Site;
 use crate::cluster;
 use crate::config::{ClusterSpec, Datastore, PEER_PORT};
 use crate::datastore::existing;
-use crate::datastore::members::{Member, Members};
+use crate::datastore::members::{Member, Members, Voters};
 use crate::datastore::moves::Target;
 use crate::kubernetes::api_client;
 use crate::operation::gate::Operation;
@@ -112,6 +112,7 @@ impl Request<'_> {
             },
             is_dry_run: self.is_dry_run,
             sealed: secrets.seal(self.paths)?,
+            marked_at: None,
         })
     }
 
@@ -131,9 +132,12 @@ impl Request<'_> {
             Datastore::Sqlite { .. } => vec![Site::name_with(spec)],
             Datastore::Raft { .. } => {
                 let members = Members::of(&paths.datastore_socket());
+                let Voters { controllers, witnesses } = members.voter_names().await?;
                 ensure!(
-                    members.witnesses().await?.is_empty(),
-                    "only raft has witnesses: first run `k0s etcd leave` on each"
+                    witnesses.is_empty(),
+                    "only raft has witnesses: first run `k0s etcd leave` on each ({}), and then run this command on a controller ({})",
+                    witnesses.join(", "),
+                    controllers.join(", ")
                 );
                 let name = |member: Member| {
                     if member.name.is_empty() { member.peer_urls.concat() } else { member.name }

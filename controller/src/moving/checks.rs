@@ -15,6 +15,7 @@ use worker::host::paths::Paths;
 use super::leftover::{self, Leftover};
 use super::site::Site;
 use super::team::{Team, within};
+use super::{agreement, limits};
 use crate::config::{Datastore, ExternalCluster};
 use crate::datastore::client::{Client, failed};
 use crate::datastore::moves::Moves;
@@ -57,7 +58,7 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
     if let Datastore::ExternalEtcd(external) = site.datastore()? {
         let users = answer(AuthClient::new(old.clone()).user_list(AuthUserListRequest {})).await?;
         users.map_err(failed).context("a snapshot and the fence need etcd's role root")?;
-        only_tenant(&old.into(), &external).await?;
+        only_tenant(&old.clone().into(), &external).await?;
     }
     let port = team.record.peer_port;
     let mut listener = None;
@@ -70,7 +71,11 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
             )
         })?);
     }
+    agreement::check(team, site, old.clone(), size).await?;
     team.meet(Step::Checked).await;
+    if team.leads() {
+        limits::check(team, &old.into()).await?;
+    }
     for (name, address) in team.others().into_iter().filter(|_| listener.is_some()) {
         let connected = async {
             anyhow::Ok(

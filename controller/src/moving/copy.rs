@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -60,23 +61,8 @@ pub enum Origin {
 impl NewStore {
     pub async fn download(&self, team: &Team<'_>, site: &Site, old: Channel, size: u64) -> Result<Snapshot> {
         let directory = files::of_copy(&site.paths)?.database_dir();
-        let unwritable = || format!("cannot write a snapshot to {}", directory.display());
-        let mut file = tempfile::tempfile_in(&directory).with_context(unwritable)?;
-        let mut bytes = 0;
-        let progress = team.progress("taking a snapshot", size);
-        let mut client = MaintenanceClient::new(old).max_decoding_message_size(usize::MAX);
-        let replies = within(PIECE_WITHIN, "no snapshot began", client.snapshot(SnapshotRequest {}))
-            .await?
-            .map_err(failed)?;
-        let mut replies = replies.into_inner().try_ready_chunks(PIECES_MAX);
-        while let Some(pieces) = within(PIECE_WITHIN, "the snapshot did not go on", replies.next()).await? {
-            let pieces = pieces.map_err(|error| failed(error.1))?;
-            bytes += pieces.iter().map(|piece| piece.blob.len() as u64).sum::<u64>();
-            let write =
-                move || pieces.iter().try_for_each(|piece| file.write_all(&piece.blob)).map(|()| file);
-            file = blocking(write).await.with_context(unwritable)?;
-            progress(bytes);
-        }
+        let file = save(old, &directory, team.progress("taking a snapshot", size)).await?;
+        let bytes = file.size()?;
         let progress = Box::new(team.progress("filling the new store", bytes));
         Ok(Snapshot {
             file,
@@ -130,6 +116,26 @@ impl NewStore {
             store.stop().await;
         }
     }
+}
+
+/// Saves a snapshot of the store in a file of `directory` that has no name.
+pub async fn save(store: Channel, directory: &Path, progress: impl Fn(u64)) -> Result<File> {
+    let unwritable = || format!("cannot write a snapshot to {}", directory.display());
+    let mut file = tempfile::tempfile_in(directory).with_context(unwritable)?;
+    let mut bytes = 0;
+    let mut client = MaintenanceClient::new(store).max_decoding_message_size(usize::MAX);
+    let replies = within(PIECE_WITHIN, "no snapshot began", client.snapshot(SnapshotRequest {}))
+        .await?
+        .map_err(failed)?;
+    let mut replies = replies.into_inner().try_ready_chunks(PIECES_MAX);
+    while let Some(pieces) = within(PIECE_WITHIN, "the snapshot did not go on", replies.next()).await? {
+        let pieces = pieces.map_err(|error| failed(error.1))?;
+        bytes += pieces.iter().map(|piece| piece.blob.len() as u64).sum::<u64>();
+        let write = move || pieces.iter().try_for_each(|piece| file.write_all(&piece.blob)).map(|()| file);
+        file = blocking(write).await.with_context(unwritable)?;
+        progress(bytes);
+    }
+    Ok(file)
 }
 
 impl Snapshot {

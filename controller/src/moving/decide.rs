@@ -89,6 +89,7 @@ pub mod tests {
             peer_port: PEER_PORT,
             is_dry_run: false,
             sealed: String::new(),
+            marked_at: None,
         }
     }
 
@@ -97,14 +98,7 @@ pub mod tests {
     }
 
     fn switch() -> Switch {
-        Switch {
-            id: ID,
-            target: database("new"),
-            peer_port: 2382,
-            cluster_id: NEW,
-            old_file: None,
-            is_decided: false,
-        }
+        Switch { id: ID, target: database("new"), peer_port: 2382, cluster_id: NEW, ..Switch::default() }
     }
 
     #[test]

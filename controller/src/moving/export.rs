@@ -25,6 +25,8 @@ use crate::os::blocking::blocking;
 pub struct Exported {
     /// The controllers. Witnesses and learners are left out.
     pub members: Vec<EtcdMember>,
+    /// The names of the witnesses, which upstream's k0s cannot run.
+    pub witnesses: Vec<String>,
     /// The prefix of the cluster's keys, unless it is `/registry`.
     pub prefix: Option<String>,
 }
@@ -54,8 +56,10 @@ pub async fn run(paths: &Paths, spec: &ClusterSpec, board: &Board, path: &Path) 
     );
     let members = Members::of(&socket);
     let mut group = members.list().await?.members;
-    let witnesses = members.witnesses().await?;
-    group.retain(|member| !witnesses.contains(&member.id) && !member.is_learner);
+    let ids = members.witnesses().await?;
+    let witnesses =
+        group.extract_if(.., |member| ids.contains(&member.id)).map(|member| member.name).collect();
+    group.retain(|member| !member.is_learner);
     let members = group.into_iter().map(|member| EtcdMember {
         peer_url: member
             .peer_urls
@@ -91,5 +95,5 @@ pub async fn run(paths: &Paths, spec: &ClusterSpec, board: &Board, path: &Path) 
             "the cluster refuses writes now (`k0s etcd alarm disarm` ends that), but {file} was not saved"
         )
     })?;
-    Ok(Exported { members: members.collect(), prefix })
+    Ok(Exported { members: members.collect(), witnesses, prefix })
 }

@@ -79,7 +79,7 @@ pub fn complete_switch(paths: &Paths) -> Result<()> {
         if let Some(file) = &switch.old_file {
             set_sqlite_aside(file).map_err(FileError::on("rename", file))?;
         }
-        move_all(of_store(paths)?, &directory.join(format!("{RETIRED}{:016x}", switch.id)))?;
+        move_all(of_store(paths)?, &retired_store(paths, switch.id))?;
         fs::rename(&incoming, &arrived).map_err(FileError::on("rename", &incoming))?;
         files::sync(&directory)?;
     }
@@ -95,10 +95,24 @@ pub fn complete_switch(paths: &Paths) -> Result<()> {
     }
     .write(paths)?;
     Moves::update(paths, |moves| {
-        moves.switch = None;
+        moves.completed = moves.switch.take();
         moves.unused_files.extend(switch.old_file.filter(|file| *file != paths.database()));
     })?;
     discard_copy(paths)
+}
+
+/// The directory for the files of the store that the move `id` has left.
+pub(super) fn retired_store(paths: &Paths, id: u64) -> PathBuf {
+    paths.database_dir().join(format!("{RETIRED}{id:016x}"))
+}
+
+/// The SQLite databases that moves and conversions have set aside, without the files beside them.
+pub(super) fn retired_databases(paths: &Paths) -> Result<Vec<PathBuf>, FileError> {
+    let mut all = retired(paths)?;
+    all.retain(|path| {
+        path.is_file() && !SUFFIXES[1..].iter().any(|suffix| path.to_string_lossy().ends_with(suffix))
+    });
+    Ok(all)
 }
 
 /// The data that moves and takeovers have left on this machine.

@@ -45,11 +45,19 @@ pub async fn find(
 ) -> Result<Option<Found>> {
     // This fails at once if the server is unreachable, whereas a survey waits for it.
     let record = MoveRecord::in_database(database).await?.filter(|record| noted.contains_key(&record.id));
-    let surveyed = database.clone();
-    let contents = within(ANSWER_WITHIN, "the database did not answer", blocking(move || surveyed.survey()));
-    let SqlContents::Store { cluster_id } = contents.await?? else { return Ok(None) };
+    let Some(cluster_id) = cluster_id(database).await? else { return Ok(None) };
     let last_move = record.as_ref().map(|record| (record.from, &record.state));
     Ok(Some(Found { cluster_id, kind: classify(cluster_id, last_move, in_use) }))
+}
+
+/// The id of the store in a database that has just answered. `None` if it has no store of ours.
+pub async fn cluster_id(database: &SqlOptions) -> Result<Option<u64>> {
+    let surveyed = database.clone();
+    let contents = within(ANSWER_WITHIN, "the database did not answer", blocking(move || surveyed.survey()));
+    Ok(match contents.await?? {
+        SqlContents::Store { cluster_id } => Some(cluster_id),
+        SqlContents::Nothing | SqlContents::GoKine => None,
+    })
 }
 
 /// `last_move` is the id of the store in which the move began, and the state of the move in the store `cluster_id`.

@@ -1,6 +1,7 @@
 //! The end of a move on one controller: it finds out whether the switch has happened, and goes on with the old store or the new one.
 //!
 //! The old store decides. It stops after a switch, so the new one repeats the decision for a controller that has missed it.
+//! `recovery` asks the same questions at a start.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -9,16 +10,12 @@ use anyhow::{Context, Result};
 use futures::future::OptionFuture;
 use kine_rs::backend::SqlHealth;
 use tokio::time::{sleep, timeout};
-use worker::host::causes::with_causes;
 use worker::status::problems::{Reporter, Severity};
-use worker::supervise::Group;
 
-use super::copy::{NewStore, Origin};
 use super::decide::{self, OldStore};
 use super::site::{Route, Site};
 use super::{DRAIN_WITHIN, Keeper, files, note, stop_etcd};
 use crate::config::{self, Datastore, StorageType};
-use crate::datastore::DatastoreError;
 use crate::datastore::moves::{Moves, Switch, Target};
 use crate::datastore::store::Store;
 use crate::operation::move_record::{Board, MoveRecord, MoveState, Report, Step, database};
@@ -31,8 +28,6 @@ const SHOWN_AFTER: Duration = Duration::from_secs(5);
 const FENCE_SERVER_WITHIN: Duration = Duration::from_secs(60);
 /// While the clients wait.
 const FENCE_WITHIN: Duration = Duration::from_millis(500);
-/// Time for the other controllers to tell the new store of a switch that has just happened.
-const ARRIVAL_WITHIN: Duration = Duration::from_secs(5);
 /// Time for each member before this one to restart.
 const TURN_WITHIN: Duration = Duration::from_secs(20);
 
@@ -116,65 +111,8 @@ impl Keeper {
     }
 }
 
-/// At a start: waits for the outcome of a switch that was in flight.
-pub async fn recover(site: &mut Site, etcd: &mut Group) -> Result<()> {
-    let Some(switch) = Moves::read(&site.paths)?.switch else { return Ok(()) };
-    let mut new = NewStore::default();
-    let mut old = None;
-    let failed = |error: anyhow::Error| tracing::warn!("{}", with_causes(&*error));
-    if let Datastore::Raft { .. } = switch.target.datastore(&site.spec.storage, &site.paths)? {
-        new.open(site, &switch.target, switch.peer_port, Origin::Existing).await.map_err(failed).ok();
-    }
-    let reason = format!("{} has restarted meanwhile", site.name());
-    let was_local = site.is_local()?;
-    // A server may be gone for good, so only that is opened while the new store is asked.
-    if was_local {
-        old = Some(site.open(None, SqlHealth::default(), etcd).await?);
-    }
-    let of_old = async {
-        loop {
-            match &old {
-                Some(old) => return Ok(ask_old(old, switch.id, &reason).await),
-                None => match site.open(None, SqlHealth::default(), etcd).await {
-                    Ok(store) => old = Some(store),
-                    // k0s.yaml names the new store already, so the old one cannot be asked.
-                    Err(error) if error.downcast_ref().is_some_and(DatastoreError::is_unfinished_copy) => {
-                        sleep(ARRIVAL_WITHIN).await;
-                        return Err(error);
-                    }
-                    Err(error) => failed(error),
-                },
-            }
-            sleep(super::LOOK_AGAIN_AFTER).await;
-        }
-    };
-    let has_switched = tokio::select! {
-        has_switched = of_old => has_switched?,
-        () = ask_new(site, new.open.as_ref(), Some(&switch)) => true,
-    };
-    // The configured store may be the new one, which must not get the fence.
-    let is_new =
-        |store: &Store| store.own().is_some_and(|(own, _)| own.identity().cluster_id == switch.cluster_id);
-    if let Some(old) = old.as_ref().filter(|old| has_switched && !was_local && !is_new(old)) {
-        fence_server(old).await;
-    }
-    match has_switched {
-        true => record_switch(site, switch)?,
-        false => Moves::update(&site.paths, |moves| moves.switch = None)?,
-    }
-    if let Some(mut old) = old {
-        old.stop().await;
-    }
-    new.close().await;
-    if has_switched {
-        stop_etcd(etcd).await;
-    }
-
-    files::complete_switch(&site.paths)
-}
-
 /// Ends the move unless it has switched, and returns whether it has.
-async fn ask_old(old: &Store, id: u64, reason: &str) -> bool {
+pub(super) async fn ask_old(old: &Store, id: u64, reason: &str) -> bool {
     let board = Board::of(old.channel());
     let Some(record) = until_ok(|| board.end(id, reason.to_owned())).await else { return false };
     if let (true, MoveState::Failed(reason)) = (record.id == id, &record.state) {
@@ -184,7 +122,7 @@ async fn ask_old(old: &Store, id: u64, reason: &str) -> bool {
 }
 
 /// Completes if the new store shows that the cluster uses it.
-async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
+pub(super) async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
     let Some(switch) = switch else { return pending().await };
     let database = switch.target.datastore(&site.spec.storage, &site.paths).ok().as_ref().and_then(database);
     let mut failures = FailureLog::new("cannot ask the new store whether the move has switched");
@@ -214,7 +152,7 @@ async fn ask_new(site: &Site, new: Option<&Store>, switch: Option<&Switch>) {
 }
 
 /// Records that the new store is in use, in one write.
-fn record_switch(site: &mut Site, switch: Switch) -> Result<()> {
+pub(super) fn record_switch(site: &mut Site, switch: Switch) -> Result<()> {
     let old = site.datastore()?;
     let place = site.place()?;
     let old_database = database(&old).map(|_| Target::of(StorageType::Kine, site.spec.storage.kine.as_ref()));
@@ -231,7 +169,7 @@ async fn fence(old: &Store, limit: Duration) -> bool {
     timeout(limit, until_ok(|| board.fence())).await.is_ok()
 }
 
-async fn fence_server(old: &Store) {
+pub(super) async fn fence_server(old: &Store) {
     if !fence(old, FENCE_SERVER_WITHIN).await {
         tracing::warn!(
             "the old store is unreachable, so it may lack its fence: keep programs other than this k0s from using it"

@@ -114,5 +114,8 @@ pub async fn run(
             Moves::update(paths, |moves| drop(moves.unused.remove(id)))?;
         }
     }
+    if mode == Mode::Remove {
+        Moves::update(paths, |moves| drop(moves.completed.take_if(|switch| Some(switch.id) == last)))?;
+    }
     Ok(())
 }

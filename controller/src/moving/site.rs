@@ -1,5 +1,7 @@
 //! This controller, as far as its datastore depends on it.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Result, ensure};
 use kine_rs::backend::SqlHealth;
 use kine_rs::config::Config;
@@ -10,9 +12,10 @@ use worker::supervise::Group;
 use super::etcd_child;
 use crate::config::{ClusterSpec, Datastore};
 use crate::datastore::members::Place;
-use crate::datastore::moves::Moves;
+use crate::datastore::moves::{Moves, Source, Switch, Target};
 use crate::datastore::store::Store;
 use crate::datastore::{self, InUse, StoreOptions, existing, upstream_etcd};
+use crate::operation::move_record::{MoveRecord, Report};
 use crate::os::accounts::Accounts;
 
 /// How kube-apiserver reaches an external etcd.
@@ -48,6 +51,15 @@ impl Site {
         format!("{name} ({})", crate::config::join_host_port(spec.api.address, spec.api.port.get()))
     }
 
+    /// The address and the port of the Kubernetes API in such a name.
+    pub(super) fn api_address_in(name: &str) -> Option<&str> {
+        name.strip_suffix(')')?.rsplit_once('(').map(|(_, address)| address)
+    }
+
+    pub(super) fn join_address(&self) -> String {
+        crate::config::join_host_port(self.spec.api.address, self.spec.api.k0s_api_port.get())
+    }
+
     pub(super) fn name(&self) -> String {
         Site::name_with(&self.spec)
     }
@@ -67,6 +79,30 @@ impl Site {
     /// True if the data is on the controllers' own disks.
     pub(super) fn is_local(&self) -> Result<bool> {
         Ok(matches!(self.datastore()?, Datastore::Raft { .. } | Datastore::Sqlite { .. }))
+    }
+
+    /// The note of a switch from the storage in use to the store `cluster_id` in `target`.
+    pub(super) fn switch(
+        &self,
+        record: &MoveRecord,
+        reports: &BTreeMap<String, Report>,
+        target: Target,
+        cluster_id: u64,
+    ) -> Result<Switch> {
+        let datastore = self.datastore()?;
+        let name = self.name();
+        let others = reports.iter().filter(|(other, _)| **other != name);
+        Ok(Switch {
+            id: record.id,
+            target,
+            peer_port: record.peer_port,
+            cluster_id,
+            source: Some(Source::of(&self.spec.storage, &datastore)),
+            old_file: if let Datastore::Sqlite { file } = datastore { Some(file) } else { None },
+            is_decided: false,
+            peers: others.filter_map(|(_, report)| report.join_address.clone()).collect(),
+            name,
+        })
     }
 
     pub(super) fn options(&self, place: Option<Place>, health: SqlHealth) -> StoreOptions<'_> {

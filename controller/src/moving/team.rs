@@ -22,6 +22,8 @@ type Reports = BTreeMap<String, Report>;
 
 pub struct Team<'a> {
     pub record: &'a MoveRecord,
+    /// The revision at which the record was written.
+    pub begun_at: i64,
     pub name: String,
     pub own: watch::Sender<Report>,
     pub all: watch::Sender<Reports>,
@@ -47,7 +49,8 @@ impl Team<'_> {
             self.all.send_replace(seen.reports);
             let own = self.own.borrow().clone();
             if written.as_ref().is_none_or(|(last, at)| {
-                (last.step, &last.invited, last.leaves_copy) != (own.step, &own.invited, own.leaves_copy)
+                (last.step, &last.invited, last.leaves_copy, last.hash)
+                    != (own.step, &own.invited, own.leaves_copy, own.hash)
                     || at.elapsed() > REPORT_EVERY
             }) {
                 board.report(&self.name, &own).await?;
@@ -106,6 +109,12 @@ impl Team<'_> {
             .filter(|(name, _)| **name != self.name)
             .map(|(name, report)| (name.clone(), report.peer_address.clone()))
             .collect()
+    }
+
+    /// Logs a warning, and passes it on to the command.
+    pub fn warn(&self, warning: String) {
+        tracing::warn!("moving the datastore: {warning}");
+        self.own.send_modify(|own| own.warnings.push(warning));
     }
 
     /// A function that reports how many of `total` bytes are done.

@@ -1,4 +1,7 @@
-//! Moves to a database that fail, with a controller's datastore in this process, and what happens to their copies afterwards.
+//! Moves with a controller's datastore in this process. This file has those that fail, and what happens to their copies afterwards.
+
+mod etcd;
+mod switches;
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -10,11 +13,11 @@ use worker::supervise::{CgroupUse, Launcher, LauncherConfig};
 
 use super::prune::{Mode, Outcome, Reason};
 use super::*;
-use crate::config::{ClusterSpec, HostAddresses, K0sConfig, PEER_PORT};
+use crate::config::{ClusterSpec, HostAddresses, K0sConfig, PEER_PORT, Storage};
 use crate::datastore::client::{self, Client};
 use crate::datastore::moves::{Switch, Target};
-use crate::datastore::tests::{Machine, PKI};
-use crate::operation::move_record::{self, MoveState, Report, Secrets, Step};
+use crate::datastore::tests::{ADDRESS, Machine, PKI};
+use crate::operation::move_record::{self, MoveState, Report, Secrets, Seen, Step};
 use crate::os::accounts::Accounts;
 use crate::os::blocking::blocking;
 
@@ -36,20 +39,33 @@ struct Controller<'a> {
 
 impl<'a> Controller<'a> {
     async fn start(machine: &'a Machine, storage: &Target) -> Result<Controller<'a>> {
+        Controller::configured(machine, &storage.applied_to(&Storage::default())).await
+    }
+
+    /// Follows a move away from `storage`, as `k0s controller` does.
+    async fn configured(machine: &'a Machine, storage: &Storage) -> Result<Controller<'a>> {
         let paths = &machine.paths;
         let mut spec = K0sConfig::default_on(&HostAddresses::detect()?).spec;
-        spec.storage = storage.applied_to(&spec.storage);
+        let moved = existing::moved_from(storage, paths);
+        spec.storage = moved.as_ref().map_or(storage.clone(), |target| target.applied_to(storage));
+        spec.storage.etcd.peer_address = ADDRESS.clone();
         let datastore = spec.datastore(&paths.data_dir)?;
         let site = Site {
             paths: paths.clone(),
             accounts: Accounts::default(),
             spec: spec.clone(),
-            configured: Some(existing::place(&datastore, paths)),
+            configured: moved.is_none().then(|| existing::place(&datastore, paths)),
             is_single: false,
             is_sole: false,
             base: Default::default(),
             route: watch::Sender::default(),
         };
+        // There is no API server to restart.
+        let route = site.route.clone();
+        tokio::spawn(async move {
+            route.subscribe().wait_for(|route| *route == Route::Changing).await.unwrap();
+            route.send_replace(Route::Socket);
+        });
         fs::create_dir_all(&paths.run_dir)?;
         let launcher = LauncherConfig { state_dir: paths.processes_dir(), cgroups: CgroupUse::Never };
         let published = watch::Sender::new(InUse::new(datastore, SqlHealth::default()));
@@ -73,23 +89,62 @@ impl<'a> Controller<'a> {
         self.task.await.unwrap();
     }
 
-    /// Runs a move until the database has the whole copy, and cancels it then. Returns the reason for which the move has failed.
-    async fn fail_to_move(&self, target: &Target) -> String {
+    /// Writes the record of a move in which this controller leads the `others`, and returns its id.
+    async fn begin(&self, target: &Target, others: &[&str]) -> u64 {
         let seen = self.board.read().await.unwrap();
         let leader = Site::name_with(&self.spec);
-        let id = rand::random();
         let record = MoveRecord {
-            id,
+            id: rand::random(),
             state: MoveState::Running,
             from: seen.cluster_id,
             to: "the test's database".to_owned(),
-            leader: leader.clone(),
-            controllers: vec![leader.clone(), OTHER.to_owned()],
+            controllers: others.iter().map(|name| name.to_string()).chain([leader.clone()]).collect(),
+            leader,
             peer_port: PEER_PORT,
             is_dry_run: false,
             sealed: Secrets { target: target.clone(), ca: None }.seal(&self.machine.paths).unwrap(),
+            marked_at: None,
         };
         assert!(self.board.replace(&seen, &record, &[]).await.unwrap());
+        record.id
+    }
+
+    /// Runs a move of this controller alone. Returns its warnings, or the reason for which it has failed.
+    async fn try_move(&self, target: &Target) -> Result<Vec<String>, String> {
+        self.begin(target, &[]).await;
+        let ended = async {
+            let mut warnings = Vec::new();
+            loop {
+                sleep(Duration::from_millis(5)).await;
+                // The socket closes at the switch.
+                let Ok(Seen { record: Some(record), mut reports, .. }) = self.board.read().await else {
+                    continue;
+                };
+                match (record.state, reports.pop_first()) {
+                    (MoveState::Failed(reason), _) => return Err(reason),
+                    (_, Some((_, report))) if report.step == Step::Done => return Ok(warnings),
+                    (_, Some((_, report))) => warnings = report.warnings,
+                    (_, None) => {}
+                }
+            }
+        };
+        timeout(PROGRESS_WITHIN, ended).await.unwrap()
+    }
+
+    /// As `try_move`, but repeats a switch that a busy machine has given up.
+    async fn move_to(&self, target: &Target) -> Vec<String> {
+        loop {
+            match self.try_move(target).await {
+                Ok(warnings) => return warnings,
+                Err(reason) => assert!(reason.contains("did not switch"), "{reason}"),
+            }
+        }
+    }
+
+    /// Runs a move until the database has the whole copy, and cancels it then. Returns the reason for which the move has failed.
+    async fn fail_to_move(&self, target: &Target) -> String {
+        let leader = Site::name_with(&self.spec);
+        let id = self.begin(target, &[OTHER]).await;
         let ended = async {
             loop {
                 // The leader waits for this controller once it has made the copy.
@@ -278,7 +333,7 @@ async fn machine_killed_in_the_switch(database: &Target) -> Machine {
     let id = MoveRecord::in_database(&options(database)).await.unwrap().unwrap().id;
     let SqlContents::Store { cluster_id } = contents(database).await else { panic!("there is no copy") };
     let target = database.clone();
-    let switch = Switch { id, target, peer_port: PEER_PORT, cluster_id, old_file: None, is_decided: false };
+    let switch = Switch { id, target, peer_port: PEER_PORT, cluster_id, ..Switch::default() };
     fs::create_dir_all(&machine.paths.run_dir).unwrap();
     Moves::update(&machine.paths, |moves| moves.switch = Some(switch)).unwrap();
     machine

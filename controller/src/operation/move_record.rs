@@ -7,6 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use jiff::Timestamp;
 use kine_rs::backend::SqlOptions;
 use kine_rs::snapshot::FENCE;
 use proto::etcdserverpb::alarm_request::AlarmAction;
@@ -18,14 +19,14 @@ use worker::host::paths::Paths;
 
 use super::record::Record;
 use crate::config::Datastore;
-use crate::datastore::client::{Client, Unchanged, failed};
-use crate::datastore::members::Place;
+use crate::datastore::client::{self, Client, Unchanged, failed};
+use crate::datastore::members::{Member, Members, Place, is_same_host};
 use crate::datastore::moves::Target;
 pub use crate::datastore::moves::{KEY, MoveState};
 use crate::pki::seal::Seal;
 
 /// Followed by a controller's name.
-const REPORTS: &str = "/k0s/move/";
+pub const REPORTS: &str = "/k0s/move/";
 const END: &str = "/k0s/move0";
 /// The `etcdPrefix` of the external etcd that the cluster came from, unless that was `/registry`.
 pub const PREFIX: &str = "/k0s/etcd-prefix";
@@ -51,6 +52,9 @@ pub struct MoveRecord {
     pub is_dry_run: bool,
     /// [`Secrets`], in hexadecimal.
     pub sealed: String,
+    /// The time of the mark, in seconds since 1970. A move that `+k0s.101` leads has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub marked_at: Option<i64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -92,9 +96,26 @@ pub struct Report {
     /// From the leader: a database may have its copy, which outlives a move that fails.
     #[serde(default)]
     pub leaves_copy: bool,
+    /// The hash of its member's data at the beginning of the move. `+k0s.101` reports neither this nor the following fields.
+    pub hash: Option<DataHash>,
+    /// The size of the largest request that it accepts in the new store.
+    pub request_bytes_max: Option<usize>,
+    /// The address and the port of its join API.
+    pub join_address: Option<String>,
+    /// Findings of its checks that do not prevent the move. The command prints them.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// When it was last written.
     #[serde(skip)]
     pub revision: i64,
+}
+
+/// Two hashes can be compared only if their compact revisions are equal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DataHash {
+    pub value: u32,
+    pub compact_revision: i64,
 }
 
 #[derive(Default)]
@@ -211,7 +232,9 @@ impl Board {
                 }
                 state => state.clone(),
             };
-            let record = MoveRecord { state, ..record };
+            let marked_at =
+                (state == MoveState::Marked).then(|| Timestamp::now().as_second()).or(record.marked_at);
+            let record = MoveRecord { state, marked_at, ..record };
             if self.replace(&seen, &record, &[]).await? {
                 return Ok(Some(record));
             }
@@ -226,6 +249,19 @@ impl Board {
     pub(crate) async fn report(&self, name: &str, report: &Report) -> Result<()> {
         answer(self.client.put(&format!("{REPORTS}{name}"), serde_json::to_vec(report)?)).await??;
         Ok(())
+    }
+
+    /// Stops waiting for a machine that has not followed the last switch. Returns its name, if the move was waiting for it.
+    pub async fn forget(&self, address: &str) -> Result<Option<String>> {
+        let Seen { record, reports, .. } = self.read().await?;
+        let has_switched = record.is_some_and(|record| record.state == MoveState::Arrived);
+        let is_late =
+            |report: &Report| report.step != Step::Done && is_same_host(&report.peer_address, address);
+        let Some((name, _)) = reports.into_iter().find(|(_, report)| has_switched && is_late(report)) else {
+            return Ok(None);
+        };
+        answer(self.client.delete(&format!("{REPORTS}{name}"))).await??;
+        Ok(Some(name))
     }
 
     /// Makes the store refuse every write, whoever sends it. etcd and all our releases do that under this alarm.
@@ -246,6 +282,15 @@ impl Board {
             "the datastore is being moved: wait for the end, or run `k0s datastore move --cancel`"
         );
         Ok(())
+    }
+}
+
+/// Follows the removal of another member, which is complete even if this fails.
+pub async fn forget_member(members: &Members, removed: &Member) {
+    if let Err(error) =
+        Board::of(client::channel(members.socket().to_owned())).forget(removed.address()).await
+    {
+        tracing::warn!("the last move of the datastore may still wait for {}: {error:#}", removed.name);
     }
 }
 

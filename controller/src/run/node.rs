@@ -4,6 +4,7 @@
 //! three steps: configure, assemble and run. `prepare` has the steps before the first process, and `components` the control plane's processes.
 
 mod controller;
+mod moved;
 mod witness;
 
 use std::convert::Infallible;
@@ -98,8 +99,15 @@ impl Node {
         tasks.spawn("monitor of the disks", disk::follow(options.paths.clone()));
         let activity = Activity { components: Some(group.board()), ..Activity::default() };
         let Activity { backup, holders, .. } = activity.clone();
-        let extend = move |status| Extended {
-            status: Status { backup: backup.current(), ..status },
+        let config = options.config.clone();
+        let paths = options.paths.clone();
+        let extend = move |status: Status| Extended {
+            status: Status {
+                backup: backup.current(),
+                cluster_config: moved::configuration(&config, &paths)
+                    .map_or(status.cluster_config, |moved| moved.to_shown_document()),
+                ..status
+            },
             holders: holders.current(),
             reach: backup.reach(),
         };
@@ -109,6 +117,10 @@ impl Node {
         if let Err(error) = backup::Origin::of(&source.status.args).publish(&options.paths) {
             tracing::warn!("backups will not name this controller's flags: {}", with_causes(&error));
         }
+        let arguments = source.status.args.clone();
+        let rewrite =
+            moved::follow(in_use.subscribe(), options.config.clone(), arguments, options.paths.clone());
+        tasks.spawn("monitor of the storage in use", async { match rewrite.await {} });
         tasks.spawn("status socket", status.run_extended(source, Box::new(extend)));
         if let Some(timeout) = sd_notify::watchdog_enabled() {
             tasks.spawn("watchdog", feed_watchdog(timeout));
@@ -175,6 +187,10 @@ impl Node {
             base: kine_rs::config::Config {
                 member_name: datastore::name_of_member(&options.config.spec.storage.etcd),
                 serving_nice: options.datastore_nice,
+                limits: kine_rs::about::Limits {
+                    request_bytes_max: options.config.spec.storage.etcd.request_bytes_max(),
+                    ..base.limits
+                },
                 ..base
             },
             route: self.channels.route.clone(),

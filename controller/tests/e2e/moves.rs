@@ -1,7 +1,9 @@
 //! A running cluster moves from etcd to our storages, and between them.
 
 pub mod history;
+mod rollback;
 pub mod upstream;
+mod witness;
 
 use std::process::{Command, Output};
 use std::{fs, slice};
@@ -58,6 +60,16 @@ fn etcdctl(endpoint: &str, arguments: &[&str]) -> Output {
         .args(arguments)
         .output()
         .unwrap()
+}
+
+/// Writes a value that is larger than etcd's default limit.
+fn put_large_object(machine: &Cluster, endpoint: &str) {
+    let value = machine.dir().join("large");
+    fs::write(&value, vec![b'x'; 1_800_000]).unwrap();
+    let mut put = Command::new(bin_dir().join("etcdctl"));
+    put.args(["--endpoints", endpoint, "--command-timeout=60s", "put", "/tenant/large"]);
+    let output = put.stdin(fs::File::open(value).unwrap()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 fn restart(machine: &mut Cluster) {
@@ -124,10 +136,11 @@ fn one_controller_moves_from_an_external_etcd_through_all_storages() {
         &url,
         "--listen-peer-urls",
         &peer,
+        "--max-request-bytes=4194304",
     ]);
     let _etcd = Process::start(&mut etcd, &cluster.dir().join("etcd.log"));
     let [high, low] = cluster.port.to_be_bytes();
-    let storage = json!({"etcd": {"peerAddress": format!("127.1.{high}.{low}"), "externalCluster": {"endpoints": [url], "etcdPrefix": "tenant"}}});
+    let mut storage = json!({"etcd": {"peerAddress": format!("127.1.{high}.{low}"), "externalCluster": {"endpoints": [url], "etcdPrefix": "tenant"}}});
     cluster.set_storage(&storage.to_string());
     cluster.run_api_alone();
     cluster.start();
@@ -141,6 +154,11 @@ fn one_controller_moves_from_an_external_etcd_through_all_storages() {
     let granted = String::from_utf8(etcdctl(&url, &["lease", "grant", "3000"]).stdout).unwrap();
     let lease = granted.split(' ').nth(1).unwrap();
     assert!(etcdctl(&url, &["put", "/tenant/leased", "x", "--lease", lease]).status.success());
+    put_large_object(&cluster, &url);
+    assert!(refusal(&cluster, &sqlite).contains("spec.storage.etcd.extraArgs.max-request-bytes"));
+    storage["etcd"]["extraArgs"] = json!({"max-request-bytes": "2097152"});
+    cluster.set_storage(&storage.to_string());
+    restart(&mut cluster);
     let history = History::begin(slice::from_ref(&cluster));
     move_to(&cluster, &sqlite);
     history.check(&cluster, true);
@@ -163,6 +181,7 @@ fn one_controller_moves_from_an_external_etcd_through_all_storages() {
     )
     .unwrap();
     let mysql = ["--to=mysql", "--config", config.to_str().unwrap()];
+    let socket = format!("unix://{}/kine/kine.sock", cluster.run_dir().display());
     for target in [RAFT, &sqlite, &mysql, RAFT, &sqlite] {
         move_to(&cluster, target);
         assert_eq!(
@@ -170,10 +189,10 @@ fn one_controller_moves_from_an_external_etcd_through_all_storages() {
             target == mysql,
             "no kine begins an empty cluster there"
         );
+        put_large_object(&cluster, &socket);
         history.more_writes();
     }
     history.check(&cluster, false);
-    let socket = format!("unix://{}/kine/kine.sock", cluster.run_dir().display());
     let left = String::from_utf8(etcdctl(&socket, &["lease", "timetolive", lease, "--keys"]).stdout).unwrap();
     assert!(left.contains("TTL(3000s)") && left.contains("/tenant/leased"), "{left}");
 

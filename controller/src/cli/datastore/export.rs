@@ -16,7 +16,7 @@ pub struct Export {
 
 impl Export {
     pub(super) async fn run(self, Controller { paths, spec, board }: &Controller) -> anyhow::Result<()> {
-        let Exported { members, prefix } = export::run(paths, spec, board, &self.file).await?;
+        let Exported { members, witnesses, prefix } = export::run(paths, spec, board, &self.file).await?;
         let file = std::path::absolute(&self.file)?.display().to_string();
         let cluster =
             Vec::from_iter(members.iter().map(|member| format!("{}={}", member.name, member.peer_url)))
@@ -39,6 +39,13 @@ impl Export {
         }
         if let Some(prefix) = prefix {
             text += &format!("It needs spec.api.extraArgs.etcd-prefix: {prefix}\n");
+        }
+        for name in witnesses {
+            eprintln!(
+                "Warning: the witness {name} is left out, because upstream's k0s has no witnesses: stop k0s there too, and do not \
+                 start it again. The new etcd cluster has {} of this cluster's voters",
+                members.len()
+            );
         }
         print(&text)
     }

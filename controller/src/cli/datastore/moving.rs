@@ -1,10 +1,12 @@
 //! `k0s datastore move`. `moving::begin` writes the record, the controllers do the work, and this command watches it.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use kine_rs::about::MAX_REQUEST_BYTES;
 use tokio::time::{Instant, sleep};
 use worker::host::progress;
 
@@ -14,8 +16,6 @@ use crate::cli::print;
 use crate::config::{Datastore, Kine, Secret, Source, StorageType, hidden_in};
 use crate::datastore::existing;
 use crate::datastore::moves::Target;
-use crate::kubernetes::api_client;
-use crate::kubernetes::resources::etcd_member::EtcdMember;
 use crate::moving::begin::{self, Request};
 use crate::operation::move_record::{Board, MoveState, Step};
 
@@ -71,20 +71,22 @@ impl Move {
         };
         let to = request.name()?;
         let Some(id) = request.begin(board, &seen).await? else {
+            if !self.dry_run {
+                controller.remove_member_objects(&new).await?;
+            }
             return print(&format!("The cluster uses {to} already.\n"));
         };
         watch(board, id).await?;
         if self.dry_run {
             return print(&format!("The cluster can move to {to}.\n"));
         }
-        if !matches!(new, Datastore::Raft { .. }) {
-            // They would only mislead. A cluster that never had members lacks the kind.
-            let members = EtcdMember::api(&api_client::admin(paths, &spec.api)?);
-            members.delete_collection(&Default::default(), &Default::default()).await.ok();
-        }
+        controller.remove_member_objects(&new).await?;
         print(&format!("The cluster uses {to}.\n"))?;
         if !(is_upstream && matches!(new, Datastore::Raft { .. })) {
             print(&format!("On each controller, {}.\n", target.remedy()))?;
+        }
+        if spec.storage.etcd.request_bytes_max() != MAX_REQUEST_BYTES {
+            eprintln!("Keep max-request-bytes in spec.storage.etcd: it also applies to the new storage.");
         }
         print("When `k0s check` passes, remove the old data with `k0s datastore prune` on each controller.\n")
     }
@@ -121,6 +123,7 @@ async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
     let mut bar = None;
     let mut news = (Vec::new(), Instant::now());
     let mut outstanding = String::new();
+    let mut warned = BTreeSet::new();
     while news.1.elapsed() < UNCHANGED_MAX {
         sleep(LOOK_EVERY).await;
         let seen = match board.read().await {
@@ -131,6 +134,11 @@ async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
             }
         };
         let record = seen.record.filter(|record| record.id == id).context("another move has begun since")?;
+        for warning in seen.reports.values().flat_map(|report| &report.warnings) {
+            if warned.insert(warning.clone()) {
+                eprintln!("Warning: {warning}");
+            }
+        }
         let late = Vec::from_iter(
             seen.reports
                 .iter()
@@ -143,8 +151,11 @@ async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
             MoveState::Checked => return Ok(()),
             MoveState::Arrived if late.is_empty() => return Ok(()),
             MoveState::Arrived => {
-                outstanding =
-                    format!("the cluster uses {}, but {} has yet to follow", record.to, late.join(", "));
+                outstanding = format!(
+                    "the cluster uses {}, but {} has yet to follow (remove a machine that is lost with `k0s etcd leave --peer-address ADDRESS`)",
+                    record.to,
+                    late.join(", ")
+                );
                 ("switched; retiring the old store".to_owned(), 0, 0)
             }
             _ => seen.reports.get(&record.leader).and_then(|leader| leader.progress.clone()).unwrap_or((

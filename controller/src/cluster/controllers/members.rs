@@ -20,8 +20,8 @@ use crate::kubernetes::resources::control_node::ControlNode;
 use crate::kubernetes::resources::etcd_member::{EtcdMember, Spec, Status};
 use crate::kubernetes::resources::now;
 use crate::operation::gate::Operation;
-use crate::operation::permit;
 use crate::operation::survey::Surveyor;
+use crate::operation::{move_record, permit};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 const SUCCESS: &str = "Success";
@@ -166,6 +166,7 @@ impl EtcdMembers {
         let removed_now =
             permit::with(&self.surveyor, Operation::Leave, |_| self.members.remove(member.id)).await;
         removed_now.map_err(|refusal| Failure::Transient(refusal.to_string()))?.map_err(failure)?;
+        move_record::forget_member(&self.members, member).await;
         tracing::info!("removed the controller {} from the datastore, as its EtcdMember asks", member.name);
         Ok(self.record_removal(object, &removed(object, &now())).await?)
     }
@@ -190,7 +191,7 @@ impl EtcdMembers {
 
 fn joined(object: &EtcdMember, member: &Member, now: &str) -> Status {
     let member_id = format!("{:x}", member.id);
-    let peer_address = peer_address(member).to_owned();
+    let peer_address = member.address().to_owned();
     Status {
         member_id,
         peer_address,
@@ -225,11 +226,6 @@ fn name_of(member: &Member, objects: &[EtcdMember], group: &Group) -> String {
         true => format!("{plain}-{:x}", member.id),
         false => plain.to_owned(),
     }
-}
-
-fn peer_address(member: &Member) -> &str {
-    let url = member.peer_urls.first().map_or("", |url| url.trim_start_matches("https://"));
-    url.rsplit_once(':').map_or(url, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 #[cfg(test)]

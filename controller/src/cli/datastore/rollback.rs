@@ -1,0 +1,65 @@
+//! `k0s datastore rollback`: has `moving::rollback` return to the old data, and says what is lost and what to do next.
+
+use anyhow::bail;
+use clap::Args;
+use jiff::Timestamp;
+
+use crate::cli::instance::Located;
+use crate::cli::print;
+use crate::cli::witness::Witness;
+use crate::datastore::moves;
+use crate::moving::rollback::{self, Outcome, Request};
+
+#[derive(Debug, Args)]
+pub struct Rollback {
+    /// Only name the time and the revision after which writes would be lost; k0s may be running
+    #[arg(long)]
+    dry_run: bool,
+    /// Roll back on this controller although another one led the move, which must not roll back
+    #[arg(long)]
+    force: bool,
+}
+
+impl Rollback {
+    pub(super) async fn run(self, located: &Located) -> anyhow::Result<()> {
+        let paths = &located.paths;
+        // No move begins while the cluster has a witness.
+        if let Some(witness) = Witness::of(located) {
+            bail!(
+                "this machine is a witness, which has no old data: run this command where the move was run, on {}",
+                witness.controllers()
+            );
+        }
+        match rollback::run(Request { paths, is_dry_run: self.dry_run, is_forced: self.force }).await? {
+            Outcome::Possible(rollback) => print(&format!(
+                "The cluster can return to its old data, in {}. All writes after {} would be lost.\n",
+                rollback.storage.kind,
+                last_write(&rollback)
+            )),
+            Outcome::Repeated(rollback) => print(&format!(
+                "The cluster has returned to its old data already, as of {}. Nothing more is lost.\n",
+                last_write(&rollback)
+            )),
+            Outcome::Done(rollback) => print(&format!(
+                "The cluster has returned to its old data. All writes after {} are lost.\n\
+                 It continues at revision {}, so all clients read everything again.\n\
+                 1. In k0s.yaml on each controller, set `{}`, and leave out --storage.\n\
+                 2. Start k0s on this controller.\n\
+                 3. On each other controller and witness, run `k0s restore --rejoin`, and start it with a new join token.\n\
+                 The store that the cluster has left is kept until `k0s datastore prune`.\n",
+                last_write(&rollback),
+                rollback.first_revision,
+                rollback.storage.settings()
+            )),
+        }
+    }
+}
+
+fn last_write(rollback: &moves::Rollback) -> String {
+    let time = rollback.last_second.and_then(|second| Timestamp::from_second(second).ok());
+    let time = time
+        .map_or("the switch of the move, whose time +k0s.101 has not recorded".to_owned(), |time| {
+            time.to_string()
+        });
+    format!("revision {} ({time})", rollback.last_revision)
+}

@@ -1,0 +1,42 @@
+//! Asks another controller whether it has left a store by `k0s datastore rollback`.
+//!
+//! ```text
+//! GET /v1beta1/abandoned-datastores/<cluster id in hexadecimal>  ──►  204 if it has, 404 otherwise
+//! ```
+//! The request needs no token: only the controllers know the id, and the answer has no content. The server proves itself with its
+//! certificate. `moving::rollback::lookout` asks, and `api` answers.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use bytes::Bytes;
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use rustls_pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use worker::host::http;
+use worker::host::paths::Paths;
+
+use crate::datastore::members::host;
+
+/// The longest answer is a line of text.
+const ANSWER_BYTES_MAX: usize = 1024;
+
+pub(super) fn path(cluster_id: u64) -> String {
+    format!("/v1beta1/abandoned-datastores/{cluster_id:x}")
+}
+
+/// `address` is the host and the port of a join API. The caller limits the time.
+pub async fn ask(paths: &Paths, address: &str, cluster_id: u64) -> Result<bool> {
+    let roots = tls_setup::roots(tls_setup::certificates(&paths.pki("ca.crt"))?)?;
+    let tls =
+        TlsConnector::from(Arc::new(tls_setup::client().with_root_certificates(roots).with_no_client_auth()));
+    let name = ServerName::try_from(host(address).to_owned())?;
+    let stream = tls.connect(name, TcpStream::connect(address).await?).await?;
+    let request = Request::get(path(cluster_id));
+    let (status, _) = http::send(TokioIo::new(stream), request, Bytes::new(), ANSWER_BYTES_MAX)
+        .await
+        .map_err(anyhow::Error::from_boxed)?;
+    Ok(status == StatusCode::NO_CONTENT)
+}

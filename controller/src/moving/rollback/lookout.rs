@@ -1,0 +1,115 @@
+//! Stops a controller whose store another controller has left by a rollback.
+//!
+//! A rollback cannot fence a raft group or a database that is unreachable, and both can serve again later. So a controller asks those
+//! that could have rolled back: the other controllers of its last move until the prune, and members of its group that are silent.
+//! Invariant: after one such answer, it refuses every start until it has joined again.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use futures::future::join_all;
+use proto::etcdserverpb::RangeRequest;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use worker::host::paths::Paths;
+
+use crate::config::join_host_port;
+use crate::datastore::InUse;
+use crate::datastore::client::call::range;
+use crate::datastore::members::{Members, MembersError, host};
+use crate::datastore::moves::{KEY, Moves};
+use crate::join::abandoned;
+use crate::moving::Site;
+
+const ASK_EVERY: Duration = Duration::from_secs(10);
+/// A start waits this long for a controller that is powered off.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+pub struct Lookout {
+    paths: Paths,
+    in_use: watch::Receiver<InUse>,
+    /// This controller's own, which is assumed for members that took no part in the move.
+    join_port: u16,
+}
+
+/// The address of a join API, and the id of the store about which it is asked.
+type Question = (String, u64);
+
+impl Lookout {
+    pub fn new(site: &Site, in_use: watch::Receiver<InUse>) -> Lookout {
+        Lookout { paths: site.paths.clone(), in_use, join_port: site.spec.api.k0s_api_port.get() }
+    }
+
+    /// Fails when another controller has rolled back.
+    pub async fn run(&self) -> Result<Infallible> {
+        loop {
+            sleep(ASK_EVERY).await;
+            let silent = self.silent_members().await;
+            let silent =
+                silent.inspect_err(|error| tracing::debug!("cannot list the silent members: {error}"));
+            self.ask(silent.unwrap_or_default()).await?;
+        }
+    }
+
+    /// Asks once, before the store is open.
+    pub async fn check(&self) -> Result<()> {
+        self.ask(BTreeSet::new()).await
+    }
+
+    async fn ask(&self, mut questions: BTreeSet<Question>) -> Result<()> {
+        let moves = Moves::read(&self.paths)?;
+        refuse_if_superseded(&moves)?;
+        for switch in [moves.switch, moves.completed].into_iter().flatten() {
+            questions.extend(switch.peers.into_iter().map(|address| (address, switch.cluster_id)));
+        }
+        let answers = questions.into_iter().map(|(address, cluster_id)| async move {
+            match timeout(ANSWER_WITHIN, abandoned::ask(&self.paths, &address, cluster_id)).await {
+                Ok(Ok(has_rolled_back)) => return has_rolled_back.then(|| host(&address).to_owned()),
+                // The status reports a controller that is down.
+                Ok(Err(error)) => {
+                    tracing::debug!(%address, "cannot ask whether it has rolled back: {error:#}")
+                }
+                Err(_) => tracing::debug!(%address, "cannot ask whether it has rolled back: no answer"),
+            }
+            None
+        });
+        let Some(address) = join_all(answers).await.into_iter().flatten().next() else { return Ok(()) };
+        Moves::update(&self.paths, |moves| moves.superseded_by = Some(address))?;
+        refuse_if_superseded(&Moves::read(&self.paths)?)
+    }
+
+    /// The members that take no part in writes, if the cluster has ever moved.
+    async fn silent_members(&self) -> Result<BTreeSet<Question>, MembersError> {
+        if !self.in_use.borrow().is_raft() {
+            return Ok(BTreeSet::new());
+        }
+        let socket = self.paths.datastore_socket();
+        let request = RangeRequest { key: KEY.into(), serializable: true, ..RangeRequest::default() };
+        let reply = range(&socket, request, ANSWER_WITHIN).await?;
+        if reply.kvs.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        let cluster_id = reply.header.unwrap_or_default().cluster_id;
+        let members = Members::of(&socket);
+        let mut silent = members.known().await?.members;
+        // Without a leader, any of them may be silent.
+        if let Ok(progress) = members.progress().await {
+            silent
+                .retain(|member| !progress.members.iter().any(|known| known.id == member.id && known.active));
+        }
+        Ok(silent
+            .iter()
+            .map(|member| (join_host_port(member.address(), self.join_port), cluster_id))
+            .collect())
+    }
+}
+
+pub fn refuse_if_superseded(moves: &Moves) -> Result<()> {
+    let Some(address) = &moves.superseded_by else { return Ok(()) };
+    bail!(
+        "the controller at {address} has rolled the cluster back to the data from before its last move, so this controller's datastore \
+         is no longer the cluster's: run `k0s restore --rejoin` here, and start k0s with that controller's spec.storage and a new join token"
+    )
+}
