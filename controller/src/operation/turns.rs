@@ -5,7 +5,7 @@
 //!
 //! | operation | order | chosen in |
 //! |---|---|---|
-//! | Plan | that of its list, or by name with a witness last | `upgrade::autopilot::targets` |
+//! | Plan | that of its list, or by name with the leader and then a witness last | `upgrade::autopilot::targets` |
 //! | rollback of the cluster | a witness first, then by name | `upgrade::rollback::cluster` |
 //! | rotation | by name, with the leader last | `rotation::leader::next` |
 //! | move | by name | `moving::decide` |

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
-use kube::Client;
+use kube::{Client, ResourceExt};
 use worker::host::causes::with_causes;
 use worker::host::paths::Paths;
 use worker::role::{self, profile};
 
 use self::own_release::OwnRelease;
-use super::artifacts::bundles::Bundle;
+use super::artifacts::bundles::{self, Bundle, DISCARD_ORDER};
 use super::artifacts::expected::Older;
 use super::artifacts::fetch::{Fetcher, Planned};
 use super::download::Source;
@@ -61,7 +61,8 @@ fn failed(reason: impl ToString) -> (Phase, String) {
 /// The agent as a part.
 struct Follower {
     agent: Agent,
-    signal: Cache<Signal>,
+    /// The signal, and the attempt in the order to remove bundles.
+    orders: Cache<(Option<Signal>, Option<String>)>,
 }
 
 struct Facts {
@@ -69,6 +70,8 @@ struct Facts {
     record: Result<Option<UpgradeRecord>, String>,
     /// True if this process has examined the signal's file, and has not begun a trial of it.
     is_prepared: bool,
+    /// The attempt of a failed Plan whose bundles this machine still has.
+    failed_attempt: Option<String>,
 }
 
 #[derive(Debug)]
@@ -82,6 +85,8 @@ enum Step {
     Restart(String),
     /// Drops a file that was prepared, and so cancels a download.
     Forget,
+    /// Removes the bundles of this attempt of a Plan.
+    DiscardBundles(String),
 }
 
 impl Part for Follower {
@@ -93,8 +98,11 @@ impl Part for Follower {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
+        let (cached, discard_order) = self.orders.only()?.unwrap_or_default();
+        let failed_attempt =
+            discard_order.filter(|attempt| !bundles::added_by(&self.agent.paths, attempt).is_empty());
         // The cache may lack this machine's last report, and no step must be taken twice.
-        let signal = match self.signal.only()? {
+        let signal = match cached {
             Some(_) => {
                 let objects = self.agent.role.objects(&self.agent.client().await?);
                 Signal::of(
@@ -109,11 +117,14 @@ impl Part for Follower {
         };
         let record = UpgradeRecord::read(&self.agent.paths).map_err(|error| with_causes(&error));
         let is_prepared = signal.as_ref().is_some_and(|signal| self.agent.has_prepared(signal));
-        Ok(Facts { signal, record, is_prepared })
+        Ok(Facts { signal, record, is_prepared, failed_attempt })
     }
 
-    fn decide(Facts { signal, record, is_prepared }: Facts, decision: &mut Decision<Step>) {
+    fn decide(Facts { signal, record, is_prepared, failed_attempt }: Facts, decision: &mut Decision<Step>) {
         let subject = Subject::warning(SUBJECT);
+        if let Some(attempt) = failed_attempt {
+            decision.step(subject.clone().key("bundles"), Step::DiscardBundles(attempt));
+        }
         let Some(signal) = signal else {
             decision.step(subject, Step::Forget);
             return;
@@ -123,6 +134,10 @@ impl Part for Follower {
         let within = plan::limit(&signal);
         let record = record.map(|record| record.filter(|record| record.id.starts_with(&signal.order())));
         let step = match (phase, record) {
+            // k0s has restarted while it waited for its turn. The download must not fall between the drain and the restart.
+            (Some(Phase::Cordoning), Ok(None)) if !is_prepared => {
+                Step::Report(Ok(Some(Phase::Downloading)), signal)
+            }
             (Some(Phase::Cordoning), _) => return,
             (Some(Phase::UnCordoning | Phase::Completed | Phase::Failed | Phase::FailedDownload), _) => {
                 Step::Forget
@@ -172,6 +187,9 @@ impl Part for Follower {
                 *agent.prepared.get() = None;
                 Ok(())
             }
+            Step::DiscardBundles(attempt) => bundles::discard(&agent.paths, attempt)
+                .map_err(|error| with_causes(&error))
+                .describe("cannot remove the image bundles of a failed Plan"),
         }
     }
 }
@@ -260,13 +278,15 @@ impl Agent {
         let new = |watches: &mut Watches| {
             let role = self.role;
             let connect = Arc::clone(&self.connect);
-            let signal = watches.reconnecting(
+            let orders = watches.reconnecting(
                 connect,
                 move |client| role.objects(&client),
                 named(&self.name),
-                |machine| Signal::of(&machine.metadata),
+                |machine| {
+                    Some((Signal::of(&machine.metadata), machine.annotations().get(DISCARD_ORDER).cloned()))
+                },
             );
-            Follower { agent: self, signal }
+            Follower { agent: self, orders }
         };
         tokio::select! {
             never = driver.run("upgrade", new) => never,
@@ -450,7 +470,7 @@ mod tests {
         };
         for (phase, recorded, expected) in [
             (Phase::Downloading, None, &["Obey("][..]),
-            (Phase::Cordoning, None, &[]),
+            (Phase::Cordoning, None, &["Report(Ok(Some(Downloading))"]),
             (Phase::ApplyingUpdate, None, &["Obey("]),
             (Phase::ApplyingUpdate, Some((UpgradeState::Installed, 1)), &["Report(Ok(Some(Restart))"]),
             (Phase::Restart, Some((UpgradeState::Trial, 0)), &["Restart(\"new\")"]),
@@ -464,6 +484,7 @@ mod tests {
                 signal: Some(signal.in_phase(phase, "")),
                 record: Ok(recorded.map(record)),
                 is_prepared: false,
+                failed_attempt: None,
             })
             .assert(expected);
         }
@@ -473,8 +494,16 @@ mod tests {
             signal: Some(signal.in_phase(Phase::Restart, "")),
             record: Ok(None),
             is_prepared: false,
+            failed_attempt: None,
         })
         .assert(&["Succeed("]);
+    }
+
+    #[test]
+    fn a_machine_that_has_its_file_waits_for_its_turn() {
+        let signal = Some(Signal::default().in_phase(Phase::Cordoning, ""));
+        Decision::of::<Follower>(Facts { signal, record: Ok(None), is_prepared: true, failed_attempt: None })
+            .assert(&[]);
     }
 
     #[test]
@@ -487,7 +516,8 @@ mod tests {
             ("", false, "it has no record"),
         ] {
             let signal = Some(signal.in_phase(Phase::Restart, told));
-            Decision::of::<Follower>(Facts { signal, record: Ok(None), is_prepared }).assert(&[expected]);
+            Decision::of::<Follower>(Facts { signal, record: Ok(None), is_prepared, failed_attempt: None })
+                .assert(&[expected]);
         }
     }
 

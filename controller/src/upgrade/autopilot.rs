@@ -8,22 +8,26 @@
 
 mod channel;
 pub(crate) mod checks;
-mod drain;
+pub(crate) mod drain;
 pub(crate) mod events;
 mod facts;
 mod late;
 pub mod lease;
+pub(crate) mod leftovers;
 mod next;
+mod origin;
 mod relay;
 pub(crate) mod rights;
 mod staging;
+mod succession;
 mod targets;
 mod turns;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{Timestamp, Zoned};
 use kube::api::{ListParams, ObjectMeta};
 use kube::{Api, ResourceExt};
 use serde_json::json;
@@ -31,19 +35,22 @@ use tokio::time::Instant;
 
 pub use self::channel::Channels;
 use self::facts::{Change, Facts, Machine, PlanChange, Step};
+use self::origin::Origin;
 pub use self::relay::Relay;
-use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, api, named};
+use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, all, api, named};
 use crate::kubernetes::resources::plan::{self as resource, NAME, State, Status, TargetState};
+use crate::kubernetes::resources::update_config::UpdateConfig;
 use crate::operation::rollout::Rollout;
 use crate::upgrade::artifacts::relay::RELAYS;
 use crate::upgrade::context::Context;
-use crate::upgrade::fleet::Id;
-use crate::upgrade::plan::{self, ATTEMPT, Plan};
-use crate::upgrade::signal::{self, OPEN, Role, Signal};
+use crate::upgrade::fleet::{Fleet, Id};
+use crate::upgrade::plan::{self, ATTEMPT, Plan, RESTARTED};
+use crate::upgrade::signal::{self, OPEN, Phase, Role, Signal};
 
 pub struct Pilot {
     cx: Context,
     plans: Api<resource::Plan>,
+    update_configs: Api<UpdateConfig>,
     seen: Memory<BTreeMap<Id, Seen>>,
     /// The attempt and the states of its commands, and since when this leader has seen them.
     states: Memory<Option<(String, Vec<State>, Instant)>>,
@@ -82,6 +89,13 @@ impl Part for Pilot {
         let rollout = Rollout::read(client).await?;
         let mut facts =
             Facts { fleet, rollout, time: Timestamp::now(), now: signal::now(), ..Facts::default() };
+        facts.leader = self.cx.settings.control_node();
+        if let Some(origin) = object.as_ref().and_then(Origin::of) {
+            let config = self.update_configs.get_opt(&api::path_segment(&origin.update_config)).await?;
+            let strategy = config.as_ref().map(|config| &config.spec.upgrade_strategy);
+            facts.closed_window = origin.closed_window(strategy, &Zoned::now());
+            facts.is_from_channel = true;
+        }
         let plan = object.as_ref().map(Plan::of);
         let stored = plan
             .as_ref()
@@ -94,6 +108,9 @@ impl Part for Pilot {
         facts.is_from_upstream =
             is_staging && crate::cluster::addons::bootstrap_rbac::serves_upstreams_plan(client).await?;
         facts.machines = self.machines(running, is_staging).await?;
+        if facts.closed_window.is_some() {
+            self.await_window(&mut facts).await?;
+        }
         if let Some((plan, status)) = &stored {
             let has_newcomers = status.state == State::Completed && !late::newcomers(&facts, plan).is_empty();
             for (at, (command, progress)) in plan.commands.iter().zip(&status.commands).enumerate() {
@@ -143,8 +160,40 @@ impl Pilot {
     pub fn new(cx: Context, watches: &mut Watches) -> Pilot {
         let plans = cx.define(watches);
         watches.changes(plans.clone(), named(NAME));
+        let update_configs = cx.define(watches);
+        watches.changes(update_configs.clone(), all());
         watches.value(&cx.fleet);
-        Pilot { cx, plans, seen: Memory::default(), states: Memory::default(), objection: Memory::default() }
+        Pilot {
+            cx,
+            plans,
+            update_configs,
+            seen: Memory::default(),
+            states: Memory::default(),
+            objection: Memory::default(),
+        }
+    }
+
+    /// Finds the machines that have their turn and their file, but whose drain has not begun. Stops their clocks and that of the checks.
+    async fn await_window(&self, facts: &mut Facts) -> kube::Result<()> {
+        self.objection.get().take_if(|last| !last.objection.0.is_final());
+        let is_ready = |seen: &Seen| {
+            seen.has_turn
+                && seen.pods.is_none()
+                && seen.signal.as_ref().and_then(Signal::phase) == Some(Phase::Cordoning)
+        };
+        let ready: Vec<_> =
+            self.seen.get().iter().filter(|(_, seen)| is_ready(seen)).map(|(id, _)| id.clone()).collect();
+        for id in ready {
+            // Another leader may have begun the drain.
+            if let Some(node) = node_of(&facts.fleet, &id)
+                && drain::has_begun(&self.cx.client, &node).await?
+            {
+                continue;
+            }
+            self.seen.get().entry(id.clone()).and_modify(|seen| seen.since = Instant::now());
+            facts.machines.entry(id).and_modify(|machine| machine.awaits_window = true);
+        }
+        Ok(())
     }
 
     fn recall(&self, plan: &Plan, status: &Status, facts: &mut Facts) {
@@ -213,6 +262,7 @@ impl Pilot {
                     signal: seen.signal.clone(),
                     waited: seen.since.elapsed(),
                     obstacle: seen.obstacle.clone(),
+                    awaits_window: false,
                 },
             )
         };
@@ -222,6 +272,11 @@ impl Pilot {
     /// Holds come before the status that lets their machines begin, and the attempt after the status that is about it.
     async fn record(&self, PlanChange { object, status, marks }: &PlanChange) -> Result<(), Failure> {
         let plan = Plan::of(object);
+        let has_run = plan.status_in(object).is_some_and(|stored| !stored.state.is_final());
+        if has_run && status.state.is_final() && status.failure().is_some() {
+            let rollout = Rollout::read(&self.cx.client).await?;
+            leftovers::remove(&self.cx.client, &self.cx.fleet()?, &rollout, &plan).await;
+        }
         let mut version = object.resource_version();
         let relays = relay::urls(&self.cx)?;
         let mut annotations: BTreeMap<_, _> =
@@ -268,10 +323,7 @@ impl Pilot {
     ) -> Result<(), Failure> {
         let client = &self.cx.client;
         let (role, name) = id;
-        let node = match role {
-            Role::Controller => self.cx.fleet()?.0.get(id).and_then(|member| member.node.clone()),
-            Role::Worker => Some(name.clone()),
-        };
+        let node = node_of(&self.cx.fleet()?, id);
         let is_open = match change {
             Change::Open => {
                 if *role == Role::Worker {
@@ -299,6 +351,7 @@ impl Pilot {
                     self.seen.get().entry(id.clone()).and_modify(|seen| seen.obstacle = Some(obstacle));
                     return Ok(());
                 }
+                self.annotate(RESTARTED, Some(&new.attempt)).await?;
                 self.annotate(&plan::hold(*role, name), None).await?;
                 None
             }
@@ -332,8 +385,16 @@ impl Pilot {
         {
             return Ok(Some(obstacle));
         }
-        let obstacle = drain::step(&self.cx.client, node, &mut pods).await;
+        let obstacle = drain::step(&self.cx, node, &mut pods).await;
         self.seen.get().entry(id.clone()).and_modify(|seen| seen.pods = pods);
         obstacle
+    }
+}
+
+/// The name of the machine's Node; `None` for a controller without pods.
+fn node_of(fleet: &Fleet, id: &Id) -> Option<String> {
+    match id.0 {
+        Role::Controller => fleet.0.get(id)?.node.clone(),
+        Role::Worker => Some(id.1.clone()),
     }
 }

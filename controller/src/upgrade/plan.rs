@@ -12,10 +12,10 @@ use sha2::{Digest, Sha256};
 
 use crate::config::GoDuration;
 use crate::config::release::Release;
-pub use crate::kubernetes::resources::plan::ATTEMPT;
 use crate::kubernetes::resources::plan::{
     self as resource, Platforms, Progress, Roles, State, Status, Target, TargetState,
 };
+pub use crate::kubernetes::resources::plan::{ATTEMPT, PAUSED};
 use crate::operation::turns::{self, Turn};
 use crate::upgrade::HEALTHY_WITHIN;
 use crate::upgrade::download::Source;
@@ -24,14 +24,14 @@ use crate::upgrade::signal::{self, File, Phase, Role, Signal};
 
 /// Annotation of a Plan with the time for a drain, and for a new release to become healthy.
 pub const TIMEOUT: &str = "autopilot.k0sproject.io/timeout";
-/// Annotation of a Plan. While it is `true`, no further machine begins.
-pub const PAUSED: &str = "autopilot.k0sproject.io/paused";
 /// Annotation of a Plan. If it is `true`, a failure takes no other machine back.
 pub const KEEP: &str = "autopilot.k0sproject.io/keep-upgraded";
 /// Annotation of a Plan with the checks whose findings are only warnings, separated by commas.
 pub const IGNORE: &str = "autopilot.k0sproject.io/ignore";
 /// Annotation of a Plan that was completed, and has run again for late workers. Its value is the attempt.
 pub const REOPENED: &str = "autopilot.k0sproject.io/reopened";
+/// Annotation of a Plan that has allowed a machine to restart. Its value is the attempt.
+pub const RESTARTED: &str = "autopilot.k0sproject.io/restarted";
 /// Time for a machine to notice its signal.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(300);
 /// The machine itself gives up a download that stalls.
@@ -328,7 +328,7 @@ impl Progress {
         }
     }
 
-    fn has(&self, state: TargetState) -> bool {
+    pub fn has(&self, state: TargetState) -> bool {
         self.targets(Role::Controller)
             .iter()
             .chain(self.targets(Role::Worker))

@@ -1,6 +1,7 @@
 //! The checks of the cluster before the first restart of an upgrade. `artifacts::examine` has those of one machine.
 
-pub mod budgets;
+mod budgets;
+pub mod drains;
 mod removed_apis;
 pub mod skew;
 
@@ -47,7 +48,11 @@ pub async fn of_cluster(
         findings.extend(removed_apis::in_use(prober, minor).await?);
     }
     if !drained.is_empty() {
-        findings.extend(budgets::in_the_way(&prober.client()?, drained).await?);
+        let client = prober.client()?;
+        let drained = drains::among(&client, drained).await?;
+        findings.extend(budgets::in_the_way(&client, &drained).await?);
+        let lost = drains::lost_pods(&client, &drained).await?;
+        findings.extend(lost.into_iter().map(|text| Finding { refusal: None, text }));
     }
     for finding in &mut findings {
         finding.refusal.take_if(|kind| ignored.contains(kind));

@@ -19,7 +19,7 @@ use crate::operation::baseline::Baseline;
 use crate::operation::probe::{Failed, Probe};
 use crate::upgrade::fleet::Fleet;
 use crate::upgrade::guard::before::Before;
-use crate::upgrade::preflight::{self, Finding, skew};
+use crate::upgrade::preflight::{self, Finding, drains, skew};
 use crate::upgrade::signal::Role;
 use crate::upgrade::trial::node_check::Request;
 use crate::upgrade::trial::probes::Prober;
@@ -43,7 +43,7 @@ impl Upgrade {
                 self.refuse_findings(prober, version).await?;
                 Some(prober.baseline().await)
             }
-            None => of_worker(paths, version).await?,
+            None => self.of_worker(paths, version).await?,
         };
         for failed in before.baseline.iter().flat_map(|baseline| &baseline.failed) {
             tracing::warn!("this will not count against the new release: {failed}");
@@ -90,27 +90,33 @@ impl Upgrade {
             .collect();
         preflight::of_cluster(prober, &fleet, &[(own, minor)], &drained, &self.ignore).await
     }
-}
 
-async fn of_worker(paths: &Paths, version: &str) -> anyhow::Result<Option<Baseline>> {
-    let asked = match api_client::of_file(&paths.kubelet_kubeconfig_in_use()).await {
-        Ok(client) => match skew::of_worker(&client, version).await {
-            Some(reason) => bail!(reason),
-            None => ask_controller(&client).await.map_err(|error| error.to_string()),
-        },
-        Err(error) => Err(error.to_string()),
-    };
-    Ok(asked.unwrap_or_else(|cause| {
-        Some(Baseline { failed: vec![Failed::of_cluster(Probe::Write, cause)], ..Baseline::default() })
-    }))
-}
+    async fn of_worker(&self, paths: &Paths, version: &str) -> anyhow::Result<Option<Baseline>> {
+        let asked = match api_client::of_file(&paths.kubelet_kubeconfig_in_use()).await {
+            Ok(client) => match skew::of_worker(&client, version).await {
+                Some(reason) => bail!(reason),
+                None => self.ask_controller(&client).await.map_err(|error| error.to_string()),
+            },
+            Err(error) => Err(error.to_string()),
+        };
+        Ok(asked.unwrap_or_else(|cause| {
+            Some(Baseline { failed: vec![Failed::of_cluster(Probe::Write, cause)], ..Baseline::default() })
+        }))
+    }
 
-async fn ask_controller(client: &Client) -> kube::Result<Option<Baseline>> {
-    let review =
-        Api::all(client.clone()).create(&PostParams::default(), &SelfSubjectReview::default()).await?;
-    let user = review.status.and_then(|status| status.user_info?.username).unwrap_or_default();
-    let request = Request { baseline: Some(Baseline::default()), ..Request::default() };
-    let mut failed = request.ask(client, user.trim_start_matches("system:node:")).await?;
-    failed.iter_mut().for_each(|failed| failed.retain(|failed| failed.probe != Probe::Check));
-    Ok(failed.map(|failed| Baseline { failed, ..Baseline::default() }))
+    async fn ask_controller(&self, client: &Client) -> kube::Result<Option<Baseline>> {
+        let review =
+            Api::all(client.clone()).create(&PostParams::default(), &SelfSubjectReview::default()).await?;
+        let user = review.status.and_then(|status| status.user_info?.username).unwrap_or_default();
+        let node = user.trim_start_matches("system:node:");
+        if self.dry_run {
+            for warning in drains::lost_pods(client, &[node.to_owned()].into()).await? {
+                tracing::warn!("{warning}");
+            }
+        }
+        let request = Request { baseline: Some(Baseline::default()), ..Request::default() };
+        let mut failed = request.ask(client, node).await?;
+        failed.iter_mut().for_each(|failed| failed.retain(|failed| failed.probe != Probe::Check));
+        Ok(failed.map(|failed| Baseline { failed, ..Baseline::default() }))
+    }
 }

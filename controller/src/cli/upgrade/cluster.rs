@@ -14,6 +14,7 @@ use crate::operation::rollout::Rollout;
 use crate::operation::upgrade_record::BY_HAND;
 use crate::os::failure_log::FailureLog;
 use crate::upgrade::Installed;
+use crate::upgrade::autopilot::leftovers;
 use crate::upgrade::fleet::{self, Fleet};
 use crate::upgrade::plan::Plan;
 use crate::upgrade::rollback::begin;
@@ -76,6 +77,7 @@ async fn stop_plan(client: &Client, rollout: &Rollout) -> kube::Result<()> {
         status.describe(State::ApplyFailed, BY_HAND.to_owned());
         let patch = json!({"metadata": {"resourceVersion": object.resource_version()}, "status": status});
         api::merge_status(&plans, resource::NAME, patch).await?;
+        leftovers::remove(client, &Fleet::read(client).await?, rollout, &plan).await;
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! Brings an image bundle to this node: gets it, imports it, and only then puts it into `<data>/images`.
 //!
 //! The bundles of releases would pile up there, pinning their images. So each one that k0s has brought has a file of its name in
-//! `<data>/upgrade/bundles`, and is removed when no way leads back to its release, or that was rolled back.
+//! `<data>/upgrade/bundles`, and is removed when no rollback leads to its release, or when that release was rolled back.
+//! A bundle that a Plan has added also has a file in `<data>/upgrade/planned-bundles` with the Plan's attempt, and is removed if that Plan fails.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,6 +22,8 @@ use crate::operation::upgrade_record;
 use crate::upgrade::download::{DownloadError, FetchError, Source};
 use crate::upgrade::{UpgradeError, Wanted, remove};
 
+/// Annotation of a Node or ControlNode, with the attempt of a failed Plan whose bundles the machine shall remove.
+pub const DISCARD_ORDER: &str = "k0s.k0sproject.io/discard-bundles";
 /// Content of the mark of a bundle that came with a k0s. It comes with the next attempt, too, because it may have been corrected.
 const BESIDE: &[u8] = b"beside";
 /// containerd restarts when its configuration changes.
@@ -31,6 +34,8 @@ pub struct Bundle {
     paths: Paths,
     name: String,
     mark: &'static [u8],
+    /// Of the Plan that brings it.
+    attempt: Option<String>,
 }
 
 fn name_of(source: &Source) -> String {
@@ -59,7 +64,9 @@ impl Bundle {
     }
 
     async fn download(fetcher: &Fetcher<'_>, wanted: &Wanted) -> Result<Bundle, FetchError> {
-        let bundle = Bundle { paths: fetcher.paths.clone(), name: name_of(&wanted.source), mark: b"" };
+        let attempt = fetcher.planned.as_ref().map(|planned| planned.attempt.to_owned());
+        let bundle =
+            Bundle { paths: fetcher.paths.clone(), name: name_of(&wanted.source), mark: b"", attempt };
         files::ensure_directory(&bundle.paths.images_dir(), Access::new(0o755))
             .map_err(DownloadError::from)?;
         fetcher.get(&wanted.source, wanted.sha256.as_deref(), &bundle.partial()).await?;
@@ -138,7 +145,22 @@ impl Bundle {
             files::ensure_directory(&marks(paths), Access::new(0o700))?;
             files::ensure(&marks(paths).join(&self.name), self.mark, crate::upgrade::SECRET)?;
         }
+        self.note_plan(&file)?;
         Ok(crate::upgrade::rename(&self.partial(), &file)?)
+    }
+
+    /// A bundle that replaces a file of the same name stays after a failure, because the node would otherwise have neither.
+    fn note_plan(&self, file: &Path) -> Result<(), FileError> {
+        let paths = &self.paths;
+        match &self.attempt {
+            Some(attempt) if !file.exists() || added_by(paths, attempt).contains(&self.name) => {
+                upgrade_record::make_directory(paths)?;
+                files::ensure_directory(&plan_marks(paths), Access::new(0o700))?;
+                files::ensure(&plan_marks(paths).join(&self.name), attempt.as_bytes(), crate::upgrade::SECRET)
+                    .map(drop)
+            }
+            _ => remove(&plan_marks(paths).join(&self.name)),
+        }
     }
 }
 
@@ -152,21 +174,80 @@ fn marks(paths: &Paths) -> PathBuf {
     paths.upgrade_dir().join("bundles")
 }
 
+fn plan_marks(paths: &Paths) -> PathBuf {
+    paths.upgrade_dir().join("planned-bundles")
+}
+
 /// Removes the bundles that k0s has brought for such releases.
 pub(crate) fn remove_of(paths: &Paths, is_unwanted: impl Fn(Release) -> bool) -> Result<(), FileError> {
     for mark in fs::read_dir(marks(paths)).into_iter().flatten().flatten() {
         let release = expected::release_in(&mark.file_name().to_string_lossy(), BUNDLE);
         if release.as_deref().and_then(Release::parse).is_some_and(&is_unwanted) {
-            remove(&paths.images_dir().join(mark.file_name()))?;
-            remove(&mark.path())?;
+            remove_with_marks(paths, &mark.file_name().to_string_lossy())?;
         }
     }
     Ok(())
 }
 
+/// The names of the bundles that this attempt of a Plan has added.
+pub(crate) fn added_by(paths: &Paths, attempt: &str) -> Vec<String> {
+    let all = fs::read_dir(plan_marks(paths)).into_iter().flatten().flatten();
+    let own = all.filter(|mark| fs::read(mark.path()).is_ok_and(|content| content == attempt.as_bytes()));
+    own.map(|mark| mark.file_name().to_string_lossy().into_owned()).collect()
+}
+
+/// Removes the bundles that a failed Plan has added, except for that of the running release.
+pub(crate) fn discard(paths: &Paths, attempt: &str) -> Result<(), FileError> {
+    for name in added_by(paths, attempt) {
+        if expected::release_in(&name, BUNDLE).as_deref().and_then(Release::parse) == Some(Release::own()) {
+            remove(&plan_marks(paths).join(name))?;
+        } else {
+            tracing::info!("removing the image bundle {name}, because the Plan that brought it has failed");
+            remove_with_marks(paths, &name)?;
+        }
+    }
+    Ok(())
+}
+
+fn remove_with_marks(paths: &Paths, name: &str) -> Result<(), FileError> {
+    [paths.images_dir(), marks(paths), plan_marks(paths)]
+        .iter()
+        .try_for_each(|directory| remove(&directory.join(name)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_failed_plan_loses_only_the_bundles_that_it_has_added() {
+        let machine = crate::datastore::tests::Machine::without_keys();
+        let paths = &machine.paths;
+        fs::create_dir_all(paths.images_dir()).unwrap();
+        let of_running_release = format!("{BUNDLE}-{}-amd64", crate::config::release::K0S);
+        for (name, attempt) in [
+            ("by-hand.tar", None),
+            ("by-hand.tar", Some("failed")),
+            ("earlier.tar", Some("completed")),
+            ("new.tar", Some("failed")),
+            ("new.tar", Some("failed")),
+            ("again.tar", Some("failed")),
+            ("again.tar", Some("later")),
+            ("k0s-airgap-bundle-v1.99.0+k0s.999-amd64", Some("failed")),
+            (of_running_release.as_str(), Some("failed")),
+        ] {
+            let attempt = attempt.map(str::to_owned);
+            let bundle = Bundle { paths: paths.clone(), name: name.to_owned(), mark: b"", attempt };
+            fs::write(bundle.partial(), "images").unwrap();
+            bundle.install().await.unwrap();
+        }
+        discard(paths, "failed").unwrap();
+        let left = fs::read_dir(paths.images_dir()).unwrap().map(|file| file.unwrap().file_name());
+        let mut left = Vec::from_iter(left);
+        left.sort();
+        assert_eq!(left, ["again.tar", "by-hand.tar", "earlier.tar", &of_running_release]);
+        assert!(added_by(paths, "failed").is_empty());
+    }
 
     #[test]
     fn only_a_file_with_the_name_of_a_release_has_a_bundle_beside_it() {

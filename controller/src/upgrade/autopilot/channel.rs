@@ -1,12 +1,11 @@
 //! UpdateConfig: asks the user's server for its newest release, at the allowed times, and makes a Plan for it.
 //!
-//! There is no default server. A Plan that runs or has failed is never replaced.
+//! There is no default server. `succession` decides whether the existing Plan is replaced.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use backoff::Backoff;
-use jiff::civil::Time;
 use jiff::{Timestamp, ToSpan, Zoned};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::PostParams;
@@ -16,6 +15,9 @@ use serde_json::json;
 use worker::host::causes::with_causes;
 use worker::host::text;
 
+use super::origin::Origin;
+use super::succession::{self, Cluster, Offer, Succession};
+use super::{events, window};
 use crate::cluster::context::SYSTEM;
 use crate::config::release::Release;
 use crate::config::{GoDuration, Schedule};
@@ -23,12 +25,13 @@ use crate::kubernetes::reconcile::{
     Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api,
 };
 use crate::kubernetes::resources::plan::{
-    self, Command, Discovery, Download, K0sUpdate, Machines, NAME, Plan, Platforms, Roles, Selector, State,
+    self, Command, Discovery, Download, K0sUpdate, Machines, NAME, Plan, Platforms, Roles, Selector,
 };
-use crate::kubernetes::resources::update_config::{Periodic, Spec, UpdateConfig};
+use crate::kubernetes::resources::update_config::{Spec, UpdateConfig};
+use crate::operation::rollout::Rollout;
 use crate::upgrade::context::Context;
 use crate::upgrade::download::Source;
-use crate::upgrade::plan::{IGNORE, KEEP, TIMEOUT};
+use crate::upgrade::plan::{ATTEMPT, IGNORE, KEEP, TIMEOUT};
 use crate::upgrade::signal;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
@@ -114,7 +117,7 @@ impl Channels {
         Channels { cx, objects, plans, configs, period, followed: Memory::default() }
     }
 
-    async fn ask(&self, config: &Config) -> Result<(), Failure> {
+    async fn ask(&self, name: &str, config: &Config) -> Result<(), Failure> {
         let source = index_of(&config.spec.update_server, &config.spec.channel)?;
         let secret = self.cx.within::<Secret>(SYSTEM).get_opt("update-server-token").await?;
         let token = secret.and_then(|secret| String::from_utf8(secret.data?.remove("token")?.0).ok());
@@ -125,21 +128,28 @@ impl Channels {
             index.ok_or_else(|| format!("{source} is no channel file with version and downloadURLs"))?;
         let offered = Release::parse(&index.version)
             .ok_or_else(|| format!("{source} has the version {:?}", index.version))?;
+        let offer = Offer {
+            update_config: name,
+            version: &index.version,
+            release: offered,
+            is_forced: is_forced(&config.spec),
+            first_pause: self.period,
+        };
         let last = self.plans.get_opt(NAME).await?;
-        // Upstream's `cron` compares no versions.
-        let is_forced = config.spec.upgrade_strategy.r#type != "periodic"
-            && config
-                .spec
-                .plan_spec
-                .commands
-                .iter()
-                .flat_map(|command| &command.k0supdate)
-                .any(|update| update.forceupdate == Some(true));
-        if offered <= Release::own() && !is_forced
-            || last.as_ref().is_some_and(|last| !may_replace(last, &index.version))
-        {
-            return Ok(());
-        }
+        let rollout = Rollout::read(&self.cx.client).await?;
+        let fleet = self.cx.fleet()?;
+        let cluster = Cluster {
+            plan: last.as_ref(),
+            fleet: &fleet,
+            rollout: &rollout,
+            own: Release::own(),
+            now: Timestamp::now(),
+        };
+        let retries = match succession::decide(&offer, &cluster) {
+            Succession::Keep => return Ok(()),
+            Succession::NewRelease => 0,
+            Succession::Retry(retries) => retries,
+        };
         let commands = commands(config.spec.plan_spec.commands.clone(), &index, &source);
         let mut plan = Plan::new(
             NAME,
@@ -147,15 +157,22 @@ impl Channels {
         );
         if let Some(last) = last {
             plan.metadata = last.metadata;
-            // They were meant for that release.
-            plan.annotations_mut().retain(|name, _| name != IGNORE && name != KEEP);
+            // These annotations were meant for the last Plan's release.
+            plan.annotations_mut().retain(|name, _| retries > 0 || name != IGNORE && name != KEEP);
+            // The old status stays in the object. Without this annotation, which a restore removes, it would count for the new Plan.
+            plan.annotations_mut().entry(ATTEMPT.to_owned()).or_insert_with(|| "replaced".to_owned());
         }
         plan.annotations_mut().extend(config.timeout.clone().map(|timeout| (TIMEOUT.to_owned(), timeout)));
+        Origin::mark(&mut plan, name, &config.spec.upgrade_strategy, retries);
         tracing::info!("{source} offers {}: making a Plan for it", index.version);
-        match plan.resource_version() {
+        let written = match plan.resource_version() {
             Some(_) => self.plans.replace(NAME, &PostParams::default(), &plan).await?,
             None => self.plans.create(&PostParams::default(), &plan).await?,
         };
+        if retries > 0 {
+            let message = format!("the UpdateConfig {name} tries {} again (retry {retries})", index.version);
+            events::tell(&self.cx, &written, vec![events::normal("Retried", message)]).await;
+        }
         Ok(())
     }
 }
@@ -217,7 +234,7 @@ impl Part for Channels {
             }
             Step::Ask(name, asked) => {
                 let begun = Timestamp::now();
-                self.ask(&asked.config).await?;
+                self.ask(name, &asked.config).await?;
                 if let Some(followed) =
                     self.followed.get().get_mut(name).filter(|followed| followed.since == asked.since)
                 {
@@ -229,6 +246,12 @@ impl Part for Channels {
     }
 }
 
+/// Upstream's `cron` compares no versions if a command has `forceupdate`.
+fn is_forced(spec: &Spec) -> bool {
+    let mut updates = spec.plan_spec.commands.iter().flat_map(|command| &command.k0supdate);
+    window::of(&spec.upgrade_strategy).is_none() && updates.any(|update| update.forceupdate == Some(true))
+}
+
 fn is_due(
     Followed { config, since, answered }: &Followed,
     period: Duration,
@@ -238,7 +261,7 @@ fn is_due(
     let strategy = &config.spec.upgrade_strategy;
     let time = now.timestamp();
     match strategy.r#type.as_str() {
-        "periodic" => Ok(is_in_window(&strategy.periodic, now)?
+        "periodic" => Ok(window::is_open(&strategy.periodic, now)?
             && answered.is_none_or(|answered| time.duration_since(answered).unsigned_abs() >= period)),
         "cron" | "" => {
             let cron = if strategy.cron.is_empty() { "@hourly" } else { &strategy.cron };
@@ -281,40 +304,6 @@ fn index_of(server: &str, channel: &str) -> Result<Source, String> {
     Ok(Source::parse(server)
         .map_err(|reason| format!("updateServer: {reason}"))?
         .child(&format!("{channel}/index.yaml")))
-}
-
-/// A window may reach past midnight.
-fn is_in_window(periodic: &Periodic, now: &Zoned) -> Result<bool, String> {
-    let Periodic { days, start_time, length } = periodic;
-    let wrong = |name: &str, example: &str| {
-        format!("upgradeStrategy.periodic.{name} is {}: write it as in {example}", json!(periodic)[name])
-    };
-    let start = Time::strptime("%H:%M", start_time).map_err(|_| wrong("startTime", "03:00"))?;
-    let length = length
-        .parse::<GoDuration>()
-        .ok()
-        .and_then(|length| length.to_std())
-        .ok_or_else(|| wrong("length", "2h"))?;
-    let week: Vec<_> = (0..7).map(|back| now.date().saturating_sub(back.days())).collect();
-    let is_named =
-        |day: &str, date: &jiff::civil::Date| date.strftime("%A").to_string().eq_ignore_ascii_case(day);
-    if !days.iter().all(|day| week.iter().any(|date| is_named(day, date))) {
-        return Err(wrong("days", "[Saturday, Sunday]"));
-    }
-    let mut dates = week.iter().filter(|date| days.is_empty() || days.iter().any(|day| is_named(day, date)));
-    Ok(dates.any(|date| {
-        Duration::try_from(now.datetime().duration_since(date.to_datetime(start)))
-            .is_ok_and(|open_for| open_for < length)
-    }))
-}
-
-fn may_replace(last: &Plan, version: &str) -> bool {
-    let has_it = |command: &Command| {
-        command.k0supdate.iter().any(|update| update.version == version)
-            || command.airgapupdate.iter().any(|update| update.version == version)
-    };
-    last.status.as_ref().is_some_and(|status| status.state == State::Completed)
-        && !last.spec.commands.iter().any(has_it)
 }
 
 /// The commands of `planSpec` with the files of the release. Without any, all machines get its images and its k0s.
@@ -368,30 +357,6 @@ fn commands(mut commands: Vec<Command>, index: &Index, source: &Source) -> Vec<C
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_window_begins_on_its_days_and_may_reach_past_midnight() {
-        let periodic = json!({"days": ["saturday"], "startTime": "23:00", "length": "2h"});
-        let at = |time: &str| {
-            is_in_window(
-                &Periodic::deserialize(&periodic).unwrap(),
-                &format!("2026-12-{time}[UTC]").parse().unwrap(),
-            )
-        };
-        let found =
-            ["26T22:59", "26T23:00", "27T00:59", "27T01:00", "27T23:30"].map(|time| at(time).unwrap());
-        assert_eq!(found, [false, true, true, false, false]);
-        for (field, value) in [("days", json!(["Sat"])), ("startTime", json!("11pm")), ("length", json!("2"))]
-        {
-            let mut wrong = periodic.clone();
-            wrong[field] = value;
-            assert!(
-                is_in_window(&Periodic::deserialize(wrong).unwrap(), &Zoned::now())
-                    .unwrap_err()
-                    .contains(field)
-            );
-        }
-    }
 
     #[test]
     fn files_may_be_named_relative_to_the_channel_and_upstreams_server_is_refused() {

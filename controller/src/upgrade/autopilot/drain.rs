@@ -10,30 +10,31 @@ use kube::api::{EvictParams, ListParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 
+use super::events;
+use crate::cluster::context::Context;
 use crate::kubernetes::reconcile::api;
-use crate::upgrade::preflight::budgets::{Place, is_evicted};
+use crate::kubernetes::resources::plan::{NAME, Plan};
+use crate::upgrade::preflight::drains::{self, Place, UNFINISHED, is_evicted};
 use crate::upgrade::trial::probes::readiness;
 
 const CORDONED: &str = "autopilot.k0sproject.io/cordoned";
-/// Nodes among which one is sought that can take the pods.
-const OTHERS_MAX: u32 = 50;
+/// Nodes in one page of the search for a node that takes the pods. The first page usually has one.
+const PAGE_NODES: u32 = 50;
 
 /// Cordons the node and evicts its pods. Returns what is still to be waited for.
 ///
 /// A node whose pods have nowhere to go keeps them: they run on while k0s restarts. As with `kubectl drain`, only the pods of the
 /// `first` list count, by their uids: the replacement of one that tolerates every taint may come back.
 pub async fn step(
-    client: &Client,
+    cx: &Context,
     name: &str,
     first: &mut Option<BTreeSet<String>>,
 ) -> kube::Result<Option<String>> {
+    let client = &cx.client;
     let nodes: Api<Node> = Api::all(client.clone());
     let Some(node) = nodes.get_opt(name).await? else { return Ok(None) };
-    if !node.annotations().contains_key(CORDONED) {
-        let others = ListParams::default().fields("spec.unschedulable=false").limit(OTHERS_MAX);
-        if !nodes.list(&others).await?.iter().any(|other| Place::of(other).takes_pods_of(&Place::of(&node))) {
-            return Ok(None);
-        }
+    if !node.annotations().contains_key(CORDONED) && !has_substitute(&nodes, &Place::of(&node)).await? {
+        return Ok(None);
     }
     if node.spec.as_ref().and_then(|spec| spec.unschedulable) != Some(true) {
         let metadata = json!({"annotations": {CORDONED: "true"}, "resourceVersion": node.resource_version()});
@@ -41,8 +42,10 @@ pub async fn step(
         api::merge(&nodes, name, patch).await?;
         tracing::info!("draining the node {name} for its upgrade");
     }
-    let on_node = ListParams::default()
-        .fields(&format!("spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed"));
+    if first.is_none() {
+        announce_lost_pods(cx, name).await?;
+    }
+    let on_node = ListParams::default().fields(&format!("spec.nodeName={name},{UNFINISHED}"));
     let mut refused = None;
     let mut stopping = None;
     let all = Api::<Pod>::all(client.clone()).list_metadata(&on_node).await?;
@@ -72,11 +75,42 @@ pub async fn step(
     Ok(refused.or(stopping))
 }
 
+/// The checks have named these pods too, unless they are newer or the worker is late.
+async fn announce_lost_pods(cx: &Context, node: &str) -> kube::Result<()> {
+    let warnings = drains::lost_pods(&cx.client, &[node.to_owned()].into()).await?;
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    if !warnings.is_empty()
+        && let Some(plan) = Plan::api(&cx.client).get_opt(NAME).await?
+    {
+        let news = warnings.into_iter().map(|warning| events::warning("DeletingPods", warning));
+        events::tell(cx, &plan, news.collect()).await;
+    }
+    Ok(())
+}
+
+/// True if another node takes the pods of this one.
+async fn has_substitute(nodes: &Api<Node>, own: &Place) -> kube::Result<bool> {
+    let mut others = ListParams::default().fields("spec.unschedulable=false").limit(PAGE_NODES);
+    loop {
+        let page = nodes.list(&others).await?;
+        if page.iter().any(|other| Place::of(other).takes_pods_of(own)) {
+            return Ok(true);
+        }
+        let Some(token) = page.metadata.continue_.filter(|token| !token.is_empty()) else { return Ok(false) };
+        others = others.continue_token(&token);
+    }
+}
+
+/// True if a Plan has cordoned this node.
+pub async fn has_begun(client: &Client, name: &str) -> kube::Result<bool> {
+    let node = Api::<Node>::all(client.clone()).get_metadata_opt(name).await?;
+    Ok(node.is_some_and(|node| node.annotations().contains_key(CORDONED)))
+}
+
 pub async fn uncordon(client: &Client, name: &str) -> kube::Result<()> {
-    let nodes: Api<Node> = Api::all(client.clone());
-    if nodes.get_metadata_opt(name).await?.is_some_and(|node| node.annotations().contains_key(CORDONED)) {
+    if has_begun(client, name).await? {
         let patch = json!({"metadata": {"annotations": {CORDONED: null}}, "spec": {"unschedulable": null}});
-        api::merge(&nodes, name, patch).await?;
+        api::merge(&Api::<Node>::all(client.clone()), name, patch).await?;
     }
     Ok(())
 }

@@ -26,6 +26,12 @@ pub struct Facts {
     pub machines: BTreeMap<Id, Machine>,
     pub fleet: Fleet,
     pub rollout: Rollout,
+    /// The name of this controller's ControlNode.
+    pub leader: String,
+    /// True if an UpdateConfig has made the Plan.
+    pub is_from_channel: bool,
+    /// The reason why no machine may begin its turn at this time.
+    pub closed_window: Option<String>,
     /// In the first phase: the cluster still has the rights of upstream's agents.
     pub is_from_upstream: bool,
     /// Before the first signal: a conflicting operation, or the reason why a controller of the Plan is not ready.
@@ -48,6 +54,8 @@ pub struct Machine {
     pub waited: Duration,
     /// The reason why it could not restart at the last attempt.
     pub obstacle: Option<String>,
+    /// It has its turn, but the window has closed before its drain began, for example during its download.
+    pub awaits_window: bool,
 }
 
 #[derive(Debug)]

@@ -1,6 +1,7 @@
 //! Opens a completed Plan again for workers that were off, or have joined with an earlier release. Pure.
 //!
-//! Invariant: only while the Plan's controllers still run its release, and never for a worker that has a later one.
+//! Invariant: only while the Plan's controllers still run its release, and never for a worker that has a later one. A channel's Plan
+//! stays completed until its window opens, so that it holds up no other operation meanwhile.
 
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use crate::upgrade::signal::Role;
 
 /// Pause before a late worker that has failed gets its signal again. It does not repeat a trial.
 const AGAIN_AFTER: Duration = Duration::from_secs(3600);
+/// No watch tells that a window has opened.
+const WINDOW_CHECKED_EVERY: Duration = Duration::from_secs(10);
 const ROLLED_BACK: &str = "its upgrade was taken back";
 
 /// `None` if the Plan brings only images.
@@ -92,6 +95,11 @@ pub fn reopen(facts: &Facts, plan: &Plan, status: &mut Status, decision: &mut De
                 {
                     waiting.push(target.name.clone());
                     decision.again_after.get_or_insert(AGAIN_AFTER);
+                }
+                TargetState::SignalMissingNode | TargetState::SignalApplyFailed
+                    if facts.closed_window.is_some() =>
+                {
+                    decision.again_after = Some(WINDOW_CHECKED_EVERY);
                 }
                 TargetState::SignalMissingNode | TargetState::SignalApplyFailed => {
                     (target.state, target.last_updated_timestamp) =

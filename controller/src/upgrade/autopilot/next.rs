@@ -36,8 +36,12 @@ pub fn decide(facts: &Facts, decision: &mut Decision<Step>) {
         .as_ref()
         .filter(|(_, plan)| stored.as_ref().is_some_and(|status| current(plan, status).is_some()));
     if let Some(reason) = stored.as_ref().and_then(Status::failure) {
-        let remedy =
-            "remove the cause, then change the Plan or its id; deleting it lets an UpdateConfig go on";
+        let remedy = if facts.is_from_channel {
+            "the UpdateConfig tries again if no machine has restarted, and otherwise waits for its next release; \
+             deleting the Plan lets it try this release again"
+        } else {
+            "remove the cause, then change the Plan or its id; deleting it lets an UpdateConfig go on"
+        };
         decision.problem(Subject::error(SUBJECT).remedy(remedy), reason);
     }
     if running.is_none() {
@@ -52,7 +56,10 @@ pub fn decide(facts: &Facts, decision: &mut Decision<Step>) {
     if stored.is_some() && !status.state.is_final() {
         marks = advance(facts, (object, &plan), &mut status, decision);
     }
-    if status.state == State::Completed && late::reopen(facts, &plan, &mut status, decision) {
+    if status.state == State::Completed
+        && !resource::is_history(object)
+        && late::reopen(facts, &plan, &mut status, decision)
+    {
         marks.push(plan::REOPENED.to_owned());
     }
     if Some(&status) != stored.as_ref() || object.annotations().get(ATTEMPT) != Some(&plan.attempt) {
@@ -74,13 +81,16 @@ fn advance(
         end_failure(facts, plan, status);
         return Vec::new();
     };
+    if facts.is_from_channel {
+        targets::skip_newer(plan, &facts.fleet, status, &facts.now);
+    }
     let mut holds = Vec::new();
     if facts.rollout.rolls_back(&plan.upgrade()) {
         status.describe(State::ApplyFailed, facts.rollout.reason.clone());
     } else if !facts.discovered.is_empty() {
         for (at, discovered) in facts.discovered.clone() {
             targets::enter(discovered, &plan.commands[at], &mut status.commands[at], &facts.now);
-            targets::order_controllers(&plan.commands[at], &facts.fleet, &mut status.commands[at]);
+            targets::order(&plan.commands[at], &facts.fleet, &facts.leader, &mut status.commands[at]);
         }
     } else if staging::is_due(plan, status, &facts.rollout) {
         staging::advance(facts, (object, plan), status, decision);

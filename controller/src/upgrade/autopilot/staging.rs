@@ -61,6 +61,10 @@ pub fn advance(
             format!("getting and examining the files on {}", fleet::named(busy)),
         );
     }
+    // The checks would be outdated when the next window opens.
+    if let Some(reason) = facts.closed_window.as_ref().filter(|_| facts.objection.is_none()) {
+        return status.describe(State::SchedulableWait, format!("waits, because {reason}"));
+    }
     let (state, description) =
         facts.objection.clone().unwrap_or((State::SchedulableWait, "checking the cluster".to_owned()));
     if !state.is_final() {

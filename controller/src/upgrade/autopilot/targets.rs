@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use kube::Client;
 use kube::api::{ListParams, ObjectMeta};
 
+use crate::config::release::Release;
 use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::plan::{
-    Discovery, Machines, Progress, State, Target, TargetState, Targets,
+    Discovery, Machines, Progress, State, Status, Target, TargetState, Targets,
 };
-use crate::operation::turns::Rank;
-use crate::upgrade::fleet::{self, Fleet};
-use crate::upgrade::plan::Command;
+use crate::upgrade::fleet::{self, Fleet, Id};
+use crate::upgrade::plan::{Command, Plan};
 use crate::upgrade::signal::Role;
 
 /// The platform of each machine, by its name; `None` if it does not exist.
@@ -27,16 +27,44 @@ pub fn platform(machine: &ObjectMeta) -> String {
     format!("{}-{}", label("kubernetes.io/os"), label("kubernetes.io/arch"))
 }
 
-/// Puts the controllers into the order of their turns: that of the Plan's own list, or else by name with a witness last.
-pub fn order_controllers(command: &Command, fleet: &Fleet, progress: &mut Progress) {
-    let discovery = command.targets.controllers.as_ref().map(|controllers| &controllers.discovery);
-    let listed = discovery.and_then(|discovery| discovery.r#static.as_ref()?.nodes.as_ref());
+/// Puts the machines into the order of their turns: first those that the Plan names, in its order, and then the others by name.
+///
+/// Among the others, the leader comes late, so that it hands the Plan over only once. A witness comes last, because its trial does not
+/// run the new control plane.
+pub fn order(command: &Command, fleet: &Fleet, leader: &str, progress: &mut Progress) {
+    let places = |machines: &Option<Machines>| -> BTreeMap<String, usize> {
+        let names =
+            machines.as_ref().and_then(|machines| machines.discovery.r#static.as_ref()?.nodes.clone());
+        // Of two equal names, the first one counts.
+        names.unwrap_or_default().into_iter().enumerate().rev().map(|(place, name)| (name, place)).collect()
+    };
+    let controllers = places(&command.targets.controllers);
+    let workers = places(&command.targets.workers);
     progress.targets_mut(Role::Controller).sort_by_cached_key(|target| {
-        let place = listed.and_then(|names| names.iter().position(|name| *name == target.name));
-        let is_witness =
-            fleet.0.get(&(Role::Controller, target.name.clone())).is_some_and(|member| member.is_witness);
-        (place, if is_witness { Rank::Last } else { Rank::Ordinary })
+        let member = fleet.0.get(&(Role::Controller, target.name.clone()));
+        // A list of workers may name a controller that runs pods.
+        let among_workers = member.and_then(|member| workers.get(member.node.as_ref()?));
+        let places =
+            [controllers.get(&target.name), among_workers].map(|place| place.copied().unwrap_or(usize::MAX));
+        (places, member.is_some_and(|member| member.is_witness), target.name == leader)
     });
+    progress.targets_mut(Role::Worker).sort_by_key(|target| workers.get(&target.name));
+}
+
+/// Counts the machines that run a later release than their command's as done. A channel never downgrades a machine.
+pub fn skip_newer(plan: &Plan, fleet: &Fleet, status: &mut Status, now: &str) {
+    let is_newer = |at: usize, id: &Id| {
+        let command = plan.commands.get(at).filter(|command| !command.is_airgap && !command.is_forced);
+        let planned = command.and_then(|command| Release::parse(&command.version));
+        planned.is_some() && fleet.0.get(id).and_then(|member| member.release()) > planned
+    };
+    let newer: Vec<_> = status
+        .targets()
+        .filter(|(at, id, state)| *state == TargetState::SignalPending && is_newer(*at, id))
+        .collect();
+    for (at, id, _) in newer {
+        status.commands[at].set(&id, TargetState::SignalCompleted, now);
+    }
 }
 
 pub async fn discover(client: &Client, command: &Command) -> kube::Result<Discovered> {
@@ -135,28 +163,62 @@ pub async fn list(client: &Client, role: Role, selection: ListParams) -> kube::R
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::{Value, from_value, json};
 
     use super::*;
     use crate::upgrade::fleet::Member;
-    use crate::upgrade::plan::Plan;
+
+    fn plan_of(update: &Value) -> Plan {
+        Plan::of(&from_value(json!({"spec": {"commands": [{"k0supdate": update}]}})).unwrap())
+    }
 
     #[test]
-    fn controllers_follow_the_plans_list_or_else_a_witness_comes_last() {
-        let witness = Member { is_witness: true, ..Member::default() };
-        let fleet = Fleet([((Role::Controller, "a".to_owned()), witness)].into());
-        for (discovery, expected) in
-            [(json!({"selector": {}}), "bca"), (json!({"static": {"nodes": ["c", "a", "b"]}}), "cab")]
-        {
-            let update = json!({"targets": {"controllers": {"discovery": discovery}}});
-            let plan = Plan::of(&from_value(json!({"spec": {"commands": [{"k0supdate": update}]}})).unwrap());
-            let found = json!({"k0supdate": {"controllers": [{"name": "a"}, {"name": "b"}, {"name": "c"}]}});
-            let mut progress: Progress = from_value(found).unwrap();
-            order_controllers(&plan.commands[0], &fleet, &mut progress);
-            assert_eq!(
-                String::from_iter(progress.targets(Role::Controller).iter().map(|target| &*target.name)),
-                expected
-            );
+    fn machines_follow_the_plans_lists_or_else_the_leader_and_a_witness_come_last() {
+        let member = |name: &str| Member {
+            is_witness: name == "a",
+            node: Some(format!("node-{name}")),
+            ..Member::default()
+        };
+        let fleet = Fleet(
+            ["a", "b", "c", "d"].map(|name| ((Role::Controller, name.to_owned()), member(name))).into(),
+        );
+        let named = |names: &[&str]| json!({"discovery": {"static": {"nodes": names}}});
+        for (targets, expected) in [
+            (json!({"controllers": {"discovery": {"selector": {}}}}), "cdbaxy"),
+            (json!({"controllers": named(&["b", "a", "d", "b", "c"])}), "badcxy"),
+            (json!({"workers": named(&["y", "node-d", "node-b", "x"])}), "dbcayx"),
+        ] {
+            let plan = plan_of(&json!({"targets": targets}));
+            let found = |names: &str| Vec::from_iter(names.chars().map(|name| json!({"name": name})));
+            let mut progress: Progress =
+                from_value(json!({"k0supdate": {"controllers": found("abcd"), "workers": found("xy")}}))
+                    .unwrap();
+            order(&plan.commands[0], &fleet, "b", &mut progress);
+            let all = progress.targets(Role::Controller).iter().chain(progress.targets(Role::Worker));
+            assert_eq!(String::from_iter(all.map(|target| &*target.name)), expected);
         }
+    }
+
+    #[test]
+    fn only_a_machine_with_a_later_release_is_skipped() {
+        let releases = ["1.2.3", "1.2.4", "1.2.5"];
+        let member = |runs: &str| {
+            let mut member = Member::default();
+            member.standing.runs = runs.to_owned();
+            ((Role::Worker, runs.to_owned()), member)
+        };
+        let workers = releases.map(|name| json!({"name": name}));
+        let mut status: Status =
+            from_value(json!({"commands": [{"k0supdate": {"workers": workers}}]})).unwrap();
+        skip_newer(
+            &plan_of(&json!({"version": "1.2.4"})),
+            &Fleet(releases.map(member).into()),
+            &mut status,
+            "",
+        );
+        assert_eq!(
+            Vec::from_iter(status.targets().map(|target| target.2)),
+            [TargetState::SignalPending, TargetState::SignalPending, TargetState::SignalCompleted]
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Takes the machines of one command through their drains and trials. Pure.
 //!
 //! Invariant: a machine restarts only when the stored status says that it is its turn, and gets its last state only when its signal is
-//! closed. A worker that is off is passed over, unless its trial has begun: the new release may have taken it down.
+//! closed. A worker that is off is passed over, unless its trial has begun: the new release may have taken it down. Outside of a
+//! channel's window no drain or restart begins, but one that has begun goes on.
 
 use super::facts::{Change, Facts, Machine, Step, change};
 use crate::kubernetes::reconcile::Decision;
@@ -41,9 +42,13 @@ pub fn advance(
         .map(|target| target.1)
         .collect();
     // The images before an upgrade belong to its first phase.
-    let is_paused = plan.is_paused
-        && (!plan.commands[at].is_airgap || plan.commands[at..].iter().all(|command| command.is_airgap));
+    let may_wait =
+        !plan.commands[at].is_airgap || plan.commands[at..].iter().all(|command| command.is_airgap);
+    let is_paused = plan.is_paused && may_wait;
+    let for_window =
+        facts.closed_window.as_ref().filter(|_| may_wait).map(|reason| format!("waits, because {reason}"));
     let progress = &mut status.commands[at];
+    let is_ending = !plan.is_reopened && progress.has(TargetState::SignalApplyFailed);
     for (role, n) in progress.due(plan.commands[at].concurrent(), plan.is_reopened) {
         let target = progress.targets(role)[n].clone();
         let id = (role, target.name.clone());
@@ -77,6 +82,16 @@ pub fn advance(
                 );
                 continue;
             }
+            Some(_) if is_pending && for_window.is_some() => {
+                notes.extend(for_window.iter().map(|note| format!("{}: {note}", id.1)));
+                continue;
+            }
+            // The rollback after another machine's failure must not wait for the next window.
+            Some((machine, _)) if machine.awaits_window && is_ending => {
+                progress.set(&id, TargetState::SignalPending, &facts.now);
+                continue;
+            }
+            Some((machine, _)) if machine.awaits_window => TurnState::InFlight(for_window.clone()),
             // A worker that was passed over, or has failed, begins anew.
             Some((machine, Some(planned)))
                 if is_pending
@@ -247,6 +262,54 @@ mod tests {
         let mut facts = running(Some(Phase::Completed), false);
         facts.object.as_mut().unwrap().annotations_mut().insert(plan::PAUSED.to_owned(), "true".to_owned());
         Decision::of::<Pilot>(facts).check(name, &["[SignalCompleted, SignalPending] 0 b: waits"]);
+    }
+
+    fn outside_the_window(phase: Phase, is_open: bool) -> Facts {
+        Facts { closed_window: Some("it is noon".to_owned()), ..running(Some(phase), is_open) }
+    }
+
+    #[test]
+    fn outside_the_window_a_turn_in_progress_ends_and_no_other_begins() {
+        let waits = "b: waits, because it is noon";
+        for (phase, is_open, expected) in [
+            (Phase::Cordoning, true, &["Clear([]) a Some(ApplyingUpdate)", waits][..]),
+            (Phase::UnCordoning, true, &["Close a Some(Completed)", waits]),
+            (Phase::Completed, false, &["[SignalCompleted, SignalPending] 0 b: waits"]),
+        ] {
+            Decision::of::<Pilot>(outside_the_window(phase, is_open)).check(name, expected);
+        }
+    }
+
+    #[test]
+    fn a_machine_whose_download_has_outlasted_the_window_waits_but_delays_no_rollback() {
+        for (other, expected) in [
+            (TargetState::SignalPending, "[SignalSent, SignalPending] 0 a: waits, because it is noon"),
+            (TargetState::SignalApplyFailed, "[SignalPending, SignalApplyFailed]"),
+        ] {
+            let mut facts = outside_the_window(Phase::Cordoning, true);
+            facts.machines.get_mut(&(Role::Worker, "a".to_owned())).unwrap().awaits_window = true;
+            let status = facts.object.as_mut().unwrap().status.as_mut().unwrap();
+            status.commands[0].set(&(Role::Worker, "b".to_owned()), other, "");
+            Decision::of::<Pilot>(facts).check(name, &[expected]);
+        }
+    }
+
+    #[test]
+    fn a_worker_that_returns_outside_the_window_reopens_the_plan_only_in_the_next_one() {
+        for (closed_window, expected) in
+            [(Some("it is noon".to_owned()), &[][..]), (None, &["[SignalMissingNode, SignalPending] 1"])]
+        {
+            let mut facts = Facts { closed_window, ..running(None, false) };
+            facts.fleet.0.insert((Role::Worker, "b".to_owned()), fleet::Member::default());
+            let status = facts.object.as_mut().unwrap().status.as_mut().unwrap();
+            for name in ["a", "b"] {
+                status.commands[0].set(&(Role::Worker, name.to_owned()), TargetState::SignalMissingNode, "");
+            }
+            status.describe(resource::State::Completed, String::new());
+            let decision = Decision::of::<Pilot>(facts);
+            decision.check(name, expected);
+            assert_eq!(decision.again_after.is_some(), expected.is_empty());
+        }
     }
 
     #[test]

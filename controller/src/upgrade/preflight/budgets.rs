@@ -2,53 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{ListParams, ObjectMeta};
 use kube::core::{Selector, SelectorExt};
 use kube::{Api, Client, ResourceExt};
 
+use super::drains::is_evicted;
 use super::{Finding, Kind};
 use crate::kubernetes::reconcile::api;
-use crate::upgrade::trial::probes::readiness;
 
-/// A node as far as it decides where pods may go.
-pub struct Place {
-    name: String,
-    /// The taints that keep pods away, each beginning with its key.
-    taints: BTreeSet<String>,
-    is_usable: bool,
-}
-
-impl Place {
-    pub fn of(node: &Node) -> Place {
-        let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-        let taints: BTreeSet<_> = taints
-            .filter(|taint| taint.effect != "PreferNoSchedule")
-            .map(|taint| format!("{}={:?}:{}", taint.key, taint.value, taint.effect))
-            .collect();
-        // These stand for a cordon or a shortage.
-        let is_usable =
-            readiness(node) == Some(true) && !taints.iter().any(|key| key.starts_with("node.kubernetes.io/"));
-        Place { name: node.name_any(), taints, is_usable }
-    }
-
-    /// A node is drained only if another one takes its pods. They tolerate the taints of the node that they run on.
-    pub fn takes_pods_of(&self, other: &Place) -> bool {
-        self.is_usable && self.name != other.name && self.taints.is_subset(&other.taints)
-    }
-}
-
-pub fn is_evicted(pod: &ObjectMeta) -> bool {
-    !pod.owner_references.iter().flatten().any(|owner| ["DaemonSet", "Node"].contains(&owner.kind.as_str()))
-}
-
-pub async fn in_the_way(client: &Client, nodes: &[String]) -> kube::Result<Vec<Finding>> {
+/// `drained` are the names of nodes.
+pub async fn in_the_way(client: &Client, drained: &BTreeSet<String>) -> kube::Result<Vec<Finding>> {
     let all = ListParams::default;
-    let places = api::list(&Api::<Node>::all(client.clone()), all(), |node| Place::of(&node)).await?;
-    let is_drained =
-        |place: &&Place| nodes.contains(&place.name) && places.iter().any(|other| other.takes_pods_of(place));
-    let drained: BTreeSet<_> = places.iter().filter(is_drained).map(|place| &place.name).collect();
     let mut namespaces = BTreeMap::<_, Vec<_>>::new();
     for budget in api::list(&Api::<PodDisruptionBudget>::all(client.clone()), all(), |budget| budget).await? {
         namespaces.entry(budget.namespace().unwrap_or_default()).or_default().push(budget);
@@ -135,27 +101,5 @@ mod tests {
             let found = of_pod(&pod, &Vec::from_iter(budgets.iter().map(budget)));
             assert_eq!(found.map(|found| found.refusal.is_some()), expected, "{budgets:?}");
         }
-    }
-
-    #[test]
-    fn pods_move_between_nodes_with_the_same_taints() {
-        let place = |name: &str, key: Option<&str>| {
-            let taints = Vec::from_iter(key.map(|key| json!({"key": key, "effect": "NoSchedule"})));
-            let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
-            Place::of(
-                &from_value(
-                    json!({"metadata": {"name": name}, "spec": {"taints": taints}, "status": status}),
-                )
-                .unwrap(),
-            )
-        };
-        let role = Some("node-role.kubernetes.io/control-plane");
-        let cordon = Some("node.kubernetes.io/unschedulable");
-        for (from, to, expected) in
-            [(role, role, true), (role, None, true), (None, role, false), (cordon, cordon, false)]
-        {
-            assert_eq!(place("a", to).takes_pods_of(&place("b", from)), expected, "{from:?} {to:?}");
-        }
-        assert!(!place("a", None).takes_pods_of(&place("a", None)));
     }
 }
