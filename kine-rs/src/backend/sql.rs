@@ -16,6 +16,7 @@ mod dial;
 mod disturbances;
 mod failure;
 mod fill;
+mod floor;
 mod follow;
 mod health;
 mod last_batch;
@@ -218,11 +219,19 @@ async fn start(address: &Address, health: &Health) -> Result<Started, Failure> {
     loop {
         let attempt = async {
             let mut connection = first_connection(address).await?;
-            rivals.find(address).await?;
+            rivals.find(address).await.map_err(|rivalry| {
+                // This process may have missed the failover, so its own last batch is no evidence.
+                last_batch::raise_floor(address, rivalry.cluster_id, rivalry.furthest);
+                rivalry.failure
+            })?;
             let identity = schema::prepare(&mut connection, address).await?;
             let (last_batch, known) = LastBatch::open(address, identity.cluster_id);
             if let Some(known) = known {
-                loss::check(&mut connection, address, known, &mut lacks_since).await?;
+                let found = loss::check(&mut connection, address, known, &mut lacks_since).await?;
+                if found == loss::Found::Resumed {
+                    let newest = connection::quick(address, load::newest(&mut connection)).await?;
+                    last_batch::raise_floor(address, identity.cluster_id, newest);
+                }
             }
             let read = async {
                 let loaded = load::load(&mut connection, identity.term.get()).await?;

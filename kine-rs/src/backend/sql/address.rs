@@ -9,6 +9,7 @@ pub(super) mod settings;
 pub(super) use files::listed_password;
 pub use settings::{AddressError, Tls};
 
+use super::Place;
 use super::failure::{Cause, Failure};
 use settings::{Protocol, Settings};
 use sqlx::mysql::MySqlConnectOptions;
@@ -52,6 +53,10 @@ pub(super) struct Learned {
     pub last_address: Option<SocketAddr>,
     /// That server did not have the store as this process knows it, so it is tried last instead.
     pub is_last_doubted: bool,
+    /// Number of logins that led to another writable server than the login before them.
+    pub server_changes: u64,
+    /// See `floor`.
+    pub floor: Option<Place>,
     /// A login has gone through a pooler.
     pub has_pooler: bool,
     /// The log says that the server's TLS can't be used.
@@ -125,6 +130,17 @@ impl Address {
 
     pub(super) fn learned(&self) -> MutexGuard<'_, Learned> {
         self.0.learned.lock().expect("no holder of the results panics")
+    }
+
+    /// Name of a server in messages.
+    pub(super) fn name_of(&self, (host, found): Target) -> String {
+        found.map_or_else(|| self.settings().hosts[host].to_string(), |found| found.to_string())
+    }
+
+    /// Name of the writable server with the last login.
+    pub(super) fn last_server(&self) -> String {
+        let learned = self.learned();
+        self.name_of((learned.last_host, learned.last_address))
     }
 
     /// Makes the next connection prefer another host or IP address: a former primary may be back, and take writes.

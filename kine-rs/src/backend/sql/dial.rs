@@ -127,6 +127,8 @@ impl Dialer<'_> {
             let mut learned = self.address.learned();
             learned.slowest_login = learned.slowest_login.max(Some(started.elapsed()));
             if self.address.route() == Route::Writable {
+                let is_other = (learned.last_host, learned.last_address) != (at, target);
+                learned.server_changes += u64::from(is_other);
                 (learned.last_host, learned.last_address, learned.is_last_doubted) = (at, target, false);
             }
             Ok(stream)

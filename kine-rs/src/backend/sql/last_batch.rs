@@ -1,7 +1,8 @@
-//! The last batch that this process knows, on its own disk: one line with the store's id, the batch's place and the revision.
+//! What this process knows of the store, on its own disk. The first line has the store's id, the place of the last batch and the revision.
+//! A second line has the store's id and the place of the `floor`, once there is one. Earlier releases ignore that line.
 //!
-//! It is written after each batch and before its answers, and left to the kernel to sync. So it is never ahead of the database, and behind
-//! only after a power cut.
+//! The first line is written after each batch and before its answers, and left to the kernel to sync. So it is never ahead of the database,
+//! and behind only after a power cut. The second line changes rarely, and is synced.
 
 use super::Place;
 use super::address::Address;
@@ -10,6 +11,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
+/// The first line has five numbers of 20 characters, each followed by a space or the end of the line.
+const FLOOR_OFFSET: u64 = 5 * 21;
+
 pub struct LastBatch {
     /// `None` if the process has no file, or cannot write it.
     file: Option<File>,
@@ -17,16 +21,20 @@ pub struct LastBatch {
 }
 
 impl LastBatch {
-    /// With what an earlier run knew of this store.
+    /// With what an earlier run knew of this store. Also gives the address the floor of that run.
     pub fn open(address: &Address, cluster_id: u64) -> (LastBatch, Option<Known>) {
-        let open =
-            |path| File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
-        let file = address.learned().memory.clone().and_then(|path| open(path).inspect_err(warn).ok());
+        let file = open_file(address);
         let text = file.as_ref().and_then(|file| io::read_to_string(file).ok()).unwrap_or_default();
         let numbers: Vec<i64> = text.split_whitespace().map_while(|word| word.parse().ok()).collect();
         let known = match numbers[..] {
             [store, seq, id, next_location, revision, ..] if store as u64 == cluster_id => {
                 Some(Known { place: Place { seq, id, next_location }, revision })
+            }
+            _ => None,
+        };
+        address.learned().floor = match numbers[..] {
+            [_, _, _, _, _, store, seq, id, next_location, ..] if store as u64 == cluster_id => {
+                Some(Place { seq, id, next_location })
             }
             _ => None,
         };
@@ -41,6 +49,59 @@ impl LastBatch {
     }
 }
 
+pub fn raise_floor(address: &Address, cluster_id: u64, place: Place) {
+    let previous = address.learned().floor.replace(place);
+    if previous != Some(place)
+        && let Some(file) = open_file(address)
+    {
+        let Place { seq, id, next_location } = place;
+        let line = format!("{:20} {seq:20} {id:20} {next_location:20}\n", cluster_id as i64);
+        if let Err(error) = file.write_all_at(line.as_bytes(), FLOOR_OFFSET).and_then(|()| file.sync_data()) {
+            warn(&error);
+        }
+    }
+}
+
+fn open_file(address: &Address) -> Option<File> {
+    let path = address.learned().memory.clone()?;
+    let opened = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
+    opened.inspect_err(warn).ok()
+}
+
 fn warn(error: &io::Error) {
     tracing::warn!(%error, "cannot note the last batch in the data directory: the next start may not notice lost commits");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Tls;
+    use super::*;
+
+    /// As `+k0s.101` writes it.
+    const RELEASED: &str = "                   7                   12                  345                   40                   30\n";
+
+    #[test]
+    fn the_floor_outlasts_a_restart_and_leaves_the_released_line_as_it_is() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("batch");
+        std::fs::write(&file, RELEASED).unwrap();
+        let start = |cluster_id| {
+            let address = Address::mysql("user@tcp(127.0.0.1:1)/db", &Tls::default()).unwrap();
+            address.remember_in(file.clone());
+            (LastBatch::open(&address, cluster_id), address)
+        };
+        let noted = Place { seq: 12, id: 345, next_location: 40 };
+        let ((mut last_batch, known), address) = start(7);
+        assert_eq!(known.map(|known| known.place), Some(noted));
+        assert_eq!(address.learned().floor, None);
+
+        raise_floor(&address, 7, noted);
+        assert!(std::fs::read_to_string(&file).unwrap().starts_with(RELEASED));
+        last_batch.note(Known { place: noted.followed_by(41), revision: 31 });
+        let ((_, known), restarted) = start(7);
+        assert_eq!(known.map(|known| known.revision), Some(31));
+        assert_eq!(restarted.learned().floor, Some(noted));
+        let (_, of_other_store) = start(8);
+        assert_eq!(of_other_store.learned().floor, None);
+    }
 }

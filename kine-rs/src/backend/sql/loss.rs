@@ -1,13 +1,15 @@
 //! A database that has lost commits: after a failover to a replica that was behind, or a restore.
 //!
 //! The store goes on only at a revision that no client has seen, with everything before it compacted, so all watches begin anew. A person
-//! decides that, unless the endpoint says that the server with the missing commits never comes back.
+//! decides that, unless the endpoint says that the server with the missing commits never comes back, and this process has no evidence
+//! to the contrary (`floor`).
 
 use super::address::Address;
 use super::address::settings::Protocol;
 use super::append::{Appending, Lock, append};
 use super::connection::{Connection, Value, quick};
 use super::failure::Failure;
+use super::floor::{self, MARGIN};
 use super::turn::Turn;
 use super::{Place, load, schema};
 use crate::about::LOST_COMMITS;
@@ -20,8 +22,6 @@ use std::time::{Duration, Instant};
 const LACKS_MAX: Duration = Duration::from_secs(30);
 /// The same where the store goes on by itself. PostgreSQL has applied everything when it takes writes.
 const FENCED_POSTGRES_LACKS_MAX: Duration = Duration::from_secs(5);
-/// More revisions and rows than other processes can have seen beyond those that this one knows.
-const MARGIN: i64 = 1_000_000_000;
 /// Name of the record with the revision at which the store went on after its last loss.
 const RESUMED: &[u8] = b"resumed";
 
@@ -30,6 +30,14 @@ const RESUMED: &[u8] = b"resumed";
 pub struct Known {
     pub place: Place,
     pub revision: i64,
+}
+
+/// What a start has found in the database.
+#[derive(PartialEq, Eq)]
+pub enum Found {
+    Complete,
+    /// The store continues without batches that this process knew.
+    Resumed,
 }
 
 pub fn lacks_max(address: &Address) -> Duration {
@@ -45,19 +53,22 @@ pub async fn check(
     address: &Address,
     known: Known,
     lacks_since: &mut Option<Instant>,
-) -> Result<(), Failure> {
-    const FROM: &str = "SELECT seq, id FROM kine_batches WHERE seq >= ? ORDER BY seq LIMIT 1";
-    let first = quick(address, connection.numbers(FROM, &[Value::Number(known.place.seq)])).await?;
-    let is_present = first.is_some_and(|[seq, id]| seq > known.place.seq || id == known.place.id);
-    if is_present || quick(address, number(connection, RESUMED)).await? > known.revision {
-        return Ok(());
+) -> Result<Found, Failure> {
+    floor::check(connection, address).await?;
+    if quick(address, floor::has(connection, known.place)).await? {
+        return Ok(Found::Complete);
     }
-    if first.is_none() && lacks_since.get_or_insert_with(Instant::now).elapsed() < lacks_max(address) {
+    if quick(address, number(connection, RESUMED)).await? > known.revision {
+        return Ok(Found::Resumed);
+    }
+    // Another batch in its place never goes away.
+    let may_arrive = quick(address, load::newest(connection)).await?.seq < known.place.seq;
+    if may_arrive && lacks_since.get_or_insert_with(Instant::now).elapsed() < lacks_max(address) {
         address.doubt_server();
         return Err(Failure::incomplete(address));
     }
     if address.settings().has_fenced_failover {
-        return resume(connection, address, known).await;
+        return resume(connection, address, known).await.map(|()| Found::Resumed);
     }
     quick(address, halt(connection, known)).await?;
     Err(Failure::refused(address, schema::LOST.to_owned()))

@@ -8,8 +8,8 @@ use super::Place;
 use super::address::{Address, Route};
 use super::connection::{Connection, Value, is_read_only, now, quick};
 use super::failure::{Cause, Failure};
-use super::schema;
 use super::shared::Shared;
+use super::{floor, schema};
 use crate::os::fatal::stop_process;
 use std::time::Instant;
 
@@ -70,6 +70,7 @@ pub async fn prove_order(
     if sight.known == Known::Lacking {
         shared.doubt();
         address.doubt_server();
+        floor::check(connection, address).await?;
         return Err(Failure::incomplete(address));
     }
     Ok(sight)

@@ -1,13 +1,13 @@
 //! Notices that several servers take writes for one store, among all hosts of the endpoint and all their IP addresses.
 //!
-//! Nothing here can tell which of them the operator means, so writes and linearizable reads are refused until one is left. An endpoint with a
-//! single IP address costs no statement.
+//! Nothing here can tell which of them the operator means, so writes and linearizable reads are refused until one is left. Two writable servers
+//! also prove that fencing has failed, so they raise the `floor`. An endpoint with a single IP address costs no statement.
 
 use super::address::{Address, Route, Target};
 use super::connection::{Connection, is_read_only};
-use super::dial;
 use super::failure::{Cause, Failure};
 use super::shared::Shared;
+use super::{Place, dial, last_batch};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,15 +18,30 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Time for a lookup, and for a login with its statement. A silent server must not delay the news of another.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// The store of a writable server, and a number that tells the server from others, by whichever address it is reached.
-const OF_POSTGRES: &str = concat!(
-    "SELECT cluster_id, CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) * 1000000 AS BIGINT) FROM kine_head WHERE NOT ",
-    is_read_only!(postgres)
-);
-const OF_MYSQL: &str = concat!(
-    "SELECT cluster_id, CAST(CRC32(CONCAT(@@server_id, @@hostname, @@port, @@datadir)) AS SIGNED) FROM kine_head WHERE NOT ",
-    is_read_only!(mysql)
-);
+/// The store of a writable server, a number that tells the server from others by whichever address it is reached, and its newest batch.
+macro_rules! writable {
+    ($database:ident, $server:literal) => {
+        concat!(
+            "SELECT cluster_id, ",
+            $server,
+            ", newest.seq, newest.id, newest.next_location
+             FROM kine_head, (SELECT seq, id, next_location FROM kine_batches ORDER BY seq DESC LIMIT 1) AS newest WHERE NOT ",
+            is_read_only!($database)
+        )
+    };
+}
+const OF_POSTGRES: &str =
+    writable!(postgres, "CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) * 1000000 AS BIGINT)");
+const OF_MYSQL: &str =
+    writable!(mysql, "CAST(CRC32(CONCAT(@@server_id, @@hostname, @@port, @@datadir)) AS SIGNED)");
+
+/// Two writable servers with the same store.
+pub struct Rivalry {
+    pub failure: Failure,
+    pub cluster_id: u64,
+    /// The newest batch of the server that is further.
+    pub furthest: Place,
+}
 
 #[derive(Default)]
 pub struct Rivals {
@@ -38,14 +53,18 @@ pub struct Rivals {
 pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
     let mut rivals = Rivals::default();
     loop {
-        shared.set_rivals(rivals.find(&address).await.err());
+        let found = rivals.find(&address).await.err().map(|rivalry| rivalry.failure);
+        if found.is_some() {
+            last_batch::raise_floor(&address, shared.cluster_id, shared.known());
+        }
+        shared.set_rivals(found);
         sleep(INTERVAL).await;
     }
 }
 
 impl Rivals {
     /// Fails if two servers take writes.
-    pub async fn find(&mut self, address: &Address) -> Result<(), Failure> {
+    pub async fn find(&mut self, address: &Address) -> Result<(), Rivalry> {
         let hosts = &address.settings().hosts;
         let resolved = join_all(hosts.iter().map(|host| dial::resolve(host, ANSWER_MAX))).await;
         let of_host =
@@ -62,27 +81,30 @@ impl Rivals {
         let mut writable = BTreeMap::new();
         for (target, connection, server) in join_all(asked).await.into_iter().flatten().flatten() {
             self.connections.insert(target, connection);
-            if let Some(server) =
-                server.filter(|server| listed.contains(&target) || !writable.contains_key(server))
-            {
-                writable.insert(server, target);
+            let Some([store, server, seq, id, next_location]) = server else { continue };
+            if listed.contains(&target) || !writable.contains_key(&[store, server]) {
+                writable.insert([store, server], (target, Place { seq, id, next_location }));
             }
         }
-        self.former = writable.values().copied().collect();
-        let name =
-            |(at, found): &Target| found.map_or_else(|| hosts[*at].to_string(), |found| found.to_string());
+        self.former = writable.values().map(|(target, _)| *target).collect();
         match writable
             .iter()
             .zip(writable.iter().skip(1))
             .find(|(([store, _], _), ([next, _], _))| store == next)
         {
-            Some(((_, one), (_, other))) => {
+            Some((([store, _], (one, of_one)), (_, (other, of_other)))) => {
                 let reason = format!(
                     "two servers are writable, {} and {}; stop the one that is not the primary, or make it read-only",
-                    name(one),
-                    name(other)
+                    address.name_of(*one),
+                    address.name_of(*other)
                 );
-                Err(Cause::outage(&reason).at(address))
+                Err(Rivalry {
+                    failure: Cause::outage(&reason).at(address),
+                    cluster_id: *store as u64,
+                    furthest: std::cmp::max_by_key(*of_one, *of_other, |place| {
+                        (place.next_location, place.seq)
+                    }),
+                })
             }
             None => Ok(()),
         }
@@ -94,7 +116,7 @@ async fn ask(
     address: &Address,
     target: Target,
     open: Option<Connection>,
-) -> Option<(Target, Connection, Option<[i64; 2]>)> {
+) -> Option<(Target, Connection, Option<[i64; 5]>)> {
     let mut connection = match open {
         Some(connection) => connection,
         None => Connection::open(&address.by(Route::Only(target))).await.ok()?,

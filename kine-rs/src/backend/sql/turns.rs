@@ -10,14 +10,14 @@ mod output;
 use super::address::Address;
 use super::connection::{Connection, Idle, Value, quick};
 use super::failure::{Failure, Kind};
-use super::last_batch::LastBatch;
+use super::last_batch::{LastBatch, raise_floor};
 use super::link::Link;
 use super::loss::Known;
 use super::reader::{missing, pieces, values};
 use super::shared::Shared;
 use super::tend::Defragmenter;
 use super::turn::Turn;
-use super::{Place, REPORT_INTERVAL, RETRY_AFTER, proof};
+use super::{Place, REPORT_INTERVAL, RETRY_AFTER, floor, proof};
 use crate::about::REQUEST_TIMEOUT;
 use crate::backend::interface::{
     Appended, CommitError, Defragmentation, Event, Listener, Log, NotNow, ReadError, Rows, Size, Ticket,
@@ -61,6 +61,8 @@ struct Session {
     revision: i64,
     term: u64,
     last_batch: LastBatch,
+    /// The changes of the server that the floor covers.
+    server_changes: u64,
     turn: Turn,
     link: Link,
     /// Since when and how often other processes were faster than the commands that wait.
@@ -96,6 +98,7 @@ impl Turns {
         background: Handle,
     ) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let server_changes = address.learned().server_changes;
         let mut session = Session {
             at: shared.known(),
             link: Link::new(shared.process),
@@ -105,6 +108,7 @@ impl Turns {
             revision: state.revision,
             term: state.term,
             last_batch,
+            server_changes,
             turn: Turn::default(),
             outrun: None,
             contended: None,
@@ -223,6 +227,9 @@ impl Session {
     }
 
     fn reach(&mut self, place: Place, batch: Option<&Batch>) {
+        if floor::era(place) != floor::era(self.at) {
+            raise_floor(&self.address, self.shared.cluster_id, place);
+        }
         self.at = place;
         self.revision =
             batch.and_then(|batch| batch.rows.last()).map_or(self.revision, |row| row.version.mod_revision);

@@ -6,7 +6,7 @@ use crate::backend::sql::connection::{Columns, Connection, Value, is_read_only, 
 use crate::backend::sql::failure::Failure;
 use crate::backend::sql::load::{self, Loaded, columns};
 use crate::backend::sql::tombstones::{self, BATCH_ROWS_MIN, Deferred};
-use crate::backend::sql::{Place, loss, proof, schema};
+use crate::backend::sql::{Place, floor, loss, proof, schema};
 use crate::batch::{Batch, LEVEL, Row};
 use crate::os::fatal::stop_process;
 use crate::threshold::Threshold;
@@ -216,6 +216,7 @@ impl Session {
     async fn accept_loss(&mut self, connection: &mut Connection) -> Result<(), Failure> {
         self.turn.end().await;
         if self.address.settings().has_fenced_failover {
+            floor::check(connection, &self.address).await?;
             return loss::resume(connection, &self.address, self.known()).await;
         }
         quick(&self.address, loss::halt(connection, self.known())).await?;

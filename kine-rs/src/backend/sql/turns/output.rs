@@ -5,6 +5,7 @@ use crate::backend::interface::Event;
 use crate::backend::sql::append::{Appending, Lock, append};
 use crate::backend::sql::connection::{Connection, Value, quick, quick_for};
 use crate::backend::sql::failure::{Failure, Kind};
+use crate::backend::sql::last_batch::raise_floor;
 use crate::backend::sql::tombstones::{BATCH_ROWS_MIN, Deferred};
 use crate::backend::sql::{Place, proof};
 use crate::batch::{Batch, Row};
@@ -32,6 +33,8 @@ struct Outgoing<'a> {
     rows: Vec<&'a Row>,
     deferred: Option<Deferred>,
     was_sent: bool,
+    /// Changes of the server before the batch was made. None of the servers before them can have it.
+    server_changes: u64,
 }
 
 impl Session {
@@ -99,7 +102,8 @@ impl Session {
                 .collect(),
             None => batch.rows.iter().collect(),
         };
-        Outgoing { batch, place, rows, deferred, was_sent: false }
+        let server_changes = self.address.learned().server_changes;
+        Outgoing { batch, place, rows, deferred, was_sent: false, server_changes }
     }
 
     /// A batch without content is stored if no other process has appended since the last batch that is known here.
@@ -132,6 +136,10 @@ impl Session {
         } else {
             Outcome::Outrun
         };
+        if matches!(outcome, Outcome::Stored) && outgoing.server_changes > self.server_changes {
+            self.server_changes = outgoing.server_changes;
+            raise_floor(&self.address, self.shared.cluster_id, outgoing.place);
+        }
         self.connection = Some(connection.into());
         Ok(outcome)
     }
