@@ -39,6 +39,7 @@ mod packet_filter;
 mod pod_range;
 pub mod profile;
 pub mod readiness;
+mod registration;
 mod registries;
 mod resolv_conf;
 mod resolved;

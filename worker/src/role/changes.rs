@@ -89,8 +89,8 @@ pub(super) async fn follow_machine(
     loop {
         tokio::select! {
             Some(runtime) = changed(runtime.as_mut()) => runtime.follow_change(group).await,
-            Some(answer) = asked.recv() => {
-                tracing::info!("restarting the kubelet, because its certificates or the cluster's CAs have changed; pods keep running");
+            Some(Restart { reason, answer }) = asked.recv() => {
+                tracing::info!("restarting the kubelet, because {reason}; pods keep running");
                 renewed.notify_one();
                 answer.send(restart_kubelet(group, node.kubelet(&machine)).await.map_err(|error| with_causes(&error))).ok();
             }

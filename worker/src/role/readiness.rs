@@ -33,6 +33,7 @@ use super::failures::Failures;
 use super::packet_filter::PacketFilter;
 use super::pod_range::PodRange;
 use super::profile::{NodeProfile, Source};
+use super::registration::Registration;
 use super::{Config, START_USUALLY_WITHIN, kubelet, network};
 use crate::host::causes::with_causes;
 use crate::host::dns;
@@ -68,6 +69,7 @@ pub(super) struct Node<'a> {
     pub source: &'a Source,
     /// PATH of the components.
     pub search_path: Vec<PathBuf>,
+    pub registration: Registration,
 }
 
 struct Examiner<'a> {
@@ -175,6 +177,7 @@ impl<'a> Examiner<'a> {
         }
         // Version 0 is answered from the API server's cache.
         let node = self.get(&client, &format!("/api/v1/nodes/{name}?resourceVersion=0")).await?;
+        self.node.registration.follow(&client, name, node.as_ref()).await;
         let pods = self
             .get(&client, &format!("{SYSTEM}/pods?resourceVersion=0&fieldSelector=spec.nodeName%3D{name}"))
             .await?

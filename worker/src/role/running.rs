@@ -13,6 +13,7 @@ use super::changes::{follow_machine, follow_profile};
 use super::kubelet::Kubelet;
 use super::machine::Machine;
 use super::name_claim::NameClaim;
+use super::registration::Registration;
 use super::resolved::Resolved;
 use super::runtime::Runtime;
 use super::trust::Trust;
@@ -82,6 +83,8 @@ impl Worker {
             )
             .await
         };
+        // `Trust` and `Registration` wait for the result of each restart, and so for room in the queue.
+        let (restarts, asked) = mpsc::channel(1);
         let examined = readiness::Node {
             name,
             connection,
@@ -91,9 +94,8 @@ impl Worker {
             config,
             source,
             search_path: resolved.path_of_components(),
+            registration: Registration::new(restarts.clone()),
         };
-        // `Trust` waits for the result of each restart, so one request is the most that can be queued.
-        let (restarts, asked) = mpsc::channel(1);
         let renewed = Notify::new();
         let trust = Trust { config, connection, claim, name, restarts };
         tokio::select! {

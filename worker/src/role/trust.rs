@@ -42,7 +42,10 @@ const CLOCK_EVERY: Duration = Duration::from_secs(10);
 const CA_ENDS_SOON: time::Duration = time::Duration::days(180);
 
 /// Asks for a restart of the kubelet, and takes the result.
-pub(super) type Restart = oneshot::Sender<Result<(), String>>;
+pub(super) struct Restart {
+    pub reason: &'static str,
+    pub answer: oneshot::Sender<Result<(), String>>,
+}
 
 pub(super) struct Trust<'a> {
     pub config: &'a Config,
@@ -152,8 +155,9 @@ impl Trust<'_> {
         }
         // A kubelet that starts also gets new tokens for all its pods.
         if renews || *of_kubelet != access.ca_certificate() {
-            let (restart, restarted) = oneshot::channel();
-            self.restarts.send(restart).await?;
+            let (answer, restarted) = oneshot::channel();
+            let reason = "its certificates or the cluster's CAs have changed";
+            self.restarts.send(Restart { reason, answer }).await?;
             restarted.await??;
             *of_kubelet = access.ca_certificate();
         }
