@@ -7,19 +7,23 @@
 //! Invariant: no API server writes with a key before all that run can read with it, and no key is dropped while a Secret needs it. Every
 //! controller takes the next step that is due; each step replaces the keyring only if nobody else has changed it.
 
+mod file;
 mod keyring;
 mod seals;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::time::Duration;
 
-use worker::host::files::{self, Access, Owner};
+use worker::host::files::Owner;
 use worker::host::paths::Paths;
 use worker::status::problems::{Reporter, Severity};
 
 use crate::datastore::client::Client;
 use crate::pki::seal::Seal;
 use crate::plan::encryption_file;
+pub use file::ApiServer;
 pub use keyring::{Keyring, key_name};
 pub use seals::{SEAL_FILE, Seals};
 
@@ -91,19 +95,14 @@ impl KeyringStore {
         Seals::of(&self.paths.pki_dir())
     }
 
-    pub fn write_file(&self, keyring: &Keyring, owner: Option<Owner>) -> io::Result<()> {
-        let written = files::ensure(
-            &encryption_file(&self.paths),
-            keyring.configuration().as_bytes(),
-            Access::owned_by(0o600, owner),
-        );
-        written.map_err(|error| io::Error::other(worker::host::causes::with_causes(&error)))
+    async fn is_new_cluster(&self) -> io::Result<bool> {
+        Ok(self.datastore.page("/registry/", None).await?.is_empty())
     }
 
     async fn try_prepare(&self, is_wanted: bool, is_alone: bool, owner: Option<Owner>) -> io::Result<bool> {
         loop {
-            match self.read().await {
-                Ok(Some((keyring, _))) => {
+            match self.update_file(ApiServer::Stopped, owner).await {
+                Ok(Some(keyring)) => {
                     if is_wanted && keyring.wanted.is_none() {
                         tracing::warn!(
                             "spec.api.encryptSecrets has no effect after a disable: run `k0s secrets-encrypt rotate`, or remove it"
@@ -113,13 +112,13 @@ impl KeyringStore {
                     if let Err(error) = self.keep_seal().await {
                         tracing::warn!("cannot write pki/{SEAL_FILE}: {error}");
                     }
-                    return self.write_file(&keyring, owner).map(|()| true);
+                    return Ok(true);
                 }
                 Ok(None) if !is_wanted => return Ok(false),
                 Ok(None) => {
                     let mut keyring = Keyring::default();
                     keyring.rotate();
-                    let is_new = self.datastore.page("/registry/", None).await?.is_empty();
+                    let is_new = self.is_new_cluster().await?;
                     if is_alone || is_new {
                         // No API server runs that would need the key first.
                         keyring.switch();

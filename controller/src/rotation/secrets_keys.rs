@@ -18,7 +18,7 @@ use worker::host::paths::Paths;
 
 use crate::cluster::leases::Roster;
 use crate::cluster::manifests::applier::summary;
-use crate::datastore::secrets::{KEYRING, Keyring, KeyringStore, SUBJECT};
+use crate::datastore::secrets::{ApiServer, KEYRING, Keyring, KeyringStore, SUBJECT};
 use crate::kubernetes::api_client;
 use crate::kubernetes::reconcile::{Decision, Driver, Failure, Memory, Part, Subject, api};
 use crate::{config, plan};
@@ -86,12 +86,8 @@ impl Part for SecretsKeys {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let stored = self
-            .store()
-            .await?
-            .read()
-            .await?
-            .ok_or_else(|| "the datastore has lost the keyring".to_owned())?;
+        // A datastore that has lost the keyring gets it back from the file.
+        let stored = self.store().await?.read().await?.unwrap_or_default();
         let has_file = std::fs::read_to_string(plan::encryption_file(&self.paths))
             .is_ok_and(|text| text == stored.0.configuration());
         // An API server that cannot be asked may be waiting for the file.
@@ -123,7 +119,12 @@ impl Part for SecretsKeys {
         let store = self.store().await?;
         let mut keyring = keyring.clone();
         match change {
-            Change::WriteFile => return Ok(store.write_file(&keyring, self.owner)?),
+            Change::WriteFile => {
+                let written = store.update_file(ApiServer::Running, self.owner).await?;
+                return Ok(written
+                    .map(drop)
+                    .ok_or_else(|| "the datastore has lost the keyring".to_owned())?);
+            }
             Change::Note(noted) => {
                 store.datastore.replace(&note(self.roster.own()), *noted, digest(&keyring).into()).await?;
                 return Ok(());

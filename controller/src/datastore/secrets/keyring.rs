@@ -40,7 +40,7 @@ impl Keyring {
     /// Adds a key, for reading only.
     pub fn rotate(&mut self) {
         let name = format!("key-{}-{:04x}", jiff::Timestamp::now().strftime("%Y%m%d"), rand::random::<u16>());
-        if self.keys.iter().any(|key| key.name == name) {
+        if self.has(&name) {
             return self.rotate();
         }
         self.wanted = Some(name.clone());
@@ -58,6 +58,44 @@ impl Keyring {
         let previous = self.keys.iter().rfind(|key| !is_writer(key)).map(|key| key.name.clone());
         self.keys.retain(|key| is_writer(key) || Some(&key.name) == previous.as_ref());
         self.is_rewritten = true;
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.keys.iter().any(|key| key.name == name)
+    }
+
+    /// Takes over the keys and the writer of a later state of this keyring. Returns true if that changes anything.
+    pub fn catch_up_with(&mut self, later: &Keyring) -> bool {
+        let mut missing: Vec<Key> = later.keys.iter().filter(|key| !self.has(&key.name)).cloned().collect();
+        if missing.is_empty() && self.writer == later.writer {
+            return false;
+        }
+        missing.sort_by_key(|key| Some(&key.name) == later.writer.as_ref());
+        self.keys.append(&mut missing);
+        if self.writer != later.writer {
+            self.wanted.clone_from(&later.writer);
+            self.switch();
+        }
+        self.is_rewritten = false;
+        true
+    }
+
+    /// Adds keys for reading, until their Secrets have been rewritten. Returns true if there are any.
+    pub fn lend(&mut self, keys: Vec<Key>) -> bool {
+        let has_any = !keys.is_empty();
+        self.is_rewritten &= !has_any;
+        self.keys.splice(..0, keys);
+        has_any
+    }
+
+    /// The reverse of [`Keyring::configuration`], which has only the keys and the writer. `None` for any other text.
+    pub fn of_configuration(text: &str) -> Option<Keyring> {
+        let file: serde_json::Value = serde_json::from_str(text).ok()?;
+        let providers = file["resources"][0]["providers"].as_array()?;
+        let place = providers.iter().position(|provider| provider.get("secretbox").is_some())?;
+        let keys: Vec<Key> = serde_json::from_value(providers[place]["secretbox"]["keys"].clone()).ok()?;
+        let writer = keys.first().filter(|_| place == 0).map(|key| key.name.clone());
+        Some(Keyring { keys, writer, ..Keyring::default() }).filter(|keyring| keyring.configuration() == text)
     }
 
     /// kube-apiserver's file. The first provider and its first key write; all read.

@@ -1,7 +1,8 @@
 //! The keys that may open the keyring.
 //!
 //! `pki/keyring.key` keeps the one that did, so `sa.key` can be replaced. A new seal is always derived from `sa.key`, as release 100
-//! expects it: a controller can go back to that release before and after a rotation.
+//! expects it: a controller can go back to that release before and after a rotation. `pki/keyring.former` keeps the seal before it, for a
+//! datastore that goes back to before the rotation.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -12,34 +13,48 @@ use super::keyring::Keyring;
 use crate::pki::seal::Seal;
 
 pub const SEAL_FILE: &str = "keyring.key";
+const FORMER_FILE: &str = "keyring.former";
 const FORMAT: &[u8] = b"k0s-keyring-1:";
 
 pub struct Seals {
     pub derived: Seal,
     kept: Option<Seal>,
-    file: PathBuf,
+    former: Option<Seal>,
+    pki_dir: PathBuf,
 }
 
 impl Seals {
     pub fn of(pki_dir: &Path) -> io::Result<Seals> {
-        let file = pki_dir.join(SEAL_FILE);
-        let kept = fs::read(&file).ok().and_then(|text| hex::decode(text.trim_ascii()).ok()?.try_into().ok());
+        let read = |name: &str| {
+            let text = fs::read(pki_dir.join(name)).ok()?;
+            Some(Seal { format: FORMAT, secret: hex::decode(text.trim_ascii()).ok()?.try_into().ok()? })
+        };
         let derived = Seal::derived(FORMAT, &[pki_dir.join("sa.key")])?;
-        Ok(Seals { derived, kept: kept.map(|secret| Seal { format: FORMAT, secret }), file })
+        Ok(Seals { derived, kept: read(SEAL_FILE), former: read(FORMER_FILE), pki_dir: pki_dir.to_owned() })
     }
 
     /// With the seal that has opened it.
     pub fn open(&self, sealed: &[u8]) -> io::Result<(Keyring, &Seal)> {
-        let opened =
-            self.kept.iter().chain([&self.derived]).find_map(|seal| Some((seal.open(sealed)?, seal)));
+        let opened = self
+            .kept
+            .iter()
+            .chain([&self.derived])
+            .chain(&self.former)
+            .find_map(|seal| Some((seal.open(sealed)?, seal)));
         let message = "pki/sa.key does not open the keys of the Secrets, nor does pki/keyring.key: put back the files that the cluster had \
                        when they were made";
         opened.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, message))
     }
 
     pub fn keep(&self, seal: &Seal) -> io::Result<()> {
-        files::ensure(&self.file, hex::encode(seal.secret).as_bytes(), Access::new(0o600))
-            .map_err(|error| error.source)
+        let write = |name: &str, seal: &Seal| {
+            files::ensure(&self.pki_dir.join(name), hex::encode(seal.secret).as_bytes(), Access::new(0o600))
+                .map_err(|error| error.source)
+        };
+        if let Some(kept) = self.kept.as_ref().filter(|kept| kept.secret != seal.secret) {
+            write(FORMER_FILE, kept)?;
+        }
+        write(SEAL_FILE, seal)
     }
 }
 
@@ -59,6 +74,9 @@ mod tests {
         let sealed = first.derived.close(&Keyring::default()).unwrap();
         assert!(with_new_key().open(&sealed).is_err());
         first.keep(&first.derived).unwrap();
-        assert!(with_new_key().open(&sealed).is_ok());
+        let second = with_new_key();
+        assert!(second.open(&sealed).is_ok());
+        second.keep(&second.derived).unwrap();
+        assert!(with_new_key().open(&sealed).is_ok(), "the datastore may go back to it");
     }
 }
