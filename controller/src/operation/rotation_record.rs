@@ -10,6 +10,9 @@
 //!
 //! Invariant: nothing is signed with a new key before every controller that runs trusts it, and a controller that starts catches up before
 //! its API server does. Only the operator begins the drop.
+//!
+//! A controller's files never go back, but the datastore can. So each controller keeps the last record that it has applied, and puts that
+//! back if the datastore has an earlier one.
 
 mod store;
 
@@ -19,6 +22,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use worker::host::causes::with_causes;
+use worker::host::files::{self, Access};
 
 pub use self::store::{KEY, RotationStore};
 use crate::pki::journal::{Id, Journal, Stage};
@@ -27,6 +31,8 @@ use crate::pki::succession::{Key, Successor, fingerprint};
 
 pub const SUBJECT: &str = "rotation of keys";
 const FORMAT: &[u8] = b"k0s-rotation-1:";
+/// In `pki`: the last record with new keys that this controller has applied.
+const APPLIED: &str = "rotation.last";
 /// The way out for a controller that is meant to run with a dropped key.
 const ACCEPT: &str = "K0S_ACCEPT_DROPPED_KEYS";
 
@@ -167,8 +173,25 @@ impl RotationRecord {
         has_work.then(|| format!("{}-{:08x}-{stage:?}", self.id.number, self.id.random))
     }
 
+    /// The record that `dir` was last brought to, if it is further than this one.
+    pub fn overtaken_in(&self, dir: &Path) -> Option<RotationRecord> {
+        let applied: RotationRecord = serde_json::from_slice(&fs::read(dir.join(APPLIED)).ok()?).ok()?;
+        let is_further = applied.id.number > self.id.number
+            || applied.id == self.id && applied.phase.stage() > self.phase.stage();
+        is_further.then_some(applied)
+    }
+
     /// Brings the files of the four keys to this record's stage. Blocks.
     pub fn apply(&self, dir: &Path) -> io::Result<()> {
+        self.change_keys(dir)?;
+        if self.keys.is_empty() || self.overtaken_in(dir).is_some() {
+            return Ok(());
+        }
+        files::ensure(&dir.join(APPLIED), &serde_json::to_vec(self)?, Access::new(0o600))
+            .map_err(|error| io::Error::other(with_causes(&error)))
+    }
+
+    fn change_keys(&self, dir: &Path) -> io::Result<()> {
         let failed = |error| io::Error::other(with_causes(&error));
         match Journal::read(dir).map_err(failed)? {
             Some(own) if own.stage == Stage::Trust && self.cancelled.contains(&own.id) => {
@@ -222,6 +245,36 @@ fn seal(dir: &Path) -> io::Result<Seal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_controller_remembers_the_drop_when_the_datastore_has_gone_back() {
+        let key = || rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let old = key();
+        let [own, was_off] = [(); 2].map(|()| {
+            let dir = tempfile::tempdir().unwrap();
+            ["ca.key", "sa.key"].iter().for_each(|name| fs::write(dir.path().join(name), &old).unwrap());
+            dir
+        });
+        fs::write(own.path().join("sa.key"), key()).unwrap();
+        let before = RotationRecord::default();
+        let new = Successor { public: String::new(), key: key(), bridge: String::new() };
+        let mut waiting = before.begin(own.path(), &[(Key::Cluster, new)].into()).unwrap();
+        waiting.enter(Phase::Waiting);
+        waiting.apply(own.path()).unwrap();
+        assert_eq!(waiting.overtaken_in(own.path()), None);
+        let mut dropping = waiting.clone();
+        dropping.enter(Phase::Drop);
+        dropping.apply(own.path()).unwrap();
+
+        for earlier in [before, waiting] {
+            earlier.check_dropped(was_off.path()).unwrap();
+            let put_back = earlier.overtaken_in(own.path()).unwrap();
+            put_back.apply(own.path()).unwrap();
+            assert!(put_back.check_dropped(was_off.path()).is_err());
+        }
+        dropping.enter(Phase::Done);
+        assert_eq!(dropping.overtaken_in(own.path()), None);
+    }
 
     #[test]
     fn a_controller_catches_up_unless_it_was_off_from_before_the_start_until_the_drop() {

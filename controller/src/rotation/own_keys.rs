@@ -50,11 +50,14 @@ pub struct Facts {
     has_journal: bool,
     /// Set if this controller has a key that was dropped.
     missed: Option<String>,
+    /// True if the datastore has gone back to before the stage of this controller's files.
+    is_overtaken: bool,
     now: i64,
 }
 
 #[derive(Debug)]
 pub enum Step {
+    PutBack,
     Apply,
     Note,
     SignOfLife,
@@ -89,12 +92,30 @@ impl OwnKeys {
     }
 
     async fn try_catch_up(&self, certificates: &mut Certificates) -> Result<(), Failure> {
+        self.put_back().await?;
         let Facts { record, has_journal, missed, .. } = self.facts().await?;
         if record.phase == Phase::Done && !has_journal {
             return Ok(missed.map_or(Ok(()), Err)?);
         }
         certificates.change(self.prepare(&record).await?).await?;
         *self.applied.get() = Some((record.id, record.phase.stage()));
+        Ok(())
+    }
+
+    /// Replaces a record that is behind this controller's files. The leader then repeats the rest of that rotation.
+    async fn put_back(&self) -> Result<(), Failure> {
+        let (stored, version) = self.store.read().await?;
+        let Some(applied) = stored.overtaken_in(&self.paths.pki_dir()) else { return Ok(()) };
+        let has_new_seal = applied.phase.stage() == Stage::Drop && applied.replaces(Key::ServiceAccount);
+        if has_new_seal && !self.store.needs_api() {
+            unless_unopened(secrets::KeyringStore::of(&self.paths)?.seal_anew().await)?;
+        }
+        if !self.store.replace(version, &applied).await? {
+            return Err(Failure::Transient("the record was changed at the same moment".to_owned()));
+        }
+        tracing::warn!(
+            "the datastore had gone back to an earlier stage of a rotation of keys, which now continues with this controller's keys"
+        );
         Ok(())
     }
 
@@ -105,6 +126,7 @@ impl OwnKeys {
             is_applied: *self.applied.get() == Some((record.id, record.phase.stage())),
             has_journal: self.paths.pki(journal::FILE).exists(),
             missed: record.check_dropped(&self.paths.pki_dir()).err().map(|error| error.to_string()),
+            is_overtaken: record.overtaken_in(&self.paths.pki_dir()).is_some(),
             now: Timestamp::now().as_second(),
             record,
         })
@@ -113,10 +135,7 @@ impl OwnKeys {
     async fn prepare(&self, record: &RotationRecord) -> Result<Change, Failure> {
         if record.replaces(Key::ServiceAccount) && !self.store.needs_api() {
             // It may be sealed with the key that is about to be written.
-            let kept = secrets::KeyringStore::of(&self.paths)?.keep_seal().await;
-            kept.or_else(
-                |error| if error.kind() == std::io::ErrorKind::InvalidData { Ok(()) } else { Err(error) },
-            )?;
+            unless_unopened(secrets::KeyringStore::of(&self.paths)?.keep_seal().await)?;
         }
         let new_leaves = match record.phase == Phase::Trust
             || record.is_cancelled()
@@ -129,6 +148,11 @@ impl OwnKeys {
         };
         Ok(Change { record: record.clone(), new_leaves })
     }
+}
+
+/// A keyring that this controller cannot open holds up no rotation. `secrets_keys` reports it.
+fn unless_unopened(outcome: std::io::Result<()>) -> std::io::Result<()> {
+    outcome.or_else(|error| if error.kind() == std::io::ErrorKind::InvalidData { Ok(()) } else { Err(error) })
 }
 
 impl Part for OwnKeys {
@@ -147,13 +171,17 @@ impl Part for OwnKeys {
     }
 
     fn decide(
-        Facts { record, name, is_applied, has_journal, missed, now }: Facts,
+        Facts { record, name, is_applied, has_journal, missed, is_overtaken, now }: Facts,
         decision: &mut Decision<(Step, RotationRecord)>,
     ) {
         let phase = record.phase;
         let subject = Subject::error("keys of this controller");
         decision.again_after =
             Some(if matches!(phase, Phase::Waiting | Phase::Done) { IDLE_LOOK_EVERY } else { LOOK_EVERY });
+        if is_overtaken {
+            decision.step(subject, (Step::PutBack, record));
+            return;
+        }
         if let Some(reason) = missed.filter(|_| !has_journal) {
             decision.step(subject, (Step::Halt(reason), record));
             return;
@@ -181,6 +209,7 @@ impl Part for OwnKeys {
         let name = &self.name;
         let stage = record.phase.stage();
         match step {
+            Step::PutBack => self.put_back().await?,
             Step::Apply => {
                 let (answer, answered) = oneshot::channel();
                 self.orders.send(Order::Change(Box::new(self.prepare(record).await?), answer)).await.ok();
@@ -224,6 +253,8 @@ mod tests {
             (facts.record.phase, facts.record.controller) = (phase, Some((turn.0.to_owned(), turn.1)));
             Decision::of::<OwnKeys>(facts).check(|(step, _)| format!("{step:?}"), expected);
         }
+        let overtaken = Facts { has_journal: true, is_overtaken: true, ..Facts::default() };
+        Decision::of::<OwnKeys>(overtaken).check(|(step, _)| format!("{step:?}"), &["PutBack"]);
         let missed = Facts { missed: Some("dropped".to_owned()), ..Facts::default() };
         Decision::of::<OwnKeys>(missed).check(|(step, _)| format!("{step:?}"), &["Halt"]);
     }

@@ -30,6 +30,7 @@ async fn put_upgrade(datastore: &Client, stage: &str) {
     let stored = [b"k8s\0".to_vec(), field(1, &field(2, b"ConfigMap")), field(2, &object)].concat();
     datastore.put(ROLLOUT, stored).await.unwrap();
     let mut object = json!(Plan::new(plan::NAME, Default::default()));
+    object["spec"] = json!({"id": "a"});
     object["status"] = json!({"state": "SchedulableWait"});
     put(datastore, PLAN, object).await;
 }
