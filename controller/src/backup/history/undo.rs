@@ -6,6 +6,7 @@
 //! ```
 //! Invariant: nothing is deleted, and one object that is refused holds up no other.
 
+mod records;
 mod volumes;
 mod write;
 
@@ -21,18 +22,6 @@ use super::served::Served;
 use super::{Decoder, State, manifest};
 
 const NAMESPACES: &str = "namespaces";
-/// They describe machines and operations, and come back only if their kind is named.
-const OF_MACHINES: [&str; 9] = [
-    "nodes",
-    "csinodes",
-    "volumeattachments",
-    "resourceslices",
-    "certificatesigningrequests",
-    "podcertificaterequests",
-    "plans.autopilot.k0sproject.io",
-    "controlnodes.autopilot.k0sproject.io",
-    "etcdmembers.etcd.k0sproject.io",
-];
 /// Time without progress for a deletion to end, for a definition to be served, and for a webhook to start.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -78,7 +67,7 @@ impl Comparer<'_> {
     /// `None` if the object stays as it is. One that is not selected is only created.
     fn step(&mut self, name: &Name, stored: Value, selection: &Selection) -> Result<Option<Step>, String> {
         let is_named = selection.has(name) && selection.object.is_some();
-        if !is_named && (manifest::is_derived(&stored) || OF_MACHINES.contains(&name.resource.as_str())) {
+        if !records::may_return(name, selection)? || !is_named && manifest::is_derived(&stored) {
             return Ok(None);
         }
         let [mut now, then] = self

@@ -6,7 +6,7 @@ use kube::discovery::{self, ApiResource, Scope};
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 
-use super::volumes;
+use super::{records, volumes};
 use crate::backup::history::manifest::{self, remove};
 use crate::backup::history::names::Name;
 use crate::backup::history::served::Served;
@@ -85,6 +85,7 @@ async fn pair(served: &Served, name: &Name, stored: &Value) -> Result<Option<Pai
     let live = served.get(&resource, name).await?;
     let lasting = live.clone().filter(|live| !is_deleted(live)).unwrap_or_default();
     volumes::protect(name, &mut stored, &lasting)?;
+    records::protect(name, &mut stored, &lasting);
     for (_, field) in ASSIGNED
         .iter()
         .filter(|(resource, field)| *resource == name.resource && !lasting["spec"][field].is_null())
