@@ -20,3 +20,4 @@ mod rollback;
 mod rotation;
 mod undo;
 mod witness;
+mod witness_upgrade;
