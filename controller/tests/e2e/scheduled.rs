@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use age::secrecy::ExposeSecret;
 use serde_json::{Value, json};
 use testkit::node::Cluster;
-use testkit::process::run;
+use testkit::process::{run, stderr};
+use testkit::programs::bin_dir;
 use testkit::wait::until;
 
 use crate::pods::apply;
@@ -237,4 +238,81 @@ fn objects_and_the_cluster_come_back_from_a_target_as_they_were() {
     let passing = [(); 2].map(|()| target.join(restored.k0s(&["backup", "now"]).trim()));
     until("the archive without a pin to be deleted", || (!passing[0].exists()).then_some(()));
     assert!(by_hand.exists() && pinned.exists() && !archives[0].exists());
+}
+
+#[test]
+fn a_backup_has_the_files_that_the_configuration_names_and_the_end_of_a_plan() {
+    const KEYS: &str = "own/keys.yaml";
+    const OF_SCHEDULER: &str = "own/scheduler.yaml";
+    let new_cluster = |more: &str| {
+        let mut cluster = Cluster::new();
+        cluster.run_api_alone();
+        let config = fs::read_to_string(cluster.config())
+            .unwrap()
+            .replace("api: {", &format!("api: {{extraArgs: {{encryption-provider-config: {KEYS}}}, "))
+            .replace(
+                "scheduler: {extraArgs: {",
+                &format!("scheduler: {{extraArgs: {{config: {OF_SCHEDULER}, "),
+            );
+        fs::write(cluster.config(), config + more).unwrap();
+        cluster
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let target = directory.path().to_str().unwrap();
+    let mut cluster =
+        new_cluster(&format!("  backup: {}\n", json!({"target": target, "schedule": "@yearly"})));
+    let key = json!({"name": "one", "secret": format!("{}=", "A".repeat(43))});
+    let resource = json!({"resources": ["secrets"], "providers": [{"secretbox": {"keys": [key]}}]});
+    let keys = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration", "resources": [resource]});
+    fs::create_dir_all(cluster.data_dir().join("own")).unwrap();
+    fs::write(cluster.data_dir().join(KEYS), keys.to_string()).unwrap();
+    cluster.start();
+    cluster.wait_until_up();
+    cluster.kubectl(&["create", "secret", "generic", "login", "--from-literal=password=hunter2"]);
+
+    // The status, the drill and the restore name the file that does not exist.
+    let lack = format!("the backup lacks {OF_SCHEDULER}, which spec.scheduler.extraArgs[config] names");
+    until_status(&cluster, &lack);
+    cluster.k0s(&["backup", "now"]);
+    let drilled = cluster.command(&["backup", "drill"]).output().unwrap();
+    assert!(
+        !drilled.status.success() && String::from_utf8_lossy(&drilled.stdout).contains(&lack),
+        "{drilled:?}"
+    );
+    let restore = |cluster: &Cluster| {
+        let output = cluster.command(&["restore", target, "--config-out=/dev/null"]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        stderr(&output)
+    };
+    assert!(restore(&Cluster::new()).contains(&lack));
+
+    let newest = |cluster: &Cluster| list(cluster).last().and_then(|archive| archive["revision"].as_i64());
+    let before = write(&cluster, "before-the-file");
+    fs::write(cluster.data_dir().join(OF_SCHEDULER), "{}").unwrap();
+    until("an archive with the new file", || (newest(&cluster) >= Some(before)).then_some(()));
+    assert!(!cluster.k0s(&["status"]).contains(&lack));
+
+    let platforms = json!({"linux-amd64": {"url": "file:///absent"}});
+    let targets = json!({"controllers": {"discovery": {"static": {"nodes": ["absent"]}}}});
+    let update =
+        json!({"k0supdate": {"version": "v9.9.9+k0s.0", "platforms": platforms, "targets": targets}});
+    crate::upgrade::run_plan(&cluster, "one", json!([update]));
+    let plan = cluster.kubectl_json(&["get", "plan", "autopilot"]);
+    let end: i64 = plan["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
+    until("an archive with the end of the Plan", || (newest(&cluster) >= Some(end)).then_some(()));
+
+    cluster.kill();
+    fs::remove_dir_all(cluster.data_dir().join("own")).unwrap();
+    let programs = format!("--bin-dir={}", bin_dir().display());
+    let drilled = cluster.k0s(&["backup", "drill", target, &programs]);
+    assert!(drilled.contains("1 Secrets, of which 1 were decrypted"), "{drilled}");
+    let mut sandbox = cluster.command(&["sandbox", "--from", target, &programs]);
+    assert!(run(sandbox.args(["--", "kubectl", "get", "secret", "login", "-oyaml"])).contains(PASSWORD));
+
+    let mut restored = new_cluster("");
+    let said = restore(&restored);
+    assert!(said.contains(&format!("--run-dir {}", restored.run_dir().display())), "{said}");
+    restored.start();
+    restored.wait_until_up();
+    assert_eq!(restored.kubectl_json(&["get", "secret", "login"])["data"]["password"], PASSWORD);
 }
