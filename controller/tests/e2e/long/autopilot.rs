@@ -14,6 +14,7 @@ use testkit::dir::Dir;
 use testkit::node::{Cluster, host};
 use testkit::process::run;
 use testkit::programs::{bin_dir, k0s};
+use testkit::wait::until;
 use testkit::{image, requirement};
 
 use crate::pods::apply;
@@ -239,6 +240,10 @@ fn the_next_minor_release_can_be_taken_back_until_all_controllers_have_it() {
         );
         let status = run_plan(first, "skew", json!([images(&bin_dir().join(BUNDLE)), workers]));
         assert!(description(&status).contains("upgrade all controllers first"), "{status}");
+        // The failed Plan takes its bundle with it.
+        let bundle = site.machines[3].data_dir().join("images").join(BUNDLE);
+        until("the bundle to be removed", || (!bundle.exists()).then_some(()));
+        assert_eq!(run_plan(first, "images", json!([images(&bin_dir().join(BUNDLE))]))["state"], "Completed");
 
         run(&mut upgrade(first, "--dry-run"));
         site.machines[1].kubectl(&["get", "--raw", &format!("/apis/{REMOVED}/volumeattributesclasses")]);
