@@ -100,3 +100,82 @@ async fn after_a_fenced_failover_all_processes_go_on_with_new_revisions_and_an_a
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fenced_failover_never_continues_on_a_server_that_was_seen_to_be_outdated() {
+    for engine in [Engine::Postgres, Engine::Mariadb] {
+        let old = Database::start(engine, Durable::Yes).unwrap();
+        let new = Database::start(engine, Durable::Yes).unwrap();
+        let proxy = Proxy::before(old.port()).await;
+        let endpoint = old.endpoint_of("outdated").replace(&old.port().to_string(), &proxy.port.to_string());
+        let separator = if endpoint.contains('?') { '&' } else { '?' };
+        let server = Server::start(flavor(engine), on(&format!("{endpoint}{separator}fenced_failover=true")))
+            .await
+            .unwrap();
+        let write = async |key| {
+            until_async("a write", async || kv(&server).await.put(put(key, "v")).await.ok()).await
+        };
+        let fail_over = |from: &Database, to: &Database| {
+            proxy.lead_to(to.port());
+            from.command("stop").unwrap();
+        };
+        let refusal = || {
+            until("the refusal", || Some(readyz(&server).body).filter(|body| body.contains("is outdated")))
+        };
+        write("kept").await;
+        copy("outdated", &old, &new);
+        write("lost").await;
+        fail_over(&old, &new);
+        write("after").await;
+
+        // The fencing fails, and the real primary restarts.
+        old.command("start").unwrap();
+        fail_over(&new, &old);
+        refusal();
+        assert!(kv(&server).await.put(put("refused", "v")).await.is_err(), "{engine:?}");
+        new.command("start").unwrap();
+        fail_over(&old, &new);
+        write("back").await;
+        assert_eq!(get(&server, "after").await.unwrap().as_deref(), Some("v"), "{engine:?}");
+
+        // The real primary is lost for good, and the operator follows the message.
+        old.command("start").unwrap();
+        fail_over(&new, &old);
+        let message = refusal();
+        let remedy = message[message.find("INSERT").unwrap()..].split_inclusive(')').next().unwrap();
+        old.sql("outdated", remedy).unwrap();
+        write("accepted").await;
+        assert_eq!(get(&server, "lost").await.unwrap().as_deref(), Some("v"), "{engine:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fenced_failover_does_not_fall_back_to_the_former_primary_among_the_listed_servers() {
+    let engine = Engine::Postgres;
+    let old = Database::start(engine, Durable::Yes).unwrap();
+    let new = Database::start(engine, Durable::Yes).unwrap();
+    let hosts = format!("{},127.0.0.1:{}", old.port(), new.port());
+    let endpoint = old.endpoint_of("former").replace(&old.port().to_string(), &hosts);
+    let separator = if endpoint.contains('?') { '&' } else { '?' };
+    old.administer("CREATE DATABASE former").unwrap();
+    new.command("stop").unwrap();
+    let server = Server::start(flavor(engine), on(&format!("{endpoint}{separator}fenced_failover=true")))
+        .await
+        .unwrap();
+    kv(&server).await.put(put("before", "v")).await.unwrap();
+
+    // A failover that loses nothing. The two servers never run at the same time.
+    let dump = old.dump("former").unwrap();
+    old.command("stop").unwrap();
+    new.command("start").unwrap();
+    new.wait_until_ready().unwrap();
+    new.administer("CREATE DATABASE filling").unwrap();
+    new.sql("filling", &dump).unwrap();
+    new.administer("ALTER DATABASE filling RENAME TO former").unwrap();
+    until_async("a write", async || kv(&server).await.put(put("after", "v")).await.ok()).await;
+    new.command("stop").unwrap();
+    old.command("start").unwrap();
+    let refusal = format!("the server 127.0.0.1:{} is outdated", old.port());
+    until("the refusal", || readyz(&server).body.contains(&refusal).then_some(()));
+    assert!(kv(&server).await.put(put("refused", "v")).await.is_err());
+}

@@ -136,7 +136,9 @@ impl Session {
         } else {
             Outcome::Outrun
         };
-        if matches!(outcome, Outcome::Stored) && outgoing.server_changes > self.server_changes {
+        let server_changes = self.address.learned().server_changes;
+        if matches!(outcome, Outcome::Stored) && server_changes > self.server_changes {
+            // The former server may have a batch that was first sent to it, so the next batch then raises the floor again.
             self.server_changes = outgoing.server_changes;
             raise_floor(&self.address, self.shared.cluster_id, outgoing.place);
         }
