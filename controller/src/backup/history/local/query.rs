@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use proto::etcdserverpb::RangeRequest;
 use proto::mvccpb::KeyValue;
 use tokio::runtime::Runtime;
+use tonic::Code;
 use worker::host::paths::Paths;
 
 use super::segments::{self, Entry};
@@ -58,7 +59,7 @@ fn time_of(milliseconds: i64) -> Timestamp {
 
 fn warn_of_gap(until: Timestamp) {
     tracing::warn!(
-        "this controller's history lacks changes from before {}, because it was down or the cluster was restored: an object that \
+        "this controller's history lacks changes from before {}, because it was not recording or the cluster was restored: an object that \
          changed then is known only as it was afterwards; another controller may have these changes",
         shown(until)
     );
@@ -194,7 +195,11 @@ impl LocalHistory {
         };
         reversal.gap_until.into_iter().for_each(warn_of_gap);
         let failed = "the local history needs the present values, from the controller that runs here";
-        let mut values = self.runtime.block_on(self.values_at(last, is_wanted)).context(failed)?;
+        let end = self.runtime.block_on(self.readable_from(last)).context(failed)?;
+        if end != last {
+            warn_of_gap(Timestamp::now());
+        }
+        let mut values = self.runtime.block_on(self.values_at(end, is_wanted)).context(failed)?;
         for (name, value) in reversal.values {
             match value {
                 Some(value) => values.insert(name, value),
@@ -209,9 +214,14 @@ impl LocalHistory {
     /// A keyring with the keys of all these sealed ones.
     fn keyring(&self, sealed: impl Iterator<Item = Bytes>) -> io::Result<Keyring> {
         let mut all = Keyring::default();
+        let mut sealed = sealed.peekable();
+        if sealed.peek().is_none() {
+            return Ok(all);
+        }
+        let seals = Seals::of(&self.pki_dir)?;
         for sealed in sealed {
             // Without its keys, only some Secrets are missing.
-            let Ok((keyring, _)) = Seals::of(&self.pki_dir)?.open(&sealed) else { continue };
+            let Ok((keyring, _)) = seals.open(&sealed) else { continue };
             for key in keyring.keys {
                 if all.keys.iter().all(|known| known.name != key.name) {
                     all.keys.push(key);
@@ -219,6 +229,17 @@ impl LocalHistory {
             }
         }
         Ok(all)
+    }
+
+    /// Returns this revision, or the newest one if the datastore has compacted it while the recorder stood still.
+    async fn readable_from(&self, revision: i64) -> io::Result<i64> {
+        let request =
+            RangeRequest { key: KEYRING.into(), revision, count_only: true, ..RangeRequest::default() };
+        match self.datastore.keys().range(request).await {
+            Ok(_) => Ok(revision),
+            Err(status) if status.code() == Code::OutOfRange => self.datastore.revision().await,
+            Err(status) => Err(client::failed(status)),
+        }
     }
 
     async fn values_at(

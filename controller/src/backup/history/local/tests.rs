@@ -153,6 +153,7 @@ fn a_restart_after_a_torn_write_catches_up_and_a_compaction_leaves_a_gap() {
     site.runtime
         .block_on(site.datastore.keys().compact(CompactionRequest { revision, physical: true }))
         .unwrap();
+    assert_eq!(site.state(first), "a=1 b=2", "the last recorded revision is compacted");
     site.record();
     assert_eq!(site.gaps(), 1);
     assert!(site.state(first).starts_with("a=1"));
