@@ -7,6 +7,9 @@ pub mod family;
 
 use std::path::PathBuf;
 
+use anyhow::Context;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use kube::api::{Api, DeleteParams, ListParams};
 use worker::host::executables::SearchPath;
 
 use crate::backup::history::api_server::{
@@ -40,6 +43,7 @@ impl Sandbox {
     }
 
     pub fn start_controllers(&mut self, search: &SearchPath) -> anyhow::Result<()> {
+        self.remove_aggregated_apis().context("cannot remove the APIServices of the copy")?;
         let common = [
             format!("--kubeconfig={KUBECONFIG}"),
             "--leader-elect=false".to_owned(),
@@ -60,6 +64,17 @@ impl Sandbox {
             self.clients.push(Program::start(&search.find(name)?, &arguments, self.server.directory())?);
         }
         Ok(())
+    }
+
+    /// A copy cannot reach their servers, and no namespace is deleted while an API is unavailable.
+    fn remove_aggregated_apis(&self) -> kube::Result<()> {
+        let services = Api::<APIService>::all(self.server.client.clone());
+        let aggregated = ListParams::default().labels("!kube-aggregator.kubernetes.io/automanaged");
+        self.server
+            .store
+            .runtime
+            .block_on(services.delete_collection(&DeleteParams::default(), &aggregated))
+            .map(drop)
     }
 
     pub fn kubeconfig(&self) -> PathBuf {

@@ -123,6 +123,15 @@ pub fn a_copy_of_a_backup_is_browsed_and_reaches_nothing(cluster: &Cluster) {
         cluster,
         &json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": "real"}, "webhooks": [webhook]}),
     );
+    let spec = json!({
+        "group": "real.example.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1,
+        "service": {"namespace": "shop", "name": "web"},
+    });
+    let metadata = json!({"name": "v1.real.example.com"});
+    apply(
+        cluster,
+        &json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": metadata, "spec": spec}),
+    );
     let saved = cluster.dir().join("saved");
     fs::create_dir(&saved).unwrap();
     cluster.k0s(&["backup", "--save-path", saved.to_str().unwrap()]);
@@ -143,6 +152,10 @@ pub fn a_copy_of_a_backup_is_browsed_and_reaches_nothing(cluster: &Cluster) {
         String::from_utf8_lossy(&output.stdout),
         format!("{} limitrange/new\npod/web\n", crate::scheduled::PASSWORD)
     );
+    let mut sandbox = Command::new(k0s());
+    sandbox.args(["sandbox", "--controllers", "--from"]).arg(&archive).arg("--bin-dir").arg(bin_dir());
+    sandbox.args(["--", "kubectl", "delete", "namespace", "shop", "--timeout=4m"]);
+    testkit::process::run(sandbox.env("TMPDIR", cluster.dir()));
     assert!(listener.accept().is_err(), "the copy has connected to the real cluster's webhook or node");
     assert!(fs::read(&archive).unwrap() == before);
     assert_eq!(directories(cluster.dir()), Vec::<PathBuf>::new());
