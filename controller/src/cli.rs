@@ -434,6 +434,7 @@ mod tests {
             ),
             ("k0s config validate", "required flag(s) \"config\" not set"),
             ("k0s config validate --config", "flag needs an argument: --config"),
+            ("k0s history undo", "at least one of the flags in the group [at at-revision] is required"),
             ("k0s kubeconfig create", "accepts 1 arg(s), received 0"),
             (
                 "k0s status components --max-count x",

@@ -134,6 +134,14 @@ pub fn message(error: &clap::Error, root: &Command, arguments: &[OsString]) -> S
         },
         ErrorKind::MissingRequiredArgument => match long_name(&invalid) {
             Some(name) => format!("required flag(s) {name:?} not set"),
+            None if invalid.starts_with("<--") => {
+                let names =
+                    invalid[1..].split('|').filter_map(long_name).map(|name| name.trim_end_matches('>'));
+                format!(
+                    "at least one of the flags in the group [{}] is required",
+                    Vec::from_iter(names).join(" ")
+                )
+            }
             None => "accepts 1 arg(s), received 0".to_owned(),
         },
         ErrorKind::InvalidValue | ErrorKind::ValueValidation => {

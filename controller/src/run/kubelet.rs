@@ -67,7 +67,10 @@ impl Fitted {
             Kubernetes::parse(&version).ok_or_else(|| format!("{version:?} is no release of Kubernetes"))
         };
         while let Some(kubelet) = &self.program {
-            match failures.note(server().await).map(|server| kubelet.misfit(KUBELET, server)) {
+            // A new node has no kubeconfig until it has joined.
+            let has_joined = self.config.paths.kubelet_kubeconfig_in_use().exists();
+            let server = if has_joined { failures.note(server().await) } else { None };
+            match server.map(|server| kubelet.misfit(KUBELET, server)) {
                 Some(Some(misfit)) => problem.report(Severity::Warning, misfit, ""),
                 Some(None) => break,
                 None => {}

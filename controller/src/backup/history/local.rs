@@ -72,7 +72,7 @@ pub async fn record(paths: &Paths) -> Infallible {
 pub async fn remove(paths: &Paths) {
     let directory = directory(paths);
     blocking(move || match std::fs::remove_dir_all(&directory) {
-        Ok(()) => tracing::info!("deleted the local history, which is turned off"),
+        Ok(()) => tracing::info!("deleted the local history, because of spec.history.enabled or spec.backup"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => tracing::warn!("cannot delete the local history in {}: {error}", directory.display()),
     })

@@ -38,6 +38,12 @@ impl<'a> HistorySource<'a> {
                 return LocalHistory::open(&located.paths, crate::cli::runtime()?).map(HistorySource::Local);
             }
             ensure!(
+                config.spec.backup.is_some() || located.paths.pki("ca.key").exists(),
+                "{} is not the data directory of a controller: run this command on a controller, name its directory with \
+                 --data-dir, or name a directory or s3://bucket/prefix with --target",
+                located.paths.data_dir.display()
+            );
+            ensure!(
                 config.spec.backup.is_some(),
                 "the configuration has no spec.backup, and there is no local history in {}: on a controller, set \
                  spec.history.enabled to true and restart k0s, or name a directory or s3://bucket/prefix with --target",
