@@ -91,9 +91,21 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     if effort::is_long() {
         the_leader_loses_power(&network, &mut machines);
     }
+    let before_deletion = delete_a_config_map(&machines[&leader(&machines[&1])]);
     let lost = leaders_are_killed(&network, &mut machines);
 
     let survivor = if lost == 1 { 2 } else { 1 };
+    let undone = machines[&survivor].k0s(&[
+        "history",
+        "undo",
+        "-n",
+        "default",
+        "cm/mistake",
+        "--at-revision",
+        &before_deletion,
+    ]);
+    assert!(undone.contains("configmaps/mistake in default: created"), "{undone}");
+
     let report = format!("{} (https://{}:2380) is unhealthy\n", host_name(lost), address(lost));
     until("the check of health to fail", || {
         let health = machines[&survivor].command(&["etcd", "health"]).output().unwrap();
@@ -149,6 +161,14 @@ fn controllers_join_by_token_survive_the_loss_of_the_leader_and_leave() {
     let log = machines[&dies].log();
     assert!(status.code() == Some(1) && log.contains("was removed from the datastore"), "{log}");
     machines[&stays].kubectl(&["create", "configmap", "alone"]);
+}
+
+/// Returns a revision at which the ConfigMap `mistake` existed.
+fn delete_a_config_map(cluster: &Cluster) -> String {
+    let revision =
+        cluster.kubectl(&["create", "configmap", "mistake", "-o", "jsonpath={.metadata.resourceVersion}"]);
+    cluster.kubectl(&["delete", "configmap", "mistake"]);
+    revision
 }
 
 pub fn on(network: &Network, machine: usize) -> Cluster {
