@@ -1,6 +1,7 @@
 //! A running cluster moves from etcd to our storages, and between them.
 
 pub mod history;
+mod rollback;
 pub mod upstream;
 mod witness;
 

@@ -22,8 +22,10 @@ fn either_of_two_controllers_can_fail_beside_a_witness() {
     let network = Network::new(3);
     let mut machines: Machines = (1..=3).map(|machine| (machine, on(&network, machine))).collect();
     let port = machines[&1].port;
+    let join_port = join_port_of(&machines[&1]);
     for machine in machines.values_mut() {
         let config = fs::read_to_string(machine.config()).unwrap();
+        let config = config.replace(&join_port_of(machine), &join_port);
         fs::write(machine.config(), config.replace(&machine.port.to_string(), &port.to_string())).unwrap();
         machine.port = port;
         machine.run_api_alone();
@@ -32,11 +34,12 @@ fn either_of_two_controllers_can_fail_beside_a_witness() {
     assert!(error_of(machines[&WITNESS].controller(&[])).contains("cannot create a cluster"));
     start(&mut machines, 1);
     up(&mut machines, 1);
-    let token = machines[&1].k0s(&["token", "create", "--role=controller"]);
-    for machine in [2, WITNESS] {
+    // The second controller joins with a token of the witness.
+    for (machine, inviter) in [(WITNESS, 1), (2, WITNESS)] {
+        let token = machines[&inviter].k0s(&["token", "create", "--role=controller", "--wait"]);
         join(&mut machines, machine, &token);
         up(&mut machines, machine);
-        assert_eq!(machines[&1].k0s(&["status"]).contains("has two voters"), machine == 2);
+        assert_eq!(machines[&1].k0s(&["status"]).contains("has two voters"), machine == WITNESS);
     }
     assert!(machines[&WITNESS].wait_until_ready().contains("Datastore role: witness"));
     assert!(machines[&WITNESS].component("kube-apiserver").is_none());
@@ -52,6 +55,8 @@ fn either_of_two_controllers_can_fail_beside_a_witness() {
         let printed = String::from_utf8(checked.stdout).unwrap();
         printed.lines().any(|line| line.contains("disk") && line.contains("controller-3")).then_some(())
     });
+
+    commands_work_or_name_the_controllers(&machines[&WITNESS]);
 
     // Only the witness has the last writes of the leader.
     let first = leader(&machines[&1]);
@@ -103,6 +108,45 @@ fn either_of_two_controllers_can_fail_beside_a_witness() {
         (!leases.contains("controller-2")).then_some(())
     });
     assert!(error_of(machines[&1].command(&["etcd", "leave"])).contains("The only active controller"));
+}
+
+/// The field as the configuration has it.
+fn join_port_of(machine: &Cluster) -> String {
+    let config = fs::read_to_string(machine.config()).unwrap();
+    let field = &config[config.find("k0sApiPort").unwrap()..];
+    field[..field.find(['}', ',']).unwrap()].to_owned()
+}
+
+fn commands_work_or_name_the_controllers(witness: &Cluster) {
+    let controllers = [1, 2].map(|machine| format!("controller-{machine} ({})", address(machine)));
+    for line in ["backup now", "backup --save-path=s3://bucket/a", "history list", "restore a --replace"] {
+        until(&format!("`k0s {line}` to name both controllers"), || {
+            let error = error_of(witness.command(&Vec::from_iter(line.split(' '))));
+            controllers.iter().all(|controller| error.contains(controller)).then_some(())
+        });
+    }
+    for line in ["kubeconfig admin", "kubeconfig create someone"] {
+        let printed = witness.k0s(&Vec::from_iter(line.split(' ')));
+        assert!(
+            [1, 2].iter().any(|machine| printed.contains(&format!("https://{}:", address(*machine)))),
+            "{line}"
+        );
+    }
+    let directory = witness.dir().to_str().unwrap();
+    witness.k0s(&["backup", "--save-path", directory]);
+    witness.k0s(&["support-bundle", "--no-check", "--output", directory]);
+    for line in [
+        "airgap list-images",
+        "certificate list",
+        "certificate status",
+        "config status",
+        "logs -n1",
+        "secrets-encrypt status",
+        "status components",
+        "token list",
+    ] {
+        witness.k0s(&Vec::from_iter(line.split(' ')));
+    }
 }
 
 fn up(machines: &mut Machines, machine: usize) {
