@@ -10,6 +10,7 @@ mod hosted;
 mod keepalived;
 mod killed_upgrades;
 mod late_workers;
+pub mod lifecycle;
 mod moves;
 mod networks;
 mod official;

@@ -17,6 +17,7 @@ mod history;
 mod interrupted;
 mod ipv6;
 mod life;
+mod lifecycle;
 mod logins;
 mod logs;
 mod long;

@@ -39,8 +39,13 @@ pub fn version(file: &Path) -> String {
 
 /// This k0s under a later number, in a file with the name of that release.
 pub fn next(dir: &Path) -> PathBuf {
+    numbered(dir, 999)
+}
+
+/// As [`next`], with any number of three digits.
+pub fn numbered(dir: &Path, number: usize) -> PathBuf {
     let (own, mut content) = (controller::release::K0S, fs::read(k0s()).unwrap());
-    let next = format!("{}999", &own[..own.len() - 3]);
+    let next = format!("{}{number}", &own[..own.len() - 3]);
     let places: Vec<_> = aho_corasick::AhoCorasick::new([own]).unwrap().find_iter(&content).collect();
     places.iter().for_each(|place| content[place.range()].copy_from_slice(next.as_bytes()));
     write_program(&dir.join(format!("k0s-{next}-{}", controller::release::architecture())), content)

@@ -1,0 +1,39 @@
+//! The life of a cluster: operations in any order, while a client writes. `long::lifecycle` has the walks with every pair of operations.
+//!
+//! `route` chooses the steps, `steps` carries them out on the machines of `site`, and `checks` judges the cluster after each of them.
+
+mod checks;
+mod client;
+pub mod route;
+mod site;
+mod steps;
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use testkit::effort;
+use testkit::node::host;
+
+use self::route::Step;
+use self::site::Site;
+
+#[test]
+fn a_random_walk_loses_no_write() {
+    let seed = effort::seed(9);
+    walk(seed, &route::random(seed, effort::choose(4, 16)));
+}
+
+/// The seed chooses the machine for each command, and among the variants of an operation.
+pub fn walk(seed: u64, route: &[Step]) {
+    if !host::is_possible(std::thread::current().name().unwrap()) {
+        return;
+    }
+    let mut site = Site::new(seed, StdRng::seed_from_u64(seed));
+    let mut checkpoints = vec![checks::pass(&mut site, route::START)];
+    for (number, step) in route.iter().enumerate() {
+        site.note(format!("# step {}: {step}", number + 1));
+        // A restore or an undo goes back before the previous step.
+        let earlier = &checkpoints[number.saturating_sub(1)];
+        let checkpoint = steps::take(&mut site, step, earlier);
+        checkpoints.push(checkpoint);
+    }
+}

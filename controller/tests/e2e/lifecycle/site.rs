@@ -1,0 +1,205 @@
+//! The machines of a walk, and the transcript of the commands that ran on them. A failed test prints the transcript.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, Output};
+use std::sync::Arc;
+use std::time::Instant;
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use serde_json::{Value, json};
+use testkit::database::Database;
+use testkit::dir::Dir;
+use testkit::node::Cluster;
+use testkit::node::network::{Network, address, host_name};
+use testkit::process::stderr;
+use testkit::programs::k0s;
+
+use super::client::{Client, Server};
+use super::route::MACHINES_MAX;
+use crate::controllers::on;
+
+/// Every machine has a network of its own, so all use the default.
+const API_PORT: u16 = 6443;
+const CLIENT_MACHINE: usize = MACHINES_MAX + 1;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    Controller,
+    Witness,
+}
+
+pub struct Machine {
+    pub node: Cluster,
+    pub role: Role,
+    /// The binary that it should run.
+    pub binary: PathBuf,
+    /// The binary to which it can roll back.
+    pub previous: Option<PathBuf>,
+}
+
+pub struct Site {
+    pub client: Client,
+    /// By their number in the network. The first controller is number 1, and never leaves.
+    pub machines: BTreeMap<usize, Machine>,
+    /// `spec.storage` of all machines.
+    pub storage: Value,
+    /// The databases of all moves. They outlive the machines.
+    pub databases: Vec<Database>,
+    /// A rotation of the CAs waits for `drop-old`.
+    pub is_rotating: bool,
+    pub random: StdRng,
+    pub dir: Dir,
+    names: usize,
+    transcript: RefCell<Vec<String>>,
+    begun: Instant,
+    network: Arc<Network>,
+}
+
+impl Site {
+    pub fn new(seed: u64, random: StdRng) -> Site {
+        let network = Arc::new(Network::new(CLIENT_MACHINE));
+        let mut site = Site {
+            client: Client::start(&network, CLIENT_MACHINE),
+            machines: BTreeMap::new(),
+            storage: json!({"type": "raft"}),
+            databases: Vec::new(),
+            is_rotating: false,
+            random,
+            dir: Dir::new(),
+            names: 0,
+            transcript: RefCell::new(vec![format!("K0S_TEST_SEED={seed}")]),
+            begun: Instant::now(),
+            network,
+        };
+        let first = site.add(Role::Controller);
+        site.start(first);
+        site
+    }
+
+    pub fn note(&self, line: String) {
+        eprintln!("{:>4} s  {line}", self.begun.elapsed().as_secs());
+        self.transcript.borrow_mut().push(line);
+    }
+
+    /// Notes something that is typed on a machine.
+    pub fn typed(&self, machine: usize, words: &[&str]) {
+        self.note(format!("{}$ {}", host_name(machine), shlex::try_join(words.iter().copied()).unwrap()));
+    }
+
+    /// A number that no other file or object of this walk has.
+    pub fn next_number(&mut self) -> usize {
+        self.names += 1;
+        self.names
+    }
+
+    pub fn node(&self, machine: usize) -> &Cluster {
+        &self.machines[&machine].node
+    }
+
+    pub fn machine(&mut self, machine: usize) -> &mut Machine {
+        self.machines.get_mut(&machine).unwrap()
+    }
+
+    pub fn all(&self) -> Vec<usize> {
+        self.machines.keys().copied().collect()
+    }
+
+    pub fn with_role(&self, role: Role) -> Vec<usize> {
+        self.all().into_iter().filter(|machine| self.machines[machine].role == role).collect()
+    }
+
+    pub fn any_controller(&mut self) -> usize {
+        *self.with_role(Role::Controller).choose(&mut self.random).unwrap()
+    }
+
+    /// Prepares a machine with the release of the first one, and returns its number.
+    pub fn add(&mut self, role: Role) -> usize {
+        let number = (1..=MACHINES_MAX).find(|number| !self.machines.contains_key(number)).unwrap();
+        let mut node = on(&self.network, number);
+        let binary = self.machines.get(&1).map_or_else(k0s, |first| first.binary.clone());
+        fs::copy(&binary, node.install_copy()).unwrap();
+        node.run_api_alone();
+        node.arguments.extend((role == Role::Witness).then(|| "--witness".to_owned()));
+        self.machines.insert(number, Machine { node, role, binary, previous: None });
+        self.configure(number);
+        self.tell_the_client();
+        number
+    }
+
+    pub fn remove(&mut self, machine: usize) {
+        self.note(format!("# {} is switched off, and its disk is erased", host_name(machine)));
+        self.machines.remove(&machine);
+        self.tell_the_client();
+    }
+
+    fn tell_the_client(&self) {
+        let server = |machine| Server {
+            url: format!("https://{}:{API_PORT}", address(machine)),
+            kubeconfig: self.node(machine).data_dir().join("pki/admin.conf"),
+        };
+        *self.client.shared.servers.lock().unwrap() =
+            self.with_role(Role::Controller).into_iter().map(server).collect();
+    }
+
+    pub fn configure(&self, machine: usize) {
+        let backup =
+            json!({"target": self.dir.path().join("target"), "continuous": true, "schedule": "@yearly"});
+        let config =
+            json!({"spec": {"api": {"encryptSecrets": true}, "backup": backup, "storage": self.storage}});
+        self.note(format!("{}$ echo '{config}' >/etc/k0s/k0s.yaml", host_name(machine)));
+        fs::write(self.node(machine).config(), config.to_string()).unwrap();
+    }
+
+    pub fn start(&mut self, machine: usize) {
+        self.start_together(&[machine]);
+    }
+
+    pub fn start_together(&mut self, machines: &[usize]) {
+        for machine in machines {
+            let arguments = self.node(*machine).arguments.iter().map(String::as_str);
+            self.typed(*machine, &Vec::from_iter(["k0s", "controller"].into_iter().chain(arguments)));
+            self.machine(*machine).node.start();
+        }
+        machines.iter().for_each(|machine| self.machine(*machine).node.wait_until_up());
+    }
+
+    pub fn stop(&mut self, machine: usize) {
+        self.k0s(machine, &["stop"]);
+        self.machine(machine).node.wait_until_ended();
+    }
+
+    /// A command of k0s, which is noted in the transcript.
+    pub fn command(&self, machine: usize, arguments: &[&str]) -> Command {
+        self.typed(machine, &[&["k0s"], arguments].concat());
+        match arguments {
+            ["kubectl", rest @ ..] => self.node(machine).kubectl_command(rest),
+            _ => self.node(machine).command(arguments),
+        }
+    }
+
+    /// The standard output of a command, or its error.
+    pub fn try_k0s(&self, machine: usize, arguments: &[&str]) -> Result<String, String> {
+        result_of(&self.command(machine, arguments).output().unwrap())
+    }
+
+    pub fn k0s(&self, machine: usize, arguments: &[&str]) -> String {
+        self.try_k0s(machine, arguments).unwrap_or_else(|error| panic!("k0s {arguments:?}: {error}"))
+    }
+}
+
+pub fn result_of(output: &Output) -> Result<String, String> {
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    if output.status.success() { Ok(printed) } else { Err(printed + &stderr(output)) }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("the walk so far:\n{}", self.transcript.borrow().join("\n"));
+        }
+    }
+}
