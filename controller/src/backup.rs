@@ -20,6 +20,7 @@ mod archiver;
 pub(crate) mod catalog;
 mod changes;
 pub(crate) mod condition;
+mod directories;
 pub(crate) mod encryption;
 pub(crate) mod fetch;
 mod files;

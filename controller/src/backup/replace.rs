@@ -131,7 +131,7 @@ pub(crate) fn prepare_to_rejoin(paths: &Paths) -> Result<(), ReplaceError> {
         return Err(ReplaceError::JustRestored(note));
     }
     restore::claim(paths)?;
-    restore::make_database_dir(paths)?;
+    super::directories::make_database_dir(paths)?;
     let replaced = Replaced::begin(paths)?;
     replaced.take_cluster(&[])?;
     authorities::mark_imported(&paths.pki_dir())?;

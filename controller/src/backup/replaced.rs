@@ -15,9 +15,8 @@ use worker::host::files::{self, FileError};
 use worker::host::paths::Paths;
 
 use super::KEYS;
-use super::restore::{
-    LEFTOVERS, PRIVATE, REPLACING, RESTORING, check_complete, move_into, remove, rename, sync,
-};
+use super::directories::PRIVATE;
+use super::restore::{LEFTOVERS, REPLACING, RESTORING, check_complete, move_into, remove, rename, sync};
 use crate::datastore::existing::{self, Held, Remembered};
 
 const KEPT: &str = "retired-by-restore-";

@@ -24,6 +24,7 @@ use worker::host::instance::{RuntimeConfigError, RuntimeLock};
 use worker::host::ownership::{Purpose, Share};
 use worker::host::paths::Paths;
 
+use super::directories::{PRIVATE, make_database_dir};
 use super::named::{NamedFiles, Outcome};
 use super::origin::{self, Origin};
 use super::record::Restored;
@@ -54,7 +55,6 @@ pub(super) const LEFTOVERS: [&str; 10] = [
     "state.db-shm",
     "state.db.index",
 ];
-pub(super) const PRIVATE: Access = Access::new(0o700);
 const NEW_DIRECTORY: Access = Access::new(0o755);
 
 type Revisions<'a> = &'a mut dyn Iterator<Item = io::Result<snapshot::Later>>;
@@ -330,12 +330,6 @@ pub(super) fn lock(paths: &Paths) -> Result<RuntimeLock, RestoreError> {
 /// Marks the data directory for `k0s reset`.
 pub(super) fn claim(paths: &Paths) -> Result<(), FileError> {
     Purpose::Data.of(&paths.data_dir).claim(NEW_DIRECTORY)
-}
-
-/// An existing directory keeps its owner and mode.
-pub(super) fn make_database_dir(paths: &Paths) -> Result<(), FileError> {
-    let directory = paths.database_dir();
-    if directory.is_dir() { Ok(()) } else { files::ensure_directory(&directory, PRIVATE) }
 }
 
 /// Puts newer files in the place of an unpacked archive's.

@@ -16,7 +16,7 @@ use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 
 use super::{Content, FileState, Lack, NamedFile, NamedFiles, NeededBy, read};
-use crate::backup::restore::{PRIVATE, make_database_dir};
+use crate::backup::directories::{PRIVATE, make_database_dir};
 use crate::os::accounts::{Account, Accounts};
 
 const CONFIG_DIR: &str = "/etc/k0s";
