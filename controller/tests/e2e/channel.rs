@@ -23,7 +23,7 @@ const WAITS: &str = "waits, because the window of the UpdateConfig stable is clo
 
 #[test]
 fn a_channel_retries_keeps_its_window_and_cleans_up_after_a_failure() {
-    let cluster = started();
+    let cluster = started(&[]);
     let name = format!("k0s-{BAD}-{}", architecture());
     let bundle = name.replacen("k0s", "k0s-airgap-bundle", 1);
     let images = cluster.data_dir().join("images");
@@ -72,7 +72,8 @@ fn a_channel_retries_keeps_its_window_and_cleans_up_after_a_failure() {
 #[test]
 fn a_late_worker_is_drained_only_inside_the_window_and_its_lost_pods_are_named() {
     const LOST: &str = "no controller recreates them: default/bare on a";
-    let cluster = started();
+    // A drain waits for DaemonSets of the network that are newer than the Plan, and here they would never get their pods.
+    let cluster = started(&["--disable-components=kube-proxy,network-provider"]);
     make_nodes(&cluster);
     let owner =
         json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "a", "uid": "1", "controller": true});
@@ -174,8 +175,9 @@ fn a_setting_that_the_emulated_release_lacks_is_refused_before_the_upgrade() {
     assert!(is_refusal(&said), "{said}");
 }
 
-fn started() -> Cluster {
+fn started(arguments: &[&str]) -> Cluster {
     let mut cluster = Cluster::new();
+    cluster.arguments.extend(arguments.iter().map(|&argument| argument.to_owned()));
     cluster.run_api_alone();
     cluster.install_copy();
     cluster.set_variable("K0S_UPDATE_PERIOD", "1s");
