@@ -1,5 +1,4 @@
 # A cluster of one controller and two workers. docs/operating/containers.md has the steps.
-name: k0s
 
 x-worker: &worker
   image: ${K0S_IMAGE:-localhost/k0s:latest}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tries the container image with podman: a single node that gets a new address, an unprivileged controller, and the cluster of compose.yaml.
-# It runs on a host of host.sh. The kubelets in the containers still set this machine's kernel.panic and vm.overcommit_memory.
+# Tries the container image with podman: a single node that gets a new address and a worker, an unprivileged controller, and the cluster of
+# compose.yaml. It runs on a host of host.sh. The kubelets in the containers still set this machine's kernel.panic and vm.overcommit_memory.
 #
 # Usage, as root: xtask/container-check.sh IMAGE    IMAGE is the archive that `cargo xtask image` has made.
 set -euo pipefail
@@ -37,41 +37,53 @@ eventually() {
     done
 }
 
-has_nodes() { [ "$(podman exec "$1" k0s kubectl get nodes | grep -c ' Ready ')" = "$2" ]; }
-has_address() { podman exec single k0s kubectl get nodes -o wide | grep -F " $1 "; }
+k0s() { podman exec "$1" k0s "${@:2}"; }
+has_nodes() { [ "$(k0s "$1" kubectl get nodes | grep -c ' Ready ')" = "$2" ]; }
+has_address() { k0s single kubectl get nodes -o wide | grep -F " $1 "; }
+remove() { podman rm --force --time 30 "$@"; }
+node() { podman run --detach --name "$1" --hostname "$1" --network lab --privileged --volume "$1:/var/lib/k0s" "${@:2}"; }
 
 podman load --quiet --input "$image"
 podman network create --subnet 10.89.7.0/24 lab
-single() { podman run --detach --name single --hostname single --network lab --privileged --volume single:/var/lib/k0s "$@" localhost/k0s; }
-single --ip 10.89.7.10
+node single --ip 10.89.7.10 localhost/k0s
 eventually has_nodes single 1
-eventually podman exec single k0s check
+eventually k0s single check
 step "a single node runs pods"
 
-podman exec single k0s kubectl create configmap kept
-podman rm --force --time 30 single
-single --ip 10.89.7.11
+k0s single kubectl create configmap kept
+remove single
+node single --ip 10.89.7.11 localhost/k0s
 eventually has_address 10.89.7.11
-eventually podman exec single k0s check
-podman exec single k0s kubectl get configmap kept
+eventually k0s single check
+k0s single kubectl get configmap kept
 step "it has survived a new address"
-podman rm --force --time 30 single
+
+token=$(k0s single token create --role=worker --expiry=10m)
+K0S_TOKEN=$token node worker --ip 10.89.7.12 --env K0S_TOKEN localhost/k0s k0s worker
+eventually has_nodes single 2
+step "a worker has joined with a token"
+
+# Only the engine's DNS server knows this name.
+resolves() { podman exec single busybox nslookup -type=a worker. 10.96.0.10 | grep -F 10.89.7.12; }
+eventually resolves
+step "the cluster's DNS server reaches the engine's"
+remove worker single
 
 podman run --detach --name plain --env 'K0S_CONFIG=spec: {api: {port: 7443}}' localhost/k0s
-eventually podman exec plain k0s kubectl get namespace default
-podman exec plain k0s kubectl config view | grep -F :7443
-podman exec plain k0s status | grep -x 'Workloads: false'
-podman rm --force --time 30 plain
+eventually k0s plain kubectl get namespace default
+k0s plain kubectl config view | grep -F :7443
+k0s plain status | grep -x 'Workloads: false'
+remove plain
 step "without privileges, it is a controller with the configuration of K0S_CONFIG"
 
 compose() { podman-compose --project-name k0s --file "$here/../compose.yaml" "$@" >>"$dir/compose.log" 2>&1; }
 compose up --detach
 eventually has_nodes k0s_controller_1 2
-eventually podman exec k0s_controller_1 k0s check
+eventually k0s k0s_controller_1 check
 step "the cluster of compose.yaml runs pods"
 compose down
 compose up --detach
-eventually podman exec k0s_controller_1 k0s check
+eventually k0s k0s_controller_1 check
 step "it has survived new containers"
 compose down
 echo "all checks passed"

@@ -34,7 +34,7 @@ pub struct Backup {
     pub upstream: PathBuf,
 }
 
-/// What a controller keeps besides its datastore.
+/// The copy of the changes that a controller keeps besides its datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Keeping {
     Nothing,

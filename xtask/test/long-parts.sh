@@ -11,21 +11,20 @@
 #   upgrade      a group of three under load, from each earlier release to this one, or from the kine in K0S_TEST_OLD_KINE
 #   plan         five machines under load, by Plans from the last release, from +k0s.100 and from the last minor release of Kubernetes
 #   rollback     restores in place that +k0s.101 then opens, on SQLite, raft and PostgreSQL
+#   walk         clusters that go through operations, which together contain every ordered pair of them
 #   addons       MetalLB, cert-manager and a storage class; with K0S_TEST_PULLS=1 also Calico, whose images this machine must pull
 #   suites       the test suites of etcd and of Kubernetes' storage
 #   scale        a control plane with 500 simulated nodes and 5,000 pods
 #   conformance  Kubernetes' conformance tests
 #   programs     nodes on programs that are linked alone, on conda-forge's and on each earlier minor release; make run with pulls
 #   container    the container image under podman: a single node, and the cluster of compose.yaml
-#   vm           the bundle in virtual machines: with systemd, with OpenRC, and with little memory
+#   vm           virtual machines: the bundle with systemd, with OpenRC and with little memory, and the container image under Docker
 set -euo pipefail
 shopt -s inherit_errexit
 cd "$(dirname "$0")/../.."
 
 # Commits of the releases, the last one first. Only df62ae4 forwards calls to the leader in the earlier way.
 readonly RELEASED=(e0b5c2f0 58b1806 df62ae4)
-# The release of Kubernetes that is taken from conda-forge.
-readonly OFFICIAL=1.34.3
 # Two targets run at a time, so these take 40 minutes.
 readonly FUZZ_TARGETS_PER_PART=8
 readonly OF_CLUSTERS='binary_id(controller::e2e)'
@@ -33,6 +32,9 @@ readonly OF_PROGRAMS='test(/^long::(official|first_run)::/)'
 readonly OF_BREAKAGES='test(/^long::breakages::/)'
 readonly OF_PLANS='test(/^long::autopilot::/)'
 readonly OF_ROLLBACKS='test(/^long::rollback::/)'
+readonly OF_WALKS='test(/^long::lifecycle::/)'
+# controller/tests/e2e/long/lifecycle.rs has this number, too.
+readonly WALKS=10
 readonly OF_ADDONS='test(/^long::addons::/)'
 mapfile -t fuzz_targets < <(basename -s .rs fuzz/targets/*.rs)
 
@@ -41,9 +43,10 @@ list_parts() {
     seq -f fuzz-%g $(((${#fuzz_targets[@]} - 1) / FUZZ_TARGETS_PER_PART + 1))
     printf '%s\n' soak-{sqlite,raft,group,postgres,mysql}
     if [ -n "${K0S_TEST_OLD_KINE:-}" ]; then echo upgrade-given; else printf 'upgrade-%s\n' "${RELEASED[@]}"; fi
+    seq -f walk-%g $WALKS
     printf '%s\n' plan-{released,58b1806,minor} rollback addons-charts ${K0S_TEST_PULLS:+addons-calico} suites scale conformance programs-official
     basename -s .mod upstream/kubernetes/1.*.mod | sed 's/^/programs-/'
-    printf '%s\n' container vm-{systemd,openrc,worker,single}
+    printf '%s\n' container vm-{systemd,openrc,worker,single,container}
 }
 
 run_part() {
@@ -63,7 +66,7 @@ run_part() {
         full-clusters) full "$OF_CLUSTERS & not test(/^long::/)" ;;
         full-long)
             path=$(release_files)
-            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not ($OF_PROGRAMS | $OF_BREAKAGES | $OF_PLANS | $OF_ROLLBACKS | $OF_ADDONS)"
+            K0S_TEST_RELEASE=$path full "$OF_CLUSTERS & test(/^long::/) & not ($OF_PROGRAMS | $OF_BREAKAGES | $OF_PLANS | $OF_ROLLBACKS | $OF_WALKS | $OF_ADDONS)"
             ;;
         full-breakages) full "$OF_BREAKAGES" ;;
         fuzz-*) fuzz/run.sh "${FUZZ_SECONDS:-600}" "${fuzz_targets[@]:(variant - 1) * FUZZ_TARGETS_PER_PART:FUZZ_TARGETS_PER_PART}" ;;
@@ -84,6 +87,7 @@ run_part() {
             path=$(released e0b5c2f0 controller k0s)
             K0S_TEST_OLD_K0S=$path tests "$OF_ROLLBACKS"
             ;;
+        walk-*) K0S_TEST_WALK=$variant tests "$OF_WALKS" ;;
         addons-charts)
             path=$(cargo xtask addons)
             K0S_TEST_ADDONS=$path tests "$OF_ADDONS & not test(calico)"
@@ -100,6 +104,10 @@ run_part() {
         container)
             path=$(cargo xtask image)
             xtask/container-check.sh "$path"
+            ;;
+        vm-container)
+            path=$(cargo xtask image)
+            xtask/vm.sh container "$path"
             ;;
         vm-*)
             path=$(cargo xtask bundle)
@@ -168,12 +176,12 @@ calico_images() {
 }
 
 official_programs() {
-    local official=$K0S_CACHE_DIR/tools/kubernetes-$OFFICIAL alone images
-    [ -x "$official/bin/kubelet" ] ||
-        micromamba create --quiet --yes --prefix "$official" --channel conda-forge kubernetes-{server,node,client}=$OFFICIAL
+    local official alone images
+    official=$(PROGRAMS=conda xtask/choose-programs.sh /dev/null true)
+    official=${official#conda }
     alone=$(cargo xtask groups kubernetes-alone containerd-alone)
-    images=$(cargo xtask images --from "$official/bin")
-    K0S_TEST_ALONE=$alone K0S_TEST_OFFICIAL=$official/bin K0S_TEST_OFFICIAL_IMAGES=$images tests "$OF_PROGRAMS"
+    images=$(cargo xtask images --from "$official")
+    K0S_TEST_ALONE=$alone K0S_TEST_OFFICIAL=$official K0S_TEST_OFFICIAL_IMAGES=$images tests "$OF_PROGRAMS"
 }
 
 if [ $# -eq 0 ]; then list_parts; else run_part "$1"; fi

@@ -415,7 +415,7 @@ impl Server {
         Ok(command)
     }
 
-    /// Whether fewer than `starts_min` starts of our server on a file have read an image of its index. A test of restarts goes on until
+    /// True if fewer than `starts_min` starts of our server on a file have read an image of its index. A test of restarts goes on until
     /// enough have, because images are written in the background, and it would otherwise only test starts that read all rows.
     ///
     /// # Panics
