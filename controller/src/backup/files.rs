@@ -36,7 +36,7 @@ pub struct Files {
     stamps: Vec<Stamp>,
     /// The files that the configuration named at the last change.
     named: Vec<PathBuf>,
-    /// What a backup would lack of them.
+    /// The named files that a backup would lack.
     lacks: Vec<String>,
     pub digest: String,
 }

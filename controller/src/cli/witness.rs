@@ -1,4 +1,4 @@
-//! What each command does on a witness, which has the datastore and the keys, but no control plane, no backups and no local history.
+//! The behaviour of each command on a witness, which has the datastore and the keys, but no control plane, no backups and no local history.
 //!
 //! Invariant: a command works there, or it refuses and names the controllers. [`DECISIONS`] has a row for every command, which a test
 //! checks, and `cli::run` applies it before the command begins.

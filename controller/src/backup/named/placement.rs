@@ -27,7 +27,7 @@ const OWNERS: &str = "owners.json";
 const SECRET_MODE: u32 = 0o600;
 const PUBLIC_MODE: u32 = 0o644;
 
-/// What a restore has done about a file that this machine did not have in the same form.
+/// The outcome of a restore for a file that this machine did not have in the same form.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
     Created(PathBuf),

@@ -1,4 +1,4 @@
-//! What this process knows of the store, on its own disk. The first line has the store's id, the place of the last batch and the revision.
+//! A note on this process's own disk about the store. The first line has the store's id, the place of the last batch and the revision.
 //! A second line has the store's id and the place of the `floor`, once there is one. Earlier releases ignore that line.
 //!
 //! The first line is written after each batch and before its answers, and left to the kernel to sync. So it is never ahead of the database,

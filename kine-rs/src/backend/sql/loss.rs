@@ -32,7 +32,7 @@ pub struct Known {
     pub revision: i64,
 }
 
-/// What a start has found in the database.
+/// The state in which a start has found the database.
 #[derive(PartialEq, Eq)]
 pub enum Found {
     Complete,

@@ -32,7 +32,7 @@ const CORDONED: &str = "autopilot.k0sproject.io/cordoned";
 const NEVER: &str =
     "k0s keeps it in line with the machines, their releases and their keys, which an undo does not change";
 
-/// What a selection must name for an object to come back.
+/// The condition under which an undo brings an object back.
 #[derive(Debug, PartialEq, Eq)]
 enum Needs {
     Nothing,
