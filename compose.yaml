@@ -35,6 +35,10 @@ services:
         spec:
           api:
             externalAddress: controller
+          network:
+            kuberouter:
+              # A restarted container gets a new address, which kube-router would notice only after five minutes.
+              extraArgs: {routes-sync-period: 15s}
     ports:
       - 127.0.0.1:6443:6443
     restart: unless-stopped

@@ -16,7 +16,7 @@ pub const CHECK_LABEL: &str = "k0s.k0sproject.io/check";
 /// Time in which a new system pod gets ready, and in which one that was ready recovers.
 const STARTS_WITHIN_SECONDS: i64 = 120;
 const RECOVERS_WITHIN_SECONDS: i64 = 20;
-pub const BETWEEN_NODES: &str = "compare `ip route` on both nodes, and let every firewall and network policy between them pass the packets of pods, BGP (port 179) and IP in IP or VXLAN";
+pub const BETWEEN_NODES: &str = "compare `ip route` on both nodes, and let every firewall and network policy between them pass the packets of pods, BGP (port 179) and IP in IP or VXLAN; if a node has just got a new address, kube-router needs up to five minutes to follow";
 const DNS_POD: &str = "kube-dns";
 const IMAGES: &str = "let this machine reach the registry (HTTPS_PROXY), or put an image bundle into `images` in the data directory";
 
