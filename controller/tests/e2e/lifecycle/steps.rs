@@ -8,7 +8,7 @@ use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::json;
 use testkit::database::{Database, Durable, Engine};
-use testkit::node::network::address;
+use testkit::node::network::{address, host_name};
 use testkit::process::Process;
 use testkit::wait::until;
 
@@ -131,6 +131,9 @@ fn leave(site: &mut Site, Step { before, after, .. }: &Step) -> Outcome {
     let machine = others.choose(&mut site.random).copied().unwrap_or(1);
     if before.storage != Storage::Raft {
         site.stop(machine);
+        let name = host_name(machine);
+        site.k0s(1, &["kubectl", "-n", "kube-node-lease", "delete", "lease", &format!("k0s-ctrl-{name}")]);
+        site.k0s(1, &["kubectl", "delete", "controlnode", &name, "--ignore-not-found"]);
     } else if has_spare_voter(*before) && site.random.random() {
         site.remove(machine);
         return site.try_k0s(1, &["etcd", "leave", "--peer-address", &address(machine)]).map(drop);
@@ -162,15 +165,20 @@ fn upgrade(site: &mut Site) -> Outcome {
     Ok(())
 }
 
-/// A machine that has joined since the upgrade keeps its release.
+/// A machine that has joined since the upgrade keeps its release. After a move, a machine must restart before it can roll back.
 fn roll_back(site: &mut Site) -> Outcome {
     for number in site.all() {
-        if number == 1 {
-            site.try_k0s(number, &["upgrade", "--rollback"])?;
-        } else if site.machines[&number].previous.is_some() {
-            site.k0s(number, &["upgrade", "--rollback"]);
-        } else {
+        if number != 1 && site.machines[&number].previous.is_none() {
             continue;
+        }
+        match site.try_k0s(number, &["upgrade", "--rollback"]) {
+            Err(refusal) if refusal.contains("may not follow the move of the datastore") => {
+                site.stop(number);
+                site.start(number);
+                site.k0s(number, &["upgrade", "--rollback"]);
+            }
+            Err(refusal) if number == 1 => return Err(refusal),
+            outcome => drop(outcome.unwrap()),
         }
         let machine = site.machine(number);
         machine.binary = machine.previous.take().expect("it had an upgrade to roll back");
