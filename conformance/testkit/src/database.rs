@@ -250,6 +250,7 @@ impl Database {
         );
         std::fs::write(self.dir.join("pool.ini"), settings).context("the pooler's configuration")?;
         self.command("pool")?;
+        crate::wait::until("the pooler to listen", || std::net::TcpStream::connect(("127.0.0.1", port)).ok());
         Ok(port)
     }
 

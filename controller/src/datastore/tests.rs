@@ -480,7 +480,6 @@ async fn a_key_of_a_closed_store_can_be_read_through_a_pooler_of_postgres() {
     running.put("key", 0).await;
     running.stop().await;
     let port = database.start_pooler().unwrap();
-    testkit::wait::until("the pooler to listen", || std::net::TcpStream::connect(("127.0.0.1", port)).ok());
     let pooled = direct.replace(&database.port().to_string(), &port.to_string());
     let endpoint = parse_endpoint(&format!("{pooled}&default_query_exec_mode=simple_protocol")).unwrap();
     let Endpoint::Sql(options) = endpoint else { panic!("it is a database server") };

@@ -287,13 +287,7 @@ impl Service {
 
 /// The last value of a flag in `arguments`, written as `--flag=value` or `--flag value`.
 pub fn value(arguments: &[String], flag: &str) -> Option<String> {
-    let mut values = arguments.iter().enumerate().filter_map(|(position, argument)| {
-        match argument.strip_prefix("--")?.strip_prefix(flag)? {
-            "" => arguments.get(position + 1).map(String::as_str),
-            value => value.strip_prefix('='),
-        }
-    });
-    values.next_back().map(str::to_owned)
+    crate::config::flags::last_value(arguments, flag).map(str::to_owned)
 }
 
 /// Runs a command of the service manager and returns its output, whatever its exit status.
