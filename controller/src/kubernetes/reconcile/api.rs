@@ -6,6 +6,7 @@ use kube::Api;
 use kube::api::{ListParams, ObjectMeta, Patch, PatchParams};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use worker::host::causes::with_causes;
 
 /// The field manager for server-side apply (as in upstream k0s).
 pub const FIELD_MANAGER: &str = "k0s";
@@ -51,12 +52,9 @@ pub fn annotation<T: DeserializeOwned>(object: &ObjectMeta, name: &str) -> Optio
     serde_json::from_str(object.annotations.as_ref()?.get(name)?).ok()
 }
 
-/// Returns only the server's message, because kube's own error text repeats the whole reply.
+/// Returns the server's message without the objects that it quotes, or else the causes of the error.
 pub fn reason(error: &kube::Error) -> String {
-    match error {
-        kube::Error::Api(status) if !status.message.is_empty() => status.message.clone(),
-        error => error.to_string(),
-    }
+    with_causes(error)
 }
 
 pub fn is_conflict(error: &kube::Error) -> bool {
