@@ -41,6 +41,8 @@ pub mod profile;
 pub mod readiness;
 mod registration;
 mod registries;
+#[doc(hidden)]
+pub mod replaced_cas;
 mod resolv_conf;
 mod resolved;
 mod running;

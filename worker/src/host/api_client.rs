@@ -89,7 +89,11 @@ impl Failure {
 
     pub fn remedy(&self) -> &'static str {
         match self {
-            Failure::Unauthorized | Failure::OtherCa => NEW_TOKEN,
+            Failure::Unauthorized => NEW_TOKEN,
+            Failure::OtherCa => {
+                "if the cluster's CA was replaced while this machine was off, make a token with `k0s token create --role=worker` on a \
+                 controller, write it to this machine's token file (--token-file), and restart k0s; the node keeps its name and its pods"
+            }
             Failure::OtherTime => "set the clocks of both machines",
             Failure::Refused(_) => "see `k0s status` on the controllers",
             Failure::Unreachable(_) => {

@@ -20,10 +20,11 @@ use kube::config::{AuthInfo, Cluster, Context, Kubeconfig, KubeconfigError};
 use kube::config::{NamedAuthInfo, NamedCluster, NamedContext};
 
 use super::api_client;
-#[doc(hidden)]
-pub use super::certificates::store_first_certificate;
 use super::certificates::{self, Certificate};
 pub use super::certificates::{certificate_dir, client_file};
+#[doc(hidden)]
+pub use super::certificates::{is_premature, store_first_certificate};
+use super::replaced_cas::ReplacedCas;
 use crate::host::files::{self, Access, FileError};
 use crate::host::join_token::JoinToken;
 use crate::host::kubeconfig::yaml;
@@ -113,6 +114,11 @@ impl ApiAccess {
                 }) {
                     tracing::warn!("the cluster's CA has changed: this node requests a new certificate");
                     access.forget_certificates(paths)?;
+                } else if certificates::is_premature(&access.certificate()) {
+                    tracing::warn!(
+                        "this node's certificate was issued while the clock was ahead, so it requests a new one"
+                    );
+                    access.forget_certificates(paths)?;
                 }
                 return Ok(ApiAccess { bootstrap_file: Some(admin_kubeconfig.clone()), ..access });
             }
@@ -127,6 +133,7 @@ impl ApiAccess {
             }
             Join::Cluster(token) => ApiAccess::to_join(paths, kubelet_dir, token.as_ref())?,
         };
+        let access = access.without_replaced_cas(&[])?.ok_or_else(replaced_ca)?;
         // Remove certificates from an earlier membership of this or another cluster. They may no longer be accepted.
         access.forget_certificates(paths)?;
         Ok(access)
@@ -150,6 +157,17 @@ impl ApiAccess {
             None => return Err(AccessError::NoCredentials),
         };
         Ok(ApiAccess { replaced: Certificate::read(&access.certificate()), ..access })
+    }
+
+    /// Removes the CAs that a worker which trusts `trusted` may not take from a token. `None` if no CA is left.
+    pub(super) fn without_replaced_cas(self, trusted: &[u8]) -> Result<Option<ApiAccess>, FileError> {
+        let cas = ReplacedCas::read(&self.kubelet_dir)?.filter_token(&self.ca_certificate(), trusted);
+        Ok((!cas.is_empty()).then(|| ApiAccess { ca: Arc::new(STANDARD.encode(cas).into()), ..self }))
+    }
+
+    /// Records that this access takes the place of one that trusted the CAs `before`.
+    pub(super) fn note_replaced(&self, before: &[u8]) -> Result<(), FileError> {
+        ReplacedCas::note_change(&self.kubelet_dir, before, &self.ca_certificate())
     }
 
     /// Builds access to the cluster of the kubeconfig's current context, or to its first cluster if there is no such context.
@@ -189,7 +207,10 @@ impl ApiAccess {
     pub(super) async fn trust(&self, cas: &[u8], server: &str, paths: &Paths) -> Result<(), AccessError> {
         let new = match &self.bootstrap_file {
             Some(file) => ApiAccess::of(file, read(file)?, &self.kubelet_dir)?,
-            None => ApiAccess { ca: Arc::new(STANDARD.encode(cas).into()), ..self.clone() },
+            None => {
+                let cas = ReplacedCas::read(&self.kubelet_dir)?.filter_published(cas, &self.ca_certificate());
+                ApiAccess { ca: Arc::new(STANDARD.encode(cas).into()), ..self.clone() }
+            }
         };
         if new.ca_certificate().trim_ascii() != self.ca_certificate().trim_ascii() {
             new.client(server)
@@ -197,6 +218,7 @@ impl ApiAccess {
                 .list_core_api_versions()
                 .await
                 .map_err(|error| AccessError::Client(Box::new(error)))?;
+            new.note_replaced(&self.ca_certificate())?;
             new.joined(paths).await?;
             self.encoded_ca().clone_from(&new.encoded_ca());
         }
@@ -256,9 +278,9 @@ impl ApiAccess {
     pub fn write_for_kubelet(&self, paths: &Paths, server: &str) -> Result<KubeletFiles, AccessError> {
         files::ensure_directory(&paths.kubelet_run_dir(), Access::new(DIRECTORY_MODE))?;
         let serving = certificates::serving_file(&self.kubelet_dir);
-        if Certificate::read(&serving).is_none() {
-            // A power cut can leave this file empty. The kubelet does not start with a damaged file, but requests a new
-            // certificate if the file is missing.
+        if Certificate::read(&serving).is_none() || certificates::is_premature(&serving) {
+            // The kubelet does not start if a power cut has left this file empty, and keeps a certificate that was issued while
+            // the clock was ahead. It requests a new certificate if the file is missing.
             remove(&serving)?;
         }
         let kubeconfig = paths.kubelet_kubeconfig_in_use();
@@ -321,6 +343,11 @@ impl ApiAccess {
         for cluster in kubeconfig.clusters.iter_mut().filter_map(|named| named.cluster.as_mut()) {
             cluster.server = Some(server.to_owned());
             cluster.tls_server_name = self.server_name.get().cloned();
+            // A token may have CAs that this worker must not trust.
+            if self.bootstrap_file.is_none() {
+                cluster.certificate_authority = None;
+                cluster.certificate_authority_data = Some(self.encoded_ca().clone());
+            }
         }
     }
 
@@ -369,6 +396,16 @@ impl ApiAccess {
 
     fn encoded_ca(&self) -> MutexGuard<'_, String> {
         self.ca.lock().expect("no holder of the CA panics")
+    }
+}
+
+/// The refusal of a token whose CAs [`ApiAccess::without_replaced_cas`] has removed.
+pub(super) fn replaced_ca() -> AccessError {
+    AccessError::Stale {
+        reason: "the join token has a CA that this node's cluster has replaced, or one that is older than the node's CA".to_owned(),
+        remedy: "use a new token; if the cluster was restored from a backup with that CA, run `k0s certificate accept-ca --token-file FILE`, \
+                 and restart k0s"
+            .to_owned(),
     }
 }
 

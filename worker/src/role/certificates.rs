@@ -17,6 +17,8 @@ const FIRST: &str = "kubelet-client-first.pem";
 /// A certificate is overdue when less than 1/`OVERDUE_PART` of its lifetime is left. The kubelet renews it at the latest when a
 /// tenth is left, so renewal must be failing by then.
 const OVERDUE_PART: u32 = 12;
+/// The difference between two machines' clocks that is not taken for a corrected clock.
+const SKEW_MAX: time::Duration = time::Duration::minutes(5);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Certificate {
@@ -48,6 +50,11 @@ pub fn store_first_certificate(kubelet_dir: &Path, certificate: &[u8], key: &str
 
 pub(super) fn serving_file(kubelet_dir: &Path) -> PathBuf {
     certificate_dir(kubelet_dir).join("kubelet-server-current.pem")
+}
+
+/// True if the certificate in the file is not valid yet, as happens when a clock that was ahead is corrected.
+pub fn is_premature(file: &Path) -> bool {
+    Certificate::read(file).is_some_and(|found| found.not_before > OffsetDateTime::now_utc() + SKEW_MAX)
 }
 
 /// The certificates of a PEM text, in DER.

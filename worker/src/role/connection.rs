@@ -1,17 +1,23 @@
 //! Connects a node with its cluster: chooses its credentials, opens the port that leads to the controllers, and gets the worker profile.
 //!
 //! `identity` says when stored credentials are replaced, and `bootstrap` keeps them.
+//!
+//! Invariant: a server that this node cannot verify never makes it return to an older CA or to its token. It can only make the
+//! node try a token with a later CA, which the operator has put there.
 
 use std::time::Duration;
 
 use kube::Client;
+use time::OffsetDateTime;
 use tokio::time::Instant;
 
 use super::api_client::Failure;
-use super::bootstrap::{AccessError, ApiAccess, Join};
+use super::bootstrap::{AccessError, ApiAccess, Join, replaced_ca};
+use super::certificates::{self, Certificate};
 use super::controller_ports::ControllerPorts;
 use super::identity::Stale;
 use super::profile::{NodeProfile, ProfileError, Source};
+use super::replaced_cas::has_another_ca;
 use super::{Config, WorkerError, server_name};
 use crate::host::join_token::KNOWN_WITHIN;
 use crate::status::problems::{Reporter, Severity};
@@ -24,8 +30,14 @@ pub(super) struct Connection {
     pub access: ApiAccess,
     /// URL for the kubelet and for k0s itself.
     pub server: String,
-    /// The reason for joining again, set while such a worker still has its old certificate.
-    stale: Option<Stale>,
+    /// Set while a worker that joins again still has its old certificate.
+    rejoin: Option<Rejoin>,
+}
+
+struct Rejoin {
+    reason: Stale,
+    /// The CAs that the worker has trusted so far.
+    trusted: Vec<u8>,
 }
 
 impl Connection {
@@ -46,37 +58,48 @@ impl Connection {
                 access.forget_certificates(paths)?;
             }
             // A controller's node connects directly to its own API server.
-            return Ok(Connection { server: access.server().to_owned(), access, stale: None });
+            return Ok(Connection { server: access.server().to_owned(), access, rejoin: None });
         };
         if !access.has_joined() {
             return Connection::through_port(access, None, &[], controllers).await;
         }
 
-        let offered = ApiAccess::to_join(paths, kubelet_dir, token.as_ref()).ok();
+        let trusted = access.ca_certificate();
+        let given = ApiAccess::to_join(paths, kubelet_dir, token.as_ref()).ok();
+        let has_token = given.is_some();
+        let offered = given.map(|given| given.without_replaced_cas(&trusted)).transpose()?.flatten();
         let is_same_cluster = offered.as_ref().is_some_and(|offered| offered.shares_a_ca_with(&access));
         // The controller that this node joined through may be gone, so also try the one that a new token names.
         let named = offered.as_ref().filter(|_| is_same_cluster).map(ApiAccess::server_address);
         let known = source.read_cache().unwrap_or_default().api_server_addresses;
-        let stale = match stale {
+        // Don't ask the cluster about an expired certificate, because the controllers may start later than this worker.
+        let has_expired = Certificate::read(&certificates::client_file(kubelet_dir))
+            .is_some_and(|certificate| certificate.not_after < OffsetDateTime::now_utc());
+        let reason = match stale.or((has_expired && offered.is_some()).then_some(Stale::Rejected)) {
             Some(stale) => stale,
             None => {
                 let stored = Connection::through_port(access, named, &known, controllers).await?;
-                if offered.is_none() || !stored.is_rejected().await {
-                    if offered.is_some() && !is_same_cluster {
+                match &offered {
+                    Some(offered) if stored.must_join_again(offered).await => Stale::Rejected,
+                    Some(_) if !is_same_cluster => {
                         tracing::warn!(
-                            "the join token is for another cluster than this node's, or older than its CA, and is ignored: to move the node \
-                             to another cluster, run `k0s reset` first"
+                            "the join token is ignored, because it is for another cluster than this node's: to move the node to another \
+                             cluster, run `k0s reset` first"
                         );
+                        return Ok(stored);
                     }
-                    return Ok(stored);
+                    None if has_token && stored.failure().await == Some(Failure::OtherCa) => {
+                        tracing::error!("the controller has an unknown CA, and {}", replaced_ca());
+                        return Ok(stored);
+                    }
+                    _ => return Ok(stored),
                 }
-                Stale::Rejected
             }
         };
-        let Some(offered) = offered else { return Err(refusal(&stale).into()) };
+        let offered = offered.ok_or_else(|| if has_token { replaced_ca() } else { refusal(&reason) })?;
         let known = if is_same_cluster { known.as_slice() } else { &[] };
         let connection = Connection::through_port(offered, None, known, controllers).await?;
-        Ok(Connection { stale: Some(stale), ..connection })
+        Ok(Connection { rejoin: Some(Rejoin { reason, trusted }), ..connection })
     }
 
     async fn through_port(
@@ -88,14 +111,26 @@ impl Connection {
         let given = std::iter::once(access.server_address()).chain(named).collect();
         *controllers = ControllerPorts::of_worker(given, known);
         let port = controllers.open_for_kubelet().await?;
-        Ok(Connection { access, server: format!("https://127.0.0.1:{port}"), stale: None })
+        Ok(Connection { access, server: format!("https://127.0.0.1:{port}"), rejoin: None })
     }
 
-    async fn is_rejected(&self) -> bool {
-        let Ok(client) = self.client().await else { return false };
+    /// True if these stored credentials fail in a way that joining with `offered` can fix.
+    async fn must_join_again(&self, offered: &ApiAccess) -> bool {
+        let is_fixable = match self.failure().await {
+            Some(Failure::Unauthorized) => true,
+            Some(Failure::OtherCa) => {
+                has_another_ca(&offered.ca_certificate(), &self.access.ca_certificate())
+            }
+            _ => false,
+        };
+        is_fixable && server_name::needed(&self.access).await.is_none()
+    }
+
+    /// The failure of a request with these credentials. `None` if it succeeds or gets no answer.
+    async fn failure(&self) -> Option<Failure> {
+        let client = self.client().await.ok()?;
         let answer = tokio::time::timeout(REJECTED_WITHIN, client.list_core_api_versions()).await;
-        matches!(answer, Ok(Err(error)) if matches!(Failure::of(&error), Failure::Unauthorized | Failure::OtherCa))
-            && server_name::needed(&self.access).await.is_none()
+        Some(Failure::of(&answer.ok()?.err()?))
     }
 
     pub async fn client(&self) -> Result<Client, AccessError> {
@@ -108,19 +143,22 @@ impl Connection {
         loop {
             tokio::select! {
                 named = server_name::until_needed(&self.access) => self.access.take_server_name(&named),
-                profile = self.prove(source) => return profile.inspect(|_| self.stale = None),
+                profile = self.prove(source) => return profile.inspect(|_| self.rejoin = None),
             }
         }
     }
 
     async fn prove(&self, source: &Source) -> Result<NodeProfile, WorkerError> {
         let client = self.client().await?;
-        let Some(stale) = &self.stale else { return Ok(self.load(source, &client).await?) };
+        let Some(Rejoin { reason, trusted }) = &self.rejoin else {
+            return Ok(self.load(source, &client).await?);
+        };
         let profile = match source.load_or(&client, None).await {
-            Err(ProfileError::Unauthorized { .. }) => return Err(refusal(stale).into()),
+            Err(ProfileError::Unauthorized { .. }) => return Err(refusal(reason).into()),
             loaded => loaded?,
         };
-        stale.log_new_certificate();
+        reason.log_new_certificate();
+        self.access.note_replaced(trusted)?;
         self.access.forget_certificates(&source.paths)?;
         Ok(profile)
     }
@@ -158,7 +196,6 @@ mod tests {
 
     use tokio::net::{TcpListener, TcpStream};
 
-    use super::super::certificates;
     use super::super::iptables::ModeChoice;
     use super::super::kubelet::KubeletOptions;
     use super::*;

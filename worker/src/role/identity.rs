@@ -4,6 +4,7 @@
 //! |---|---|---|---|
 //! | for another name, missing or damaged | requests a new one | joins again | refuses to start |
 //! | rejected by the cluster | the kubelet requests a new one | joins again | refuses to start |
+//! | expired | the kubelet requests a new one | joins again | reports the problem |
 //!
 //! Invariant: a worker keeps its old certificate until the cluster has accepted its token, so a wrong token costs nothing.
 

@@ -1,6 +1,6 @@
 //! Claims the node's name for this machine, before the kubelet starts.
 //!
-//! The machine has a key that lasts until `k0s reset`. It requests its first certificate with that key, and the node's Lease
+//! The machine has a key that lasts until `k0s reset` or a rotation of certificates. It requests its first certificate with that key, and the node's Lease
 //! records the key's fingerprint. This lets the cluster distinguish a machine that joins again from a second machine with the
 //! same host name. The leader makes that decision (`cluster::nodes::names` in crate `controller`). The kubelet later renews the
 //! certificate with keys of its own.
@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use backoff::Backoff;
@@ -21,6 +22,7 @@ use kube::{Api, ResourceExt};
 use rcgen::{CertificateParams, DnType, KeyPair, PublicKeyData};
 use serde_json::json;
 use sha2::{Digest, Sha256};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tower::BoxError;
 
@@ -55,7 +57,7 @@ pub(super) struct NameClaim<'a> {
     connection: &'a Connection,
     kubelet_dir: &'a Path,
     name: &'a str,
-    key: KeyPair,
+    key: watch::Sender<Arc<KeyPair>>,
     reads: Failures,
     writes: Failures,
 }
@@ -73,24 +75,36 @@ impl<'a> NameClaim<'a> {
             connection,
             kubelet_dir,
             name,
-            key,
+            key: watch::Sender::new(Arc::new(key)),
             reads: Failures::new("read this node's Lease"),
             writes: Failures::new("record this machine in its node's Lease"),
         })
     }
 
     fn fingerprint(&self) -> String {
-        hex::encode(Sha256::digest(self.key.subject_public_key_info()))
+        hex::encode(Sha256::digest(self.key.borrow().subject_public_key_info()))
+    }
+
+    /// Replaces the machine's key. The old key was also that of the kubelet's first certificate, and may have leaked with it.
+    ///
+    /// After a crash between the two writes, `wait_for_other_holder` records the new key at the next start.
+    pub async fn replace_key(&self) -> Result<(), BoxError> {
+        let key = KeyPair::generate()?;
+        files::ensure(&certificate_dir(self.kubelet_dir).join(KEY), key.serialize_pem().as_bytes(), SECRET)?;
+        self.key.send_replace(Arc::new(key));
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {MACHINE: self.fingerprint()}}}));
+        self.leases().await?.patch(self.name, &PatchParams::default(), &patch).await?;
+        Ok(())
     }
 
     /// Waits until the cluster has issued a certificate for the name, and stores it for the kubelet.
     pub async fn get_certificate(&self, problem: &Reporter) -> Result<(), WorkerError> {
         let requests = Api::all(self.connection.client().await?);
+        let key = Arc::clone(&self.key.borrow());
         let mut rejections = 0;
         let _mark = LocalMark::set(&self.fingerprint());
         let certificate = loop {
-            let outcome =
-                self.request(&requests, &self.key, problem).await.map_err(|error| Failure::of(&error));
+            let outcome = self.request(&requests, &key, problem).await.map_err(|error| Failure::of(&error));
             rejections = if outcome == Err(Failure::Unauthorized) { rejections + 1 } else { 0 };
             match outcome {
                 Ok(Some(certificate)) => break certificate,
@@ -107,7 +121,7 @@ impl<'a> NameClaim<'a> {
             }
             sleep(RETRY_AFTER).await;
         };
-        store_first_certificate(self.kubelet_dir, &certificate.0, &self.key.serialize_pem())?;
+        store_first_certificate(self.kubelet_dir, &certificate.0, &key.serialize_pem())?;
         tracing::info!("this node has joined the cluster");
         Ok(())
     }

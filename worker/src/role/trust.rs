@@ -3,7 +3,8 @@
 //! The leader publishes the CAs and the state of the rotation in a ConfigMap (`rotation::leader` in crate `controller`). During a
 //! rotation, the ConfigMap names a step and the nodes whose turn it is, and each node confirms the step in an annotation.
 //!
-//! Invariant: new CAs are accepted only from a server that both the current CAs and the new ones can verify.
+//! Invariant: new CAs are accepted only from a server that both the current CAs and the new ones can verify, and a CA
+//! that the cluster has replaced is not accepted again (`replaced_cas`).
 
 use std::convert::Infallible;
 use std::fs;
@@ -147,6 +148,7 @@ impl Trust<'_> {
         let serving = certificates::serving_file(kubelet_dir);
         let mut awaits_serving = false;
         if renews {
+            self.claim.replace_key().await?;
             let key = KeyPair::generate()?;
             let requests = Api::all(self.connection.client().await?);
             let progress = Reporter::new("kubelet's new certificate");
@@ -186,7 +188,7 @@ impl Trust<'_> {
                 Some(end) => problem.report(
                     if end < now { Severity::NotReady } else { Severity::Warning },
                     format!("the cluster's CA, as this node has it, is valid until {}", end.date()),
-                    "check the clock, or run `k0s certificate rotate --ca` on a controller",
+                    "check the clock, or see `k0s status` on a controller, which says how to renew the CA",
                 ),
                 None => problem.resolve(),
             }
