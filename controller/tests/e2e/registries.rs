@@ -12,7 +12,8 @@ use testkit::wait::until;
 use crate::pods::apply;
 
 pub const PASSWORD: &str = "hush:of-registry";
-const HTPASSWD: &str = "edge:$2b$04$abcdefghijklmnopqrstuuAoWhP.nTF3OHY1L5dZSkpE7WD4vBXUq";
+/// The bcrypt hash of [`PASSWORD`].
+const HASH: &str = "$2b$04$abcdefghijklmnopqrstuuAoWhP.nTF3OHY1L5dZSkpE7WD4vBXUq";
 const HOST: &str = "127.0.0.1:5000";
 
 /// The registry runs on the worker's loopback, with the certificate of the API server.
@@ -47,7 +48,9 @@ pub fn a_node_follows_the_setting_without_a_restart(controller: &Cluster, worker
     };
     let pull = |name: &str, host: &str, expected: &str| {
         let container = json!({"name": "a", "image": format!("{host}/tools:1"), "imagePullPolicy": "Always", "command": ["sleep", "0"]});
-        let spec = json!({"nodeName": node, "restartPolicy": "Never", "containers": [container]});
+        // Only the pod `team` has a Secret of its name.
+        let own = json!([{"name": name}]);
+        let spec = json!({"nodeName": node, "restartPolicy": "Never", "containers": [container], "imagePullSecrets": own});
         apply(
             controller,
             &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string(),
@@ -84,6 +87,20 @@ pub fn a_node_follows_the_setting_without_a_restart(controller: &Cluster, worker
     pull("direct", HOST, "Completed");
     pull("mirrored", "registry.example.com", "Completed");
     assert_eq!(worker.component("containerd"), containerd);
+
+    // The cluster's login would work, too.
+    controller.kubectl(&[
+        "create",
+        "secret",
+        "docker-registry",
+        "team",
+        "--docker-server",
+        HOST,
+        "--docker-username=team",
+        &password,
+    ]);
+    pull("team", HOST, "Completed");
+    assert!(fs::read_to_string(worker.dir().join("registry.log")).unwrap().contains("auth.user.name=team"));
 }
 
 /// The registry exits with the worker's host.
@@ -95,7 +112,7 @@ fn start_registry(controller: &Cluster, worker: &Cluster) {
         "auth": {"htpasswd": {"realm": "test", "path": "htpasswd"}},
         "http": {"addr": HOST, "tls": {"certificate": pki.join("server.crt"), "key": pki.join("server.key")}},
     });
-    fs::write(dir.join("htpasswd"), HTPASSWD).unwrap();
+    fs::write(dir.join("htpasswd"), format!("edge:{HASH}\nteam:{HASH}\n")).unwrap();
     fs::write(dir.join("registry.yaml"), config.to_string()).unwrap();
     worker
         .host()

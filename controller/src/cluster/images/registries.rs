@@ -235,10 +235,11 @@ mod tests {
                 && of_mirror.contains("Basic dTpwOnE=")
                 && of_mirror.contains("override_path = true")
         );
-        assert!(
-            !files["b"]["hosts.toml"].contains("Basic")
-                && !files["mirror:5000"]["hosts.toml"].contains("[host.")
-        );
+        assert!(!files["b"]["hosts.toml"].contains("Basic"));
+        // containerd tries the `[host]` tables first.
+        let (last, first) =
+            files["mirror:5000"]["hosts.toml"].split_once("[host.\"https://mirror:5000\"]").unwrap();
+        assert!(last.contains("Basic") && !last.contains("[host.") && !first.contains("Basic"));
         let all = files.clone();
         files.remove("b");
         assert_eq!(decided(Err("gone".to_owned().into()), Some(files)), all);

@@ -1,6 +1,8 @@
 //! containerd's `hosts.toml` for one registry, with the CAs that it names. Pure.
 //!
-//! A login is a header, which containerd sends to that host and to the token server that the host names.
+//! A login is a header, which containerd sends to that host and to the token server that the host names. containerd would
+//! then never use a pod's `imagePullSecrets` unless the registry answered 401. So a registry with a login is listed twice: containerd
+//! first tries it without the header, with the pod's login if the pod has one, and then with the header.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +21,12 @@ pub struct Access {
     pub authorization: Option<String>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Login {
+    OfCluster,
+    OfPod,
+}
+
 pub fn directory(registry: &Registry) -> &str {
     if registry.host == ANY { "_default" } else { &registry.host }
 }
@@ -31,7 +39,7 @@ pub fn files(registry: &Registry, all: &[(Registry, Result<Access, Failure>)]) -
         all.iter().find(|(other, _)| other.host.trim_end_matches(":443") == host.trim_end_matches(":443"))
     };
     let mut files = Files::new();
-    let mut settings = |host: &str| {
+    let mut settings = |host: &str, login: Login| {
         let Some((registry, access)) = entry(host) else { return Some(String::new()) };
         let Access { ca, authorization } = access.as_ref().ok()?;
         let mut lines = String::from(if registry.insecure_skip_verify { "skip_verify = true\n" } else { "" });
@@ -41,26 +49,43 @@ pub fn files(registry: &Registry, all: &[(Registry, Result<Access, Failure>)]) -
             files.insert(name, without_keys(ca));
         }
         lines.extend(
-            authorization.iter().map(|value| format!("header = {{ Authorization = {} }}\n", quoted(value))),
+            authorization
+                .iter()
+                .filter(|_| login == Login::OfCluster)
+                .map(|value| format!("header = {{ Authorization = {} }}\n", quoted(value))),
         );
         Some(lines)
     };
-    let mut text = "# k0s writes this file from spec.registries.\n".to_owned() + &settings(&registry.host)?;
+    let mut text = "# k0s writes this file from spec.registries.\n".to_owned()
+        + &settings(&registry.host, Login::OfCluster)?;
     text.extend(registry.plain_http.then(|| format!("server = \"http://{}\"\n", registry.host)));
     let for_all = entry(ANY).map(|(any, _)| &any.mirrors).filter(|mirrors| {
         registry.mirrors.is_empty() && mirrors.iter().all(|mirror| host_of(mirror) != registry.host)
     });
-    for mirror in for_all.unwrap_or(&registry.mirrors) {
+    let mirrors = for_all.unwrap_or(&registry.mirrors);
+    for mirror in mirrors {
         // Without `override_path`, containerd appends /v2 to the URL.
         let has_whole_path = mirror.trim_end_matches('/').contains("/v2/");
         text += &format!(
             "\n[host.{}]\ncapabilities = [\"pull\", \"resolve\"]\noverride_path = {has_whole_path}\n",
             quoted(mirror)
         );
-        text += &settings(host_of(mirror))?;
+        text += &settings(host_of(mirror), Login::OfCluster)?;
+    }
+    let own = own_url(registry);
+    let has_login = entry(&registry.host)?.1.as_ref().ok()?.authorization.is_some();
+    // TOML allows each key only once.
+    if has_login && !mirrors.contains(&own) {
+        text += &format!("\n[host.{}]\ncapabilities = [\"pull\", \"resolve\"]\n", quoted(&own));
+        text += &settings(&registry.host, Login::OfPod)?;
     }
     files.insert("hosts.toml".to_owned(), text);
     Some(files)
+}
+
+fn own_url(Registry { host, plain_http, .. }: &Registry) -> String {
+    let host = if host == "docker.io" { "registry-1.docker.io" } else { host };
+    format!("{}://{host}", if *plain_http { "http" } else { "https" })
 }
 
 /// Keeps only the certificates. A server's PEM file may also contain its private key, which must not reach the nodes.
