@@ -74,8 +74,8 @@ pub use network::{AddressFamily, CoreDns, DualStack, Network};
 pub use patches::{Patch, PatchContent, PatchSpec, PatchTarget, PatchType};
 pub use problem::{FieldError, FieldPath, Problems};
 pub use schedule::Schedule;
-pub(crate) use secret::hidden_in;
 pub use secret::{HIDDEN, Secret};
+pub(crate) use secret::{hidden_in, spellings, stored as stored_secret};
 pub use source::{DEFAULT_FILE, Source};
 pub(crate) use storage::peer_url_at;
 pub use storage::{

@@ -67,6 +67,11 @@ impl Release {
         self.number >= Some(101)
     }
 
+    /// `+k0s.102` is the first release that takes a Plan's URL from the Plan, and not from the signal.
+    pub(crate) fn reads_url_from_plan(self) -> bool {
+        self.number >= Some(102)
+    }
+
     pub fn parse(text: &str) -> Option<Release> {
         let text = text.trim().trim_start_matches('v');
         let (version, build) = text.split_once('+').unwrap_or((text, ""));

@@ -3,10 +3,14 @@
 //! Invariant: a secret appears in no `Debug` output, problem report or `k0s status`. It is written only where the whole
 //! configuration is written. Its schema has OpenAPI's format `password`, by which [`hide`] finds it in a document.
 
+use std::borrow::Cow;
 use std::fmt;
-use std::sync::LazyLock;
 
-use regex::Regex;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use kine_rs::backend::SqlAddress;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use reqwest::Url;
 use serde_json::{Value, json};
 
 use super::field::Field;
@@ -15,16 +19,94 @@ use super::problem::{FieldPath, Report};
 /// Replaces a secret in a message.
 pub const HIDDEN: &str = "<hidden>";
 const FORMAT: &str = "password";
-/// Matches the password in a URL, or the value of a flag whose name suggests a secret.
-static IN_TEXT: LazyLock<Regex> = LazyLock::new(|| {
-    // MySQL's data source is not a URL, and its password may contain any character.
-    Regex::new(r"(?i)(?<mysql>^mysql://[^:]*:).+(?<last>@)|(?<user>://[^/: ]*:)[^/]+(?<at>@)|(?<flag>(passwords?|secret|secret[-_]?key|token|authorization)=).*")
-        .expect("it is valid")
-});
+/// The endings of the names of flags, variables and URL parameters whose values are secret.
+const SECRET_NAMES: [&str; 11] = [
+    "authorization",
+    "credential",
+    "password",
+    "passwords",
+    "secret",
+    "secret-key",
+    "secret_key",
+    "secretkey",
+    "sig",
+    "signature",
+    "token",
+];
+const ESCAPED_IN_URLS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// A URL or an argument without its password.
+fn is_secret_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    SECRET_NAMES.iter().any(|ending| name.ends_with(ending))
+}
+
+/// Returns a data source, a URL, an argument or a text with URLs, without its passwords.
 pub fn hidden_in(text: &str) -> String {
-    IN_TEXT.replace_all(text, format!("${{mysql}}${{user}}${{flag}}{HIDDEN}${{last}}${{at}}")).into_owned()
+    let is_scheme = |scheme: &str| scheme.chars().all(|c| c.is_ascii_alphanumeric());
+    // The password in a value that is one URL may have spaces.
+    match text.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme)) {
+        true => hidden_in_url(text),
+        false => text.split_inclusive('\n').map(hidden_in_line).collect(),
+    }
+}
+
+fn hidden_in_line(line: &str) -> String {
+    let mut shown = String::new();
+    for word in line.split_inclusive(char::is_whitespace) {
+        let bare = word.trim_end();
+        let before_url = bare.split("://").next().unwrap_or_default();
+        if let Some((end, _)) = before_url.match_indices('=').find(|(end, _)| is_secret_name(&bare[..*end])) {
+            // The value may have spaces.
+            return format!("{shown}{}={HIDDEN}{}", &bare[..end], &line[line.trim_end().len()..]);
+        }
+        let start = before_url.trim_end_matches(|c: char| c.is_ascii_alphanumeric()).len();
+        let url = bare[start..].trim_end_matches(['"', '\'', ':', ',', ')']);
+        match url.contains("://") {
+            true => shown += &word.replacen(url, &hidden_in_url(url), 1),
+            false => shown += word,
+        }
+    }
+    shown
+}
+
+fn hidden_in_url(text: &str) -> String {
+    if let Some(masked) = SqlAddress::masked(text, HIDDEN) {
+        return masked;
+    }
+    let Ok(url) = Url::parse(text) else {
+        // An unescaped character in a password is the usual reason why a URL does not parse.
+        let (scheme, rest) = text.split_once("://").unwrap_or_default();
+        return rest
+            .rsplit_once('@')
+            .map_or(text.to_owned(), |(_, host)| format!("{scheme}://{HIDDEN}@{host}"));
+    };
+    let login = match (url.username(), url.password()) {
+        ("", None) => String::new(),
+        (user, Some(_)) => format!("{user}:{HIDDEN}@"),
+        // A user name without a password is usually a token.
+        (_, None) => format!("{HIDDEN}@"),
+    };
+    if login.is_empty() && !url.query_pairs().any(|(name, _)| is_secret_name(&name)) {
+        return text.to_owned();
+    }
+    let host = url.authority().rsplit('@').next().unwrap_or_default();
+    let query = url.query().map_or(String::new(), |_| format!("?{HIDDEN}"));
+    format!("{}://{login}{host}{}{query}", url.scheme(), url.path())
+}
+
+/// The forms in which another program may print a secret: as it is, escaped in JSON, in base64, and with or without URL escapes.
+pub fn spellings(secret: &str) -> Vec<Cow<'_, str>> {
+    let quoted = Value::from(secret).to_string();
+    let mut all = vec![
+        secret.into(),
+        quoted[1..quoted.len() - 1].to_owned().into(),
+        STANDARD.encode(secret).into(),
+        utf8_percent_encode(secret, ESCAPED_IN_URLS).into(),
+        percent_decode_str(secret).decode_utf8_lossy(),
+    ];
+    all.sort();
+    all.dedup();
+    all
 }
 
 /// Replaces every secret in a document with this schema.
@@ -53,12 +135,10 @@ pub fn hide(document: &mut Value, schema: &Value) {
 /// Hides the secrets in a named value. It hides all of a chart's `values`, and of an argument whose name suggests a secret.
 fn hide_named(name: &str, value: &mut Value, schema: &Value) {
     match value {
-        Value::String(text)
-            if !text.is_empty() && (name == "values" || IN_TEXT.is_match(&format!("{name}="))) =>
-        {
+        Value::String(text) if !text.is_empty() && (name == "values" || is_secret_name(name)) => {
             *text = HIDDEN.to_owned()
         }
-        Value::Array(items) if IN_TEXT.is_match(&format!("{name}=")) => items.fill(HIDDEN.into()),
+        Value::Array(items) if is_secret_name(name) => items.fill(HIDDEN.into()),
         value => hide(value, schema),
     }
 }
@@ -73,6 +153,21 @@ impl Secret {
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+}
+
+/// For `#[serde(with)]`, in the records that are as private as the configuration. `Secret` itself cannot be serialized.
+pub mod stored {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use super::Secret;
+
+    pub fn serialize<S: Serializer>(secret: &Secret, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(secret.reveal())
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Secret, D::Error> {
+        String::deserialize(deserializer).map(Secret)
     }
 }
 
@@ -166,6 +261,15 @@ mod tests {
             ("postgres://db:5432/k0s?password=PW", "a@b/c"),
             ("mysql://k0s@tcp(db:3306)/k0s?password_file=/etc/k0s/db", ""),
             ("postgres://db:5432/k0s?user=k0s@server", ""),
+            ("postgres://k0s:PW@db/k0s?sslmode=require&sslpassword=PW", "a%2Fb"),
+            // These cannot be parsed.
+            ("postgres://PW", "k0s:a/b@db/k0s"),
+            ("mysql://PW", "k0s:a/b@tcp(db)"),
+            ("Get \"https://me:PW@host:1/a\": refused", "a%2Fb"),
+            ("https://PW@host/a", "me:a/b c"),
+            ("https://PW@host/a", "token"),
+            ("https://host/a?PW", "X-Amz-Signature=a&b=c"),
+            ("a=b\n--password=PW\nc", "a b"),
         ] {
             assert_eq!(hidden_in(&form.replace("PW", password)), form.replace("PW", HIDDEN));
         }

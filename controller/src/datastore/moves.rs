@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use worker::host::files::{self, Access, FileError};
 use worker::host::paths::Paths;
 
-use crate::config::{Datastore, ExternalCluster, FieldError, Kine, Storage, StorageType, hidden_in};
+use crate::config::{Datastore, ExternalCluster, FieldError, Kine, Secret, Storage, StorageType, hidden_in};
 
 /// The key under which a store keeps the record of the last move.
 pub const KEY: &str = "/k0s/move";
@@ -39,7 +39,8 @@ pub enum MoveState {
 pub struct Target {
     /// `raft`, `sqlite`, `postgres` or `mysql`.
     pub kind: String,
-    pub data_source: String,
+    #[serde(with = "crate::config::stored_secret")]
+    pub data_source: Secret,
     pub extra_args: BTreeMap<String, String>,
 }
 
@@ -136,7 +137,7 @@ impl MoveState {
 impl Target {
     pub fn of(kind: StorageType, kine: Option<&Kine>) -> Target {
         let Kine { data_source, extra_args, .. } = kine.cloned().unwrap_or_default();
-        Target { kind: kind.to_string(), data_source: data_source.reveal().to_owned(), extra_args }
+        Target { kind: kind.to_string(), data_source, extra_args }
     }
 
     /// Returns `storage` changed to this target. This machine's own settings, such as its peer address, are kept.
@@ -146,7 +147,7 @@ impl Target {
             self.kind.parse().ok().filter(|kind| *kind != StorageType::Raft).unwrap_or(StorageType::Etcd);
         storage.etcd.external_cluster = None;
         storage.kine = (!self.data_source.is_empty()).then(|| Kine {
-            data_source: self.data_source.clone().into(),
+            data_source: self.data_source.clone(),
             extra_args: self.extra_args.clone(),
             raw_args: Vec::new(),
         });
@@ -161,7 +162,7 @@ impl Target {
     pub fn to_document(&self) -> Value {
         let mut document = json!({"type": self.kind});
         if !self.data_source.is_empty() {
-            document["kine"] = json!({"dataSource": self.data_source});
+            document["kine"] = json!({"dataSource": self.data_source.reveal()});
         }
         if !self.extra_args.is_empty() {
             document["kine"]["extraArgs"] = json!(self.extra_args);
@@ -178,7 +179,7 @@ impl Target {
     pub fn settings(&self) -> String {
         let mut settings = format!("spec.storage.type: {}", self.kind);
         if !self.data_source.is_empty() {
-            settings += &format!(", spec.storage.kine.dataSource: {}", hidden_in(&self.data_source));
+            settings += &format!(", spec.storage.kine.dataSource: {}", hidden_in(self.data_source.reveal()));
         }
         for (name, value) in &self.extra_args {
             settings += &format!(", spec.storage.kine.extraArgs.{name}: {}", hidden_in(value));

@@ -94,7 +94,7 @@ pub mod tests {
     }
 
     fn database(name: &str) -> Target {
-        Target { kind: "postgres".to_owned(), data_source: name.to_owned(), ..Target::default() }
+        Target { kind: "postgres".to_owned(), data_source: name.to_owned().into(), ..Target::default() }
     }
 
     fn switch() -> Switch {

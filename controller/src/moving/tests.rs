@@ -196,19 +196,19 @@ fn sqlite() -> Target {
 }
 
 fn new_database() -> Target {
-    let data_source = Database::shared(Engine::Postgres).endpoint();
+    let data_source = Database::shared(Engine::Postgres).endpoint().into();
     Target { kind: "postgres".to_owned(), data_source, ..Target::default() }
 }
 
 /// The same database under another host name.
 fn renamed(database: &Target) -> Target {
-    let data_source = database.data_source.replace("127.0.0.1", "localhost");
+    let data_source = database.data_source.reveal().replace("127.0.0.1", "localhost").into();
     assert_ne!(data_source, database.data_source);
     Target { data_source, ..database.clone() }
 }
 
 fn options(database: &Target) -> kine_rs::backend::SqlOptions {
-    move_record::database(&crate::datastore::tests::postgres(&database.data_source)).unwrap()
+    move_record::database(&crate::datastore::tests::postgres(database.data_source.reveal())).unwrap()
 }
 
 async fn contents(database: &Target) -> SqlContents {
@@ -273,8 +273,10 @@ async fn prune_keeps_old_data_that_a_new_empty_cluster_does_not_continue() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prune_keeps_a_retired_file_that_is_in_use_again() {
-    let file =
-        |path: &std::path::Path| Target { data_source: format!("sqlite://{}", path.display()), ..sqlite() };
+    let file = |path: &std::path::Path| Target {
+        data_source: format!("sqlite://{}", path.display()).into(),
+        ..sqlite()
+    };
     for way in ["configured", "linked", "in a linked directory", "opened by another process"] {
         let machine = Machine::with_keys();
         let directory = machine.paths.database_dir();

@@ -38,6 +38,7 @@ pub use self::channel::Channels;
 use self::facts::{Change, Facts, Machine, PlanChange, Step};
 use self::origin::Origin;
 pub use self::relay::Relay;
+use crate::config::release::Release;
 use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, all, api, named};
 use crate::kubernetes::resources::plan::{self as resource, NAME, State, Status, TargetState};
 use crate::kubernetes::resources::update_config::UpdateConfig;
@@ -372,6 +373,13 @@ impl Pilot {
         else {
             return Ok(());
         };
+        // An earlier release may run the machine or lead the cluster, now or after this Plan.
+        let target = new.command.k0supdate.iter().flat_map(|file| Release::parse(&file.version)).map(Some);
+        let is_understood = self.cx.fleet().is_ok_and(|fleet| {
+            let mut releases = fleet.0.values().map(|member| member.release()).chain(target);
+            releases.all(|release| release.is_some_and(Release::reads_url_from_plan))
+        });
+        let new = if is_understood { new.without_credentials() } else { Signal::clone(new) };
         new.write(&role.objects(client), &machine, is_open).await?;
         if matches!(change, Change::Close) {
             self.annotate(&plan::hold(*role, name), None).await?;

@@ -15,6 +15,7 @@ use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::download::Source;
 use crate::kubernetes::resources::AUTOPILOT;
 pub use crate::kubernetes::resources::now;
 
@@ -146,9 +147,22 @@ impl Signal {
         format!("plan {} {} {} ", self.plan_id, self.attempt, self.command.id)
     }
 
-    /// True if both ask for the same file in the same command of the same Plan.
+    /// True if both ask for the same file in the same command of the same Plan. Either may lack the credentials in the URL.
     pub(crate) fn asks_the_same_as(&self, other: &Signal) -> bool {
-        (&self.plan_id, &self.attempt, &self.command) == (&other.plan_id, &other.attempt, &other.command)
+        let [own, other] = [self, other].map(Signal::without_credentials);
+        (own.plan_id, own.attempt, own.command) == (other.plan_id, other.attempt, other.command)
+    }
+
+    /// Removes the login and the query from the URL, because more accounts can read a Node than the Plan. The machine takes the
+    /// whole URL from the Plan, which releases before `+k0s.102` cannot do.
+    pub(crate) fn without_credentials(&self) -> Signal {
+        let mut signal = self.clone();
+        for file in signal.command.k0supdate.iter_mut().chain(&mut signal.command.airgapupdate) {
+            if let Ok(source @ Source::Url(_)) = Source::parse(&file.url) {
+                file.url = source.to_string();
+            }
+        }
+        signal
     }
 
     pub fn healthy_within(&self) -> Duration {

@@ -102,6 +102,8 @@ impl Move {
         }
         let kine = match (&self.data_source, &self.config) {
             (Some(url), _) => {
+                // The message of a data source that cannot be parsed has no password.
+                kine_rs::config::parse_endpoint(url.reveal()).context("--data-source is not valid")?;
                 ensure!(
                     hidden_in(url.reveal()) == url.reveal(),
                     "--data-source has a password, which other users could see: use its parameter password_file, or --config"

@@ -14,11 +14,12 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::time::timeout;
+use worker::host::causes::without_objects;
 use worker::host::executables::SearchPath;
 use worker::host::paths::Paths;
 use worker::supervise::component_environment;
 
-use crate::config::{HIDDEN, hidden_in};
+use crate::config::{HIDDEN, Secret, hidden_in, spellings};
 use crate::os::blocking::blocking;
 
 /// Time limit for a Helm command that does not wait for pods.
@@ -39,7 +40,7 @@ pub struct Home {
     /// Relative chart paths are resolved against this directory.
     data_dir: PathBuf,
     environment: Vec<(String, String)>,
-    secrets: Vec<String>,
+    secrets: Vec<Secret>,
 }
 
 impl Program {
@@ -95,7 +96,7 @@ impl Home {
 
     /// Makes `run` redact this secret in its error messages.
     pub fn hide(&mut self, secret: &str) {
-        self.secrets.extend((secret.len() >= HIDDEN_BYTES_MIN).then(|| secret.to_owned()));
+        self.secrets.extend((secret.len() >= HIDDEN_BYTES_MIN).then(|| secret.to_owned().into()));
     }
 
     pub async fn update_repository(&self) -> Result<(), String> {
@@ -130,8 +131,9 @@ impl Home {
         let errors = String::from_utf8_lossy(&output.stderr);
         let error = errors.find("Error: ").map_or(&*errors, |start| &errors[start + "Error: ".len()..]);
         let mut reason = error.lines().chain(causes).map(str::trim).collect::<Vec<_>>().join(" ");
-        for secret in &self.secrets {
-            reason = reason.replace(secret, HIDDEN);
+        reason = without_objects(&reason);
+        for spelling in self.secrets.iter().flat_map(|secret| spellings(secret.reveal())) {
+            reason = reason.replace(&*spelling, HIDDEN);
         }
         reason = reason.replace(" (try 'helm repo update')", "");
         reason = reason.split(' ').map(hidden_in).collect::<Vec<_>>().join(" ");

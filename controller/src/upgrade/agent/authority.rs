@@ -31,7 +31,7 @@ pub enum Refusal {
     Held,
 }
 
-/// Returns the signal with the trial's time limit taken from the Plan. The outer error means that the API has not answered.
+/// Returns the signal with the whole URL and the trial's time limit taken from the Plan. The outer error means that the API has not answered.
 pub async fn confirm(
     client: &Client,
     role: Role,
@@ -77,7 +77,7 @@ pub(crate) fn check(
     if signal.phase() == Some(Phase::ApplyingUpdate) && is_set(&plan::hold(role, name)) {
         return Err(Refusal::Held);
     }
-    Ok(Signal { seconds: planned.seconds, ..signal.clone() })
+    Ok(Signal { seconds: planned.seconds, command: planned.command, ..signal.clone() })
 }
 
 #[cfg(test)]

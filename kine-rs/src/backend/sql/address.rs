@@ -105,6 +105,20 @@ impl Address {
         Ok(Address::new("MySQL", mysql::parse(rest, tls)?, (format!("mysql://{rest}"), tls.clone())))
     }
 
+    /// Returns the endpoint with `mask` in place of its passwords, or `None` if it is not the endpoint of a database server.
+    /// If the endpoint cannot be parsed, any part of it may be a password, so only its scheme is kept.
+    #[doc(hidden)]
+    pub fn masked(endpoint: &str, mask: &str) -> Option<String> {
+        let (scheme, rest) = endpoint.split_once("://")?;
+        let masked = match scheme {
+            _ if rest.is_empty() => return None,
+            "postgres" | "postgresql" => postgres::masked(rest, mask),
+            "mysql" => mysql::masked(rest, mask),
+            _ => return None,
+        };
+        Some(format!("{scheme}://{}", masked.as_deref().unwrap_or(mask)))
+    }
+
     fn new(product: &str, settings: Settings, source: (String, Tls)) -> Self {
         let hosts: Vec<String> = settings.hosts.iter().map(ToString::to_string).collect();
         let place = format!("{product} database {} at {}", settings.database, hosts.join(","));

@@ -60,6 +60,16 @@ pub(super) fn parse(rest: &str, tls: &Tls) -> Result<Settings, AddressError> {
     Ok(settings)
 }
 
+/// The endpoint with `mask` in place of its password. `None` if it cannot be parsed.
+pub(super) fn masked(rest: &str, mask: &str) -> Option<String> {
+    parse(rest, &Tls::default()).ok()?;
+    let login = Parts::split(rest)?.login;
+    Some(match login.split_once(':').filter(|(_, password)| !password.is_empty()) {
+        Some((user, _)) => format!("{user}:{mask}{}", &rest[login.len()..]),
+        None => rest.to_owned(),
+    })
+}
+
 struct Parts<'a> {
     login: &'a str,
     host: Host,

@@ -12,6 +12,7 @@ use super::settings::{
 use percent_encoding::percent_decode_str;
 use sqlx::postgres::PgConnectOptions;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use url::ParseError;
@@ -69,7 +70,7 @@ type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub(super) fn parse(rest: &str, tls: &Tls, environment: Environment<'_>) -> Result<Settings, AddressError> {
     let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
     let home = variable("HOME").map(PathBuf::from).or_else(std::env::home_dir).unwrap_or_default();
-    let Url { mut parameters, password, hidden } =
+    let Url { mut parameters, password, hidden, .. } =
         Url::parse(if rest.is_empty() { ENDPOINT_DEFAULT } else { rest })?;
     let skips_check = parameters.add_flags(tls);
     let service_file = parameters.take("servicefile").or_else(|| variable("PGSERVICEFILE"));
@@ -102,12 +103,26 @@ pub(super) fn parse(rest: &str, tls: &Tls, environment: Environment<'_>) -> Resu
     Ok(settings)
 }
 
+/// The endpoint with `mask` in place of its passwords. `None` if it cannot be parsed.
+pub(super) fn masked(rest: &str, mask: &str) -> Option<String> {
+    let Url { in_login, in_query, .. } = Url::parse(rest).ok()?;
+    let mut masked = rest.to_owned();
+    for password in [in_query, in_login].into_iter().flatten() {
+        masked.replace_range(password, mask);
+    }
+    Some(masked)
+}
+
 struct Url {
     parameters: Parameters,
     /// The password before the `@` of the host. It need not be UTF-8.
     password: Vec<u8>,
     /// Names of the parameters that follow a password parameter. They may be the rest of a password with an unencoded `&`.
     hidden: Vec<String>,
+    /// The position of the password before the host.
+    in_login: Option<Range<usize>>,
+    /// The position of the value of the first password parameter and of the parameters after it.
+    in_query: Option<Range<usize>>,
 }
 
 impl Url {
@@ -117,7 +132,9 @@ impl Url {
         if text.contains('#') || path.contains('@') {
             return Err(AddressError::Unencoded);
         }
-        let (mut parameters, mut hidden, mut follows_password) = (Parameters::default(), Vec::new(), false);
+        let mut parameters = Parameters::default();
+        let mut hidden = Vec::new();
+        let mut in_query = None;
         let pairs = query.split('&').filter(|pair| !pair.is_empty());
         let is_encoded = |pair: &str| {
             pair.split_once('=').is_some_and(|(name, _)| !pair.contains('@') || MAY_HAVE_AT.contains(&name))
@@ -125,12 +142,16 @@ impl Url {
         if !pairs.clone().all(is_encoded) {
             return Err(AddressError::Unencoded);
         }
-        for (name, value) in pairs.flat_map(|pair| url::form_urlencoded::parse(pair.as_bytes())) {
+        for pair in pairs {
+            let (name, value) = url::form_urlencoded::parse(pair.as_bytes()).next().unwrap_or_default();
             if name.is_empty() {
                 return Err(AddressError::Unencoded);
             }
-            hidden.extend(follows_password.then(|| name.to_string()));
-            follows_password |= matches!(&*name, "password" | "sslpassword");
+            hidden.extend(in_query.is_some().then(|| name.to_string()));
+            if matches!(&*name, "password" | "sslpassword") {
+                let start = pair.as_ptr().addr() - text.as_ptr().addr() + pair.find('=').unwrap_or_default();
+                in_query.get_or_insert(start + 1..text.len());
+            }
             if parameters.0.get(canonical(&name)).is_some_and(|first| *first != value) {
                 return Err(invalid(&name, "it is given twice, with different values"));
             }
@@ -138,6 +159,7 @@ impl Url {
         }
         let (login, hosts) = server.rsplit_once('@').unwrap_or(("", server));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let in_login = (!password.is_empty()).then(|| user.len() + 1..login.len());
         let (names, ports) = split_hosts(hosts)?;
         // Like kine, convert a database name in the path to lower case.
         let database = decode(path.trim_start_matches('/')).to_lowercase();
@@ -155,7 +177,7 @@ impl Url {
             Some(_) => Vec::new(),
             None => percent_decode_str(password).collect(),
         };
-        Ok(Url { parameters, password, hidden })
+        Ok(Url { parameters, password, hidden, in_login, in_query })
     }
 }
 
