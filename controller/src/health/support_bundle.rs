@@ -3,8 +3,10 @@
 //! Invariant: only the sources that are listed here are read, and all text goes through `redact`. If a source fails, its file
 //! contains the error, so the archive can be written even while k0s or the API is down.
 
+mod known;
 mod redact;
 mod secrets;
+mod variables;
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -90,7 +92,7 @@ pub async fn write(options: &Options, output: &mut dyn Write) -> io::Result<()> 
         Ok(answer) => serde_json::from_slice(&answer)?,
         Err(error) => with_causes(&error).into(),
     };
-    let redactor = Redactor::new(secrets::known(options, status["Pid"].as_u64()).await)?;
+    let redactor = Redactor::new(secrets::known(options, status["Pid"].as_u64()).await);
     let mut bundle = Bundle {
         options,
         archive: tar::Builder::new(GzEncoder::new(output, Compression::default())),

@@ -38,7 +38,8 @@ fn without(machine: &Cluster, mut secrets: Vec<String>) -> String {
 }
 
 pub fn no_secret_of_a_cluster_is_in_it(controller: &Cluster, worker: &Cluster, token: &str) {
-    controller.kubectl(&["create", "secret", "generic", "planted", "--from-literal=any=hush-of-a-secret"]);
+    let values = ["--from-literal=any=hush-of-a-secret", "--from-literal=two=hush-of-a-line\nand another"];
+    controller.kubectl(&[&["create", "secret", "generic", "planted"][..], &values].concat());
     controller.kubectl(&[
         "create",
         "deployment",
@@ -55,6 +56,7 @@ pub fn no_secret_of_a_cluster_is_in_it(controller: &Cluster, worker: &Cluster, t
         String::from_utf8(STANDARD.decode(of_token.trim()).unwrap()).unwrap(),
         controller.kubectl(&["create", "token", "default"]).trim().to_owned(),
         "hush-of-a-secret".to_owned(),
+        "hush-of-a-line".to_owned(),
         STANDARD.encode("hush-of-a-secret"),
     ];
     for key in ["ca.key", "sa.key", "admin.key", "etcd/ca.key"] {
@@ -78,10 +80,17 @@ pub fn no_secret_of_a_cluster_is_in_it(controller: &Cluster, worker: &Cluster, t
 
     let drop_in = "version = 3\n[plugins.\"io.containerd.cri.v1.images\".registry.configs.a.auth]\npassword = \"hush-of-a-drop-in\"";
     worker.host().run(&format!("echo '{drop_in}' >/etc/k0s/containerd.d/login.toml"));
-    let text = without(
-        worker,
-        [token.trim().to_owned(), "hush-of-a-drop-in".to_owned()].into_iter().chain(of_registry).collect(),
+    let container = json!({"name": "a", "image": "k0s.test/tools:1", "command": ["sleep", "600"], "envFrom": [{"secretRef": {"name": "planted"}}]});
+    let spec = json!({"nodeName": worker.host().run("hostname").trim(), "containers": [container]});
+    crate::charts::apply(
+        controller,
+        &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "planted"}, "spec": spec}),
     );
+    controller.kubectl(&["wait", "pod/planted", "--for=condition=Ready", "--timeout=240s"]);
+    let planted =
+        [token.trim(), "hush-of-a-drop-in", "hush-of-a-secret", "hush-of-a-line"].map(str::to_owned);
+    let text = without(worker, planted.into_iter().chain(of_registry).collect());
+    controller.kubectl(&["delete", "pod/planted", "--force"]);
     worker.host().run("rm /etc/k0s/containerd.d/login.toml");
     for expected in
         ["\nRole: worker", "config/login.toml", "logs/pods/kube-system_kube-router", "-j KUBE-SERVICES"]

@@ -1,13 +1,11 @@
 //! Removes secrets from a text: known secret values, and anything whose form or name suggests a secret. Pure.
 
-use std::collections::BTreeSet;
-use std::io;
 use std::sync::LazyLock;
 
-use aho_corasick::{AhoCorasick, MatchKind};
 use regex::bytes::Regex;
 use serde_json::Value;
 
+use super::known::{Finder, Known};
 use crate::config::HIDDEN;
 
 /// Matches the end of the name of a flag, field or variable that holds a secret.
@@ -31,20 +29,16 @@ static FORMS: LazyLock<[Regex; 7]> = LazyLock::new(|| {
     .map(|form| Regex::new(&format!("(?-u){form}")).expect("it is valid"))
 });
 
-pub struct Redactor(AhoCorasick);
+pub struct Redactor(Finder);
 
 impl Redactor {
-    pub fn new(known: BTreeSet<String>) -> io::Result<Redactor> {
-        AhoCorasick::builder()
-            .match_kind(MatchKind::Standard)
-            .build(known)
-            .map(Redactor)
-            .map_err(io::Error::other)
+    pub fn new(known: Known) -> Redactor {
+        Redactor(known.into_finder())
     }
 
     pub fn in_text(&self, text: &str) -> String {
-        let mut spans: Vec<_> =
-            self.0.find_overlapping_iter(text).map(|found| found.range()).chain(by_form(text)).collect();
+        let mut spans = self.0.find(text.as_bytes());
+        spans.extend(by_form(text));
         spans.sort_by_key(|span| span.start);
         let mut kept = Vec::new();
         let mut end = None;
@@ -107,7 +101,10 @@ mod tests {
 
     #[test]
     fn secrets_go_by_value_form_or_name_and_the_rest_stays() {
-        let redactor = Redactor::new(["known hush".to_owned(), "hush, too".to_owned()].into()).unwrap();
+        let mut known = Known::new();
+        known.insert(b"known hush");
+        known.insert(b"hush, too");
+        let redactor = Redactor::new(known);
         for text in [
             "a known hush, too",
             "-----BEGIN EC PRIVATE KEY-----\nhush\n-----END EC PRIVATE KEY-----",

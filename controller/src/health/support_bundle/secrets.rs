@@ -1,6 +1,5 @@
 //! Collects the secrets that this machine knows, so that they are also found where a log quotes one without its name.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,33 +8,66 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
-use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use tokio::time::timeout;
 use tower::BoxError;
 use worker::host::causes::with_causes;
+use worker::host::paths::Paths;
 
-use super::{FILE_BYTES_MAX, Options, containerd_files, entries, redact, tail};
-use crate::config::{HIDDEN, K0sConfig};
+use super::known::{BYTES_MIN, Known};
+use super::{FILE_BYTES_MAX, Options, containerd_files, entries, redact, tail, variables};
+use crate::config::{HIDDEN, K0sConfig, spellings};
 use crate::kubernetes::api_client;
-use crate::kubernetes::reconcile::api;
 
-/// Shorter values are not hidden, because they also occur as ordinary words.
-const BYTES_MIN: usize = 6;
-/// In longer values, only the parts that look like secrets are hidden.
-const BYTES_MAX: usize = 4096;
-const LISTED_WITHIN: Duration = Duration::from_secs(30);
+/// A Secret may have 1 MiB, so a page is small.
+const PAGE: u32 = 40;
+const PAGE_WITHIN: Duration = Duration::from_secs(30);
 /// Keys of Secrets whose values are public.
 const PUBLIC: [&str; 7] =
     ["namespace", "ca.crt", "tls.crt", "token-id", "description", "expiration", "auth-extra-groups"];
-
-#[derive(Default)]
-struct Known(BTreeSet<String>);
+const ONLY_BY_FORM: &str = "some values of Secrets are hidden only where their form or name shows them";
 
 /// Returns the known secrets. `pid` is the process id of the running k0s.
-pub async fn known(options: &Options, pid: Option<u64>) -> BTreeSet<String> {
+pub async fn known(options: &Options, pid: Option<u64>) -> Known {
     let paths = &options.paths;
-    let mut known = Known::default();
+    let mut known = of_machine(paths, pid);
+    let mut has_all_secrets = false;
+    if let Some(Ok(config)) = &options.config {
+        known.add_hidden(&config.to_document(), &shown(config));
+        for file in config.spec.registries.iter().map(|registry| Path::new(&registry.login_file)) {
+            known.add(&if file.is_file() { tail(file, FILE_BYTES_MAX) } else { String::new() });
+        }
+        match add_all_secrets(&mut known, paths, config).await {
+            Ok(()) => has_all_secrets = true,
+            Err(error) => {
+                tracing::warn!("{ONLY_BY_FORM}, since they cannot be read: {}", with_causes(&*error))
+            }
+        }
+    }
+    if !has_all_secrets && variables::secrets_of_pods(paths, |secret| known.add_secret(secret)).await.is_err()
+    {
+        variables::of_containers(paths).iter().for_each(|value| known.add(value));
+    }
+    if known.has_overflowed {
+        tracing::warn!("{ONLY_BY_FORM}, since the cluster has too many");
+    }
+    known
+}
+
+async fn add_all_secrets(known: &mut Known, paths: &Paths, config: &K0sConfig) -> Result<(), BoxError> {
+    let secrets = kube::Api::<Secret>::all(api_client::admin(paths, &config.spec.api)?);
+    let mut next = ListParams::default().fields("type!=helm.sh/release.v1").limit(PAGE);
+    loop {
+        let page = timeout(PAGE_WITHIN, secrets.list(&next)).await??;
+        page.items.into_iter().for_each(|secret| known.add_secret(secret));
+        let Some(token) = page.metadata.continue_.filter(|token| !token.is_empty()) else { return Ok(()) };
+        next = next.continue_token(&token);
+    }
+}
+
+/// The secrets in this machine's files.
+fn of_machine(paths: &Paths, pid: Option<u64>) -> Known {
+    let mut known = Known::new();
     let mut files = containerd_files(paths);
     files.extend(
         pid.into_iter()
@@ -64,32 +96,7 @@ pub async fn known(options: &Options, pid: Option<u64>) -> BTreeSet<String> {
     {
         known.add(&fs::read_to_string(file).unwrap_or_default());
     }
-    let Some(Ok(config)) = &options.config else { return known.0 };
-    known.add_hidden(&config.to_document(), &shown(config));
-    for registry in config.spec.registries.iter().filter(|registry| Path::new(&registry.login_file).is_file())
-    {
-        known.add(&tail(registry.login_file.as_ref(), FILE_BYTES_MAX));
-    }
-    let listed = async {
-        let secrets = kube::Api::<Secret>::all(api_client::admin(paths, &config.spec.api)?);
-        let values =
-            api::list(&secrets, ListParams::default().fields("type!=helm.sh/release.v1"), |secret| {
-                let mut known = Known::default();
-                let values =
-                    secret.data.into_iter().flatten().filter(|(key, _)| !PUBLIC.contains(&key.as_str()));
-                values.flat_map(|(_, value)| String::from_utf8(value.0)).for_each(|value| known.add(&value));
-                known.0
-            });
-        Ok::<_, BoxError>(timeout(LISTED_WITHIN, values).await??)
-    };
-    match listed.await {
-        Ok(values) => known.0.extend(values.into_iter().flatten()),
-        Err(error) => tracing::warn!(
-            "the values of Secrets are hidden only where their form or name shows them, since they cannot be read: {}",
-            with_causes(&*error)
-        ),
-    }
-    known.0
+    known
 }
 
 /// Returns the configuration with its secrets hidden, as well as the free-form fields that may contain secrets.
@@ -123,9 +130,33 @@ impl Known {
         }
     }
 
+    fn add_secret(&mut self, secret: Secret) {
+        for (_, value) in secret.data.into_iter().flatten().filter(|(key, _)| !PUBLIC.contains(&key.as_str()))
+        {
+            // This is the spelling in the Secret itself.
+            self.insert(STANDARD.encode(&value.0).as_bytes());
+            self.add(str::from_utf8(&value.0).unwrap_or_default());
+        }
+    }
+
+    /// Adds a value and each of its lines, because a log may have only one line of it.
     fn add(&mut self, secret: &str) {
-        self.add_spellings(secret.trim());
+        let secret = secret.trim();
+        if secret.starts_with("-----BEGIN") {
+            // `redact` finds a whole key by its form, so its other spellings are not needed.
+            return self.add_lines_of_pem(secret);
+        }
+        self.add_spellings(secret);
+        if secret.contains('\n') {
+            secret.lines().for_each(|line| self.add_spellings(line.trim()));
+        }
         self.add_parts(secret);
+    }
+
+    fn add_lines_of_pem(&mut self, text: &str) {
+        text.lines()
+            .filter(|line| !line.starts_with("-----"))
+            .for_each(|line| self.insert(line.trim().as_bytes()));
     }
 
     fn add_parts(&mut self, text: &str) {
@@ -140,24 +171,14 @@ impl Known {
         }
     }
 
-    /// Adds a secret in its plain, escaped, base64 and percent-decoded forms. For `USER:PASSWORD`, also adds the password alone.
+    /// Adds a secret in all its spellings. For `USER:PASSWORD`, also adds the password alone.
     fn add_spellings(&mut self, secret: &str) {
         let password = secret
             .split_once(':')
             .map(|(_, password)| password)
             .filter(|rest| !rest.starts_with([' ', '/', '\n']));
-        for secret in [secret]
-            .into_iter()
-            .chain(password)
-            .filter(|secret| (BYTES_MIN..=BYTES_MAX).contains(&secret.len()))
-        {
-            let escaped = Value::from(secret).to_string();
-            self.0.extend([
-                secret.to_owned(),
-                escaped[1..escaped.len() - 1].to_owned(),
-                STANDARD.encode(secret),
-                percent_decode_str(secret).decode_utf8_lossy().into_owned(),
-            ]);
+        for secret in [secret].into_iter().chain(password).filter(|secret| secret.len() >= BYTES_MIN) {
+            spellings(secret).iter().for_each(|spelling| self.insert(spelling.as_bytes()));
         }
     }
 }

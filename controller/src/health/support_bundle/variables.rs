@@ -1,0 +1,80 @@
+//! Finds the secrets that this node's pods get as environment variables. Unlike the Secrets in volumes, they are in no file of
+//! the kubelet.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use k8s_openapi::api::authentication::v1::SelfSubjectReview;
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use kube::api::{ListParams, PostParams};
+use kube::{Api, ResourceExt};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use tower::BoxError;
+use worker::host::api_client;
+use worker::host::paths::Paths;
+
+use super::{FILE_BYTES_MAX, OWN_PODS, entries, tail};
+use crate::kubernetes::reconcile::api;
+
+const READ_WITHIN: Duration = Duration::from_secs(60);
+/// The variables that the runtime sets in every container.
+const OF_RUNTIME: [&str; 4] = ["HOME", "HOSTNAME", "PATH", "TERM"];
+
+/// Reads the Secrets that the variables of this node's pods name. It uses the kubelet's certificate, which may read just those.
+pub async fn secrets_of_pods(paths: &Paths, mut add: impl FnMut(Secret)) -> Result<(), BoxError> {
+    let read = async {
+        let client = api_client::of_file(&paths.kubelet_kubeconfig_in_use()).await?;
+        let review =
+            Api::all(client.clone()).create(&PostParams::default(), &SelfSubjectReview::default()).await?;
+        let user = review.status.and_then(|status| status.user_info?.username).unwrap_or_default();
+        let own = ListParams::default()
+            .fields(&format!("spec.nodeName={}", user.trim_start_matches("system:node:")));
+        let named = api::list(&Api::all(client.clone()), own, named_secrets).await?;
+        for (namespace, name) in BTreeSet::from_iter(named.into_iter().flatten()) {
+            Api::namespaced(client.clone(), &namespace).get_opt(&name).await?.into_iter().for_each(&mut add);
+        }
+        Ok(())
+    };
+    timeout(READ_WITHIN, read).await?
+}
+
+/// The namespace and the name of each Secret.
+fn named_secrets(pod: Pod) -> Vec<(String, String)> {
+    let spec = json!(pod.spec);
+    let containers =
+        ["containers", "initContainers", "ephemeralContainers"].iter().flat_map(|kind| items(&spec[kind]));
+    let references = containers.flat_map(|container| {
+        let whole = items(&container["envFrom"]).map(|source| &source["secretRef"]);
+        whole.chain(items(&container["env"]).map(|variable| &variable["valueFrom"]["secretKeyRef"]))
+    });
+    references.filter_map(|secret| Some((pod.namespace()?, secret["name"].as_str()?.to_owned()))).collect()
+}
+
+/// The values of the variables of the users' running containers, for the case that the API cannot tell which of them are secret.
+/// The addresses of Services are left out.
+pub fn of_containers(paths: &Paths) -> Vec<String> {
+    let mut values = Vec::new();
+    for task in entries(&paths.run_dir.join("containerd/io.containerd.runtime.v2.task/k8s.io")) {
+        let spec: Value =
+            serde_json::from_str(&tail(&task.join("config.json"), FILE_BYTES_MAX)).unwrap_or_default();
+        let [namespace, pod] = ["namespace", "name"].map(|field| {
+            spec["annotations"][format!("io.kubernetes.cri.sandbox-{field}")].as_str().unwrap_or_default()
+        });
+        if namespace == "kube-system" && OWN_PODS.iter().any(|own| pod.starts_with(own)) {
+            continue;
+        }
+        for (name, value) in
+            items(&spec["process"]["env"]).filter_map(|variable| variable.as_str()?.split_once('='))
+        {
+            if !OF_RUNTIME.contains(&name) && !name.ends_with("_SERVICE_HOST") && !name.contains("_PORT") {
+                values.push(value.to_owned());
+            }
+        }
+    }
+    values
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
