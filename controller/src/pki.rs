@@ -14,6 +14,7 @@ pub(crate) mod journal;
 pub mod leaves;
 pub(crate) mod member;
 pub mod names;
+pub(crate) mod renewal;
 pub(crate) mod seal;
 pub(crate) mod succession;
 

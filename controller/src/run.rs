@@ -17,6 +17,7 @@ mod announce;
 mod api_restart;
 mod channels;
 pub mod check;
+mod clock;
 mod components;
 mod error;
 mod facts;
@@ -63,14 +64,15 @@ pub(crate) async fn controller(options: &ControllerOptions) -> Result<(), NodeEr
     finish(ended, lock, &options.paths)
 }
 
-/// Releases the directories, and starts k0s again if the run has ended for a restart or because the address has changed.
+/// Releases the directories, and starts k0s again if the run has ended for a restart, or because the address or the clock has
+/// changed.
 fn finish(ended: Result<(), NodeError>, lock: RuntimeLock, paths: &Paths) -> Result<(), NodeError> {
     let installed = guard::announced(paths);
     // Remove the file that announces a k0s that can restart. An earlier release that runs next may not be able to.
     std::fs::remove_file(paths.installed_as()).ok();
     lock.retire()?;
     match (ended, installed) {
-        (Err(NodeError::Run(RunError::AddressChanged)), _) => {
+        (Err(NodeError::Run(RunError::AddressChanged) | NodeError::ClockSetBack), _) => {
             Err(RunError::StartAgain(address::start_again()).into())
         }
         (Err(NodeError::Run(RunError::Restart)), Some(installed)) => {
@@ -129,7 +131,10 @@ async fn serve(mut node: impl Serves, signals: &mut Signals) -> Result<(), NodeE
         },
         ended = node.run() => ended.map(|never| match never {}),
     };
-    if !matches!(ended, Err(NodeError::Run(RunError::AddressChanged | RunError::Restart))) {
+    if !matches!(
+        ended,
+        Err(NodeError::Run(RunError::AddressChanged | RunError::Restart) | NodeError::ClockSetBack)
+    ) {
         notify(NotifyState::Stopping).await;
     }
     let stopped = tokio::select! {

@@ -1,9 +1,11 @@
 //! `k0s certificate`. The rotation commands only write the rotation's record and watch it. The controllers do the work.
 
 mod list;
+mod offline;
 mod report;
 mod rotate;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -55,6 +57,18 @@ enum Command {
         #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
         ignore: Vec<Kind>,
     },
+    /// Issue this controller's CAs again with the same keys, if they have expired or expire within 180 days
+    RenewCa {
+        /// Configuration file with the lifetimes of the CAs [default: the one that k0s runs with]
+        #[arg(short, long, value_name = "FILE")]
+        config: Option<PathBuf>,
+    },
+    /// Let this worker trust a CA that its cluster has replaced, as after the restore of an older backup
+    AcceptCa {
+        /// File with a join token that has this CA
+        #[arg(long, value_name = "FILE")]
+        token_file: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -90,6 +104,8 @@ impl Certificate {
                 let report = Report::of(controller, &controller.store.read().await?.0).await?;
                 output.print(&report, report.to_string())
             }),
+            Command::RenewCa { config } => offline::renew(&located, config),
+            Command::AcceptCa { token_file } => offline::accept(&located, token_file),
             Command::Cancel => Controller::with(&located, async |controller| controller.cancel().await),
             Command::DropOld { ignore } => {
                 Controller::with(&located, async |controller| controller.drop_old(&ignore).await)

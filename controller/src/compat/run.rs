@@ -91,6 +91,7 @@ pub async fn until_signal(options: &Options) -> Result<(), RunError> {
 fn released(error: NodeError) -> RunError {
     let takeover = match error {
         NodeError::Run(error) => return error,
+        NodeError::ClockSetBack => return RunError::Restart,
         NodeError::Skew(reason) => TakeoverError::Skew(reason),
         NodeError::SecretsElsewhere { .. } => TakeoverError::Move(error.to_string()),
     };

@@ -72,6 +72,9 @@ pub struct RotationRecord {
     pub pod: Option<Replaced>,
     /// The time at which the phase `Renew` began. Pods that were created earlier have started with the old keys.
     pub issued_at: i64,
+    /// True while the leader replaces the system pods because the CA was renewed or replaced without a rotation. `issued_at` is 0
+    /// until new pods get that CA.
+    pub has_outdated_pods: bool,
     /// True until a scheduled backup contains the current keys.
     pub lacks_archive: bool,
     /// A description of the current work, which is shown to the operator.
@@ -117,6 +120,7 @@ impl RotationRecord {
             phase: if successors.is_empty() { Phase::Issue } else { Phase::Trust },
             dropped: self.dropped.clone(),
             cancelled: self.cancelled.clone(),
+            has_outdated_pods: self.has_outdated_pods,
             sealed: hex::encode(seal(dir)?.close(successors)?),
             ..RotationRecord::default()
         };

@@ -2,7 +2,7 @@
 //! CA of the datastore's members.
 //!
 //! Invariant: only the first controller creates them. A controller that joins imports them and never creates one by
-//! itself, not even after an import that was interrupted. They are never replaced or renewed here.
+//! itself, not even after an import that was interrupted. They are never replaced here.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,10 +14,6 @@ use super::certificate::{self, Authority, CertifiedKey};
 use super::{CERTIFICATE_MODE, DIRECTORY_MODE, PairFiles, PairOwners, PkiError, Request, SECRET_MODE, read};
 use crate::config::release;
 use crate::os::accounts::{Account, Accounts};
-
-/// A warning is logged this long before a CA expires. A CA is not renewed automatically, because everything that trusts it
-/// would have to change.
-const END_ANNOUNCED: Duration = Duration::from_secs(180 * 24 * 3600);
 
 /// Marks a PKI directory whose authorities came from another controller.
 pub const IMPORTED: &str = ".imported";
@@ -90,6 +86,7 @@ impl Authorities {
             Authorities::Create => create_keys(dir, request, now)?,
             Authorities::Import(bundle) => bundle.write(dir)?,
         }
+        super::renewal::backdate(dir, now)?;
         let signers = Signers {
             cluster: CLUSTER_CA.complete(dir, request, now)?,
             front_proxy: FRONT_PROXY_CA.complete(dir, request, now)?,
@@ -165,13 +162,6 @@ impl AuthorityFile {
                     .map_err(unusable(&files.key))?
             }
         };
-        if authority.not_after() < now + END_ANNOUNCED {
-            let path = files.certificate.display();
-            let end = authority.not_after();
-            tracing::warn!(
-                "the CA {path} expires on {end}; replace it before then with `k0s certificate rotate --ca`"
-            );
-        }
         let owners = PairOwners { key: self.key_owner, certificate: Account::Root };
         files.write(&authority.pem, &request.accounts, owners)?;
         Ok(authority)
@@ -248,6 +238,8 @@ pub fn problems(dir: &Path) -> Vec<String> {
 pub fn check_existing(dir: &Path) -> Result<(), PkiError> {
     let files = PairFiles::new(dir, CLUSTER_CA.name);
     match (read(&files.certificate)?, read(&files.key)?) {
+        // The start repairs such a CA.
+        _ if super::renewal::has_premature(dir, OffsetDateTime::now_utc()) => Ok(()),
         (Some(certificate), Some(key)) => {
             Authority::load(CertifiedKey { certificate, key }, OffsetDateTime::now_utc())
                 .map(drop)

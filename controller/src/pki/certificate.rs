@@ -49,6 +49,12 @@ impl fmt::Debug for CertifiedKey {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Validity {
+    pub start: OffsetDateTime,
+    pub end: OffsetDateTime,
+}
+
 /// A CA that can sign.
 pub struct Authority {
     pub pem: CertifiedKey,
@@ -72,11 +78,12 @@ pub enum CertificateError {
     KeyMismatch,
     #[error("it is not a CA certificate")]
     NotAnAuthority,
-    #[error("it is not valid before {0}: is this machine's clock right?")]
+    #[error(
+        "it is not valid before {0}: set this machine's clock, or wait until it is synchronised, and start k0s again"
+    )]
     AuthorityNotYetValid(OffsetDateTime),
     #[error(
-        "it expired on {0}: is this machine's clock right? If so, replace certificate and key, or remove both to have new ones \
-         made; everything that trusts the old one must then trust the new one"
+        "it expired on {0}: if this machine's clock is right, run `k0s certificate renew-ca` on each controller, and start k0s again"
     )]
     AuthorityExpired(OffsetDateTime),
     #[error("its subject has an attribute twice, which is not supported for a CA that k0s signs with")]
@@ -111,6 +118,49 @@ pub fn read_authority(pem: &CertifiedKey) -> Result<(KeyPair, Vec<u8>), Certific
         return Err(CertificateError::NotAnAuthority);
     }
     Ok((key, der))
+}
+
+impl Validity {
+    pub fn of(certificate: &X509Certificate<'_>) -> Validity {
+        let validity = certificate.validity();
+        Validity { start: validity.not_before.to_datetime(), end: validity.not_after.to_datetime() }
+    }
+}
+
+/// Returns a CA's validity, and whether it has signed itself.
+pub(super) fn examine(pem: &CertifiedKey) -> Result<(Validity, bool), CertificateError> {
+    let (_, der) = read_authority(pem)?;
+    let (_, parsed) = X509Certificate::from_der(&der).map_err(|_| CertificateError::NotACertificate)?;
+    Ok((Validity::of(&parsed), parsed.verify_signature(None).is_ok()))
+}
+
+/// Issues a self-signed CA again, with its key, its name and its limit of intermediate CAs.
+pub(super) fn with_validity(pem: &CertifiedKey, validity: Validity) -> Result<String, CertificateError> {
+    let (key, der) = read_authority(pem)?;
+    let (_, parsed) = X509Certificate::from_der(&der).map_err(|_| CertificateError::NotACertificate)?;
+    let mut params = like(&parsed, validity)?;
+    let depth = parsed.basic_constraints().ok().flatten().and_then(|found| found.value.path_len_constraint);
+    let depth = depth.and_then(|depth| u8::try_from(depth).ok());
+    params.is_ca = IsCa::Ca(depth.map_or(BasicConstraints::Unconstrained, BasicConstraints::Constrained));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    // Two certificates of one issuer must not have the same serial number, which rcgen derives from the key alone.
+    let serial = [validity.start, validity.end].map(|time| time.unix_timestamp().to_be_bytes()).concat();
+    params.serial_number = Some([&[1], &serial[..]].concat().into());
+    Ok(params.self_signed(&key)?.pem())
+}
+
+/// The parameters of a certificate with the name and the key identifier of `other`.
+fn like(other: &X509Certificate<'_>, validity: Validity) -> Result<CertificateParams, CertificateError> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = same_name(other.subject()).ok_or(rcgen::Error::CouldNotParseCertificate)?;
+    params.not_before = validity.start;
+    params.not_after = validity.end;
+    for extension in other.iter_extensions() {
+        if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
+            params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
+        }
+    }
+    Ok(params)
 }
 
 impl Authority {
@@ -178,18 +228,10 @@ impl Authority {
         key: &KeyPair,
         now: OffsetDateTime,
     ) -> Result<String, CertificateError> {
-        let mut params = CertificateParams::default();
-        params.distinguished_name =
-            same_name(other.subject()).ok_or(rcgen::Error::CouldNotParseCertificate)?;
-        (params.not_before, params.not_after) = (now - BACKDATED, self.not_after);
+        let mut params = like(other, Validity { start: now - BACKDATED, end: self.not_after })?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params.use_authority_key_identifier_extension = true;
-        for extension in other.iter_extensions() {
-            if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
-                params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
-            }
-        }
         Ok(params.signed_by(key, &self.issuer)?.pem())
     }
 }

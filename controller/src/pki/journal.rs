@@ -119,6 +119,19 @@ impl Journal {
         Journal::remove(dir)
     }
 
+    /// Replaces the text of a CA's certificate in the journal, if a rotation is in flight.
+    pub fn replace_certificate(dir: &Path, kind: Key, old: &str, new: &str) -> Result<(), FileError> {
+        let Some(mut journal) = Journal::read(dir)? else { return Ok(()) };
+        let Some(change) = journal.changes.get_mut(&kind) else { return Ok(()) };
+        change.old = change.old.replace(old, new);
+        change.new.public = change.new.public.replace(old, new);
+        files::ensure(
+            &dir.join(FILE),
+            serde_json::json!(journal).to_string().as_bytes(),
+            Access::new(SECRET_MODE),
+        )
+    }
+
     /// Undoes the stage `Trust`: restores the old public files, and removes the journal.
     pub fn undo(self, dir: &Path) -> Result<(), FileError> {
         for (kind, Change { old, .. }) in self.changes.iter().filter(|(_, change)| !change.old.is_empty()) {

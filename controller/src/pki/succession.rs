@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use base64::Engine;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rcgen::PublicKeyData;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, ParsedExtension, X509Certificate};
 
-use super::certificate::{self, Authority, CertificateError, CertifiedKey};
+use super::certificate::{self, Authority, CertificateError, CertifiedKey, Validity};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -101,6 +101,18 @@ pub fn fingerprint(key: &str) -> Result<String, CertificateError> {
 /// The certificates in a PEM text.
 pub fn certificates(text: &str) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(text.as_bytes()).map_while(Result::ok).collect()
+}
+
+/// True if the first CA of `text` can take the place of the first CA of `other`: it has the same key, and is valid at least as long.
+pub fn covers(text: &str, other: &str) -> bool {
+    let first = |text| {
+        let der = certificates(text).into_iter().next()?;
+        let (_, parsed) = X509Certificate::from_der(&der).ok()?;
+        Some((parsed.public_key().raw.to_vec(), Validity::of(&parsed)))
+    };
+    first(text).zip(first(other)).is_some_and(|((key, validity), (other_key, needed))| {
+        key == other_key && validity.start <= needed.start && validity.end >= needed.end
+    })
 }
 
 impl Successor {
@@ -240,8 +252,7 @@ fn has_signed(issuer: &X509Certificate<'_>, subject: &X509Certificate<'_>) -> bo
 
 /// Encodes the certificate as PEM. The user's text is not reused, because that file may also contain the private key.
 fn pem(certificate: &X509Certificate<'_>) -> String {
-    let lines: String = certificate.as_raw().chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
-    format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
+    worker::role::replaced_cas::pem(certificate.as_raw())
 }
 
 #[cfg(test)]

@@ -17,11 +17,8 @@ use crate::pki::authorities::Signers;
 use crate::pki::certificate::Authority;
 use crate::pki::journal::Journal;
 use crate::pki::succession::Key;
-use crate::pki::{Authorities, Issued, PeerRequest, PkiError, Request, leaves};
+use crate::pki::{Authorities, Issued, PeerRequest, PkiError, Request, leaves, renewal};
 use crate::plan;
-
-/// A CA is reported as a problem this long before it expires. No certificate outlives its CA.
-const CA_ENDS_SOON: time::Duration = time::Duration::days(180);
 
 pub struct Certificates {
     source: Arc<Source>,
@@ -153,13 +150,9 @@ impl Certificates {
 
     fn examine_cas(&self, now: OffsetDateTime) {
         let Source { paths, signers, .. } = &*self.source;
-        let all = [
-            ("ca.crt", Some(&signers.cluster)),
-            ("front-proxy-ca.crt", Some(&signers.front_proxy)),
-            ("etcd/ca.crt", signers.datastore.as_ref()),
-        ];
-        for (name, ca) in all.into_iter().filter_map(|(name, ca)| Some((name, ca?))) {
-            let file = paths.pki(name);
+        let all = [Some(&signers.cluster), Some(&signers.front_proxy), signers.datastore.as_ref()];
+        for (kind, ca) in renewal::CAS.into_iter().zip(all).filter_map(|(kind, ca)| Some((kind, ca?))) {
+            let file = paths.pki(kind.files().0);
             let shown = file.display();
             let ends = ca.not_after();
             if std::fs::read_to_string(&file).is_ok_and(|text| text.trim() != ca.pem.certificate.trim()) {
@@ -169,17 +162,13 @@ impl Certificates {
                     "restart k0s to use it",
                 );
             }
-            if ends - now < CA_ENDS_SOON {
+            if ends - now < renewal::ENDS_SOON {
                 let severity = if ends < now { Severity::NotReady } else { Severity::Warning };
                 let message = format!(
                     "{shown} is valid until {}, and so is every certificate that it has signed",
                     ends.date()
                 );
-                return self.ca.report(
-                    severity,
-                    message,
-                    "check the clock, or replace the CA: see `k0s certificate rotate --help`",
-                );
+                return self.ca.report(severity, message, renewal::remedy(kind));
             }
         }
         self.ca.resolve();

@@ -23,7 +23,7 @@ use crate::datastore::secrets;
 use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, api, named};
 use crate::operation::rotation_record::{Phase, RotationRecord, RotationStore};
 use crate::os::fault;
-use crate::pki::succession::{Key, certificates};
+use crate::pki::succession::{Key, certificates, covers};
 
 /// API servers add their CAs to this ConfigMap and never remove any. Aggregated API servers trust every CA in it.
 const OF_EXTENSIONS: &str = "extension-apiserver-authentication";
@@ -69,7 +69,8 @@ impl Certificates {
         for (kind, field) in
             [(Key::Cluster, "client-ca-file"), (Key::FrontProxy, "requestheader-client-ca-file")]
         {
-            if record.phase == Phase::Done && record.replaces(kind) {
+            // The cluster's CA may also have been replaced by hand.
+            if record.phase == Phase::Done && (record.replaces(kind) || kind == Key::Cluster) {
                 let patch = json!({"data": {field: self.trusted(kind)?}});
                 api::merge(&self.cx.within::<ConfigMap>(SYSTEM), OF_EXTENSIONS, patch)
                     .await
@@ -95,24 +96,26 @@ impl Part for Certificates {
         let cas = self.trusted(Key::Cluster)?;
         let now = Timestamp::now().as_second();
         let mut facts = Facts { record, version, cas, published, now, ..Facts::default() };
-        if facts.record.phase == Phase::Done {
-            facts.record.check_dropped(&self.cx.settings.paths.pki_dir())?;
-            return Ok(facts);
+        let record = &facts.record;
+        let is_done = record.phase == Phase::Done;
+        if is_done {
+            record.check_dropped(&self.cx.settings.paths.pki_dir())?;
+            if !record.has_outdated_pods {
+                return Ok(facts);
+            }
+        } else {
+            facts.controllers = self.roster.running(client).await?;
         }
-        facts.controllers = self.roster.running(client).await?;
         facts.nodes = workloads::nodes(client).await?;
-        if facts.record.phase == Phase::Issue && facts.record.replaces(Key::Cluster) {
-            let of_pods = self
-                .cx
-                .within::<ConfigMap>(SYSTEM)
-                .get_opt("kube-root-ca.crt")
-                .await?
-                .and_then(|map| map.data?.remove("ca.crt"));
-            facts.pods_lack_ca = of_pods.is_some_and(|text| {
-                certificates(&facts.cas).iter().any(|ca| !certificates(&text).contains(ca))
-            });
+        if is_done || record.phase == Phase::Issue && record.replaces(Key::Cluster) {
+            let map = self.cx.within::<ConfigMap>(SYSTEM).get_opt("kube-root-ca.crt").await?;
+            let lacks_ca = |text: String| match is_done {
+                true => !covers(&text, &facts.cas),
+                false => certificates(&facts.cas).iter().any(|ca| !certificates(&text).contains(ca)),
+            };
+            facts.pods_lack_ca = map.and_then(|map| map.data?.remove("ca.crt")).is_some_and(lacks_ca);
         }
-        if matches!(facts.record.phase, Phase::Renew | Phase::Waiting) && facts.record.concerns_pods() {
+        if is_done || matches!(record.phase, Phase::Renew | Phase::Waiting) && record.concerns_pods() {
             let provider = self.cx.desired.borrow().config.spec.network.provider;
             facts.workloads = workloads::of_system(client, provider).await?;
         }
@@ -122,7 +125,7 @@ impl Part for Certificates {
     fn decide(facts: Facts, decision: &mut Decision<Step>) {
         let step = next::step(&facts);
         decision.again_after = Some(match facts.record.phase {
-            Phase::Done => IDLE_LOOK_EVERY,
+            Phase::Done if step.is_none() => IDLE_LOOK_EVERY,
             Phase::Waiting if step.is_none() && facts.record.activity.is_empty() => WAITING_LOOK_EVERY,
             _ => LOOK_EVERY,
         });

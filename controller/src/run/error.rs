@@ -32,6 +32,8 @@ pub(crate) enum NodeError {
         "spec.api.encryptSecrets needs the keys in /registry, and this cluster has them in {prefix}: turn it off"
     )]
     SecretsElsewhere { prefix: String },
+    #[error("this machine's clock was set back, so everything was stopped")]
+    ClockSetBack,
 }
 
 impl<E: Into<RunError>> From<E> for NodeError {
@@ -97,7 +99,7 @@ pub enum RunError {
     TaskEnded(&'static str),
     #[error("this machine's address has changed, so everything was stopped")]
     AddressChanged,
-    #[error("cannot start again with this machine's new address")]
+    #[error("cannot start again with this machine's new address or time")]
     StartAgain(#[source] io::Error),
     #[error("k0s was asked to restart, but it has read standard input, so everything was stopped")]
     Restart,

@@ -28,7 +28,7 @@ use super::channels::Channels;
 use super::kubelet::Fitted;
 use super::status::{invocation_id, status_source};
 use super::tasks::Tasks;
-use super::{ControllerOptions, NodeError, RunError, STOP_WITHIN, address, parts, stopped};
+use super::{ControllerOptions, NodeError, RunError, STOP_WITHIN, address, clock, parts, stopped};
 use crate::backup;
 use crate::cluster::{self, ControllerSettings};
 use crate::datastore::condition::Condition;
@@ -145,9 +145,19 @@ impl Node {
     pub(super) async fn run(&mut self, options: &ControllerOptions) -> Result<Infallible, NodeError> {
         let (are_ready, ready) = oneshot::channel();
         self.tasks.spawn("announcement", announcement(options).run(ready));
-        match options.is_witness {
-            true => Ok(Box::pin(self.run_as_witness(options, are_ready)).await?),
-            false => Box::pin(self.run_as_controller(options, are_ready)).await,
+        let run = async {
+            match options.is_witness {
+                true => Ok(Box::pin(self.run_as_witness(options, are_ready)).await?),
+                false => Box::pin(self.run_as_controller(options, are_ready)).await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = clock::set_back(options) => {
+                tracing::warn!("the clock was set back: starting again to issue valid certificates; pods keep running");
+                Err(NodeError::ClockSetBack)
+            }
+            ended = run => ended,
         }
     }
 

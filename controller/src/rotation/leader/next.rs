@@ -2,6 +2,8 @@
 //!
 //! In every phase the controllers come first, then the system pods, then the nodes. Pods come before nodes because metrics-server
 //! must trust a new CA before a kubelet serves a certificate from it.
+//!
+//! A CA also changes without a rotation, when it is renewed or replaced by hand. The system pods are then replaced in the same way.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +13,13 @@ use crate::operation::record::Version;
 use crate::operation::rotation_record::{Phase, Replaced, RotationRecord};
 use crate::operation::turns::{self, Controller, Progress, Rank, Turn};
 use crate::pki::journal::Stage;
+use crate::pki::succession::covers;
 
 /// Seconds without a lease or a sign of life after which a controller loses its turn.
 const CONTROLLER_SILENT_MAX: i64 = 60;
 /// Seconds after which the next node gets its turn, even if the previous node has not finished.
 const NODE_WITHIN: i64 = 120;
+const WAITS_FOR_MANAGER: &str = "waiting for kube-controller-manager to give pods the new CA";
 
 #[derive(Default)]
 pub struct Facts {
@@ -44,28 +48,25 @@ pub enum Step {
 
 pub fn step(facts: &Facts) -> Option<Step> {
     let mut record = facts.record.clone();
+    // If the clock was ahead, every new pod would count as older than the keys.
+    record.issued_at = record.issued_at.min(facts.now);
     if record.phase == Phase::Done {
-        return publish(facts, None);
+        return between_rotations(record, facts);
     }
-    let save = |mut record: RotationRecord, activity| {
-        record.activity = activity;
-        (record != facts.record).then_some(Step::Save(record, facts.version))
-    };
+    let save = |record, activity| save(record, activity, facts);
     if let Some(name) = controller_in_turn(&mut record, facts.controllers.as_ref()?, facts.now) {
         return save(record, format!("waiting for the controller {}", name.trim_start_matches(PREFIX)));
     }
     if facts.pods_lack_ca {
-        return save(record, "waiting for kube-controller-manager to give pods the new CA".to_owned());
+        return save(record, WAITS_FOR_MANAGER.to_owned());
     }
     let of_nodes = record.step_of_nodes(record.phase.stage()).filter(|_| record.phase != Phase::Issue);
     // All controllers have reached this stage, so the leader's `ca.crt` is right for the whole cluster.
     if let Some(step) = publish(facts, of_nodes.clone()).filter(|_| record.phase != Phase::Issue) {
         return Some(step);
     }
-    if let Some(Replaced { name, workload, .. }) = pod_in_turn(&mut record, facts) {
-        let exists = facts.workloads[&workload].iter().any(|pod| pod.name == name);
-        return save(record, format!("replacing the system pod {name}"))
-            .or(exists.then_some(Step::Delete(name)));
+    if let Some(pod) = pod_in_turn(&mut record, facts) {
+        return replace(pod, record, facts);
     }
     if let Some(name) = of_nodes.and_then(|step| node_in_turn(&mut record, &step, facts)) {
         return save(record, format!("waiting for the node {name}"));
@@ -83,6 +84,49 @@ pub fn step(facts: &Facts) -> Option<Step> {
         record.issued_at = facts.now;
     }
     Some(Step::Enter(record, facts.version))
+}
+
+fn between_rotations(mut record: RotationRecord, facts: &Facts) -> Option<Step> {
+    let published = facts.published.get("ca.crt").unwrap_or(&facts.cas);
+    if !covers(&facts.cas, published) && covers(published, &facts.cas) {
+        // The CA was renewed on another controller, but not yet on this one.
+        return None;
+    }
+    if *published != facts.cas && !covers(published, &facts.cas) {
+        record.has_outdated_pods = true;
+        record.issued_at = 0;
+        // The record is saved first, because the change cannot be seen once it is published.
+        return save(record, String::new(), facts).or_else(|| publish(facts, None));
+    }
+    let publishing = publish(facts, None);
+    if publishing.is_some() || !record.has_outdated_pods {
+        return publishing;
+    }
+    if facts.pods_lack_ca {
+        return save(record, WAITS_FOR_MANAGER.to_owned(), facts);
+    }
+    if record.issued_at == 0 {
+        record.issued_at = facts.now;
+        return save(record, String::new(), facts);
+    }
+    if let Some(pod) = pod_in_turn(&mut record, facts) {
+        return replace(pod, record, facts);
+    }
+    record.has_outdated_pods = false;
+    record.enter(Phase::Done);
+    Some(Step::Enter(record, facts.version))
+}
+
+/// `None` if the record is unchanged.
+fn save(mut record: RotationRecord, activity: String, facts: &Facts) -> Option<Step> {
+    record.activity = activity;
+    (record != facts.record).then_some(Step::Save(record, facts.version))
+}
+
+/// Notes the pod in the record, and then deletes it.
+fn replace(Replaced { name, workload, .. }: Replaced, record: RotationRecord, facts: &Facts) -> Option<Step> {
+    let exists = facts.workloads[&workload].iter().any(|pod| pod.name == name);
+    save(record, format!("replacing the system pod {name}"), facts).or(exists.then_some(Step::Delete(name)))
 }
 
 fn publish(facts: &Facts, step: Option<String>) -> Option<Step> {
@@ -219,6 +263,30 @@ mod tests {
         ] {
             assert_eq!(run(&mut cluster(keys, phase), stuck), expected);
         }
+    }
+
+    #[test]
+    fn a_renewed_ca_replaces_the_system_pods_once_whichever_controller_leads() {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let [old, renewed] = [2040, 2050].map(|year| {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            params.self_signed(&key).unwrap().pem()
+        });
+        let mut facts = cluster(&[Key::Cluster], Phase::Done);
+        for (cas, expected) in [(&old, ""), (&renewed, "pm pn Done"), (&old, ""), (&renewed, "")] {
+            facts.cas.clone_from(cas);
+            facts.now += 1;
+            assert_eq!(run(&mut facts, ""), expected);
+        }
+        assert_eq!(facts.published["ca.crt"], renewed);
+    }
+
+    #[test]
+    fn pods_are_replaced_only_once_after_the_clock_was_ahead() {
+        let mut facts = cluster(&[Key::Cluster], Phase::Renew);
+        facts.record.issued_at = facts.now + 36_000;
+        assert_eq!(run(&mut facts, ""), "a b pm pn m n Waiting");
     }
 
     #[test]

@@ -1,0 +1,158 @@
+//! Issues a self-signed CA again with the same key and name, and with a longer validity. Everything that it has signed stays valid.
+//!
+//! Invariant: the validity only grows, and the new dates do not depend on the moment of the renewal. So every controller that
+//! renews the same CA gets the same certificate, without asking the others.
+
+use std::path::Path;
+use std::time::Duration;
+
+use time::OffsetDateTime;
+use worker::host::files::{self, Access};
+
+use super::certificate::{self, CertificateError, CertifiedKey, Validity};
+use super::journal::Journal;
+use super::succession::Key;
+use super::{CERTIFICATE_MODE, PkiError, read};
+use crate::config::release::MADE_AFTER;
+
+/// A CA is reported, and can be renewed, this long before it expires.
+pub const ENDS_SOON: Duration = Duration::from_secs(180 * 24 * 3600);
+pub const CAS: [Key; 3] = [Key::Cluster, Key::FrontProxy, Key::Datastore];
+const END_OF_CERTIFICATE: &str = "-----END CERTIFICATE-----";
+
+/// A CA in this controller's `pki`.
+pub struct StoredCa {
+    kind: Key,
+    pem: CertifiedKey,
+    pub validity: Validity,
+    /// Only the issuer of an intermediate CA can renew it.
+    pub is_self_signed: bool,
+}
+
+impl StoredCa {
+    /// `None` if this controller lacks the CA.
+    pub fn read(dir: &Path, kind: Key) -> Result<Option<StoredCa>, PkiError> {
+        let (public, private) = kind.files();
+        let (Some(certificate), Some(key)) = (read(&dir.join(public))?, read(&dir.join(private))?) else {
+            return Ok(None);
+        };
+        let pem = CertifiedKey { certificate, key };
+        let (validity, is_self_signed) = certificate::examine(&pem)
+            .map_err(|source| PkiError::Unusable { path: dir.join(public), source })?;
+        Ok(Some(StoredCa { kind, pem, validity, is_self_signed }))
+    }
+
+    /// The end of the CA after a renewal, which adds whole lifetimes. It is the present end if no renewal is due.
+    pub fn next_end(&self, lifetime: Duration, now: OffsetDateTime) -> OffsetDateTime {
+        let missing = now + ENDS_SOON.min(lifetime / 2) - self.validity.end;
+        let lifetimes = (missing / lifetime).ceil().max(0.0);
+        self.validity.end + lifetime * lifetimes as u32
+    }
+
+    /// True if the CA was made while the clock was ahead, and `backdate` can repair that.
+    fn is_premature(&self, now: OffsetDateTime) -> bool {
+        self.is_self_signed && (MADE_AFTER..self.validity.start).contains(&now)
+    }
+
+    /// Replaces the first certificate of the CA's file. The components read it when k0s starts again.
+    pub fn renew(&self, dir: &Path, validity: Validity) -> Result<(), PkiError> {
+        let text = &self.pem.certificate;
+        let old = text.split_inclusive(END_OF_CERTIFICATE).next().ok_or(CertificateError::NotACertificate)?;
+        let new = certificate::with_validity(&self.pem, validity)?;
+        let new = new.trim_end();
+        // During a rotation, every start writes the file from the journal.
+        Journal::replace_certificate(dir, self.kind, old, new)?;
+        let text = text.replacen(old, new, 1);
+        Ok(files::replace(&dir.join(self.kind.files().0), text.as_bytes(), Access::new(CERTIFICATE_MODE))?)
+    }
+}
+
+fn premature(dir: &Path, now: OffsetDateTime) -> impl Iterator<Item = StoredCa> {
+    // The start reports a CA that cannot be read.
+    CAS.into_iter().filter_map(|kind| StoredCa::read(dir, kind).ok()?).filter(move |ca| ca.is_premature(now))
+}
+
+/// True if `backdate` has something to do.
+pub fn has_premature(dir: &Path, now: OffsetDateTime) -> bool {
+    premature(dir, now).next().is_some()
+}
+
+/// Makes the CAs valid that were created while the clock was ahead. This does no harm if the clock is behind now instead.
+pub fn backdate(dir: &Path, now: OffsetDateTime) -> Result<(), PkiError> {
+    for ca in premature(dir, now) {
+        ca.renew(dir, Validity { start: MADE_AFTER, ..ca.validity })?;
+        tracing::warn!(
+            "{} was not valid before {}, so it was issued again with the same key; if this machine's clock is behind, set it",
+            ca.kind,
+            ca.validity.start
+        );
+    }
+    Ok(())
+}
+
+/// The remedy for a CA that expires soon or has expired.
+pub fn remedy(kind: Key) -> String {
+    let ca = match kind {
+        Key::FrontProxy => "front-proxy",
+        Key::Datastore => "datastore",
+        Key::Cluster | Key::ServiceAccount => "cluster",
+    };
+    format!(
+        "check the clock; then run `k0s certificate renew-ca` on each controller, or replace the CA and its key before it expires with \
+         `k0s certificate rotate --ca={ca}`"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::pki::certificate::tests::is_valid;
+    use crate::pki::certificate::{Authority, LeafSpec, Subject};
+
+    const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+
+    /// Two controllers with the same CA, and a certificate that it has signed.
+    fn controllers(made: OffsetDateTime) -> ([tempfile::TempDir; 2], CertifiedKey) {
+        let key = include_str!("testdata/pkcs1.key").to_owned();
+        let ca = Authority::create("kubernetes-ca", key.clone(), YEAR, made).unwrap();
+        let subject = Subject { common_name: "user".to_owned(), organization: None };
+        let leaf = ca.issue(&LeafSpec { subject, names: [].into(), lifetime: YEAR }, key, made).unwrap();
+        let dirs = [(); 2].map(|()| {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join("ca.crt"), &ca.pem.certificate).unwrap();
+            fs::write(dir.path().join("ca.key"), &ca.pem.key).unwrap();
+            dir
+        });
+        (dirs, leaf)
+    }
+
+    fn stored(dir: &tempfile::TempDir) -> StoredCa {
+        StoredCa::read(dir.path(), Key::Cluster).unwrap().unwrap()
+    }
+
+    #[test]
+    fn controllers_that_renew_on_different_days_get_the_same_certificate() {
+        let (dirs, leaf) = controllers(MADE_AFTER);
+        assert_eq!(stored(&dirs[0]).next_end(YEAR, MADE_AFTER), MADE_AFTER + YEAR);
+        for (dir, now) in dirs.iter().zip([MADE_AFTER + YEAR * 2, MADE_AFTER + YEAR * 9 / 4]) {
+            let ca = stored(dir);
+            ca.renew(dir.path(), Validity { end: ca.next_end(YEAR, now), ..ca.validity }).unwrap();
+            Authority::load(stored(dir).pem, now).unwrap();
+            assert_eq!(stored(dir).next_end(YEAR, now), MADE_AFTER + YEAR * 3);
+        }
+        assert_eq!(stored(&dirs[0]).pem, stored(&dirs[1]).pem);
+        assert!(is_valid(&leaf, &stored(&dirs[0]).pem));
+    }
+
+    #[test]
+    fn a_ca_from_the_future_is_backdated_unless_the_clock_is_clearly_wrong() {
+        let ([dir, _], leaf) = controllers(MADE_AFTER + YEAR * 2);
+        assert!(!has_premature(dir.path(), MADE_AFTER - YEAR));
+        let now = MADE_AFTER + YEAR;
+        backdate(dir.path(), now).unwrap();
+        assert_eq!(Authority::load(stored(&dir).pem, now).unwrap().not_after(), MADE_AFTER + YEAR * 3);
+        assert!(is_valid(&leaf, &stored(&dir).pem) && !has_premature(dir.path(), now));
+    }
+}
