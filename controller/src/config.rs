@@ -14,6 +14,7 @@ mod api;
 mod backup;
 mod cluster_wide;
 mod cni;
+pub(crate) mod common;
 mod components;
 pub mod document;
 mod duration;
@@ -397,6 +398,13 @@ impl ClusterSpec {
             shared.iter().map(ToString::to_string).filter(|name| !names.contains(name)).collect();
         names.extend(shared);
         names
+    }
+
+    /// The configured names in the certificates of the API server and of konnectivity-server.
+    pub fn server_names(&self) -> Vec<String> {
+        let of_konnectivity =
+            self.konnectivity.external_address.iter().map(|external| external.host().to_owned());
+        self.api_names().into_iter().chain(of_konnectivity).collect()
     }
 
     /// Service ranges, the primary family first.

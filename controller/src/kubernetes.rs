@@ -4,6 +4,7 @@
 
 pub(crate) mod api_client;
 pub(crate) mod api_servers;
+pub(crate) mod controller_list;
 pub(crate) mod election;
 pub(crate) mod reconcile;
 pub(crate) mod resources;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use clap::{ArgMatches, FromArgMatches};
-use kube::{Api, ResourceExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -17,8 +16,7 @@ use super::PathFlags;
 use super::instance::{self, Located};
 use crate::config::{self, BackupSpec, Location, Source};
 use crate::kubernetes::api_client;
-use crate::kubernetes::api_servers::{self, ADDRESS, LABELS};
-use crate::kubernetes::reconcile::leadership::NAMESPACE;
+use crate::kubernetes::controller_list;
 use crate::run::witness_note;
 
 /// Time limits for finding a controller, and for each attempt to connect to one.
@@ -46,9 +44,11 @@ const DECISIONS: [(Decision, &[&str]); 5] = [
             "airgap bundle-artifacts",
             "airgap list-images",
             "backup",
+            "certificate accept-ca",
             "certificate cancel",
             "certificate drop-old",
             "certificate list",
+            "certificate renew-ca",
             "certificate rotate",
             "certificate status",
             "check",
@@ -188,9 +188,7 @@ pub async fn api_for_others(located: &Located, api: &config::Api, port: u16) -> 
 
 async fn running_controller(located: &Located, api: &config::Api, port: u16) -> anyhow::Result<IpAddr> {
     let client = api_client::admin(&located.paths, api)?;
-    let leases = api_servers::leases(&Api::namespaced(client, NAMESPACE), LABELS).await?;
-    let running = leases.iter().filter(|lease| api_servers::is_in_use(lease));
-    for address in running.filter_map(|lease| lease.annotations().get(ADDRESS)?.parse::<IpAddr>().ok()) {
+    for address in controller_list::serving(&client).await? {
         if let Ok(Ok(_)) = timeout(CONNECTED_WITHIN, TcpStream::connect((address, port))).await {
             return Ok(address);
         }

@@ -11,13 +11,14 @@ use tokio::sync::watch;
 
 use super::addons::image_choice::Chosen;
 use super::desired::Desired;
-use super::leases::{self, Machine};
+use super::leases;
 use super::manifests::backlog::Backlog;
 use super::settings::ControllerSettings;
 use crate::config::K0sConfig;
 use crate::datastore::InUse;
 use crate::datastore::members::Members;
 use crate::health::monitoring::Activity;
+use crate::kubernetes::controller_list;
 use crate::kubernetes::election::Elections;
 use crate::kubernetes::reconcile::Watches;
 use crate::kubernetes::resources::{Kind, Object};
@@ -70,8 +71,16 @@ impl Controller {
         self.in_use.borrow().is_raft().then(|| self.members.clone())
     }
 
-    pub fn machine(&self) -> Machine {
-        Machine { node: self.settings.node_name.clone(), address: Some(self.own.spec.api.address) }
+    /// This controller's entry in the list of controllers. A controller that cannot have peers has no lease, and is not listed.
+    pub fn listed(&self) -> controller_list::Controller {
+        controller_list::Controller {
+            node: self.settings.node_name.clone(),
+            address: Some(self.own.spec.api.address),
+            names: self.own.spec.server_names(),
+            settings: self.settings.common.clone(),
+            is_witness: self.settings.is_witness,
+            ..Default::default()
+        }
     }
 }
 

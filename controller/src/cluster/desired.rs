@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::config::K0sConfig;
+use crate::config::{Hardening, K0sConfig};
 
 /// State of the cluster that the components of every controller depend on.
 #[derive(Debug, Clone)]
@@ -16,11 +16,13 @@ pub struct Desired {
 }
 
 /// Result of counting the controllers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Census {
     pub running: u32,
     /// True if several controllers have ever run at the same time.
     pub has_had_several: bool,
+    /// True if another controller, running or not, has `spec.hardening`.
+    pub is_hardened_elsewhere: bool,
 }
 
 /// State of the ClusterConfig object, as far as this controller knows it. Without dynamic configuration there is no such
@@ -41,10 +43,15 @@ impl Desired {
     ///
     /// With several controllers and no external load balancer, node-local load balancing is enabled: kube-proxy and the
     /// konnectivity agents accept only one address, but must reach every controller.
+    ///
+    /// The objects are hardened if any controller is, so that they do not depend on which controller leads.
     pub(crate) fn of_objects(&self) -> Option<K0sConfig> {
         let is_known = self.object == ObjectState::Used && self.census.is_some();
         let mut config = is_known.then(|| K0sConfig::clone(&self.config))?;
         let spec = &mut config.spec;
+        if self.census.is_some_and(|census| census.is_hardened_elsewhere) {
+            spec.hardening = Some(Hardening::Cis);
+        }
         let has_virtual_address = spec.network.keepalived().is_some();
         spec.network.node_local_load_balancing.enabled |=
             self.has_had_several() && (spec.api.external_address.is_none() || has_virtual_address);
@@ -67,13 +74,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_objects_stay_hardened_while_any_controller_is() {
+        for is_hardened_elsewhere in [true, false] {
+            let census = Some(Census { is_hardened_elsewhere, ..Census::default() });
+            let desired =
+                Desired { config: Arc::default(), controllers: 2, census, object: ObjectState::Used };
+            assert_eq!(desired.of_objects().unwrap().is_hardened(), is_hardened_elsewhere);
+        }
+    }
+
+    #[test]
     fn nodes_balance_between_several_controllers_that_have_no_external_address() {
         let balances = |config: &K0sConfig, running, has_had_several| {
             let config = Arc::new(config.clone());
             let object = ObjectState::Used;
             let mut desired = Desired { config, controllers: 1, census: None, object };
             assert!(desired.of_objects().is_none());
-            desired.take(Census { running, has_had_several });
+            desired.take(Census { running, has_had_several, ..Census::default() });
             desired.of_objects().unwrap().spec.network.node_local_load_balancing.enabled
         };
         let [usual, mut external, mut enabled] = std::array::from_fn(|_| K0sConfig::default());

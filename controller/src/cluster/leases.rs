@@ -12,9 +12,9 @@ use tokio::time::Instant;
 
 use super::desired::Census;
 use super::settings::ControllerSettings;
-use crate::kubernetes::api_servers::{self, WITH_WITNESSES, is_in_use, was_renewed_lately};
-pub use crate::kubernetes::api_servers::{ADDRESS, LABELS, NODE, ON_TRIAL, PREFIX};
-use crate::kubernetes::reconcile::leadership::{LEASE, NAMESPACE, Sighting, WATCH_FOR, holder};
+use crate::kubernetes::controller_list::{self, Controller, WITH_WITNESSES, is_in_use, was_renewed_lately};
+pub use crate::kubernetes::controller_list::{ADDRESS, LABELS, NODE, ON_TRIAL, PREFIX};
+use crate::kubernetes::reconcile::leadership::{LEASE, NAMESPACE, Sighting, WATCH_FOR};
 use crate::kubernetes::reconcile::{Memory, api};
 
 /// Name of the lease whose holder is the leader. The name comes from upstream, where the endpoint reconciler used it first.
@@ -28,17 +28,6 @@ pub const SEVERAL: &str = "k0s.k0sproject.io/several-controllers";
 
 /// Annotation with the key of the controller that holds, or last held, the lease. The key is the result of [`lease`].
 pub const KEY: &str = "k0s.k0sproject.io/controller";
-
-/// The component label of a witness's lease. It keeps the lease out of the lists that are used to find API servers.
-pub const WITNESS: &str = "witness";
-
-/// The machine of a controller.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Machine {
-    /// The machine's node name, whether it runs pods or not.
-    pub node: String,
-    pub address: Option<IpAddr>,
-}
 
 /// Returns a valid lease name for `identity`, which may contain characters that object names may not. For a controller's
 /// identity, the result is also that controller's key in stored records.
@@ -119,7 +108,8 @@ impl Roster {
         if !self.has_peers {
             return Ok(Some(Vec::new()));
         }
-        let mut all = api_servers::leases(&Api::namespaced(client.clone(), NAMESPACE), self.selector).await?;
+        let mut all =
+            controller_list::leases(&Api::namespaced(client.clone(), NAMESPACE), self.selector).await?;
         let now = Instant::now();
         // A machine that has changed its role has two leases. Keep the one that was renewed last.
         all.sort_by_key(|lease| {
@@ -136,24 +126,28 @@ impl Roster {
 }
 
 pub async fn list(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
-    api_servers::leases(leases, LABELS).await
+    controller_list::leases(leases, LABELS).await
 }
 
 /// Returns the leases of controllers and witnesses, that is, of all machines that have the cluster's private keys.
 pub async fn with_witnesses(leases: &Api<Lease>) -> kube::Result<Vec<Lease>> {
-    api_servers::leases(leases, WITH_WITNESSES).await
+    controller_list::leases(leases, WITH_WITNESSES).await
 }
 
 /// Returns the leases of upstream k0s controllers that have run in the last few minutes. These leases may have no labels.
 pub async fn of_upstream(client: &Client) -> kube::Result<Vec<Lease>> {
-    let mut all = api_servers::leases(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
+    let mut all = controller_list::leases(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
     all.retain(|lease| !lease.annotations().contains_key(NODE) && was_renewed_lately(lease));
     Ok(all)
 }
 
 /// Returns an error message if a running controller is too old to take part in a key rotation or a datastore move.
 pub async fn too_old(client: &Client) -> kube::Result<Option<String>> {
-    if let Some(machine) = of_upstream(client).await?.iter().find_map(machine) {
+    if let Some(machine) = of_upstream(client)
+        .await?
+        .iter()
+        .find_map(|lease| Controller::of(lease).filter(|found| !found.has_stopped))
+    {
         return Ok(Some(format!(
             "the controller {} runs upstream's k0s, or an old release: upgrade it first",
             machine.node
@@ -177,7 +171,7 @@ pub async fn too_old(client: &Client) -> kube::Result<Option<String>> {
 
 /// Returns the names of all controllers, including those of upstream k0s. Fails if a controller is stopped.
 pub async fn all_running(client: &Client) -> anyhow::Result<Vec<String>> {
-    let all = api_servers::leases(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
+    let all = controller_list::leases(&Api::namespaced(client.clone(), NAMESPACE), "").await?;
     let (running, stopped): (Vec<_>, Vec<_>) = all.iter().partition(|lease| is_in_use(lease));
     // A machine whose address has changed has several leases, and a sole controller does not renew its own.
     let node = |lease: &Lease| lease.annotations().get(NODE).cloned().unwrap_or_else(|| lease.name_any());
@@ -213,7 +207,13 @@ pub fn count(
         }
         others.insert(key(lease), sighting);
     }
-    Census { running, has_had_several }
+    let mut settings =
+        all.iter().filter(|lease| key(lease) != own).filter_map(|lease| Controller::of(lease)?.settings);
+    Census {
+        running,
+        has_had_several,
+        is_hardened_elsewhere: settings.any(|settings| settings.is_hardened()),
+    }
 }
 
 /// Gives the lease up, so that the others notice at once that this controller has stopped.
@@ -229,32 +229,6 @@ pub async fn release(client: &Client, own: &str) {
     if let Err(error) = release.await {
         tracing::debug!("cannot release this controller's lease: {error}");
     }
-}
-
-/// Machines of the controllers that have not given up their lease.
-pub async fn machines(client: &Client) -> kube::Result<Vec<Machine>> {
-    Ok(list(&Api::namespaced(client.clone(), NAMESPACE)).await?.iter().filter_map(machine).collect())
-}
-
-/// Name of the lease of the controller, running or stopped, whose machine has this name as a node.
-pub fn of_node(all: &[Lease], node: &str) -> Option<String> {
-    let node_of =
-        |lease: &Lease| lease.annotations().get(NODE).cloned().or_else(|| Some(machine(lease)?.node));
-    all.iter().find(|lease| node_of(lease).as_deref() == Some(node)).map(ResourceExt::name_any)
-}
-
-pub fn machine(lease: &Lease) -> Option<Machine> {
-    let holder = holder(lease).filter(|_| lease.name_any().starts_with(PREFIX))?;
-    let annotations = lease.annotations();
-    if let Some(node) = annotations.get(NODE) {
-        let address = annotations.get(ADDRESS).and_then(|address| address.parse().ok());
-        return Some(Machine { node: node.clone(), address });
-    }
-    // Earlier releases have host and address in the holder's name; upstream k0s has the host in the lease's.
-    Some(match holder.rsplit_once('-').map(|(host, address)| (host, address.parse())) {
-        Some((host, Ok(address))) => Machine { node: host.to_owned(), address: Some(address) },
-        _ => Machine { node: lease.name_any().strip_prefix(PREFIX)?.to_owned(), address: None },
-    })
 }
 
 #[cfg(test)]
@@ -282,7 +256,7 @@ mod tests {
         let clock = Timestamp::from_second(100_000).unwrap();
         let first = Instant::now();
         let mut counted = |all: &[Lease], now| {
-            let Census { running, has_had_several } = count(all, "k0s-ctrl-own", &mut seen, (clock, now));
+            let Census { running, has_had_several, .. } = count(all, "k0s-ctrl-own", &mut seen, (clock, now));
             (running, has_had_several)
         };
         let all = |behind| [held("behind", behind), held("ahead", 900_000), held("dead", 99_990)];
@@ -292,12 +266,6 @@ mod tests {
         let mut own = held("own", 1);
         own.annotations_mut().insert(SEVERAL.to_owned(), "true".to_owned());
         assert_eq!(counted(&[own], first + LEASE), (1, true));
-    }
-
-    #[test]
-    fn machines_of_earlier_releases_are_known() {
-        let expected = Machine { node: "c-1".to_owned(), address: "fd00::1".parse().ok() };
-        assert_eq!(machine(&held("c-1-fd00::1", 1)), Some(expected));
     }
 
     #[test]

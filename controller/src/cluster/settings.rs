@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use worker::host::paths::Paths;
 
+use crate::config::common::CommonSettings;
 use crate::config::release::Kubernetes;
 use crate::plan::Disableable;
 
@@ -20,8 +21,8 @@ pub(crate) struct ControllerSettings {
     pub is_sole: bool,
     /// `--witness`.
     pub is_witness: bool,
-    /// `--strict-node-names`.
-    pub has_strict_node_names: bool,
+    /// The settings that must equal those of the other controllers. `None` on a witness, which has no API server.
+    pub common: Option<CommonSettings>,
     /// The release that kube-apiserver reports. If it is `None`, k0s assumes the release that it was built for.
     pub kubernetes: Option<Kubernetes>,
     /// The path of `k0s.yaml`, which is reread for changes of `spec.registries`.

@@ -87,7 +87,7 @@ pub fn new(
 ) -> (Handle, impl Future<Output = ()> + Send) {
     let (credentials, renewed) = watch::channel(0);
     let object = if settings.has_dynamic_config { ObjectState::Unread } else { ObjectState::Used };
-    let census = (!settings.has_peers).then_some(Census { running: 1, has_had_several: false });
+    let census = (!settings.has_peers).then_some(Census { running: 1, ..Census::default() });
     let (publisher, desired) =
         watch::channel(Desired { config: config.clone(), controllers: 1, census, object });
     let (stop, stopped) = oneshot::channel();

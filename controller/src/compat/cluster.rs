@@ -98,7 +98,7 @@ impl Settings {
             has_peers: self.has_peers,
             is_sole: false,
             is_witness: false,
-            has_strict_node_names: false,
+            common: None,
             kubernetes: None,
             config_file: None,
             has_konnectivity: self.has_konnectivity,

@@ -14,5 +14,5 @@ pub async fn enter(
     paths: &Paths,
     wanted: Wanted,
 ) -> Result<Option<Joined>, EntryError> {
-    enter_as(Entrant { token, datastore, paths, member_name: member_name() }, wanted).await
+    enter_as(Entrant { token, datastore, paths, member_name: member_name(), settings: None }, wanted).await
 }

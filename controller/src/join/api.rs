@@ -32,6 +32,7 @@ use worker::host::join_token::BootstrapToken;
 
 use super::documents::{Authorities, CA_PATH, FURTHER_FILES, MEMBERS_PATH, MemberAnswer, MemberRequest};
 use super::{abandoned, token};
+use crate::config::common::CommonSettings;
 use crate::config::{self, DatastoreKind};
 use crate::datastore::InUse;
 use crate::datastore::members::{Members, MembersError, Place};
@@ -103,6 +104,7 @@ pub(crate) struct Controller {
     pub in_use: watch::Receiver<InUse>,
     pub members: Members,
     pub surveyor: Surveyor,
+    pub settings: Option<CommonSettings>,
 }
 
 /// The reason why a member was not added.
@@ -241,6 +243,7 @@ impl Service {
                     Some((name.to_owned(), std::fs::read_to_string(self.settings.pki_dir.join(name)).ok()?))
                 };
                 answer.files = FURTHER_FILES.into_iter().filter_map(read).collect();
+                answer.settings = self.controller.get().and_then(|controller| controller.settings.clone());
                 json(&answer)
             }
             Err(error) => {

@@ -27,6 +27,7 @@ use worker::host::http;
 use worker::host::join_token::{JoinToken, KNOWN_WITHIN};
 
 use super::documents::{Authorities, CA_PATH, Files, MEMBERS_PATH, MemberAnswer, MemberRequest};
+use crate::config::common::{CommonSettings, Difference};
 use crate::config::{DatastoreKind, join_host_port};
 use crate::datastore::members::Place;
 use crate::pki::Bundle;
@@ -40,6 +41,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 const JOINED_WITHIN: Duration = Duration::from_secs(5 * 60);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
+/// If this environment variable is `1`, the controller joins although it is weaker than the cluster.
+const ACCEPT: &str = "K0S_ACCEPT_DIFFERENT_SETTINGS";
 
 /// This machine, as the others will know it.
 #[derive(Debug, Clone)]
@@ -107,14 +110,16 @@ enum Failure {
 
 /// Asks a running controller for the cluster's CAs and a place in its datastore. May be repeated at any time.
 pub async fn join(token: &JoinToken, newcomer: &Newcomer) -> Result<Joined, JoinError> {
-    Ok(join_with_files(token, newcomer).await?.0)
+    Ok(join_with_files(token, newcomer, None).await?.0)
 }
 
+/// If `settings` are given, they must be compatible with the cluster's.
 pub(super) async fn join_with_files(
     token: &JoinToken,
     newcomer: &Newcomer,
+    settings: Option<&CommonSettings>,
 ) -> Result<(Joined, Files), JoinError> {
-    Api::new(token)?.join(newcomer).await
+    Api::new(token)?.join(newcomer, settings).await
 }
 
 /// The join API of one controller.
@@ -141,7 +146,11 @@ impl Api<'_> {
         Ok(Api { token, host, port: uri.port_u16().unwrap_or(PORT), tls })
     }
 
-    async fn join(&self, newcomer: &Newcomer) -> Result<(Joined, Files), JoinError> {
+    async fn join(
+        &self,
+        newcomer: &Newcomer,
+        settings: Option<&CommonSettings>,
+    ) -> Result<(Joined, Files), JoinError> {
         let mut authorities: Authorities = self.ask(|| Request::get(CA_PATH), Bytes::new()).await?;
         let files = std::mem::take(&mut authorities.files);
         self.check_clock(authorities.time)?;
@@ -149,6 +158,9 @@ impl Api<'_> {
         if authorities.storage != storage.to_string() {
             let there = authorities.storage;
             return Err(JoinError::OtherStorage { here: *storage, there });
+        }
+        if let Some((own, of_cluster)) = settings.zip(authorities.settings.as_ref()) {
+            self.check_settings(own, of_cluster)?;
         }
         let Some(peer_address) = peer_address else {
             return Ok((Joined { authorities: authorities.into_bundle(None), place: None }, files));
@@ -164,6 +176,20 @@ impl Api<'_> {
             },
             files,
         ))
+    }
+
+    fn check_settings(&self, own: &CommonSettings, of_cluster: &CommonSettings) -> Result<(), JoinError> {
+        let differences = own.differences(of_cluster).into_iter().filter(Difference::prevents_join);
+        let found: Vec<_> = differences.map(|found| found.between("this machine", "the cluster")).collect();
+        if found.is_empty() || std::env::var_os(ACCEPT).is_some_and(|value| value == "1") {
+            return Ok(());
+        }
+        let text = format!(
+            "{}. Give this controller the k0s.yaml (--config) and the flags of the other controllers, and start it again. If the \
+             difference is intended, set {ACCEPT}=1",
+            found.join("; ")
+        );
+        Err(JoinError::Refused { server: self.token.server.clone(), text })
     }
 
     /// Fails if the clocks differ by more than the few minutes by which certificates are backdated.

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::config::DatastoreKind;
+use crate::config::common::CommonSettings;
 use crate::datastore::members::Place;
 use crate::datastore::secrets;
 use crate::pki::certificate::CertifiedKey;
@@ -72,6 +73,9 @@ pub struct Authorities {
     /// Not in upstream: those of [`FURTHER_FILES`] that exist.
     #[serde(default)]
     pub(super) files: Files,
+    /// Not in upstream, and not in releases before `+k0s.102`: the settings that a joining controller must have, too.
+    #[serde(default)]
+    pub(super) settings: Option<CommonSettings>,
 }
 
 impl Authorities {
@@ -85,6 +89,7 @@ impl Authorities {
             storage: storage.to_string(),
             time,
             files: Files::new(),
+            settings: None,
         }
     }
 

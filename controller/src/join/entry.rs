@@ -23,6 +23,7 @@ use worker::host::text;
 use super::client::{self, JoinError, Joined, Newcomer};
 use super::documents::FURTHER_FILES;
 pub use crate::compat::join::enter;
+use crate::config::common::CommonSettings;
 use crate::config::{Datastore, Secret};
 use crate::datastore::{self, DatastoreError, Standing};
 use crate::pki::{authorities, journal};
@@ -91,11 +92,13 @@ pub(crate) struct Entrant<'a> {
     pub datastore: &'a Datastore,
     pub paths: &'a Paths,
     pub member_name: String,
+    /// `None` for a witness, whose settings do not matter.
+    pub settings: Option<CommonSettings>,
 }
 
 /// Joins the cluster if necessary. Returns `None` if this controller creates a cluster or already belongs to one.
 pub(crate) async fn enter_as(entrant: Entrant<'_>, wanted: Wanted) -> Result<Option<Joined>, EntryError> {
-    let Entrant { token, datastore, paths, member_name } = entrant;
+    let Entrant { token, datastore, paths, member_name, settings } = entrant;
     let data_dir = || paths.data_dir.clone();
     let was_joining = authorities::are_imported(&paths.pki_dir());
     match (datastore::standing(datastore, paths)?, token) {
@@ -124,7 +127,7 @@ pub(crate) async fn enter_as(entrant: Entrant<'_>, wanted: Wanted) -> Result<Opt
             datastore::mark_joining(datastore, paths)?;
             tracing::info!("joining the cluster of {}", token.server);
             let newcomer = Newcomer { node: member_name, storage: datastore.kind(), peer_address };
-            let (joined, texts) = client::join_with_files(&token, &newcomer).await?;
+            let (joined, texts) = client::join_with_files(&token, &newcomer, settings.as_ref()).await?;
             let dir = paths.pki_dir();
             // Write the files only into a directory that the import of the CAs will accept.
             if authorities::are_imported(&dir) || journal::is_own_ca(&dir, &joined.authorities.ca.certificate)

@@ -2,48 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::Duration;
 
-use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Endpoints;
-use kube::api::ListParams;
-use kube::{Api, Client, ResourceExt};
+use kube::Client;
 
+use super::controller_list;
 use crate::config::{self, join_host_port};
-use crate::kubernetes::reconcile::leadership::{NAMESPACE, holder};
-
-/// Label selector for the controllers' own leases, of which each controller has one.
-pub const LABELS: &str = "app.kubernetes.io/component=controller,app.kubernetes.io/name=k0s";
-/// Like `LABELS`, but also selects the leases of witnesses.
-pub const WITH_WITNESSES: &str =
-    "app.kubernetes.io/component in (controller,witness),app.kubernetes.io/name=k0s";
-/// Upstream's prefix of the leases' names.
-pub const PREFIX: &str = "k0s-ctrl-";
-/// Lease annotations with the controller's node name, and with its `spec.api.address`.
-pub const NODE: &str = "k0s.k0sproject.io/node";
-pub const ADDRESS: &str = "k0s.k0sproject.io/address";
-/// Annotation that says whether the controller is in the trial of an upgrade. `+k0s.100` does not write it.
-pub const ON_TRIAL: &str = "k0s.k0sproject.io/on-trial";
-
-/// A lease that has not been renewed for this long counts as unused. The time is long to allow for clock skew.
-const UNUSED_AFTER: Duration = Duration::from_secs(300);
-
-/// The controllers' leases that match a label selector.
-pub async fn leases(all: &Api<Lease>, selector: &str) -> kube::Result<Vec<Lease>> {
-    let labelled = all.list(&ListParams::default().labels(selector)).await?;
-    // A node can give its own lease these labels, but it cannot give the lease a name with this prefix.
-    Ok(labelled.into_iter().filter(|lease| lease.name_any().starts_with(PREFIX)).collect())
-}
-
-/// Returns false if the controller has released the lease, or has not renewed it for minutes.
-pub fn is_in_use(lease: &Lease) -> bool {
-    holder(lease).is_some() && was_renewed_lately(lease)
-}
-
-pub fn was_renewed_lately(lease: &Lease) -> bool {
-    let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
-    renewed.is_some_and(|renewed| jiff::Timestamp::now() - UNUSED_AFTER < renewed.0)
-}
 
 /// Returns the remedy for an error that an API server got when it called a kubelet.
 pub fn remedy_for_kubelet(error: &str) -> &'static str {
@@ -71,13 +35,8 @@ pub fn addresses(endpoints: &Endpoints) -> Vec<String> {
 
 /// Returns the URL of this controller's API server, and the URLs of the other controllers whose leases are in use.
 pub async fn urls(client: &Client, own: &config::Api) -> kube::Result<BTreeMap<IpAddr, String>> {
-    let leases = Api::<Lease>::namespaced(client.clone(), NAMESPACE)
-        .list(&ListParams::default().labels(LABELS))
-        .await?;
-    let others = leases.into_iter().filter_map(|lease| {
-        let address: IpAddr = lease.annotations().get(ADDRESS)?.parse().ok()?;
-        is_in_use(&lease).then(|| (address, format!("https://{}", join_host_port(address, own.port.get()))))
-    });
+    let url = |address| (address, format!("https://{}", join_host_port(address, own.port.get())));
+    let others = controller_list::serving(client).await?.into_iter().map(url);
     Ok(others.chain([(own.address, own.local_url())]).collect())
 }
 

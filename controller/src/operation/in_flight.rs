@@ -19,7 +19,7 @@ use super::rollout::{self, Rollout, Stage};
 use super::rotation_record::{Phase, RotationRecord};
 use super::upgrade_record::{UpgradeRecord, UpgradeState};
 use crate::datastore::members::Member;
-use crate::kubernetes::api_servers::{ADDRESS, NODE, ON_TRIAL};
+use crate::kubernetes::controller_list::{ADDRESS, NODE, ON_TRIAL};
 use crate::kubernetes::reconcile::leadership::NAMESPACE;
 use crate::kubernetes::resources::control_node::ControlNode;
 use crate::kubernetes::resources::plan::{self, Plan, TargetState};

@@ -28,7 +28,7 @@ use crate::kubernetes::reconcile::api;
 use crate::kubernetes::reconcile::leadership::NAMESPACE;
 use crate::kubernetes::resources::control_node::ControlNode;
 use crate::kubernetes::resources::plan::{self, Plan};
-use crate::kubernetes::{api_client, api_servers};
+use crate::kubernetes::{api_client, controller_list};
 
 /// Time for all sources to answer, unless the caller has a shorter limit. It is longer than a leader election takes.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(10);
@@ -160,7 +160,8 @@ async fn in_api(client: &Client) -> kube::Result<Records> {
     let control_nodes =
         api::optional(api::list(&ControlNode::api(client), ListParams::default(), |node| node).await)?;
     let leases =
-        api_servers::leases(&Api::namespaced(client.clone(), NAMESPACE), api_servers::WITH_WITNESSES).await?;
+        controller_list::leases(&Api::namespaced(client.clone(), NAMESPACE), controller_list::WITH_WITNESSES)
+            .await?;
     Ok(Records {
         plan,
         rollout,

@@ -7,6 +7,7 @@ use worker::host::memory;
 use worker::host::paths::Paths;
 
 use crate::config::Datastore;
+use crate::config::common::{CommonSettings, Flags};
 use crate::config::release::Kubernetes;
 use crate::os::accounts::Accounts;
 use crate::pki::member::lifetime;
@@ -42,9 +43,7 @@ fn anonymous_by_file(options: &ControllerOptions) -> bool {
 
 pub fn of_pki(options: &ControllerOptions, accounts: Accounts) -> pki::Request {
     let spec = &options.config.spec;
-    let of_konnectivity =
-        spec.konnectivity.external_address.as_ref().map(|external| external.host().to_owned());
-    let configured: Vec<String> = spec.api_names().into_iter().chain(of_konnectivity).collect();
+    let configured = spec.server_names();
     let names = ServerNameFacts {
         cluster_domain: &spec.network.cluster_domain,
         configured: &configured,
@@ -83,6 +82,16 @@ pub fn konnectivity(
     Ok(Some(plan::Konnectivity { server_id: format!("{:032x}", rand::random::<u128>()), servers: 1 }))
 }
 
+/// `None` for a witness.
+pub fn common(options: &ControllerOptions) -> Option<CommonSettings> {
+    let flags = Flags {
+        has_strict_node_names: options.has_strict_node_names,
+        has_dynamic_config: options.has_dynamic_config,
+    };
+    let read = |file: &str| fs::read(options.paths.data_dir.join(file)).ok();
+    (!options.is_witness).then(|| CommonSettings::of(&options.config.spec, flags, read))
+}
+
 /// `kubernetes` is the release that kube-apiserver has reported.
 pub fn of_cluster(
     options: &ControllerOptions,
@@ -96,7 +105,7 @@ pub fn of_cluster(
         has_peers: facts.has_peers,
         is_sole: options.is_only_controller(),
         is_witness: options.is_witness,
-        has_strict_node_names: options.has_strict_node_names,
+        common: common(options),
         kubernetes,
         config_file: options.config_file.clone(),
         has_konnectivity: facts.konnectivity.is_some(),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::cluster::configuration::{self, ranges};
 use crate::cluster::context::Context;
-use crate::cluster::controllers::{endpoints, members, metrics_service, own_lease};
+use crate::cluster::controllers::{agreement, endpoints, members, metrics_service, own_lease};
 use crate::cluster::images::{registries, selection};
 use crate::cluster::nodes::{approvals, cloud_provider, names, reachability, roles, worker_config};
 use crate::cluster::runner::{Runner, Table};
@@ -36,6 +36,7 @@ fn runners(cx: &Context, fleet: &SharedFleet) -> Vec<Runner> {
     if settings.is_witness {
         return vec![each];
     }
+    each.add("agreement", agreement::Agreement::new, settings.has_peers);
     each.add("configuration", configuration::Configuration::new, true);
     each.add("ranges", ranges::Ranges::new, true);
     each.add("nodes", reachability::Nodes::new, true);

@@ -83,6 +83,7 @@ pub(super) async fn authorities(
         datastore: &options.datastore,
         paths: &options.paths,
         member_name: name_of_member(&options.config.spec.storage.etcd),
+        settings: facts::common(options),
     };
     Ok(match entry::enter_as(entrant, wanted).await? {
         Some(Joined { authorities, place }) => (Authorities::Import(Box::new(authorities)), place),

@@ -8,7 +8,7 @@ use kube::{Api, ResourceExt};
 use serde_json::json;
 use worker::host::paths::Paths;
 
-use crate::kubernetes::api_servers::{self, ADDRESS, ON_TRIAL, WITH_WITNESSES};
+use crate::kubernetes::controller_list::{self, ADDRESS, ON_TRIAL, WITH_WITNESSES};
 use crate::kubernetes::reconcile::leadership::NAMESPACE;
 use crate::kubernetes::reconcile::{Failure, api};
 use crate::operation::gate::{Operation, Rule, Wanted};
@@ -70,7 +70,7 @@ impl ByHand<'_> {
         let annotations = json!({ON_TRIAL: UpgradeRecord::is_on_trial(self.paths).to_string()});
         let write = async {
             let leases = Api::namespaced(surveyor.client()?, NAMESPACE);
-            for lease in api_servers::leases(&leases, WITH_WITNESSES).await? {
+            for lease in controller_list::leases(&leases, WITH_WITNESSES).await? {
                 if lease.annotations().get(ADDRESS) == Some(&surveyor.address().to_string()) {
                     api::merge(&leases, &lease.name_any(), json!({"metadata": {"annotations": annotations}}))
                         .await?;

@@ -12,7 +12,7 @@ use super::signal::{OPEN, Role, Signal};
 use super::trial::probes::readiness;
 use crate::config::release::{Kubernetes, Release};
 use crate::datastore::skew;
-use crate::kubernetes::api_servers::NODE;
+use crate::kubernetes::controller_list::NODE;
 use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::control_node::ControlNode;
 use crate::operation::machine_release::MachineRelease;

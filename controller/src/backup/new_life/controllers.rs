@@ -8,7 +8,7 @@ use std::io;
 use kube::ResourceExt;
 
 use crate::datastore::client::Client;
-use crate::kubernetes::api_servers::{NODE, PREFIX};
+use crate::kubernetes::controller_list::{NODE, PREFIX};
 use crate::kubernetes::resources::control_node::ControlNode;
 
 const CONTROL_NODES: &str = "/registry/autopilot.k0sproject.io/controlnodes/";

@@ -13,8 +13,8 @@ use serde_json::json;
 use worker::host::causes::with_causes;
 
 use crate::cluster::context::Context;
-use crate::cluster::leases;
 use crate::datastore::members::{Group, Member, Members, MembersError};
+use crate::kubernetes::controller_list::{self, Controller};
 use crate::kubernetes::reconcile::leadership::NAMESPACE;
 use crate::kubernetes::reconcile::{Decision, Describe, Failure, Part, Subject, Watches, all, api};
 use crate::kubernetes::resources::control_node::ControlNode;
@@ -176,10 +176,10 @@ impl EtcdMembers {
     async fn record_removal(&self, object: &EtcdMember, status: &Status) -> kube::Result<()> {
         api::optional(self.control_nodes.delete(&object.name_any(), &DeleteParams::default()).await)?;
         // A removed member cannot release its own lease. Delete it only if exactly one matches: machines may share a name.
-        let mut held = leases::with_witnesses(&self.leases).await?;
-        held.retain(|lease| leases::machine(lease).is_some_and(|machine| machine.node == object.name_any()));
-        if let [lease] = &held[..] {
-            api::optional(self.leases.delete(&lease.name_any(), &DeleteParams::default()).await)?;
+        let mut listed = controller_list::list(&self.leases.clone().into_client()).await?;
+        listed.retain(|controller| controller.node == object.name_any());
+        if let [Controller { lease, .. }] = &listed[..] {
+            api::optional(self.leases.delete(lease, &DeleteParams::default()).await)?;
         }
         self.set_status(object, status).await
     }

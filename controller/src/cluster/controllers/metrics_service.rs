@@ -10,27 +10,23 @@ use k8s_openapi::api::core::v1::{Endpoints, Service};
 use serde_json::json;
 
 use crate::cluster::context::{Context, SYSTEM};
-use crate::cluster::leases::{self, Machine};
 use crate::cluster::objects;
-use crate::kubernetes::reconcile::leadership::NAMESPACE;
-use crate::kubernetes::reconcile::{
-    Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api, named,
-};
+use crate::kubernetes::controller_list::{self, Controller};
+use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, api, named};
 
 const NAME: &str = "k0s-metrics";
 const SUBJECT: &str = "service k0s-metrics";
 
 pub struct MetricsService {
     cx: Context,
-    controllers: Cache<Machine>,
+    controllers: Cache<Controller>,
 }
 
 impl MetricsService {
     pub fn new(cx: Context, watches: &mut Watches) -> MetricsService {
         watches.changes(cx.within::<Service>(SYSTEM), named(NAME));
         watches.changes(cx.within::<Endpoints>(SYSTEM), named(NAME));
-        let controllers = watches
-            .cache(cx.within(NAMESPACE), all().labels(leases::LABELS), |lease| leases::machine(&lease));
+        let controllers = controller_list::watch(&cx.client, watches);
         MetricsService { cx, controllers }
     }
 
@@ -59,18 +55,20 @@ impl MetricsService {
 }
 
 impl Part for MetricsService {
-    type Facts = Vec<Machine>;
+    type Facts = Vec<Controller>;
     type Step = BTreeSet<IpAddr>;
 
     fn subject(&self) -> Subject {
         Subject::warning(SUBJECT)
     }
 
-    async fn observe(&self) -> Result<Vec<Machine>, Failure> {
-        Ok(self.controllers.read()?.into_values().chain([self.cx.machine()]).collect())
+    async fn observe(&self) -> Result<Vec<Controller>, Failure> {
+        let others =
+            self.controllers.read()?.into_values().filter(|other| !other.has_stopped && !other.is_witness);
+        Ok(others.chain([self.cx.listed()]).collect())
     }
 
-    fn decide(controllers: Vec<Machine>, decision: &mut Decision<BTreeSet<IpAddr>>) {
+    fn decide(controllers: Vec<Controller>, decision: &mut Decision<BTreeSet<IpAddr>>) {
         decision.step(
             Subject::warning(SUBJECT),
             controllers.iter().filter_map(|machine| machine.address).collect(),
@@ -93,8 +91,8 @@ mod tests {
             (["10.0.0.1"; 2], "{10.0.0.1}"),
             (["", "10.0.0.1"], "{10.0.0.1}"),
         ] {
-            let machines =
-                addresses.map(|address| Machine { node: String::new(), address: address.parse().ok() });
+            let machines = addresses
+                .map(|address| Controller { address: address.parse().ok(), ..Controller::default() });
             Decision::of::<MetricsService>(machines.into()).assert(&[expected]);
         }
     }

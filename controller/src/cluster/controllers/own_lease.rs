@@ -19,6 +19,7 @@ use crate::cluster::desired::Census;
 use crate::cluster::leases::{self, ADDRESS, NODE, ON_TRIAL, SEVERAL};
 use crate::cluster::{helm, objects};
 use crate::health::monitoring::Activity;
+use crate::kubernetes::controller_list::{Controller, NAMES, SETTINGS, WITNESS};
 use crate::kubernetes::reconcile::leadership::{LEASE, NAMESPACE, RENEW_EVERY, Sighting};
 use crate::kubernetes::reconcile::{Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api};
 use crate::operation::upgrade_record::UpgradeRecord;
@@ -62,7 +63,7 @@ impl Controllers {
         watches.on(stream::once(async move { elections.resumed().await }));
         // Leave the renewal time out of the cache, or each renewal would trigger the next one.
         watches.cache(leases.clone(), all().labels(leases::LABELS), |lease| {
-            Some((leases::key(&lease), lease.annotations().get(NODE).cloned(), leases::machine(&lease)))
+            Some((leases::key(&lease), Controller::of(&lease)?))
         });
         Controllers { cx, leases, others: Memory::default(), rivals: Memory::default() }
     }
@@ -85,7 +86,7 @@ impl Controllers {
             let Some(address) = holds.into_iter().find(|address| own.contains(address)) else { continue };
             let first = earlier.remove(&lease.name_any()).unwrap_or(lease.resource_version());
             if first != lease.resource_version() {
-                found = leases::machine(lease).map(|machine| (address, machine.node));
+                found = Controller::of(lease).map(|machine| (address, machine.node));
             }
             rivals.insert(lease.name_any(), first);
         }
@@ -93,7 +94,7 @@ impl Controllers {
     }
 
     fn lease(&self, name: &str, census: Census) -> Value {
-        let machine = self.cx.machine();
+        let machine = self.cx.listed();
         let charts = helm::summary(&self.cx.own.spec.extensions.helm);
         let mut annotations =
             BTreeMap::from([(leases::KEY, self.cx.key()), (NODE, machine.node), (helm::ANNOTATION, charts)]);
@@ -103,11 +104,13 @@ impl Controllers {
             Report::of(report::all_problems(components.iter().flat_map(|board| board.snapshot()).collect()));
         annotations.insert(report::ANNOTATION, Report { holds: holders.own(), ..report }.to_annotation());
         annotations.extend(machine.address.map(|address| (ADDRESS, address.to_string())));
+        annotations.insert(NAMES, json!(machine.names).to_string());
+        annotations.extend(machine.settings.map(|settings| (SETTINGS, json!(settings).to_string())));
         annotations.extend(census.has_had_several.then(|| (SEVERAL, "true".to_owned())));
         json!({
             "apiVersion": "coordination.k8s.io/v1",
             "kind": "Lease",
-            "metadata": {"name": name, "labels": objects::common_labels(if self.cx.settings.is_witness { leases::WITNESS } else { "controller" }), "annotations": annotations},
+            "metadata": {"name": name, "labels": objects::common_labels(if self.cx.settings.is_witness { WITNESS } else { "controller" }), "annotations": annotations},
             "spec": {
                 "holderIdentity": self.cx.identity(),
                 "leaseDurationSeconds": LEASE.as_secs(),
@@ -130,7 +133,7 @@ impl Part for Controllers {
         let is_on_trial = UpgradeRecord::is_on_trial(&self.cx.settings.paths);
         if self.cx.settings.is_witness {
             // Nothing on a witness depends on the number of controllers.
-            let census = Census { running: 0, has_had_several: false };
+            let census = Census::default();
             let all = leases::with_witnesses(&self.leases).await.describe("cannot renew it")?;
             return Ok(Facts {
                 name: leases::name(&all, &self.cx.key(), &self.cx.settings.host_name),
@@ -203,7 +206,7 @@ mod tests {
 
     #[test]
     fn only_a_controller_that_is_spared_its_elections_stops_renewing() {
-        let census = |running| Census { running, has_had_several: false };
+        let census = |running| Census { running, ..Census::default() };
         for (running, are_elections_spared, expected, goes_on) in [
             (1, true, &["Renew", "Announce"][..], false),
             (1, false, &["Renew"], true),

@@ -10,7 +10,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, PostParams};
+use kube::api::PostParams;
 use kube::{Resource, ResourceExt};
 use serde_json::json;
 
@@ -193,14 +193,9 @@ impl Declaration {
 }
 
 pub async fn other_files(cx: &Context) -> kube::Result<OtherFiles> {
-    // Leases of nodes have no label of this name.
-    let all = cx
-        .within::<Lease>(leadership::NAMESPACE)
-        .list(&ListParams::default().labels("app.kubernetes.io/name=k0s"))
-        .await?;
+    let all = leases::with_witnesses(&cx.within(leadership::NAMESPACE)).await?;
     let file = |lease: Lease| {
-        let name = Some(lease.name_any())
-            .filter(|name| name.starts_with(leases::PREFIX) && leases::key(&lease) != cx.key())?;
+        let name = (leases::key(&lease) != cx.key()).then(|| lease.name_any())?;
         let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
         let runs = renewed
             .is_some_and(|at| Timestamp::now().duration_since(at.0).unsigned_abs() < UNKNOWN_FILE_COUNTS_FOR);

@@ -22,8 +22,8 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
 use crate::cluster::context::Context;
-use crate::cluster::leases::{self, Machine};
 use crate::config::ClusterSpec;
+use crate::kubernetes::controller_list::{self, Controller};
 use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
 use crate::pki::names::Name;
 
@@ -37,36 +37,46 @@ const NODE_PREFIX: &str = "system:node:";
 pub struct Reserved {
     /// Names of the `kubernetes` service, which no node may have.
     of_service: BTreeSet<Name>,
-    /// Names from `spec.api`, which the machines of controllers may have.
-    of_controllers: BTreeSet<Name>,
-    own: Machine,
+    /// The machines of controllers, running or not, may have each other's names.
+    controllers: Vec<Controller>,
 }
 
 impl Reserved {
-    pub fn new(spec: &ClusterSpec, own: Machine) -> Reserved {
+    pub fn new(spec: &ClusterSpec, controllers: Vec<Controller>) -> Reserved {
         let service = "kubernetes.default";
         let domain = &spec.network.cluster_domain;
         let names = [service.to_owned(), format!("{service}.svc"), format!("{service}.svc.{domain}")];
         let addresses = spec.network.api_service_addresses(spec.primary_address_family());
         let of_service = names.into_iter().map(Name::Dns).chain(addresses.into_iter().map(Name::Ip));
-        let of_controllers = spec.api_names().into_iter().map(|name| Name::parse(&name));
-        Reserved {
-            of_service: of_service.map(canonical).collect(),
-            of_controllers: of_controllers.map(canonical).collect(),
-            own,
-        }
+        Reserved { of_service: of_service.map(canonical).collect(), controllers }
     }
 
-    fn forbids(&self, name: &Name, node: &str, controllers: &[Machine]) -> bool {
-        let machines = || controllers.iter().chain([&self.own]);
-        let is_of_controllers = self.of_controllers.contains(name)
-            || match name {
-                Name::Dns(name) if name.contains('*') => return true,
-                // These names are allowed if they are the node's own name.
-                Name::Dns(name) => ["kubernetes", "localhost"].contains(&name.as_str()) && name != node,
-                Name::Ip(ip) => ip.is_loopback() || machines().any(|machine| machine.address == Some(*ip)),
-            };
-        self.of_service.contains(name) || is_of_controllers && !machines().any(|machine| machine.node == node)
+    fn check(&self, name: &Name, node: &str) -> Result<(), Broken> {
+        let text = match name {
+            Name::Dns(name) => name.clone(),
+            Name::Ip(address) => address.to_string(),
+        };
+        if self.of_service.contains(name) || text.contains('*') {
+            return Err(Broken::Reserved(text));
+        }
+        if self.controllers.iter().any(|controller| controller.node == node) {
+            return Ok(());
+        }
+        let has_it = |controller: &&Controller| {
+            let names = controller.names.iter().map(|name| Name::parse(name));
+            names.chain(controller.address.map(Name::Ip)).any(|own| canonical(own) == *name)
+        };
+        match (self.controllers.iter().find(has_it), name) {
+            (Some(controller), _) => Err(Broken::OfController(text, controller.node.clone())),
+            // These names are allowed if they are the node's own name.
+            (None, Name::Dns(name))
+                if ["kubernetes", "localhost"].contains(&name.as_str()) && name != node =>
+            {
+                Err(Broken::Reserved(text))
+            }
+            (None, Name::Ip(address)) if address.is_loopback() => Err(Broken::Reserved(text)),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -86,7 +96,6 @@ pub struct Approvals {
 pub struct Facts {
     pending: Vec<CertificateSigningRequest>,
     reserved: Reserved,
-    controllers: Vec<Machine>,
 }
 
 impl Approvals {
@@ -120,9 +129,11 @@ impl Part for Approvals {
 
     async fn observe(&self) -> Result<Facts, Failure> {
         let pending: Vec<_> = self.pending.read()?.into_values().collect();
-        let controllers =
-            if pending.is_empty() { Vec::new() } else { leases::machines(&self.cx.client).await? };
-        Ok(Facts { pending, reserved: Reserved::new(&self.cx.own.spec, self.cx.machine()), controllers })
+        let mut controllers = vec![self.cx.listed()];
+        if !pending.is_empty() {
+            controllers.extend(controller_list::list(&self.cx.client).await?);
+        }
+        Ok(Facts { pending, reserved: Reserved::new(&self.cx.own.spec, controllers) })
     }
 
     fn decide(facts: Facts, decision: &mut Decision<CertificateSigningRequest>) {
@@ -130,7 +141,7 @@ impl Part for Approvals {
             let name = request.name_any();
             let remedy = format!("if the request is right, run: k0s kubectl certificate approve {name}");
             let subject = Subject::warning(format!("certificate request {name}")).remedy(remedy);
-            if let Err(broken) = check(&request.spec, &facts.reserved, &facts.controllers) {
+            if let Err(broken) = check(&request.spec, &facts.reserved) {
                 decision.problem(subject, format!("{}: {broken}", not_approved(&request)));
                 decision.again_after = Some(RETRY_EVERY);
             } else {
@@ -208,13 +219,11 @@ enum Broken {
     Usages,
     #[error("{0} is a name of the API server")]
     Reserved(String),
+    #[error("{0} is a name of the API server of the controller {1}")]
+    OfController(String, String),
 }
 
-fn check(
-    spec: &CertificateSigningRequestSpec,
-    reserved: &Reserved,
-    controllers: &[Machine],
-) -> Result<(), Broken> {
+fn check(spec: &CertificateSigningRequestSpec, reserved: &Reserved) -> Result<(), Broken> {
     let der =
         CertificateSigningRequestDer::from_pem_slice(&spec.request.0).map_err(|_| Broken::Unreadable)?;
     let (_, request) = X509CertificationRequest::from_der(&der).map_err(|_| Broken::Unreadable)?;
@@ -228,14 +237,7 @@ fn check(
     let Some(node) = common_name.strip_prefix(NODE_PREFIX).filter(|_| common_name == requester(spec)) else {
         return Err(Broken::CommonName(common_name));
     };
-    for name in names(&request)?.into_iter().map(canonical) {
-        if reserved.forbids(&name, node, controllers) {
-            return Err(Broken::Reserved(match name {
-                Name::Dns(name) => name,
-                Name::Ip(address) => address.to_string(),
-            }));
-        }
-    }
+    names(&request)?.into_iter().try_for_each(|name| reserved.check(&canonical(name), node))?;
     check_usages(spec.usages.as_deref().unwrap_or_default())
 }
 
@@ -291,7 +293,7 @@ mod tests {
     /// Checks the request in a cluster whose second controller has the node name `controller`.
     fn checked_beside(controller: &str, wanted: &Wanted<'_>) -> Result<(), Broken> {
         let facts = facts(controller, wanted);
-        check(&facts.pending[0].spec, &facts.reserved, &facts.controllers)
+        check(&facts.pending[0].spec, &facts.reserved)
     }
 
     fn facts(controller: &str, wanted: &Wanted<'_>) -> Facts {
@@ -314,15 +316,20 @@ mod tests {
             usages: Some(wanted.usages.iter().map(|usage| (*usage).to_owned()).collect()),
             ..CertificateSigningRequestSpec::default()
         };
-        let mut config = ClusterSpec::default();
-        config.api.external_address = Some("lb.example.com".parse().unwrap());
-        config.api.sans = vec!["API.example.com".to_owned()];
-        let machine =
-            |node: &str, address: &str| Machine { node: node.to_owned(), address: address.parse().ok() };
+        let listed = |node: &str, address: &str, name: &str| Controller {
+            node: node.to_owned(),
+            address: address.parse().ok(),
+            names: vec![name.to_owned()],
+            has_stopped: node != "c1",
+            ..Controller::default()
+        };
+        let controllers = vec![
+            listed("c1", "192.0.2.1", "lb.example.com"),
+            listed(controller, "192.0.2.2", "API.example.com"),
+        ];
         Facts {
             pending: vec![CertificateSigningRequest { spec, ..Default::default() }],
-            reserved: Reserved::new(&config, machine("c1", "192.0.2.1")),
-            controllers: vec![machine(controller, "192.0.2.2")],
+            reserved: Reserved::new(&ClusterSpec::default(), controllers),
         }
     }
 
@@ -338,7 +345,10 @@ mod tests {
             "localhost",
         ] {
             let wanted = Wanted { names: &["n1", name], ..USUAL };
-            assert!(matches!(checked(&wanted), Err(Broken::Reserved(_))), "{name}");
+            assert!(
+                checked(&wanted).unwrap_err().to_string().contains("is a name of the API server"),
+                "{name}"
+            );
             assert_eq!(checked_beside("n1", &wanted), Ok(()));
         }
         assert!(checked_beside("n1", &Wanted { names: &["10.96.0.1"], ..USUAL }).is_err());

@@ -23,7 +23,7 @@ use worker::role::local_mark::LocalMark;
 use self::claim::{Claim, Holder, MACHINE, NODE_LEASE, Refusal, Silence};
 use super::approvals::{self, is_decided};
 use crate::cluster::context::Context;
-use crate::cluster::leases;
+use crate::kubernetes::controller_list::{self, Controller};
 use crate::kubernetes::reconcile::leadership::NAMESPACE;
 use crate::kubernetes::reconcile::{
     Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api,
@@ -52,8 +52,8 @@ type Seen = (Instant, Option<Silence>);
 pub struct Facts {
     /// This controller's node name.
     own: String,
-    controllers: Vec<Lease>,
-    /// True with `--strict-node-names` or `spec.hardening`.
+    controllers: Vec<Controller>,
+    /// True if any controller has `--strict-node-names` or `spec.hardening`.
     is_strict: bool,
     pending: Vec<Pending>,
 }
@@ -152,21 +152,16 @@ impl Part for NodeNames {
         requests.sort_by_key(|(_, request)| request.creation_timestamp());
         requests.truncate(EXAMINED_MAX);
         self.seen.get().retain(|uid, _| requests.iter().any(|(_, request)| request.metadata.uid == *uid));
-        let controllers = if requests.is_empty() {
-            Vec::new()
-        } else {
-            leases::with_witnesses(&self.cx.within(NAMESPACE)).await?
-        };
+        let controllers =
+            if requests.is_empty() { Vec::new() } else { controller_list::list(&self.cx.client).await? };
         let mut pending = Vec::new();
         for (claim, request) in requests {
             pending.push(self.examine(claim, request).await?);
         }
-        Ok(Facts {
-            own: self.cx.settings.node_name.clone(),
-            controllers,
-            is_strict: self.cx.settings.has_strict_node_names || self.cx.own.is_hardened(),
-            pending,
-        })
+        let own = self.cx.listed();
+        let settings = || controllers.iter().chain([&own]).flat_map(|controller| &controller.settings);
+        let is_strict = settings().any(|settings| settings.has_strict_node_names());
+        Ok(Facts { own: own.node, controllers, is_strict, pending })
     }
 
     fn decide(facts: Facts, decision: &mut Decision<(Answer, CertificateSigningRequest)>) {
@@ -175,12 +170,12 @@ impl Part for NodeNames {
             decision.again_after = Some(RETRY_EVERY);
             let name = claim.name.clone();
             let subject = Subject::warning(format!("machine that joins as {name}")).key(request.name_any());
-            let verdict = match leases::of_node(&facts.controllers, &name) {
+            let verdict = match facts.controllers.iter().find(|controller| controller.node == name) {
                 _ if name == facts.own && is_local => {
                     claim.decide(&holder, is_holder_silent, facts.is_strict)
                 }
                 _ if name == facts.own => Err(Refusal::Controller(name)),
-                Some(lease) => Err(Refusal::OtherController { name, lease }),
+                Some(other) => Err(Refusal::OtherController { name, lease: other.lease.clone() }),
                 None => claim.decide(&holder, is_holder_silent, facts.is_strict),
             };
             let answer = match verdict.map_err(|refusal| refusal.to_string()) {
@@ -225,7 +220,8 @@ mod tests {
 
     #[test]
     fn a_refused_request_waits_with_its_reason_and_is_denied_in_the_end() {
-        let other = json!({"metadata": {"name": "k0s-ctrl-other", "annotations": {leases::NODE: "other"}}});
+        let other =
+            Controller { lease: "k0s-ctrl-other".into(), node: "other".into(), ..Controller::default() };
         for (name, is_taken, waited, expected) in [
             ("new", false, Duration::ZERO, &["Approve("][..]),
             ("new", true, Duration::ZERO, &["Explain(", "which is running"]),
@@ -243,7 +239,7 @@ mod tests {
                 is_local: name == "other",
                 waited,
             }];
-            let controllers = vec![serde_json::from_value(other.clone()).unwrap()];
+            let controllers = vec![other.clone()];
             Decision::of::<NodeNames>(Facts {
                 own: "own".to_owned(),
                 controllers,

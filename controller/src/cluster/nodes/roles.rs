@@ -10,8 +10,7 @@ use kube::core::PartialObjectMeta;
 use serde_json::json;
 
 use crate::cluster::context::Context;
-use crate::cluster::leases;
-use crate::kubernetes::reconcile::leadership::NAMESPACE;
+use crate::kubernetes::controller_list::{self, Controller};
 use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api};
 
 /// The label that k0s passes to the kubelet to request a role.
@@ -25,7 +24,7 @@ pub struct NodeRoles {
     nodes: Api<PartialObjectMeta<Node>>,
     labels: Cache<Labels>,
     own: String,
-    controllers: Cache<String>,
+    controllers: Cache<Controller>,
 }
 
 pub struct Facts {
@@ -46,9 +45,7 @@ impl NodeRoles {
             labels: watches.cache(nodes.clone(), all().labels(WANTED_ROLE), |node| node.metadata.labels),
             nodes,
             own: cx.settings.node_name.clone(),
-            controllers: watches.cache(cx.within(NAMESPACE), all().labels(leases::LABELS), |lease| {
-                Some(leases::machine(&lease)?.node)
-            }),
+            controllers: controller_list::watch(&cx.client, watches),
         }
     }
 }
@@ -62,9 +59,10 @@ impl Part for NodeRoles {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
+        let listed = self.controllers.read()?.into_values().filter(|controller| !controller.is_witness);
         Ok(Facts {
             nodes: self.labels.read()?,
-            controllers: self.controllers.read()?.into_values().chain([self.own.clone()]).collect(),
+            controllers: listed.map(|controller| controller.node).chain([self.own.clone()]).collect(),
         })
     }
 

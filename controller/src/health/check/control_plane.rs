@@ -18,7 +18,8 @@ use super::objects::JOBS;
 use super::pods::{self, Server};
 use super::{Check, Fault, clocks, in_pod, name};
 use crate::config::join_host_port;
-use crate::kubernetes::api_servers::{self, ADDRESS, LABELS, NODE, PREFIX};
+use crate::kubernetes::api_servers;
+use crate::kubernetes::controller_list::{self, ADDRESS, LABELS, NODE};
 use crate::operation::probe::Probe;
 
 pub const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
@@ -36,6 +37,12 @@ pub struct Controller {
 
 pub fn own_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().to_lowercase()
+}
+
+/// The controller or witness of a lease, unless it has stopped.
+pub fn listed(lease: &Value) -> Option<controller_list::Controller> {
+    controller_list::Controller::of(&serde_json::from_value(lease.clone()).ok()?)
+        .filter(|found| !found.has_stopped)
 }
 
 impl Check<'_> {
@@ -92,9 +99,7 @@ impl Check<'_> {
                 self.outcomes.add(Probe::Api, "", Err(fault));
                 Vec::new()
             });
-        leases.retain(|lease| {
-            name(lease).starts_with(PREFIX) && !text(&lease["spec"]["holderIdentity"]).is_empty()
-        });
+        leases.retain(|lease| listed(lease).is_some());
         // If two leases have the same address, the one that was renewed last wins.
         leases.sort_by_key(|lease| seconds(&lease["spec"]["renewTime"]));
         let mut all = std::collections::BTreeMap::<IpAddr, &Value>::from([(own.address, &Value::Null)]);

@@ -13,12 +13,11 @@ use worker::status::report::{OF_CERTIFICATES, OF_DISKS, Report};
 use worker::status::{Components, Status, client};
 
 use super::api::{Api, SYSTEM};
-use super::control_plane::{Controller, LEASES, own_name, time_of};
+use super::control_plane::{Controller, LEASES, listed, own_name, time_of};
 use super::pods::Server;
 use super::{AGAIN_AFTER, Check, Fault, Outcomes, STATE_BY, name};
 use crate::config::join_host_port;
 use crate::health::monitoring::certificates;
-use crate::kubernetes::api_servers::{NODE, PREFIX};
 use crate::operation::probe::Probe;
 use crate::virtual_address;
 
@@ -110,11 +109,8 @@ impl Check<'_> {
         for lease in
             self.api.list(&format!("{LEASES}?labelSelector=app.kubernetes.io/component%3Dwitness")).await?
         {
-            let is_held =
-                name(&lease).starts_with(PREFIX) && !text(&lease["spec"]["holderIdentity"]).is_empty();
-            let machine = text(&lease["metadata"]["annotations"][NODE]);
-            if is_held && machine != own_name() {
-                of_machine(machine, Report::in_object(&lease), found);
+            if let Some(witness) = listed(&lease).filter(|witness| witness.node != own_name()) {
+                of_machine(&witness.node, Report::in_object(&lease), found);
             }
         }
         let spec = &self.options.config.spec;
@@ -221,7 +217,7 @@ pub(super) fn of_own_machine(check: &Check<'_>, status: Result<Status, Fault>, f
     {
         let fault = Fault::new(
             format!("pki/{file} has expired"),
-            "check the clock; a restart of k0s renews it, and `k0s certificate rotate` renews a CA",
+            "check the clock; a restart of k0s renews it, and `k0s certificate renew-ca` renews a CA",
         );
         found.add(Probe::Certificates, &machine, Err(fault));
     }

@@ -139,6 +139,7 @@ impl Node {
             in_use: self.channels.in_use.subscribe(),
             members: Members::of(&options.paths.datastore_socket()),
             surveyor: Surveyor::of(&options.paths, &options.config.spec),
+            settings: facts::common(options),
         };
         let api = join_api(options, self.channels.elections.clone()).await?;
         self.tasks.spawn("join API", api.following(controller).run());

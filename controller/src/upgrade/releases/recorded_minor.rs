@@ -20,7 +20,7 @@ use crate::cluster::context::SYSTEM;
 use crate::cluster::leases::{self, NODE};
 use crate::config::Datastore;
 use crate::datastore::skew;
-use crate::kubernetes::api_servers;
+use crate::kubernetes::controller_list;
 use crate::kubernetes::reconcile::leadership::NAMESPACE;
 use crate::kubernetes::reconcile::{
     Cache, Decision, Describe, Failure, Part, Subject, Watches, all, api, named,
@@ -77,7 +77,7 @@ impl RecordedRelease {
         watches.changes(cx.within::<ConfigMap>(SYSTEM), named(&record(minor)));
         let noted = |lease: Lease| {
             let minor = lease.annotations().get(MINOR).and_then(|minor| minor.parse().ok());
-            lease.name_any().starts_with(leases::PREFIX).then(|| Noted {
+            controller_list::Controller::of(&lease).map(|_| Noted {
                 key: leases::key(&lease),
                 node: lease.annotations().get(NODE).cloned(),
                 minor,
@@ -94,7 +94,7 @@ impl RecordedRelease {
         let leases = self.cx.within::<Lease>(NAMESPACE);
         let (Some(lease), Ok(fleet)) = (leases.get_opt(name).await?, self.cx.fleet()) else { return Ok(()) };
         let address = lease.annotations().get(leases::ADDRESS).and_then(|address| address.parse().ok());
-        if !api_servers::is_in_use(&lease)
+        if !controller_list::is_in_use(&lease)
             && !fleet.of_role(Role::Controller).any(|(_, member)| member.address == address)
         {
             tracing::info!("deleting the lease {name}, whose controller has left");

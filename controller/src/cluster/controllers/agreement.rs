@@ -1,0 +1,95 @@
+//! Warns about every other controller whose guards or address ranges differ from this controller's. `config::common` compares them.
+
+use std::convert::Infallible;
+
+use crate::cluster::context::Context;
+use crate::config::common::Side;
+use crate::kubernetes::controller_list::{self, Controller};
+use crate::kubernetes::reconcile::{Cache, Decision, Failure, Part, Subject, Watches};
+
+/// `k0s check` shows the problems of other controllers that have this subject (`worker::status::report`).
+const SUBJECT: &str = "other controllers' settings";
+
+pub struct Agreement {
+    own: Controller,
+    all: Cache<Controller>,
+}
+
+pub struct Facts {
+    own: Controller,
+    all: Vec<Controller>,
+}
+
+impl Agreement {
+    pub fn new(cx: Context, watches: &mut Watches) -> Agreement {
+        Agreement { own: cx.listed(), all: controller_list::watch(&cx.client, watches) }
+    }
+}
+
+impl Part for Agreement {
+    type Facts = Facts;
+    type Step = Infallible;
+
+    fn subject(&self) -> Subject {
+        Subject::warning(SUBJECT)
+    }
+
+    async fn observe(&self) -> Result<Facts, Failure> {
+        Ok(Facts { own: self.own.clone(), all: self.all.read()?.into_values().collect() })
+    }
+
+    fn decide(Facts { own, all }: Facts, decision: &mut Decision<Infallible>) {
+        // This controller's own lease may still have the settings of its last start.
+        for other in all.iter().filter(|other| (&other.node, other.address) != (&own.node, own.address)) {
+            let Some((here, there)) = own.settings.as_ref().zip(other.settings.as_ref()) else { continue };
+            let mut sentences = Vec::new();
+            for difference in here.differences(there) {
+                let values = difference.between(&own.node, &other.node);
+                sentences.push(match difference.weaker() {
+                    Some(Side::Here) => format!("{values}, so {} is weaker", own.node),
+                    Some(Side::There) => format!("{values}, so {} is weaker", other.node),
+                    None => values,
+                });
+            }
+            if !sentences.is_empty() {
+                let remedy = format!(
+                    "give all controllers the same settings, and restart them one at a time; if {} is gone for good, run \
+                     `k0s kubectl -n kube-node-lease delete lease {}`",
+                    other.node, other.lease
+                );
+                decision.problem(
+                    Subject::warning(SUBJECT).key(&other.lease).remedy(remedy),
+                    sentences.join("; "),
+                );
+            }
+        }
+    }
+
+    async fn act(&self, step: &Infallible) -> Result<(), Failure> {
+        match *step {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::common::{CommonSettings, Flags};
+    use crate::config::{ClusterSpec, Hardening};
+
+    fn controller(node: &str, hardening: Option<Hardening>) -> Controller {
+        let spec = ClusterSpec { hardening, ..ClusterSpec::default() };
+        let settings = Some(CommonSettings::of(&spec, Flags::default(), |_| None));
+        Controller { node: node.to_owned(), settings, ..Controller::default() }
+    }
+
+    #[test]
+    fn both_controllers_name_the_weaker_one() {
+        let of_earlier_release = Controller { settings: None, ..controller("c", None) };
+        let all = vec![controller("a", Some(Hardening::Cis)), controller("b", None), of_earlier_release];
+        for own in &all[..2] {
+            Decision::of::<Agreement>(Facts { own: own.clone(), all: all.clone() })
+                .assert(&["so b is weaker"]);
+        }
+        Decision::of::<Agreement>(Facts { own: controller("a", None), all }).assert(&[]);
+    }
+}
