@@ -2,6 +2,7 @@
 //!
 //! `K0S_TEST_BIN_DIR` is the directory with the programs of a node and images for pods; `make test` sets it. A start costs seconds of CPU, so what can share a cluster does: one test is the life of one cluster.
 
+mod agreement;
 mod airgap;
 mod backup;
 mod calico;
@@ -21,6 +22,7 @@ mod lifecycle;
 mod logins;
 mod logs;
 mod long;
+mod markers;
 mod monitoring;
 mod moves;
 mod node_names;
@@ -43,6 +45,7 @@ mod storage;
 mod support_bundle;
 mod system_users;
 mod takeover;
+mod trust;
 mod upgrade;
 mod virtual_address;
 mod witness;

@@ -206,8 +206,21 @@ pub fn each_credential_has_what_the_page_says(cluster: &Cluster) {
     a_chart_outside_of_kube_system_is_ignored(cluster);
 }
 
+fn numbers(text: &str) -> BTreeSet<&str> {
+    text.split(|c: char| !c.is_ascii_digit()).collect()
+}
+
+#[test]
+fn the_page_has_every_port_of_the_reference() {
+    let reference =
+        include_str!("../../../docs/reference/files-and-ports.md").split_once("## Ports").unwrap().1;
+    for ports in reference.lines().filter_map(|row| row.split('|').nth(1)) {
+        assert!(numbers(ports).is_subset(&numbers(PAGE)), "{ports}");
+    }
+}
+
 fn the_page_lists_every_open_port(cluster: &Cluster) {
-    let listed: BTreeSet<_> = PAGE.split(|c: char| !c.is_ascii_digit()).collect();
+    let listed = numbers(PAGE);
     let listeners = cluster.host().run("ss -Hltn | awk '{print $4}' | grep -v '^127\\.\\|^\\[::1]'");
     assert!(
         listeners.lines().all(|address| listed.contains(address.rsplit(':').next().unwrap())),
