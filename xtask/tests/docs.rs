@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 #[test]
 fn no_link_is_dead() {
     let mut dead = Vec::new();
-    for page in pages().into_iter().chain(["README.md", "CHANGELOG.md"].map(|name| root().join(name))) {
+    for page in
+        pages().into_iter().chain(["README.md", "CHANGELOG.md", "SECURITY.md"].map(|name| root().join(name)))
+    {
         for link in links(&read(&page)) {
             if let Err(reason) = follow(&page, &link) {
                 dead.push(format!("{}: {link}: {reason}", page.display()));
