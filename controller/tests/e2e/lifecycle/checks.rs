@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
 use testkit::node::Cluster;
+use testkit::process::run;
 use testkit::wait::until;
 
 use super::route::{Shape, Storage};
@@ -27,7 +29,16 @@ pub struct Checkpoint {
 
 pub fn pass(site: &mut Site, shape: Shape) -> Checkpoint {
     pass_without_backups(site, shape);
-    take_backups(site)
+    let checkpoint = take_backups(site);
+    the_archive_names_the_storage(&checkpoint.archive, shape.storage);
+    checkpoint
+}
+
+/// Raft is the default, which the archive's configuration may leave out.
+fn the_archive_names_the_storage(archive: &Path, storage: Storage) {
+    let config = run(Command::new("tar").arg("xzOf").arg(archive).arg("k0s.yaml"));
+    let named = [Storage::Sqlite, Storage::Postgres].into_iter().find(|other| config.contains(&format!("type: {other}")));
+    assert_eq!(named.unwrap_or(Storage::Raft), storage, "{config}");
 }
 
 pub fn pass_without_backups(site: &mut Site, shape: Shape) {
