@@ -13,6 +13,8 @@ use crate::config::{self, join_host_port};
 pub fn remedy_for_kubelet(error: &str) -> &'static str {
     if error.contains("No agent available") {
         "the pods of konnectivity-agent must run, and reach port 8132 of every controller"
+    } else if error.contains("Unauthorized") || error.contains("provide credentials") {
+        "the kubelet does not accept the API server's certificate: check the clocks, and `k0s certificate list` on both machines"
     } else if error.contains("tls:") || error.contains("x509") {
         "the kubelet needs a serving certificate: check the clocks, and look for a pending request with `k0s kubectl get csr`"
     } else {

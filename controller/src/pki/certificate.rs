@@ -79,15 +79,20 @@ pub enum CertificateError {
     #[error("it is not a CA certificate")]
     NotAnAuthority,
     #[error(
-        "it is not valid before {0}: set this machine's clock, or wait until it is synchronised, and start k0s again"
+        "it is not valid before {}: set this machine's clock, or wait until it is synchronised, and start k0s again", shown(.0)
     )]
     AuthorityNotYetValid(OffsetDateTime),
     #[error(
-        "it expired on {0}: if this machine's clock is right, run `k0s certificate renew-ca` on each controller, and start k0s again"
+        "it expired on {}: if this machine's clock is right, run `k0s certificate renew-ca` on each controller, and start k0s again", shown(.0)
     )]
     AuthorityExpired(OffsetDateTime),
     #[error("its subject has an attribute twice, which is not supported for a CA that k0s signs with")]
     AmbiguousSubject,
+}
+
+/// The time in the form of RFC 3339.
+pub(super) fn shown(time: &OffsetDateTime) -> jiff::Timestamp {
+    jiff::Timestamp::from_second(time.unix_timestamp()).unwrap_or(jiff::Timestamp::MAX)
 }
 
 /// Generates RSA 2048 keys, as upstream does. They are generated in parallel, because each takes a noticeable part of a second.

@@ -84,23 +84,10 @@ pub fn backdate(dir: &Path, now: OffsetDateTime) -> Result<(), PkiError> {
         tracing::warn!(
             "{} was not valid before {}, so it was issued again with the same key; if this machine's clock is behind, set it",
             ca.kind,
-            ca.validity.start
+            certificate::shown(&ca.validity.start)
         );
     }
     Ok(())
-}
-
-/// The remedy for a CA that expires soon or has expired.
-pub fn remedy(kind: Key) -> String {
-    let ca = match kind {
-        Key::FrontProxy => "front-proxy",
-        Key::Datastore => "datastore",
-        Key::Cluster | Key::ServiceAccount => "cluster",
-    };
-    format!(
-        "check the clock; then run `k0s certificate renew-ca` on each controller, or replace the CA and its key before it expires with \
-         `k0s certificate rotate --ca={ca}`"
-    )
 }
 
 #[cfg(test)]

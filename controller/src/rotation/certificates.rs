@@ -151,26 +151,39 @@ impl Certificates {
     fn examine_cas(&self, now: OffsetDateTime) {
         let Source { paths, signers, .. } = &*self.source;
         let all = [Some(&signers.cluster), Some(&signers.front_proxy), signers.datastore.as_ref()];
+        let mut ending = Vec::new();
         for (kind, ca) in renewal::CAS.into_iter().zip(all).filter_map(|(kind, ca)| Some((kind, ca?))) {
             let file = paths.pki(kind.files().0);
-            let shown = file.display();
-            let ends = ca.not_after();
             if std::fs::read_to_string(&file).is_ok_and(|text| text.trim() != ca.pem.certificate.trim()) {
-                return self.ca.report(
-                    Severity::Warning,
-                    format!("{shown} has changed since the start"),
-                    "restart k0s to use it",
-                );
+                let message = format!("{} has changed since the start", file.display());
+                return self.ca.report(Severity::Warning, message, "restart k0s to use it");
             }
-            if ends - now < renewal::ENDS_SOON {
-                let severity = if ends < now { Severity::NotReady } else { Severity::Warning };
-                let message = format!(
-                    "{shown} is valid until {}, and so is every certificate that it has signed",
-                    ends.date()
-                );
-                return self.ca.report(severity, message, renewal::remedy(kind));
-            }
+            ending.extend((ca.not_after() - now < renewal::ENDS_SOON).then_some((kind, ca.not_after())));
         }
-        self.ca.resolve();
+        if ending.is_empty() {
+            return self.ca.resolve();
+        }
+        let describe = |(kind, end): &(Key, OffsetDateTime)| {
+            let verb = if *end < now { "expired on" } else { "is valid until" };
+            format!("{} {verb} {}", paths.pki(kind.files().0).display(), end.date())
+        };
+        let dates: Vec<_> = ending.iter().map(describe).collect();
+        let message = format!("{}; no certificate outlives its CA", dates.join(", "));
+        let renew = "check the clock; then run `k0s certificate renew-ca` on each controller";
+        if ending.iter().any(|(_, end)| *end < now) {
+            return self.ca.report(Severity::NotReady, message, renew);
+        }
+        let flags: Vec<_> = ending.iter().map(|(kind, _)| name_in_flag(*kind)).collect();
+        let remedy =
+            format!("{renew}, or get new keys with `k0s certificate rotate --ca={}`", flags.join(","));
+        self.ca.report(Severity::Warning, message, remedy);
+    }
+}
+
+fn name_in_flag(ca: Key) -> &'static str {
+    match ca {
+        Key::FrontProxy => "front-proxy",
+        Key::Datastore => "datastore",
+        Key::Cluster | Key::ServiceAccount => "cluster",
     }
 }

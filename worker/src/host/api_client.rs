@@ -94,7 +94,9 @@ impl Failure {
                 "if the cluster's CA was replaced while this machine was off, make a token with `k0s token create --role=worker` on a \
                  controller, write it to this machine's token file (--token-file), and restart k0s; the node keeps its name and its pods"
             }
-            Failure::OtherTime => "set the clocks of both machines",
+            Failure::OtherTime => {
+                "set the clocks of both machines; if they are right, the CA has expired: see `k0s status` on a controller"
+            }
             Failure::Refused(_) => "see `k0s status` on the controllers",
             Failure::Unreachable(_) => {
                 "check that a controller runs and that no firewall blocks its API port; if the controllers have new addresses, restart \

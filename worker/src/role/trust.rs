@@ -187,7 +187,11 @@ impl Trust<'_> {
             {
                 Some(end) => problem.report(
                     if end < now { Severity::NotReady } else { Severity::Warning },
-                    format!("the cluster's CA, as this node has it, is valid until {}", end.date()),
+                    format!(
+                        "the cluster's CA, as this node has it, {} {}",
+                        if end < now { "expired on" } else { "is valid until" },
+                        end.date()
+                    ),
                     "check the clock, or see `k0s status` on a controller, which says how to renew the CA",
                 ),
                 None => problem.resolve(),

@@ -21,7 +21,8 @@ Restart k0s on this machine. Then run this command on every other controller and
 k0s replaces the system pods by itself. Restart your own pods that use the API, and create your kubeconfigs again.
 ";
 const OF_WORKERS: &str = "
-The workers' certificates have expired with the CA, so each worker needs a valid join token. When the API is back:
+The workers' certificates have expired with the CA, so restart k0s on each worker when the API is back. It joins again
+with its token. If that token has expired, too:
   1. On a controller, run: k0s token create --role=worker --expiry=24h
   2. On each worker, write that token to the token file (--token-file), and restart k0s. The node keeps its name.
 ";

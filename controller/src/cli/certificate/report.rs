@@ -113,6 +113,9 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.phase == Phase::Done && !self.activity.is_empty() {
+            writeln!(f, "The cluster's CA has changed. Now: {}", self.activity)?;
+        }
         if self.number == 0 {
             return writeln!(f, "Rotation: none");
         }

@@ -26,13 +26,14 @@ impl Rollback {
         // A witness has no old data, because no move begins while the cluster has a witness.
         if let Some(witness) = Witness::of(located) {
             bail!(
-                "this machine is a witness, which has no old data: run this command where the move was run, on {}",
+                "this machine is a witness, which has no old data: only a controller that took part in the move has it; try this command on {}",
                 witness.controllers()
             );
         }
         match rollback::run(Request { paths, is_dry_run: self.dry_run, is_forced: self.force }).await? {
             Outcome::Possible(rollback) => print(&format!(
-                "The cluster can return to its old data, in {}. All writes after {} would be lost.\n",
+                "The cluster can return to its old data, in {}. All writes after {} would be lost.\n\
+                 If you have a backup from after the move, a restore of it loses less.\n",
                 rollback.storage.kind,
                 last_write(&rollback)
             )),
@@ -46,6 +47,7 @@ impl Rollback {
                  1. In k0s.yaml on each controller, set `{}`, and leave out --storage.\n\
                  2. Start k0s on this controller.\n\
                  3. On each other controller and witness, run `k0s restore --rejoin`, and start it with a new join token.\n\
+                 4. If the cluster has scheduled backups, run `k0s backup adopt`. They may have writes that are now lost.\n\
                  The store that the cluster has left is kept until `k0s datastore prune`.\n",
                 last_write(&rollback),
                 rollback.first_revision,

@@ -52,11 +52,14 @@ impl Part for Agreement {
                 });
             }
             if !sentences.is_empty() {
-                let remedy = format!(
-                    "give all controllers the same settings, and restart them one at a time; if {} is gone for good, run \
-                     `k0s kubectl -n kube-node-lease delete lease {}`",
-                    other.node, other.lease
-                );
+                let mut remedy =
+                    "give all controllers the same settings, and restart them one at a time".to_owned();
+                if other.has_stopped {
+                    remedy += &format!(
+                        "; if {} is gone for good, run `k0s kubectl -n kube-node-lease delete lease {}`",
+                        other.node, other.lease
+                    );
+                }
                 decision.problem(
                     Subject::warning(SUBJECT).key(&other.lease).remedy(remedy),
                     sentences.join("; "),

@@ -37,7 +37,9 @@ pub fn pass(site: &mut Site, shape: Shape) -> Checkpoint {
 /// Raft is the default, which the archive's configuration may leave out.
 fn the_archive_names_the_storage(archive: &Path, storage: Storage) {
     let config = run(Command::new("tar").arg("xzOf").arg(archive).arg("k0s.yaml"));
-    let named = [Storage::Sqlite, Storage::Postgres].into_iter().find(|other| config.contains(&format!("type: {other}")));
+    let named = [Storage::Sqlite, Storage::Postgres]
+        .into_iter()
+        .find(|other| config.contains(&format!("type: {other}")));
     assert_eq!(named.unwrap_or(Storage::Raft), storage, "{config}");
 }
 

@@ -300,7 +300,8 @@ fn restore(site: &mut Site, controller: usize, earlier: &Checkpoint) {
         site.start(machine);
     }
     // The archive may be from the middle of a rotation.
-    site.is_rotating = rotation::status(site.node(controller))["phase"] == "Waiting";
+    let phase = until("the status of the rotation", || rotation::status(site.node(controller)).get("phase").cloned());
+    site.is_rotating = phase == "Waiting";
 }
 
 /// The second undo covers the namespace in which k0s keeps its own records.
