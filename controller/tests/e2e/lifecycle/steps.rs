@@ -300,7 +300,8 @@ fn restore(site: &mut Site, controller: usize, earlier: &Checkpoint) {
         site.start(machine);
     }
     // The archive may be from the middle of a rotation.
-    let phase = until("the status of the rotation", || rotation::status(site.node(controller)).get("phase").cloned());
+    let phase =
+        until("the status of the rotation", || rotation::status(site.node(controller)).get("phase").cloned());
     site.is_rotating = phase == "Waiting";
 }
 
