@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 
 use super::lineage::{Lineage, Series};
 use super::names::{ARCHIVE, Archive, CHANGES, Changes, FILES, LINKS, Link, PINS, Stored, cluster_of};
@@ -33,6 +34,9 @@ pub struct Choice<'a> {
     pub archive: Option<&'a str>,
     pub series: Option<&'a str>,
 }
+
+/// The missing revisions of each series that has any.
+type Gaps = BTreeMap<String, Vec<Range<i64>>>;
 
 struct Listing {
     detail: Detail,
@@ -75,6 +79,32 @@ impl Listing {
         }
     }
 
+    fn gaps(&mut self) -> Gaps {
+        let mut gaps = Gaps::new();
+        for (name, series) in &mut self.series {
+            sort(&mut series.changes, self.detail);
+            let mut covered = series.archives.iter().map(|archive| archive.revision).min();
+            for file in &series.changes {
+                if let Some(next) = covered.map(|last| last + 1).filter(|next| *next < file.first) {
+                    gaps.entry(name.clone()).or_default().push(next..file.first);
+                }
+                covered = covered.max(Some(file.last));
+            }
+        }
+        gaps
+    }
+
+    /// Adds the file only if it has revisions of a gap.
+    fn fill(&mut self, gaps: &Gaps, file: Stored) {
+        let fills = |changes: Changes| {
+            let mut gaps = gaps.get(&changes.series).into_iter().flatten();
+            gaps.any(|gap| changes.first < gap.end && changes.last >= gap.start)
+        };
+        if Changes::parse(&file).is_some_and(fills) {
+            self.add(file);
+        }
+    }
+
     fn finish(mut self) -> Catalog {
         let mut clusters = BTreeMap::<String, Vec<Series>>::new();
         for (name, mut series) in self.series {
@@ -109,6 +139,12 @@ impl Catalog {
         for folder in ["", CHANGES, FILES, PINS, LINKS] {
             target.list(folder, |name, size| listing.add(Stored { name, size })).await?;
         }
+        // A directory's listing can miss a file that is written meanwhile, and still have a later one. A second listing has every
+        // file that is older than the newest file of the first.
+        let gaps = listing.gaps();
+        if !gaps.is_empty() {
+            target.list(CHANGES, |name, size| listing.fill(&gaps, Stored { name, size })).await?;
+        }
         Ok(listing.finish())
     }
 
@@ -137,6 +173,30 @@ impl Catalog {
             }
             _ => Err("it has archives of several clusters: choose one of `k0s backup list` with --archive"
                 .to_owned()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_listing_fills_the_gaps_of_the_first_and_makes_no_new_one() {
+        let file = |first: i64| {
+            let rest = "20261231T081254.472Z_f2b8f2ed_9e52a0ede129e952.zst";
+            Stored {
+                name: format!("{CHANGES}74ab57f6-000009-60b46615_{first}_{}_{rest}", first + 9),
+                size: 0,
+            }
+        };
+        for detail in [Detail::EachFile, Detail::Outline] {
+            let mut listing = Listing::new(detail);
+            [10, 30].into_iter().for_each(|first| listing.add(file(first)));
+            let gaps = listing.gaps();
+            assert_eq!(gaps.len(), 1);
+            [10, 20, 30, 50].into_iter().for_each(|first| listing.fill(&gaps, file(first)));
+            assert!(listing.gaps().is_empty());
         }
     }
 }

@@ -12,8 +12,7 @@ use testkit::wait::until;
 use crate::pods::apply;
 
 pub const PASSWORD: &str = "hush:of-registry";
-/// The bcrypt hash of [`PASSWORD`].
-const HASH: &str = "$2b$04$abcdefghijklmnopqrstuuAoWhP.nTF3OHY1L5dZSkpE7WD4vBXUq";
+const HTPASSWD: &str = "edge:$2b$04$abcdefghijklmnopqrstuuAoWhP.nTF3OHY1L5dZSkpE7WD4vBXUq";
 const HOST: &str = "127.0.0.1:5000";
 
 /// The registry runs on the worker's loopback, with the certificate of the API server.
@@ -88,19 +87,12 @@ pub fn a_node_follows_the_setting_without_a_restart(controller: &Cluster, worker
     pull("mirrored", "registry.example.com", "Completed");
     assert_eq!(worker.component("containerd"), containerd);
 
-    // The cluster's login would work, too.
-    controller.kubectl(&[
-        "create",
-        "secret",
-        "docker-registry",
-        "team",
-        "--docker-server",
-        HOST,
-        "--docker-username=team",
-        &password,
-    ]);
+    // The registry names the user only if the password is wrong. The cluster's login is tried next.
+    let own = ["--docker-server", HOST, "--docker-username=team", "--docker-password=wrong"];
+    controller.kubectl(&[&["create", "secret", "docker-registry", "team"][..], &own].concat());
     pull("team", HOST, "Completed");
-    assert!(fs::read_to_string(worker.dir().join("registry.log")).unwrap().contains("auth.user.name=team"));
+    let log = fs::read_to_string(worker.dir().join("registry.log")).unwrap();
+    assert!(log.contains(r#"error authenticating user \"team\""#), "{log}");
 }
 
 /// The registry exits with the worker's host.
@@ -112,7 +104,7 @@ fn start_registry(controller: &Cluster, worker: &Cluster) {
         "auth": {"htpasswd": {"realm": "test", "path": "htpasswd"}},
         "http": {"addr": HOST, "tls": {"certificate": pki.join("server.crt"), "key": pki.join("server.key")}},
     });
-    fs::write(dir.join("htpasswd"), format!("edge:{HASH}\nteam:{HASH}\n")).unwrap();
+    fs::write(dir.join("htpasswd"), HTPASSWD).unwrap();
     fs::write(dir.join("registry.yaml"), config.to_string()).unwrap();
     worker
         .host()
