@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use futures::FutureExt;
 use payload::{LAUNCHED_FROM, in_place_of_this};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal};
 use sd_notify::NotifyState;
@@ -31,11 +32,13 @@ use super::{Installed, remove};
 use crate::datastore::level::LEVEL;
 pub use crate::datastore::level::datastore_level;
 use crate::operation::upgrade_record::{self, UpgradeRecord, UpgradeState};
+use crate::os::failure_log::FailureLog;
 use crate::os::signals::{Request, Signals};
 use crate::os::systemd::{feed_watchdog, notify};
 
 /// The environment variable in which a guard tells its child the path of the installed binary.
 pub const INSTALLED_AS: &str = "K0S_INSTALLED_AS";
+const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// Exit status with which a k0s asks its guard for a restart.
 const RESTART_STATUS: i32 = 75;
 
@@ -186,16 +189,30 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut UpgradeRecord
             guard.end().await;
             return reason;
         }
-        record.state = UpgradeState::Installed;
-        match record.write(paths) {
-            Ok(()) => tracing::info!("{} is healthy, and is now installed as {}", record.to, own.0.display()),
-            Err(error) => tracing::error!("{}", with_causes(&error)),
-        }
     } else {
         guard.end().await;
         end_like(ExitStatus::from_raw(RESTART_STATUS << 8), own);
     }
-    end_like(guard.wait().await, own)
+    let noted = note_installation(paths, record).then(|()| std::future::pending());
+    tokio::select! {
+        biased;
+        never = noted => never,
+        status = guard.wait() => end_like(status, own),
+    }
+}
+
+/// Repeats the write until it works, for example when the disk has room again. Until then the trial blocks other operations.
+async fn note_installation(paths: &Paths, trial: &UpgradeRecord) {
+    let installed = UpgradeRecord { state: UpgradeState::Installed, ..trial.clone() };
+    let mut failures = FailureLog::new("cannot record the end of the trial");
+    while failures.note(installed.write(paths).map_err(|error| with_causes(&error))).is_none() {
+        tokio::time::sleep(WRITE_AGAIN_AFTER).await;
+        // A rollback may have replaced the record meanwhile.
+        if UpgradeRecord::read(paths).is_ok_and(|now| now.as_ref() != Some(trial)) {
+            return;
+        }
+    }
+    tracing::info!("{} is healthy, and is now installed as {}", trial.to, trial.installed.display());
 }
 
 /// Installs the binary on trial. Fails only if the old release is still installed afterwards.
