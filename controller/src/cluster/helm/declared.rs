@@ -19,6 +19,7 @@ use super::repository;
 use crate::cluster::context::Context;
 use crate::cluster::leases;
 use crate::config::{self, Helm, Repository};
+use crate::kubernetes::controller_list;
 use crate::kubernetes::reconcile::{api, leadership};
 use crate::kubernetes::resources::chart::{self as resource, Chart, ConfigFrom, NAMESPACE, SecretRef, Spec};
 
@@ -193,7 +194,8 @@ impl Declaration {
 }
 
 pub async fn other_files(cx: &Context) -> kube::Result<OtherFiles> {
-    let all = leases::with_witnesses(&cx.within(leadership::NAMESPACE)).await?;
+    let all =
+        controller_list::leases(&cx.within(leadership::NAMESPACE), "app.kubernetes.io/name=k0s").await?;
     let file = |lease: Lease| {
         let name = (leases::key(&lease) != cx.key()).then(|| lease.name_any())?;
         let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
