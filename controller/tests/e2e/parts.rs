@@ -108,9 +108,9 @@ const KEPT: [(Write, Option<&str>); 11] = [
     (("definition of UpdateConfig", "crd updateconfigs.autopilot.k0sproject.io", "updateServer"), None),
     (("service k0s-metrics", "-n kube-system endpoints k0s-metrics", "ip: "), Some(r#"{"subsets":null}"#)),
 ];
-/// The first six write no object, and the last only at the start.
-const NOT_REFUSED: [&str; 7] =
-    ["relay", "releases", "nodes", "own-keys", "inventory", "ranges", "first-configuration"];
+/// The first seven write no object, and the last only at the start.
+const NOT_REFUSED: [&str; 8] =
+    ["relay", "releases", "nodes", "own-keys", "inventory", "ranges", "agreement", "first-configuration"];
 
 #[test]
 fn every_part_shows_a_refused_write_and_repeats_it() {
