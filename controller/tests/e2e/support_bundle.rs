@@ -86,7 +86,8 @@ pub fn no_secret_of_a_cluster_is_in_it(controller: &Cluster, worker: &Cluster, t
         controller,
         &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "planted"}, "spec": spec}),
     );
-    controller.kubectl(&["wait", "pod/planted", "--for=condition=Ready", "--timeout=240s"]);
+    // The pod need not run. Once the kubelet has reported on it, the node may read its Secret.
+    controller.kubectl(&["wait", "pod/planted", "--for=condition=Initialized", "--timeout=240s"]);
     let planted =
         [token.trim(), "hush-of-a-drop-in", "hush-of-a-secret", "hush-of-a-line"].map(str::to_owned);
     let text = without(worker, planted.into_iter().chain(of_registry).collect());
