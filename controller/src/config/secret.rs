@@ -20,53 +20,64 @@ use super::problem::{FieldPath, Report};
 pub const HIDDEN: &str = "<hidden>";
 const FORMAT: &str = "password";
 /// The endings of the names of flags, variables and URL parameters whose values are secret.
-const SECRET_NAMES: [&str; 11] = [
-    "authorization",
-    "credential",
-    "password",
-    "passwords",
-    "secret",
-    "secret-key",
-    "secret_key",
-    "secretkey",
-    "sig",
-    "signature",
-    "token",
-];
+const SECRET_NAMES: [&str; 8] =
+    ["authorization", "password", "passwords", "secret", "secret-key", "secret_key", "secretkey", "token"];
+/// The endings of the parameters that authorize a signed URL.
+const OF_SIGNED_URLS: [&str; 3] = ["credential", "sig", "signature"];
 const ESCAPED_IN_URLS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-fn is_secret_name(name: &str) -> bool {
+fn has_ending(name: &str, endings: &[&str]) -> bool {
     let name = name.to_ascii_lowercase();
-    SECRET_NAMES.iter().any(|ending| name.ends_with(ending))
+    endings.iter().any(|ending| name.ends_with(ending))
+}
+
+fn is_secret_name(name: &str) -> bool {
+    has_ending(name, &SECRET_NAMES)
 }
 
 /// Returns a data source, a URL, an argument or a text with URLs, without its passwords.
 pub fn hidden_in(text: &str) -> String {
-    let is_scheme = |scheme: &str| scheme.chars().all(|c| c.is_ascii_alphanumeric());
-    // The password in a value that is one URL may have spaces.
-    match text.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme)) {
-        true => hidden_in_url(text),
-        false => text.split_inclusive('\n').map(hidden_in_line).collect(),
+    let masked = SqlAddress::masked(text, HIDDEN);
+    let text = hidden_in_urls(masked.as_deref().unwrap_or(text));
+    text.split_inclusive('\n').map(hidden_in_arguments).collect()
+}
+
+/// Hides the value of the first argument with a secret name. It hides the rest of the line too, because the value may have spaces.
+fn hidden_in_arguments(line: &str) -> String {
+    match line.match_indices('=').find(|(end, _)| is_secret_name(&line[..*end])) {
+        Some((end, _)) => format!("{}={HIDDEN}{}", &line[..end], &line[line.trim_end().len()..]),
+        None => line.to_owned(),
     }
 }
 
-fn hidden_in_line(line: &str) -> String {
-    let mut shown = String::new();
-    for word in line.split_inclusive(char::is_whitespace) {
-        let bare = word.trim_end();
-        let before_url = bare.split("://").next().unwrap_or_default();
-        if let Some((end, _)) = before_url.match_indices('=').find(|(end, _)| is_secret_name(&bare[..*end])) {
-            // The value may have spaces.
-            return format!("{shown}{}={HIDDEN}{}", &bare[..end], &line[line.trim_end().len()..]);
-        }
-        let start = before_url.trim_end_matches(|c: char| c.is_ascii_alphanumeric()).len();
-        let url = bare[start..].trim_end_matches(['"', '\'', ':', ',', ')']);
-        match url.contains("://") {
-            true => shown += &word.replacen(url, &hidden_in_url(url), 1),
-            false => shown += word,
-        }
+fn hidden_in_urls(text: &str) -> String {
+    let starts = url_starts(text);
+    let is_value = starts.first() == Some(&0);
+    let ends = starts.iter().skip(1).copied().chain([text.len()]);
+    let mut shown = text[..starts.first().copied().unwrap_or(text.len())].to_owned();
+    for (start, end) in starts.iter().zip(ends) {
+        let piece = &text[*start..end];
+        // In a value that consists of URLs, a password may have spaces. In a sentence, a space ends the URL.
+        let host = piece.rfind('@').filter(|_| is_value).unwrap_or(0);
+        let length = piece[host..].find(char::is_whitespace).map_or(piece.len(), |space| host + space);
+        let url = piece[..length].trim_end_matches(['"', '\'', ':', ',', ';', ')']);
+        shown += &hidden_in_url(url);
+        shown += &piece[url.len()..];
     }
     shown
+}
+
+/// The position of each URL's scheme. Only a separator comes before a second URL, because a password may contain `://` too.
+fn url_starts(text: &str) -> Vec<usize> {
+    let is_separator = |c: char| c.is_whitespace() || ",;=\"'([<".contains(c);
+    let before_schemes = text
+        .match_indices("://")
+        .map(|(at, _)| text[..at].trim_end_matches(|c: char| c.is_ascii_alphanumeric()));
+    before_schemes
+        .enumerate()
+        .filter(|(number, before)| *number == 0 || before.ends_with(is_separator))
+        .map(|(_, before)| before.len())
+        .collect()
 }
 
 fn hidden_in_url(text: &str) -> String {
@@ -86,7 +97,8 @@ fn hidden_in_url(text: &str) -> String {
         // A user name without a password is usually a token.
         (_, None) => format!("{HIDDEN}@"),
     };
-    if login.is_empty() && !url.query_pairs().any(|(name, _)| is_secret_name(&name)) {
+    let is_secret = |name: &str| is_secret_name(name) || has_ending(name, &OF_SIGNED_URLS);
+    if login.is_empty() && !url.query_pairs().any(|(name, _)| is_secret(&name)) {
         return text.to_owned();
     }
     let host = url.authority().rsplit('@').next().unwrap_or_default();
@@ -270,6 +282,14 @@ mod tests {
             ("https://PW@host/a", "token"),
             ("https://host/a?PW", "X-Amz-Signature=a&b=c"),
             ("a=b\n--password=PW\nc", "a b"),
+            ("https://PW@host/a", "me:a://b"),
+            // Lists of URLs, and arguments after a URL.
+            ("https://me:PW@one:1/,https://you:PW@two:2/", "a b"),
+            ("--servers=https://one:1,https://you:PW@two:2/;redis://:PW@three/", "a"),
+            ("postgres://k0s:PW@db/k0s https://you:PW@two/", "a"),
+            ("https://host/a --token=PW", "a b"),
+            ("--options=url=https://host/a,password=PW", "a"),
+            ("--require-signature=true", ""),
         ] {
             assert_eq!(hidden_in(&form.replace("PW", password)), form.replace("PW", HIDDEN));
         }
