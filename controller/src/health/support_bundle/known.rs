@@ -54,14 +54,24 @@ impl Known {
         let last = &value[value.len().saturating_sub(BYTES_MAX)..];
         let others = value.chunks_exact(BYTES_MAX);
         for piece in others.chain([last]).filter(|piece| piece.len() >= BYTES_MIN) {
-            if self.entries.len() == ENTRIES_MAX {
-                self.has_overflowed = true;
+            if self.entries.len() == self.entries.capacity() && !self.make_room() {
                 return;
             }
             let start = piece[..BYTES_MIN].iter().fold(0, |start, byte| start << 8 | u64::from(*byte));
             self.entries
                 .push(Entry { start_and_length: start << 16 | piece.len() as u64, hash: hash(piece) });
         }
+    }
+
+    /// Removes duplicates, such as the copies of one Secret in many namespaces. Returns false if the set is still full.
+    fn make_room(&mut self) -> bool {
+        if !self.has_overflowed {
+            self.entries.sort_unstable();
+            self.entries.dedup();
+            // Giving up a little early bounds the number of sorts.
+            self.has_overflowed = self.entries.len() > self.entries.capacity() / 10 * 9;
+        }
+        self.entries.len() < self.entries.capacity()
     }
 
     pub fn into_finder(self) -> Finder {
@@ -110,6 +120,17 @@ impl Finder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn duplicates_do_not_fill_the_set() {
+        let mut known = Known { entries: Vec::with_capacity(20), has_overflowed: false };
+        (0..100).for_each(|number| known.insert(format!("secret {}", number % 5).as_bytes()));
+        known.insert(b"the last");
+        assert!(!known.has_overflowed);
+        (0..100).for_each(|number| known.insert(format!("another {number}").as_bytes()));
+        assert!(known.has_overflowed);
+        assert_eq!(known.into_finder().find(b"the last secret 4"), [0..8, 9..17]);
+    }
 
     #[test]
     fn values_of_every_length_are_found_whole() {

@@ -142,9 +142,8 @@ impl Known {
     /// Adds a value and each of its lines, because a log may have only one line of it.
     fn add(&mut self, secret: &str) {
         let secret = secret.trim();
-        if secret.starts_with("-----BEGIN") {
-            // `redact` finds a whole key by its form, so its other spellings are not needed.
-            return self.add_lines_of_pem(secret);
+        if secret.starts_with("-----BEGIN") && secret.contains('\n') {
+            return self.add_pem(secret);
         }
         self.add_spellings(secret);
         if secret.contains('\n') {
@@ -153,10 +152,19 @@ impl Known {
         self.add_parts(secret);
     }
 
-    fn add_lines_of_pem(&mut self, text: &str) {
-        text.lines()
-            .filter(|line| !line.starts_with("-----"))
-            .for_each(|line| self.insert(line.trim().as_bytes()));
+    /// Adds the lines of PEM blocks only as they are, because `redact` finds a whole key by its form. Text between and after the
+    /// blocks is an ordinary secret.
+    fn add_pem(&mut self, text: &str) {
+        let mut is_in_block = false;
+        for line in text.lines().map(str::trim) {
+            if line.starts_with("-----") {
+                is_in_block = line.starts_with("-----BEGIN") && line.ends_with("-----");
+            } else if is_in_block {
+                self.insert(line.as_bytes());
+            } else {
+                self.add(line);
+            }
+        }
     }
 
     fn add_parts(&mut self, text: &str) {
@@ -179,6 +187,21 @@ impl Known {
             .filter(|rest| !rest.starts_with([' ', '/', '\n']));
         for secret in [secret].into_iter().chain(password).filter(|secret| secret.len() >= BYTES_MIN) {
             spellings(secret).iter().for_each(|spelling| self.insert(spelling.as_bytes()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_after_a_certificate_is_hidden_in_every_spelling() {
+        let mut known = Known::new();
+        known.add("-----BEGIN CERTIFICATE-----\nMIIBfirstline\n-----END CERTIFICATE-----\nadmin:hu sh/12\n");
+        let redactor = redact::Redactor::new(known);
+        for spelling in ["MIIBfirstline", "hu sh/12", "hu%20sh%2F12", "aHUgc2gvMTI="] {
+            assert_eq!(redactor.in_text(spelling), HIDDEN);
         }
     }
 }

@@ -2,6 +2,7 @@
 //! the kubelet.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
@@ -67,7 +68,7 @@ pub fn of_containers(paths: &Paths) -> Vec<String> {
         for (name, value) in
             items(&spec["process"]["env"]).filter_map(|variable| variable.as_str()?.split_once('='))
         {
-            if !OF_RUNTIME.contains(&name) && !name.ends_with("_SERVICE_HOST") && !name.contains("_PORT") {
+            if !OF_RUNTIME.contains(&name) && !describes_service(name, value) {
                 values.push(value.to_owned());
             }
         }
@@ -75,6 +76,25 @@ pub fn of_containers(paths: &Paths) -> Vec<String> {
     values
 }
 
+/// True for the variables that the kubelet sets for each Service, such as `WEB_PORT=tcp://10.96.0.7:80`.
+fn describes_service(name: &str, value: &str) -> bool {
+    let address = value.split_once("://").map_or(value, |(_, address)| address);
+    let is_address = address.parse::<SocketAddr>().is_ok() || address.parse::<IpAddr>().is_ok();
+    is_address && (name.ends_with("_SERVICE_HOST") || name.contains("_PORT"))
+}
+
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_addresses_of_services_are_left_out() {
+        assert!(describes_service("WEB_PORT_80_TCP", "tcp://10.96.0.7:80"));
+        assert!(describes_service("WEB_SERVICE_HOST", "fd00::1"));
+        assert!(!describes_service("CUSTOMER_PORTAL_KEY", "hunter2"));
+    }
 }
