@@ -57,7 +57,7 @@ enum Command {
         #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
         ignore: Vec<Kind>,
     },
-    /// Issue this controller's CAs again with the same keys, if they have expired or expire within 180 days
+    /// Issue this controller's CAs again with the same keys, if they have expired or will expire soon
     RenewCa {
         /// Configuration file with the lifetimes of the CAs [default: the one that k0s runs with]
         #[arg(short, long, value_name = "FILE")]
@@ -172,6 +172,8 @@ impl Controller {
         if record.phase == Phase::Waiting {
             Report::of(self, &record).await?.check(ignored)?;
             self.store.update(&record, |record| record.enter(Phase::Drop)).await?;
+        } else if record.phase == Phase::Done {
+            eprintln!("the old keys were dropped already, so nothing was changed");
         }
         self.wait().await
     }

@@ -125,6 +125,19 @@ pub fn read_authority(pem: &CertifiedKey) -> Result<(KeyPair, Vec<u8>), Certific
     Ok((key, der))
 }
 
+/// Where a CA comes from. This decides whether k0s may issue it again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A self-signed CA with one of the names that k0s gives. k0s repairs it by itself.
+    K0s,
+    /// The user's own self-signed CA. k0s issues it again only on request.
+    User,
+    /// An intermediate CA, or a CA with name constraints, which a new certificate from k0s would lack.
+    Restricted,
+}
+
+const SUBJECTS_OF_K0S: [&str; 3] = ["CN=kubernetes-ca", "CN=kubernetes-front-proxy-ca", "CN=etcd-ca"];
+
 impl Validity {
     pub fn of(certificate: &X509Certificate<'_>) -> Validity {
         let validity = certificate.validity();
@@ -132,11 +145,19 @@ impl Validity {
     }
 }
 
-/// Returns a CA's validity, and whether it has signed itself.
-pub(super) fn examine(pem: &CertifiedKey) -> Result<(Validity, bool), CertificateError> {
+/// Returns a CA's validity and its origin.
+pub(super) fn examine(pem: &CertifiedKey) -> Result<(Validity, Origin), CertificateError> {
     let (_, der) = read_authority(pem)?;
     let (_, parsed) = X509Certificate::from_der(&der).map_err(|_| CertificateError::NotACertificate)?;
-    Ok((Validity::of(&parsed), parsed.verify_signature(None).is_ok()))
+    let has_constraints = !matches!(parsed.name_constraints(), Ok(None));
+    let origin = if parsed.verify_signature(None).is_err() || has_constraints {
+        Origin::Restricted
+    } else if SUBJECTS_OF_K0S.contains(&parsed.subject().to_string().as_str()) {
+        Origin::K0s
+    } else {
+        Origin::User
+    };
+    Ok((Validity::of(&parsed), origin))
 }
 
 /// Issues a self-signed CA again, with its key, its name and its limit of intermediate CAs.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use time::OffsetDateTime;
 use worker::host::files::{self, Access};
 
-use super::certificate::{self, CertificateError, CertifiedKey, Validity};
+use super::certificate::{self, CertificateError, CertifiedKey, Origin, Validity};
 use super::journal::Journal;
 use super::succession::Key;
 use super::{CERTIFICATE_MODE, PkiError, read};
@@ -25,8 +25,7 @@ pub struct StoredCa {
     kind: Key,
     pem: CertifiedKey,
     pub validity: Validity,
-    /// Only the issuer of an intermediate CA can renew it.
-    pub is_self_signed: bool,
+    origin: Origin,
 }
 
 impl StoredCa {
@@ -37,9 +36,14 @@ impl StoredCa {
             return Ok(None);
         };
         let pem = CertifiedKey { certificate, key };
-        let (validity, is_self_signed) = certificate::examine(&pem)
+        let (validity, origin) = certificate::examine(&pem)
             .map_err(|source| PkiError::Unusable { path: dir.join(public), source })?;
-        Ok(Some(StoredCa { kind, pem, validity, is_self_signed }))
+        Ok(Some(StoredCa { kind, pem, validity, origin }))
+    }
+
+    /// False if only the CA's issuer can renew it.
+    pub fn is_renewable(&self) -> bool {
+        self.origin != Origin::Restricted
     }
 
     /// The end of the CA after a renewal, which adds whole lifetimes. It is the present end if no renewal is due.
@@ -51,7 +55,7 @@ impl StoredCa {
 
     /// True if the CA was made while the clock was ahead, and `backdate` can repair that.
     fn is_premature(&self, now: OffsetDateTime) -> bool {
-        self.is_self_signed && (MADE_AFTER..self.validity.start).contains(&now)
+        self.origin == Origin::K0s && (MADE_AFTER..self.validity.start).contains(&now)
     }
 
     /// Replaces the first certificate of the CA's file. The components read it when k0s starts again.
@@ -77,7 +81,7 @@ pub fn has_premature(dir: &Path, now: OffsetDateTime) -> bool {
     premature(dir, now).next().is_some()
 }
 
-/// Makes the CAs valid that were created while the clock was ahead. This does no harm if the clock is behind now instead.
+/// Makes the CAs valid that k0s created while the clock was ahead. This does no harm if the clock is behind now instead.
 pub fn backdate(dir: &Path, now: OffsetDateTime) -> Result<(), PkiError> {
     for ca in premature(dir, now) {
         ca.renew(dir, Validity { start: MADE_AFTER, ..ca.validity })?;
@@ -131,6 +135,17 @@ mod tests {
         }
         assert_eq!(stored(&dirs[0]).pem, stored(&dirs[1]).pem);
         assert!(is_valid(&leaf, &stored(&dirs[0]).pem));
+    }
+
+    #[test]
+    fn the_users_own_ca_is_never_changed_without_a_command() {
+        let ([dir, _], _) = controllers(MADE_AFTER);
+        let own =
+            Authority::create("Our Company", stored(&dir).pem.key, YEAR, MADE_AFTER + YEAR * 2).unwrap();
+        fs::write(dir.path().join("ca.crt"), &own.pem.certificate).unwrap();
+        backdate(dir.path(), MADE_AFTER + YEAR).unwrap();
+        assert_eq!(stored(&dir).pem, own.pem);
+        assert!(stored(&dir).is_renewable());
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::refusals::error_of;
 /// Writes a CA that is valid for a year. It begins `days` from now.
 fn write_ca(pki: &Path, name: &str, days: i64) {
     let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, name);
+    params.distinguished_name.push(DnType::CommonName, format!("kubernetes-{name}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.not_before = OffsetDateTime::now_utc() + Duration::days(days);
     params.not_after = params.not_before + Duration::days(365);

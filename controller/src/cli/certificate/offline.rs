@@ -43,14 +43,14 @@ pub fn renew(located: &Located, config: Option<PathBuf>) -> anyhow::Result<()> {
     };
     let now = OffsetDateTime::now_utc();
     let mut renewed = Vec::new();
-    let mut intermediates = Vec::new();
+    let mut restricted = Vec::new();
     for (kind, ca) in &stored {
         let settings = if *kind == Key::Datastore { &spec.storage.etcd.ca } else { &spec.api.ca };
         let end = ca.next_end(member::lifetime(settings.expires_after), now);
         let file = format!("pki/{}", kind.files().0);
         if end == ca.validity.end {
             print(&format!("{file} is valid until {}, and was not changed.\n", end.date()))?;
-        } else if ca.is_self_signed {
+        } else if ca.is_renewable() {
             ca.renew(&dir, Validity { end, ..ca.validity })?;
             print(&format!(
                 "{file} was issued again with the same key, and is valid until {}.\n",
@@ -58,28 +58,31 @@ pub fn renew(located: &Located, config: Option<PathBuf>) -> anyhow::Result<()> {
             ))?;
             renewed.push((*kind, ca.validity.end));
         } else {
-            intermediates.push(file);
+            restricted.push(file);
         }
     }
     if !renewed.is_empty() {
         print(NEXT)?;
+    } else if restricted.is_empty() {
+        print("If an earlier run of this command has renewed a CA, restart k0s to use it.\n")?;
     }
     if renewed.iter().any(|(kind, old_end)| *kind == Key::Cluster && *old_end < now) {
         print(OF_WORKERS)?;
     }
     ensure!(
-        intermediates.is_empty(),
-        "k0s cannot renew {}, because another CA has signed it: have that CA issue it again with the same key and name, replace the \
-         file on each controller, and restart k0s",
-        intermediates.join(" and ")
+        restricted.is_empty(),
+        "k0s cannot renew {}, because another CA has signed it or it has name constraints: have it issued again with the same key and \
+         name, replace the file on each controller, and restart k0s",
+        restricted.join(" and ")
     );
     Ok(())
 }
 
 pub fn accept(located: &Located, token_file: PathBuf) -> anyhow::Result<()> {
     let token = TokenSource::File(token_file).read(Role::Worker)?;
+    // A worker that must join again may have lost its kubeconfig, but it keeps the directory of its certificates.
     ensure!(
-        located.paths.kubelet_kubeconfig().exists() && !located.paths.pki("ca.key").exists(),
+        located.kubelet_dir().join("pki").is_dir() && !located.paths.pki("ca.key").exists(),
         "{} does not belong to a worker that has joined a cluster: run this command on the worker, and check --data-dir",
         located.paths.data_dir.display()
     );
