@@ -72,7 +72,8 @@ impl Backup {
             directory.display()
         );
         let located = instance::locate(self.paths.choices())?;
-        let worker::status::Status { role, .. } = status::of(&located)?;
+        // Fail at once if k0s is not running.
+        status::of(&located)?;
         if let Some(witness) = Witness::of(&located) {
             tracing::warn!(
                 "this is a witness: its backup has all objects and keys, but not the configuration and manifests of the controllers; for \
@@ -80,7 +81,6 @@ impl Backup {
                 witness.controllers()
             );
         }
-        ensure!(role == "controller", "backup command must be run on the controller node, have `{role}`");
         let config = located.config(&Source::Default)?;
         let configuration =
             backup::saved_configuration(&config, &HostAddresses::detect()?, &located.paths.data_dir)

@@ -1,5 +1,6 @@
 //! `k0s config`: prints and checks configuration files, edits the cluster-wide configuration and shows its state.
 
+mod dynamic;
 mod restart;
 
 use std::ffi::OsString;
@@ -8,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::{Args, Command, FromArgMatches, Subcommand};
 use worker::host::paths::{self, DEFAULT_DATA_DIR};
 use worker::preflight::{self, Roles, Scope};
@@ -16,7 +17,7 @@ use worker::preflight::{self, Roles, Scope};
 use self::restart::Restart;
 use super::controller::{Controller, refuse};
 use super::feature_gates::FeatureGates;
-use super::{LogFlags, PathFlags, kubectl, usage};
+use super::{LogFlags, PathFlags, instance, usage};
 use crate::config::{self, HostAddresses, ShowImages};
 use crate::datastore::existing;
 use crate::machine::service::{self, Role, Service};
@@ -42,11 +43,11 @@ pub enum Config {
         #[arg(long)]
         include_images: bool,
     },
-    /// Check a configuration file; prints nothing when it is valid
+    /// Check a configuration file; with --config, it prints nothing if the file is valid
     Validate {
-        /// Configuration file; - is standard input
+        /// Configuration file; - is standard input [default: that of the running k0s, else that of the service, else /etc/k0s/k0s.yaml]
         #[arg(short, long, value_name = "FILE")]
-        config: PathBuf,
+        config: Option<PathBuf>,
     },
     /// Edit the cluster-wide configuration of a cluster with dynamic configuration
     Edit,
@@ -63,7 +64,7 @@ pub enum Config {
 pub enum Validate {
     Config {
         #[arg(short, long, value_name = "FILE")]
-        config: PathBuf,
+        config: Option<PathBuf>,
     },
 }
 
@@ -76,20 +77,39 @@ impl Config {
                 let images = if include_images { ShowImages::Yes } else { ShowImages::No };
                 super::print(&config::create(&host, images))
             }
-            Config::Edit => kubectl::run_on(
-                paths,
-                &["-n", "kube-system", "edit", "clusterconfigs.k0s.k0sproject.io", "k0s"],
-            ),
-            Config::Status { output } => {
-                let format = output.map(|output| format!("--output={output}"));
-                let mut arguments =
-                    vec!["-n", "kube-system", "get", "events", "--field-selector=involvedObject.name=k0s"];
-                arguments.extend(format.as_deref());
-                kubectl::run_on(paths, &arguments)
+            Config::Edit => dynamic::edit(&instance::locate(paths.choices())?),
+            Config::Status { output } => dynamic::status(&instance::locate(paths.choices())?, output),
+            Config::Validate { config: Some(file) } => validate(&file, paths),
+            Config::Validate { config: None } => {
+                let file = own_file(&paths)?;
+                validate(&file, paths).with_context(|| format!("{} is not valid", file.display()))?;
+                eprintln!("{} is valid", file.display());
+                Ok(())
             }
-            Config::Validate { config } => validate(&config, paths),
         }
     }
+}
+
+/// Returns the configuration file of this machine's k0s.
+fn own_file(paths: &PathFlags) -> anyhow::Result<PathBuf> {
+    let located = instance::locate(paths.clone().choices())?;
+    let file = located.config_file();
+    if file.try_exists().with_context(|| format!("cannot read {}", file.display()))? {
+        return Ok(file);
+    }
+    let reason = match located.role() {
+        Some(instance::Role::Worker) => {
+            "this machine is a worker, which has no configuration file".to_owned()
+        }
+        _ if located.foreign().is_some() => {
+            format!(
+                "{} does not exist, and only the user who runs k0s can see which file it uses",
+                file.display()
+            )
+        }
+        _ => format!("{} does not exist", file.display()),
+    };
+    bail!("nothing was checked, because {reason}: name a file with --config FILE")
 }
 
 /// Refuses a configuration with which k0s could not start anywhere. The file may be meant for another machine, so problems of
@@ -138,12 +158,14 @@ fn validate(config: &Path, paths: PathFlags) -> anyhow::Result<()> {
 /// Builds the `k0s controller` command that would run with this file. It has the flags of the installed service, unless another
 /// data directory is named.
 fn controller_with(config: &Path, given: PathFlags) -> anyhow::Result<Controller> {
-    const OF_SERVICE: [&str; 8] = [
+    const OF_SERVICE: [&str; 10] = [
         "bin-dir",
         "data-dir",
         "disable-components",
         "kube-controller-manager-extra-args",
         "kubelet-extra-args",
+        "node-ip",
+        "node-name",
         "run-dir",
         "storage",
         "token-file",

@@ -8,11 +8,11 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail};
 use worker::host::executables::{LAUNCHED_FROM, SearchPath};
 use worker::role::containerd::client::NAMESPACE;
 
-use super::{instance, kubectl};
+use super::{instance, kubectl, needs};
 
 /// Returns the arguments for ctr, if the command is `k0s ctr` or if k0s was started under ctr's name.
 pub fn own_arguments(arguments: &[OsString]) -> Option<&[OsString]> {
@@ -29,11 +29,13 @@ pub fn run(arguments: &[OsString]) -> anyhow::Result<()> {
     let socket = located.paths.containerd_socket();
     let is_help =
         arguments.is_empty() || arguments.iter().any(|argument| argument == "--help" || argument == "-h");
-    ensure!(
-        is_help || socket.exists(),
-        "no containerd of k0s runs here ({} does not exist): start a worker, or name its directory with --run-dir",
-        socket.display()
-    );
+    if !is_help && !socket.exists() {
+        bail!(needs::obstacle_to_ctr(&located).unwrap_or_else(|| format!(
+            "k0s runs no containerd on this machine ({} does not exist): run this command on a worker, or on a controller \
+             with --enable-worker, that does not use --cri-socket",
+            socket.display()
+        )));
+    }
     let ctr = SearchPath::of(&located.paths).find("ctr")?;
     // Pass the settings as environment variables, so that the user's own flags override them.
     let error = Command::new(&ctr)

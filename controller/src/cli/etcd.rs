@@ -55,7 +55,7 @@ enum EtcdCommand {
         #[arg(short, long, value_name = "FORMAT", default_value = "json")]
         output: Format,
     },
-    /// Remove a controller from the datastore: this one, or one that is gone
+    /// Remove this controller or another one from the datastore, which also stops k0s on that controller
     Leave {
         /// Peer address of the controller to remove [default: this controller's]
         #[arg(long, value_name = "ADDRESS")]
@@ -170,7 +170,7 @@ impl Etcd {
                 EtcdCommand::Leave { peer_address } => {
                     let address = peer_address.unwrap_or(own_address);
                     let remove = |_| leave(&members, &address, &datastore, &located.paths);
-                    members.status().await.map_err(|error| unanswered(&located, error.into()))?;
+                    members.status().await?;
                     permit::with(&Surveyor::of(&located.paths, &spec), Operation::Leave, remove).await?
                 }
                 EtcdCommand::Reconnect { addresses } => reconnect(&members, &addresses, &located.paths).await,
@@ -178,7 +178,6 @@ impl Etcd {
                 EtcdCommand::Health => health(&members).await,
                 EtcdCommand::Maintenance(command) => command.run(&located.paths.datastore_socket()).await,
             }
-            .map_err(|error| unanswered(&located, error))
         })
     }
 }
@@ -188,18 +187,9 @@ impl Etcd {
 fn forget(address: &str, located: &Located) -> anyhow::Result<Option<String>> {
     let socket = located.paths.datastore_socket();
     super::runtime()?.block_on(async {
-        Members::of(&socket).status().await.map_err(|error| unanswered(located, error.into()))?;
+        Members::of(&socket).status().await?;
         Board::of(client::channel(socket)).forget(address).await
     })
-}
-
-/// If k0s did not answer, adds a hint to the error, for example that another user's k0s may be running.
-fn unanswered(located: &Located, error: anyhow::Error) -> anyhow::Error {
-    match error.downcast::<MembersError>() {
-        Ok(MembersError::Ask(error)) => located.unanswered(error),
-        Ok(error) => error.into(),
-        Err(error) => error,
-    }
 }
 
 async fn member_list(members: &Members, output: Format) -> anyhow::Result<()> {
@@ -306,6 +296,14 @@ async fn leave(members: &Members, address: &str, datastore: &Datastore, paths: &
     }
     tracing::info!("removed member {:x}", member.id);
     eprintln!("{} has left the datastore", if member.name.is_empty() { address } else { &member.name });
+    let machine = if member.id == own {
+        "k0s now stops on this machine"
+    } else {
+        "if k0s still runs on that machine, it stops"
+    };
+    eprintln!(
+        "{machine}, and refuses to start again with its data directory: remove k0s from the machine with `k0s reset`"
+    );
     Ok(())
 }
 

@@ -169,7 +169,8 @@ impl Query<'_> {
 
     /// Returns a client of the API server of the controller on this machine.
     fn client(&self) -> anyhow::Result<Client> {
-        ensure!(status::of(&self.located)?.role == "controller", "run this command on a controller");
+        // Only a running k0s has the configuration with the address of its API.
+        status::of(&self.located)?;
         let api = self.located.config(&Source::Default)?.spec.api;
         self.source.runtime().block_on(async {
             let client = api_client::admin(&self.located.paths, &api)?;

@@ -1,14 +1,17 @@
-//! Finds the controller that a command refers to: the running one, or the one that these flags would start.
+//! Finds the k0s that a command refers to: the running one, or the one that these flags would start.
 //!
 //! Invariant: the order of precedence is a flag, then a running instance, then an installed service, then the defaults.
+//! `situation` describes what was found: the role of this machine, the state of k0s, and this user's permission.
 
-use std::path::PathBuf;
+mod situation;
+
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use worker::host::instance::{self, Instance, RuntimeConfigSpec};
 use worker::host::paths::{self, PathChoices, Paths};
-use worker::status::client::AskError;
 
+pub use self::situation::{Role, Situation, State};
 use crate::config::{self, HostAddresses, K0sConfig, Overrides, Source, StorageType};
 use crate::datastore::moves::Moves;
 use crate::machine::service::{self, Service};
@@ -19,6 +22,8 @@ pub struct Located {
     running: Option<Box<RuntimeConfigSpec>>,
     /// A lock file at the usual place that belongs to another user, whose k0s may be running.
     pub hidden: Option<PathBuf>,
+    /// The directories that the command line has named.
+    choices: PathChoices,
 }
 
 /// Looks for a k0s instance in the directories that the flags name, or else in the usual directories.
@@ -44,19 +49,21 @@ pub fn locate(choices: PathChoices) -> anyhow::Result<Located> {
         let status_socket =
             if choices.status_socket.is_some() { given.status_socket } else { found.status_socket };
         let paths = Paths { status_socket, ..found };
-        return Ok(Located { paths, running: Some(running), hidden: None });
+        return Ok(Located { paths, running: Some(running), hidden: None, choices });
     }
     let installed = Service::installed()
         .filter(|_| choices.data_dir.is_none())
         .and_then(|service| service.arguments().ok());
-    let Some(arguments) = installed else { return Ok(Located { paths: given, running: None, hidden }) };
-    let directory = |flag| service::value(&arguments, flag).map(PathBuf::from);
-    let choices = PathChoices {
-        data_dir: directory("data-dir"),
-        run_dir: choices.run_dir.or_else(|| directory("run-dir")),
-        ..choices
+    let Some(arguments) = installed else {
+        return Ok(Located { paths: given, running: None, hidden, choices });
     };
-    Ok(Located { paths: Paths::resolve(choices, super::is_root())?, running: None, hidden })
+    let directory = |flag| service::value(&arguments, flag).map(PathBuf::from);
+    let of_service = PathChoices {
+        data_dir: directory("data-dir"),
+        run_dir: choices.run_dir.clone().or_else(|| directory("run-dir")),
+        ..choices.clone()
+    };
+    Ok(Located { paths: Paths::resolve(of_service, super::is_root())?, running: None, hidden, choices })
 }
 
 /// Returns the run directories to search. A non-root controller has its run directory inside its data directory, so root
@@ -74,23 +81,38 @@ fn run_dirs(choices: &PathChoices, given: &Paths) -> Vec<PathBuf> {
     dirs
 }
 
+/// Formats a flag and its path for a shell command, with a leading space.
+pub fn argument(flag: &str, path: &Path) -> String {
+    let text = path.to_string_lossy();
+    format!(" --{flag} {}", shlex::try_quote(&text).expect("a path has no null byte"))
+}
+
 impl Located {
-    /// Adds a hint to an error of the status socket: another user's k0s may be running, or the service may be failing.
-    pub fn unanswered(&self, error: AskError) -> anyhow::Error {
-        match (&self.hidden, &error) {
-            (Some(lock), AskError::NotRunning { .. }) => anyhow::anyhow!(
-                "{error}, but {} belongs to another user: run this command as the user who runs k0s",
-                lock.display()
-            ),
-            (None, AskError::NotRunning { .. })
-                if Service::installed().is_some_and(|service| service.is_active().unwrap_or(false)) =>
-            {
-                anyhow::anyhow!(
-                    "{error}, although its service is started: `k0s logs k0s -n 20` or the service manager shows why"
-                )
-            }
-            _ => error.into(),
-        }
+    /// Returns the flags that another command needs to find the same k0s, with a leading space.
+    pub fn flags(&self) -> String {
+        let PathChoices { data_dir, run_dir, status_socket, .. } = &self.choices;
+        let given = [("data-dir", data_dir), ("run-dir", run_dir), ("status-socket", status_socket)];
+        given.into_iter().filter_map(|(flag, path)| Some(argument(flag, path.as_ref()?))).collect()
+    }
+
+    /// Returns the installed service, unless it runs k0s on another data directory.
+    pub fn service(&self) -> Option<Service> {
+        let service = Service::installed()?;
+        let Ok(arguments) = service.arguments() else {
+            return self.choices.data_dir.is_none().then_some(service);
+        };
+        let data_dir = service::value(&arguments, "data-dir");
+        let data_dir = Path::new(data_dir.as_deref().unwrap_or(paths::DEFAULT_DATA_DIR));
+        (data_dir == self.paths.data_dir || paths::same_file(data_dir, &self.paths.data_dir))
+            .then_some(service)
+    }
+
+    /// Returns the configuration file: that of the running instance, else that of the service, else the default.
+    pub fn config_file(&self) -> PathBuf {
+        let running = self.running.as_ref().map(|running| running.k0s_vars.startup_config_path.clone());
+        let of_service = || service::value(&self.service()?.arguments().ok()?, "config").map(PathBuf::from);
+        let file = running.or_else(of_service).filter(|file| !file.as_os_str().is_empty());
+        file.unwrap_or_else(|| config::DEFAULT_FILE.into())
     }
 
     /// Returns the configuration of the running instance. If k0s is not running, it loads the configuration from `source`.

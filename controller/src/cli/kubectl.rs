@@ -4,21 +4,24 @@
 //! k0s process is replaced by kubectl, so the signals, the terminal and the exit status are kubectl's. Running k0s through a link
 //! named `kubectl` has the same effect.
 
+mod connection;
+
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use worker::host::executables::{LAUNCHED_FROM, SearchPath};
 use worker::host::files;
-use worker::host::paths::{PathChoices, Paths};
+use worker::host::paths::PathChoices;
 
-use super::{PathFlags, instance};
+use self::connection::Connects;
+use super::instance::{self, Located};
+use super::needs;
 
 const KUBECONFIG: &str = "KUBECONFIG";
 
@@ -39,7 +42,7 @@ pub fn run(arguments: &[OsString]) -> anyhow::Result<()> {
             "warning: plugins may call kubectl, which is not in PATH. You can use k0s as a drop-in replacement: link it as /usr/local/bin/kubectl"
         );
     }
-    become_kubectl(choices, &arguments)
+    become_it(command(&instance::locate(choices)?, &arguments)?)
 }
 
 fn plugin_lacks_kubectl(arguments: &[OsString], path: &OsStr) -> bool {
@@ -49,68 +52,62 @@ fn plugin_lacks_kubectl(arguments: &[OsString], path: &OsStr) -> bool {
     arguments.first().is_some_and(is_plugin) && !has("kubectl")
 }
 
-/// Runs kubectl for another command of k0s.
-pub fn run_on(paths: PathFlags, arguments: &[&str]) -> anyhow::Result<()> {
+/// Prepares a run of kubectl, or explains why it could not reach the cluster of this machine.
+pub fn command(located: &Located, arguments: &[impl AsRef<OsStr>]) -> anyhow::Result<Command> {
     let arguments: Vec<OsString> = arguments.iter().map(OsString::from).collect();
-    become_kubectl(paths.choices(), &arguments)
-}
-
-fn become_kubectl(choices: PathChoices, arguments: &[OsString]) -> anyhow::Result<()> {
-    let located = instance::locate(choices)?;
     let has_own = arguments.iter().take_while(|a| *a != "--").any(|a| is_flag(a, "--kubeconfig"));
     let uses_ours = !has_own && std::env::var_os(KUBECONFIG).is_none_or(|value| value.is_empty());
-    let kubeconfig = uses_ours.then(|| kubeconfig_for(arguments, &located.paths)).transpose()?;
-    let kubectl = SearchPath::of(&located.paths).find("kubectl")?;
-    let mut command = Command::new(&kubectl);
+    let kubeconfig = uses_ours.then(|| kubeconfig_for(&arguments, located)).transpose()?;
+    let mut command = Command::new(SearchPath::of(&located.paths).find("kubectl")?);
     if let Some(kubeconfig) = kubeconfig {
         // Pass the kubeconfig as an environment variable, so that kubectl's plugins get it too.
         command.env(KUBECONFIG, kubeconfig);
     }
-    let error = command.env_remove(LAUNCHED_FROM).args(arguments).exec();
-    Err(error).with_context(|| format!("cannot run {}", kubectl.display()))
+    command.env_remove(LAUNCHED_FROM).args(arguments);
+    Ok(command)
 }
 
-/// Returns the administrator's kubeconfig if it passes [`check_cluster`]. If it does not, a command that needs no cluster gets an
-/// empty kubeconfig, because kubectl reads the file for such commands too, and [`needs_cluster`] only guesses.
-fn kubeconfig_for(arguments: &[OsString], paths: &Paths) -> anyhow::Result<PathBuf> {
-    match check_cluster(paths) {
-        Ok(()) => Ok(paths.admin_kubeconfig()),
-        Err(error) if needs_cluster(arguments) => Err(error),
-        Err(_) => Ok("/dev/null".into()),
+/// Replaces this process with kubectl.
+pub fn become_it(mut command: Command) -> anyhow::Result<()> {
+    let error = command.exec();
+    Err(error).with_context(|| format!("cannot run {}", command.get_program().display()))
+}
+
+/// Returns the administrator's kubeconfig if it passes [`check_kubeconfig`]. If it does not, a command that needs no cluster gets
+/// an empty kubeconfig, because kubectl reads the file for such commands too, and [`Connects::of`] only guesses.
+fn kubeconfig_for(arguments: &[OsString], located: &Located) -> anyhow::Result<PathBuf> {
+    let connects = Connects::of(arguments);
+    if let Err(error) = check_kubeconfig(located) {
+        return if connects == Connects::Never { Ok("/dev/null".into()) } else { Err(error) };
     }
-}
-
-/// Returns false if command or flags of kubectl show that it does not connect to the cluster.
-fn needs_cluster(arguments: &[OsString]) -> bool {
-    const OFFLINE: [&str; 6] = ["completion", "config", "help", "kustomize", "options", "plugin"];
-    const OFFLINE_FLAGS: [&str; 6] = ["--client", "--help", "-h", "--local", "--server", "-s"];
-    let command = arguments.iter().find(|argument| !argument.as_bytes().starts_with(b"-"));
-    let mut flags = arguments.iter().take_while(|argument| *argument != "--");
-    command.is_some_and(|command| !OFFLINE.iter().any(|offline| command == offline))
-        && !flags.any(|argument| OFFLINE_FLAGS.iter().any(|flag| is_flag(argument, flag)))
+    if matches!(connects, Connects::Always | Connects::AndReportsFailure) && connection::is_api_down(located)
+    {
+        let reason = needs::obstacle_to_kubectl(located).unwrap_or_else(|| {
+            format!("the Kubernetes API accepts no connections: `k0s status{}` shows why", located.flags())
+        });
+        ensure!(connects == Connects::AndReportsFailure, reason);
+        eprintln!("Warning: {reason}");
+    }
+    Ok(located.paths.admin_kubeconfig())
 }
 
 /// Checks that the administrator's kubeconfig exists and can be trusted. Without a kubeconfig, kubectl would try localhost:8080
 /// and complain about that. A kubeconfig that another user wrote could run that user's programs as root.
-fn check_cluster(paths: &Paths) -> anyhow::Result<()> {
-    let kubeconfig = paths.admin_kubeconfig();
-    let data_dir = paths.data_dir.display();
+fn check_kubeconfig(located: &Located) -> anyhow::Result<()> {
+    let kubeconfig = located.paths.admin_kubeconfig();
     let metadata = match File::open(&kubeconfig).and_then(|file| file.metadata()) {
-        Err(error) if error.kind() == ErrorKind::NotFound => bail!(
-            "there is no cluster in {data_dir}: start one with `k0s controller`, or name the data directory of a cluster \
-             with --data-dir DIR"
-        ),
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => bail!(
-            "the cluster in {data_dir} belongs to another user: run this command as that user (root: with sudo)"
-        ),
-        metadata => metadata.with_context(|| format!("cannot read {}", kubeconfig.display()))?,
+        Err(error) => match needs::obstacle_to_kubectl(located) {
+            Some(reason) => bail!(reason),
+            None => return Err(error).with_context(|| format!("cannot read {}", kubeconfig.display())),
+        },
+        Ok(metadata) => metadata,
     };
-    if !files::is_trusted(&metadata) {
-        let uid = metadata.uid();
-        bail!(
-            "the cluster in {data_dir} belongs to uid {uid}: run this command as that user, with `sudo -u '#{uid}'`"
-        );
-    }
+    let uid = metadata.uid();
+    ensure!(
+        files::is_trusted(&metadata),
+        "the cluster in {} belongs to uid {uid}: run this command as that user, with `sudo -u '#{uid}'`",
+        located.paths.data_dir.display()
+    );
     Ok(())
 }
 
@@ -168,17 +165,6 @@ mod tests {
         assert_eq!(own("k0s-kubectl kc"), Some(words("kc")));
         assert_eq!(own("k0s status"), None);
         assert_eq!(own("k0s"), None);
-    }
-
-    #[test]
-    fn commands_that_work_without_a_cluster_are_known() {
-        for offline in ["", "--help", "version --client", "get --help", "config view", "-s https://x get ns"]
-        {
-            assert!(!needs_cluster(&words(offline)), "{offline}");
-        }
-        for online in ["get ns", "version", "-n kube-system get pods", "exec p -- ls --help"] {
-            assert!(needs_cluster(&words(online)), "{online}");
-        }
     }
 
     #[test]

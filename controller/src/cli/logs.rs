@@ -9,6 +9,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use worker::host::logs::reader::{self, Reader};
 
+use super::output::for_stdout;
 use super::{LogFlags, PathFlags};
 
 /// Interval at which `--follow` looks for new lines.
@@ -38,11 +39,6 @@ impl Logs {
         let known = match reader::components(&directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 bail!("{shown} does not exist: k0s has not run here yet, or with another --data-dir")
-            }
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                bail!(
-                    "no permission to read {shown}: run this command as the user that runs k0s, usually root"
-                )
             }
             known => known.with_context(|| format!("cannot read {shown}"))?,
         };
@@ -75,10 +71,10 @@ impl Logs {
                 match lines_max {
                     Some(max) if last.len() > max => drop(last.pop_front()),
                     Some(_) => {}
-                    None => last.drain(..).try_for_each(|line| output.write_all(&line))?,
+                    None => last.drain(..).try_for_each(|line| output.write_all(&for_stdout(&line)))?,
                 }
             }
-            last.iter().try_for_each(|line| output.write_all(line))?;
+            last.iter().try_for_each(|line| output.write_all(&for_stdout(line)))?;
             output.flush()?;
             if !self.follow {
                 return Ok(());

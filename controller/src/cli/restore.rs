@@ -15,6 +15,7 @@ use worker::host::paths::{PathChoices, Paths};
 
 use self::in_place::Controller;
 use self::source::BackupSource;
+use super::instance::argument;
 use super::target::{ChoiceFlags, PointFlags, TargetFlags};
 use super::worker::STDIN;
 use super::{LogFlags, PathFlags};
@@ -23,6 +24,7 @@ use crate::backup::Destination;
 use crate::backup::named::Outcome;
 use crate::config::{document, release};
 use crate::datastore::skew::Evidence;
+use crate::machine::service::{Manager, Role, Service};
 use crate::plan::KUBE_APISERVER;
 use crate::plan::programs::Program;
 
@@ -92,9 +94,9 @@ impl Restore {
         if let Some(reason) = skew(&restore, &paths)? {
             bail!("nothing was restored: {reason}");
         }
-        let mut next = "k0s controller".to_owned();
+        let mut flags = String::new();
         if let Some(origin) = restore.origin() {
-            next.extend(
+            flags.extend(
                 origin.flags.iter().flat_map(|flag| shlex::try_quote(flag)).map(|flag| format!(" {flag}")),
             );
             if origin.release != release::K0S {
@@ -108,7 +110,7 @@ impl Restore {
             ("status-socket", given.status_socket.and(Some(&paths.status_socket))),
             ("bin-dir", paths.bin_dir.as_ref()),
         ] {
-            next.extend(path.map(|path| argument(flag, path)));
+            flags.extend(path.map(|path| argument(flag, path)));
         }
         restore.configuration.iter().for_each(|configuration| advise_on_backups(configuration));
         // If this machine keeps its own configuration, write the archive's configuration only with --config-out.
@@ -123,14 +125,13 @@ impl Restore {
                 let file = std::path::absolute(&file).context("cannot find the working directory")?;
                 save(&file, configuration)?;
                 if file.is_file() && configured.is_none() {
-                    next += &argument("config", &file);
+                    flags += &argument("config", &file);
                 }
             }
         }
         let outcomes = match &replaced {
             Some(controller) => {
-                next.extend(self.target.config.map(|file| argument("config", &file)));
-                next = controller.start_command().unwrap_or(next);
+                flags.extend(self.target.config.map(|file| argument("config", &file)));
                 controller.replace(restore, configured)?
             }
             None => restore.complete_and_list()?,
@@ -141,15 +142,27 @@ impl Restore {
                 _ => tracing::warn!("{outcome}"),
             }
         }
+        let of_service = replaced.and_then(|controller| controller.start_command());
+        let next = of_service.clone().unwrap_or_else(|| format!("k0s controller{flags}"));
         eprintln!("restored the cluster to {}; start it with: {next}", paths.data_dir.display());
+        if let Some(commands) = as_service(&flags).filter(|_| of_service.is_none()) {
+            eprintln!(
+                "that command runs in the foreground; to run k0s as a service instead, use: {commands}"
+            );
+        }
         Ok(())
     }
 }
 
-/// Formats a flag and its path for a shell command, with a leading space.
-fn argument(flag: &str, path: &Path) -> String {
-    let text = path.to_string_lossy();
-    format!(" --{flag} {}", shlex::try_quote(&text).expect("a path has no null byte"))
+/// Returns the commands that run a controller with these flags as a service, if this machine can have that service.
+fn as_service(flags: &str) -> Option<String> {
+    Manager::detect().filter(|_| super::is_root())?;
+    let force = match Service::installed().map(|service| service.role) {
+        None => "",
+        Some(Role::Controller) => " --force",
+        Some(Role::Worker) => return None,
+    };
+    Some(format!("k0s install controller{force}{flags} && k0s start"))
 }
 
 /// Returns the reason why the kube-apiserver of `paths` must not run on the restored data, if the releases do not fit.

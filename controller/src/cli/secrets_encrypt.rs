@@ -39,7 +39,8 @@ impl SecretsEncrypt {
     pub fn run(self) -> anyhow::Result<()> {
         self.logs.install();
         let located = instance::locate(self.paths.choices())?;
-        ensure!(status::of(&located)?.role == "controller", "run this command on a controller");
+        // Fail at once if k0s is not running.
+        status::of(&located)?;
         super::runtime()?.block_on(async {
             let store = KeyringStore::of(&located.paths)?;
             if self.command != Command::Status {
@@ -59,6 +60,10 @@ async fn change(store: &KeyringStore, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Rotate if keyring.wanted.is_some() && !keyring.is_settled() => {
             eprintln!("a rotation is in flight, so no further key is made");
+            return Ok(());
+        }
+        Command::Disable if keyring.wanted.is_none() => {
+            eprintln!("encryption was disabled before, so this command has changed nothing");
             return Ok(());
         }
         Command::Rotate => keyring.rotate(),

@@ -124,7 +124,7 @@ impl Create {
     async fn attempt(&self, paths: &PathFlags, lifetime: Option<Duration>) -> Result<String, Failure> {
         let located = instance::locate(paths.clone().choices()).map_err(Failure::Final)?;
         let answer = client::get(&located.paths.status_socket, "/status").await;
-        let answer = answer.map_err(|error| Failure::NotReady(located.unanswered(error)))?;
+        let answer = answer.map_err(|error| Failure::NotReady(error.into()))?;
         let status: status::Status = serde_json::from_slice(&answer)
             .context("k0s sent a reply that could not be parsed")
             .map_err(Failure::Final)?;
@@ -209,8 +209,13 @@ fn invalidate(paths: PathFlags, ids: &[String]) -> anyhow::Result<()> {
     }
     with_client(paths, async |client| {
         for id in ids {
-            token::invalidate(&client, id).await?;
-            println!("token {id} deleted successfully");
+            match token::delete(&client, id).await? {
+                true => println!("token {id} deleted successfully"),
+                // The exit status stays 0, so that a script can be run twice.
+                false => eprintln!(
+                    "Warning: token {id} does not exist, so it was not deleted: `k0s token list` shows the valid tokens"
+                ),
+            }
         }
         Ok(())
     })

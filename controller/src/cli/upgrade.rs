@@ -12,7 +12,7 @@ use worker::host::paths::Paths;
 use worker::host::progress;
 use worker::status::Status;
 
-use super::instance::{self, Located};
+use super::instance::{self, Located, Role};
 use super::{LogFlags, PathFlags};
 use crate::backup;
 use crate::config::release::Kubernetes;
@@ -80,9 +80,6 @@ impl Upgrade {
         worker::host::files::use_usual_umask();
         self.logs.install();
         let located = instance::locate(self.paths.clone().choices())?;
-        if let Some(lock) = &located.hidden {
-            bail!("{} belongs to another user: run this command as the user who runs k0s", lock.display());
-        }
         super::runtime()?.block_on(async {
             let running = upgrade::status(&located.paths).await;
             let installed = match &running {
@@ -180,6 +177,13 @@ impl Upgrade {
             eprintln!(
                 "k0s is not running: its next start tries {version}, and installs it when it is healthy"
             );
+            if located.role() == Some(Role::Controller) {
+                eprintln!(
+                    "Warning: no backup was taken and the cluster was not checked, because both need a running k0s. To have them, \
+                     cancel this upgrade with `k0s upgrade --rollback{}`, start k0s, and repeat the upgrade",
+                    located.flags()
+                );
+            }
             return Ok(());
         };
         fault::step("restart k0s for the trial")?;
@@ -316,13 +320,21 @@ async fn wanted(source: &str, sha256: Option<&String>, hint: &'static str) -> an
     Ok(Wanted { source, sha256, version: None })
 }
 
-/// Restarts k0s if it runs, and waits until it answers again.
+/// Restarts k0s if it runs, and waits until it answers again. It does not wait until k0s is ready, and says so.
 async fn restart(paths: &Paths, running: Option<Status>) -> anyhow::Result<()> {
-    let Some(running) = running else { return Ok(()) };
+    let Some(running) = running else {
+        eprintln!("k0s is not running: its next start uses that binary");
+        return Ok(());
+    };
     fault::step("restart k0s")?;
     upgrade::restart(running.pid).context("cannot restart k0s")?;
-    let _bar = progress::waiting("restarting k0s");
-    wait_for_answer(paths, Some(&running.k0s_vars.invocation_id)).await
+    let bar = progress::waiting("restarting k0s");
+    wait_for_answer(paths, Some(&running.k0s_vars.invocation_id)).await?;
+    drop(bar);
+    eprintln!(
+        "k0s has restarted, and may not be ready yet: wait until `k0s status` says that it is ready before you go on to another machine"
+    );
+    Ok(())
 }
 
 /// Waits until k0s answers with an invocation ID other than `earlier`.

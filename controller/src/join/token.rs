@@ -57,9 +57,14 @@ pub async fn list(client: &Client) -> Result<Vec<Listed>, kube::Error> {
 
 /// Invalidates a token by deleting its Secret. It is not an error if the token does not exist.
 pub async fn invalidate(client: &Client, id: &str) -> Result<(), kube::Error> {
+    delete(client, id).await.map(drop)
+}
+
+/// Like [`invalidate`], and returns true if the token existed.
+pub(crate) async fn delete(client: &Client, id: &str) -> Result<bool, kube::Error> {
     match secrets(client).delete(&secret_name(id), &DeleteParams::default()).await {
-        Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-        deleted => deleted.map(drop),
+        Err(kube::Error::Api(status)) if status.is_not_found() => Ok(false),
+        deleted => deleted.map(|_| true),
     }
 }
 

@@ -79,7 +79,8 @@ pub fn save_to(bucket: &str, located: &Located) -> anyhow::Result<()> {
 }
 
 fn configured(located: &Located) -> anyhow::Result<String> {
-    ensure!(status::of(located)?.role == "controller", "run this command on a controller");
+    // Only a running k0s has the configuration that counts.
+    status::of(located)?;
     let backup = located.config(&Source::Default)?.spec.backup;
     Ok(backup
         .context(
@@ -143,6 +144,9 @@ impl Pin {
         if !is_pinned {
             ensure!(catalog.pins.contains(archive), "{archive} is not pinned: see `k0s backup list`");
             return reader.runtime.block_on(reader.target.delete(&name)).context("cannot unpin the archive");
+        }
+        if catalog.pins.contains(archive) {
+            eprintln!("{archive} is pinned already");
         }
         catalog
             .lineage(Choice { archive: Some(archive), series: None })

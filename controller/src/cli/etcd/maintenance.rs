@@ -64,6 +64,9 @@ fn lines(alarms: &[Alarm]) -> String {
 async fn disarm(socket: &Path) -> anyhow::Result<String> {
     let members = Members::of(socket);
     let raised = members.alarms().await?;
+    if raised.is_empty() {
+        eprintln!("no alarm is raised, so nothing was changed");
+    }
     for Alarm { member_id, kind } in &raised {
         let alarm = AlarmType::from_str_name(kind).map_or(kine_rs::about::LOST_COMMITS, i32::from);
         let request = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id: *member_id, alarm };
