@@ -32,5 +32,9 @@ pub mod ports;
 pub mod problems;
 pub mod progress;
 #[doc(hidden)]
+pub mod resolver;
+#[doc(hidden)]
 pub mod routes;
 pub mod text;
+#[doc(hidden)]
+pub mod timed;

@@ -36,6 +36,7 @@ mod machine;
 mod name_claim;
 pub mod network;
 mod packet_filter;
+mod pod_dns;
 mod pod_range;
 pub mod profile;
 pub mod readiness;
@@ -49,6 +50,8 @@ mod running;
 mod runtime;
 mod selinux;
 mod server_name;
+#[doc(hidden)]
+pub mod shared_address;
 mod shutdown;
 mod system_images;
 mod trust;

@@ -171,7 +171,10 @@ impl Controller {
         let choices = PathChoices { bin_dir: self.bin_dir.clone(), ..self.paths.clone().choices() };
         let next_command = next_command(&choices);
         let paths = Paths::resolve(choices, super::is_root())?;
-        let host = HostAddresses::detect()?;
+        self.node.identity.check_addresses()?;
+        let node_address = self.node.identity.node_ip.first().copied();
+        let mut host = HostAddresses::detect()?;
+        host.address = node_address.unwrap_or(host.address);
         // A single machine needs no replication. As in upstream, a datastore chosen in the file overrides this default.
         let default_storage = if self.single { StorageType::Kine } else { StorageType::Etcd };
         let overrides = Overrides { storage: self.storage, default_storage, data_dir: &paths.data_dir };
@@ -197,6 +200,8 @@ impl Controller {
             config_file: source.path(),
             datastore_nice: self.datastore_nice,
             host,
+            node_name: self.node.identity.node_name,
+            node_address,
             log_levels,
             disabled: self.disable_components.into_iter().collect(),
             controller_manager_extra_args: parse_extra(&self.kube_controller_manager_extra_args)

@@ -1,5 +1,7 @@
 //! `k0s worker`, and the flags about pods and join tokens that it shares with `k0s controller`.
 
+mod identity;
+
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -15,6 +17,7 @@ use worker::role::iptables::ModeChoice;
 use worker::role::kubelet::{KubeletOptions, Taint};
 use worker::role::{self, labels};
 
+use self::identity::IdentityFlags;
 use super::{LongRunningLogFlags, PathFlags};
 use crate::config::{Image, Images, release};
 use crate::join::entry::TokenSource;
@@ -62,6 +65,8 @@ pub struct Worker {
 /// Settings of this machine as a node.
 #[derive(Debug, Clone, Args)]
 pub struct NodeFlags {
+    #[command(flatten)]
+    pub identity: IdentityFlags,
     /// Directory of the kubelet [default: <data-dir>/kubelet]
     #[arg(long, value_name = "DIR")]
     kubelet_root_dir: Option<PathBuf>,
@@ -120,6 +125,7 @@ impl Worker {
     /// Reads everything that determines the start, except for the join token: a service may be installed before its token exists.
     pub(super) fn options(self, started: Instant) -> anyhow::Result<WorkerOptions> {
         ensure!(super::is_root(), "this command must be run as root");
+        self.node.identity.check_addresses()?;
         let choices = PathChoices { bin_dir: self.bin_dir, ..self.paths.choices() };
         let paths = Paths::resolve(choices, super::is_root())?;
         let levels = LogLevels::with(self.logging);
@@ -176,7 +182,8 @@ impl NodeFlags {
             Some(dir) => std::path::absolute(dir).context("--kubelet-root-dir")?,
             None => paths.kubelet_dir(),
         };
-        let extra_args = parse_extra(&self.kubelet_extra_args).context("--kubelet-extra-args")?;
+        let mut extra_args = parse_extra(&self.kubelet_extra_args).context("--kubelet-extra-args")?;
+        self.identity.add_to(&mut extra_args)?;
         if let Some(given) = extra_args.get("node-ip") {
             let is_address =
                 |text: &str| text.trim().is_empty() || text.trim().parse::<std::net::IpAddr>().is_ok();

@@ -1,5 +1,6 @@
 //! The parts that admit, configure, label and watch nodes.
 
+pub(crate) mod addresses;
 pub(crate) mod approvals;
 pub(crate) mod cloud_provider;
 pub(crate) mod names;

@@ -73,6 +73,8 @@ impl Options {
             next_command: self.next_command.clone(),
             token: self.token.clone(),
             is_repeatable: self.is_repeatable,
+            node_name: None,
+            node_address: None,
             has_old_storage: false,
             is_sole: false,
             is_witness: false,

@@ -30,13 +30,14 @@ const HEADER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Listens on `address`, or on all addresses of this machine if it is `None`.
 pub async fn listen(address: Option<IpAddr>, port: u16) -> io::Result<TcpListener> {
-    match TcpListener::bind((address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port)).await {
+    let bound = match TcpListener::bind((address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port)).await {
         // Assume that this machine has no IPv6, and fall back to IPv4.
         Err(error) if address.is_none() && error.kind() != io::ErrorKind::AddrInUse => {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
         }
         bound => bound,
-    }
+    };
+    bound.map_err(|error| worker::host::ports::name_holder(error, address, port))
 }
 
 pub async fn handshake(stream: TcpStream, tls: ServerConfig) -> Result<TlsStream<TcpStream>, BoxError> {

@@ -48,10 +48,12 @@ pub(super) async fn changed(options: &ControllerOptions) -> IpAddr {
         if looks_missing < LOOKS_MISSING_MAX {
             continue;
         }
-        if loads.note(a_start_finds_addresses(options, &host)) == Some(true) {
+        if options.node_address.is_none() && loads.note(a_start_finds_addresses(options, &host)) == Some(true)
+        {
             return host.address;
         }
         if let Some((field, address)) = lost {
+            let field = if options.node_address == Some(*address) { "--node-ip" } else { field };
             let remedy = format!("bring it back, or set {field} to the new one and restart k0s");
             reporter.report(
                 Severity::NotReady,

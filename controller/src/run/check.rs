@@ -100,12 +100,15 @@ fn listeners(options: &ControllerOptions, plan: &Plan) -> Vec<PortClaim> {
             configured_by: "spec.api.k0sApiPort",
         });
     }
-    if let Datastore::Raft { peer_address, .. } = &options.datastore {
-        let address = peer_address.parse().ok();
-        let configured_by = "spec.storage.etcd.peerAddress";
-        claims.push(PortClaim { component: "the datastore", address, port: PEER_PORT, configured_by });
-    }
+    claims.extend(peer_listener(options));
     claims
+}
+
+fn peer_listener(options: &ControllerOptions) -> Option<PortClaim> {
+    let Datastore::Raft { peer_address, .. } = &options.datastore else { return None };
+    let address = peer_address.parse().ok();
+    let configured_by = "spec.storage.etcd.peerAddress";
+    Some(PortClaim { component: "the datastore", address, port: PEER_PORT, configured_by })
 }
 
 /// The ports of a node, as far as the configuration determines them.
@@ -117,9 +120,10 @@ fn node_listeners(options: &ControllerOptions) -> Vec<PortClaim> {
     let mut add = |component, address, port, configured_by| {
         claims.push(PortClaim { component, address, port, configured_by })
     };
+    let is_identity = |argument: &String| ["hostname-override", "node-ip"].contains(&argument.as_str());
     // Worker profiles and extra arguments can change the kubelet's ports, so the ports are known only if there are neither.
     if spec.worker_profiles.is_empty()
-        && options.worker.as_ref().is_none_or(|node| node.kubelet.extra_args.is_empty())
+        && options.worker.iter().flat_map(|node| node.kubelet.extra_args.keys()).all(is_identity)
     {
         add("the kubelet", None, 10250, "port in a worker profile");
         add("the kubelet", loopback, 10248, "healthzPort in a worker profile");

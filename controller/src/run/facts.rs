@@ -98,7 +98,8 @@ pub fn of_cluster(
     facts: &plan::Facts,
     kubernetes: Option<Kubernetes>,
 ) -> cluster::ControllerSettings {
-    let host_name = rustix::system::uname().nodename().to_string_lossy().to_lowercase();
+    let of_machine = || rustix::system::uname().nodename().to_string_lossy().to_lowercase();
+    let host_name = options.node_name.clone().unwrap_or_else(of_machine);
     cluster::ControllerSettings {
         paths: options.paths.clone(),
         disabled: options.disabled.clone(),

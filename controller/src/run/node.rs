@@ -21,7 +21,7 @@ use worker::role::{self, Worker};
 use worker::status::problems::{Reporter, Severity};
 use worker::status::server::{StatusServer, StatusSource};
 use worker::status::{Extended, Status};
-use worker::supervise::{CgroupUse, Group, Launcher, LauncherConfig};
+use worker::supervise::{CgroupUse, Group, Launcher, LauncherConfig, StatusBoard};
 
 use super::announce::{self, Announcement};
 use super::channels::Channels;
@@ -35,6 +35,7 @@ use crate::datastore::condition::Condition;
 use crate::datastore::members::Place;
 use crate::datastore::{self, DatastoreError, InUse, Standing};
 use crate::health::monitoring::{Activity, Machine, MetricsPort, Sources};
+use crate::health::stale::{self, Naming};
 use crate::moving::{Keeper, Site};
 use crate::os::accounts::Accounts;
 use crate::os::systemd::feed_watchdog;
@@ -63,6 +64,7 @@ pub(super) struct Node {
     channels: Channels,
     /// The process group for a member of upstream's etcd. The datastore takes it when it starts.
     etcd: Option<Group>,
+    etcd_board: StatusBoard,
     stop_datastore: Option<oneshot::Sender<Duration>>,
     cluster: Option<cluster::task::Handle>,
     virtual_addresses: VirtualAddresses,
@@ -119,6 +121,7 @@ impl Node {
             tracing::warn!("backups will not name this controller's flags: {}", with_causes(&error));
         }
         let arguments = source.status.args.clone();
+        tasks.spawn("monitor of k0s.yaml", super::config_file::follow(options, &arguments));
         let rewrite =
             moved::follow(in_use.subscribe(), options.config.clone(), arguments, options.paths.clone());
         tasks.spawn("monitor of the storage in use", async { match rewrite.await {} });
@@ -132,6 +135,7 @@ impl Node {
             worker,
             tasks,
             channels: Channels::new(activity, in_use),
+            etcd_board: etcd.board(),
             etcd: Some(etcd),
             stop_datastore: None,
             cluster: None,
@@ -208,9 +212,12 @@ impl Node {
             route: self.channels.route.clone(),
         };
         let etcd = self.etcd.take().expect("the datastore starts once");
-        let keeper = Box::pin(Keeper::start(site, place, etcd, self.channels.in_use.clone()))
-            .await
-            .map_err(DatastoreError::of_move)?;
+        let keeper = Box::pin(Keeper::start(site, place, etcd, self.channels.in_use.clone())).await.map_err(
+            |error| match super::check::machine::taken_peer_port(options) {
+                Some(taken) => RunError::Port(taken),
+                None => DatastoreError::of_move(error).into(),
+            },
+        )?;
         let (stop, stopped) = oneshot::channel();
         self.stop_datastore = Some(stop);
         self.tasks.spawn(DATASTORE, keeper.run(stopped));
@@ -219,13 +226,16 @@ impl Node {
 
     async fn serve_metrics(&mut self, options: &ControllerOptions) -> Result<(), RunError> {
         if let Some(port) = options.metrics_port {
+            let etcd = self.etcd_board.clone();
             let board = self.group.board();
             let workers = self.worker.board();
             let sources = Sources {
                 paths: options.paths.clone(),
                 api: options.config.spec.api.clone(),
                 ports: self.channels.ports.subscribe(),
-                components: Box::new(move || [board.snapshot(), workers.snapshot()].concat()),
+                components: Box::new(move || {
+                    [etcd.snapshot(), board.snapshot(), workers.snapshot()].concat()
+                }),
             };
             self.tasks.spawn(
                 "metrics port",
@@ -292,6 +302,8 @@ async fn beside(
         .await
         .0
     };
+    let is_host_name = options.worker.is_none() && options.node_name.is_none();
+    let naming = if is_host_name { Naming::HostName } else { Naming::Other };
     let removal = InUse::each(in_use, |InUse { datastore, removal, suggestions, .. }| async move {
         tokio::select! {
             never = datastore::reconnect::follow(&datastore, &options.paths, &suggestions) => match never {},
@@ -300,6 +312,7 @@ async fn beside(
     });
     tokio::select! {
         never = pods => match never {},
+        never = stale::follow(naming) => match never {},
         new = address::changed(options) => {
             tracing::warn!("this machine's address has changed to {new}: starting again with it; pods keep running");
             Err(RunError::AddressChanged)

@@ -26,6 +26,10 @@ pub(crate) struct ControllerOptions {
     /// The path of the configuration file. The default path is set even if no file exists there. `None` for standard input.
     pub config_file: Option<PathBuf>,
     pub host: config::HostAddresses,
+    /// `--node-name`.
+    pub node_name: Option<String>,
+    /// The first address of `--node-ip`, which `host` has as its address.
+    pub node_address: Option<std::net::IpAddr>,
     pub log_levels: LogLevels,
     pub disabled: BTreeSet<Disableable>,
     pub controller_manager_extra_args: BTreeMap<String, String>,

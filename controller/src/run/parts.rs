@@ -9,7 +9,9 @@ use crate::cluster::configuration::{self, ranges};
 use crate::cluster::context::Context;
 use crate::cluster::controllers::{agreement, endpoints, members, metrics_service, own_lease};
 use crate::cluster::images::{registries, selection};
-use crate::cluster::nodes::{approvals, cloud_provider, names, reachability, roles, worker_config};
+use crate::cluster::nodes::{
+    addresses, approvals, cloud_provider, names, reachability, roles, worker_config,
+};
 use crate::cluster::runner::{Runner, Table};
 use crate::cluster::{definitions, helm, leases, stacks};
 use crate::rotation::leader;
@@ -40,6 +42,7 @@ fn runners(cx: &Context, fleet: &SharedFleet) -> Vec<Runner> {
     each.add("configuration", configuration::Configuration::new, true);
     each.add("ranges", ranges::Ranges::new, true);
     each.add("nodes", reachability::Nodes::new, true);
+    each.add("node-addresses", addresses::NodeAddresses::new, true);
     each.add("releases", with_fleet(fleet, drift::Releases::new), runs("autopilot"));
     // The name "retreat" must stay, because it is a label value in released metrics.
     each.add("retreat", with_fleet(fleet, ClusterRollback::new), runs("autopilot"));

@@ -20,6 +20,7 @@ use super::tasks::Tasks;
 use super::{NodeError, RunError, STOP_WITHIN, Serves};
 pub use crate::compat::run::worker::{Options, run};
 use crate::health::monitoring::{Machine, MetricsPort};
+use crate::health::stale::{self, Naming};
 use crate::join::entry::TokenSource;
 use crate::os::signals::Signals;
 use crate::os::systemd::feed_watchdog;
@@ -65,6 +66,7 @@ pub(crate) async fn until_signal(options: &WorkerOptions) -> Result<(), NodeErro
     let status = StatusServer::bind(&paths.status_socket)?;
     tasks.spawn("status socket", status.run(status_source(options, k0s_vars, &worker)));
     tasks.spawn("monitor of the disks", worker::host::disk::follow(paths.clone()));
+    tasks.spawn("monitor of stale settings", async { match stale::follow(Naming::Other).await {} });
     if let Some(port) = options.metrics_port {
         let machine = Machine::Worker {
             paths: paths.clone(),

@@ -1,13 +1,15 @@
 //! Checks before a start that the ports are free, and names the process that uses one.
 //!
-//! Nothing stays bound. Another process can still take a port after the check; the component then
-//! reports it itself.
+//! Nothing stays bound, so another process can still take a port after the check. The error of the later attempt to listen then
+//! gets the name of that process.
 
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener};
 
-use procfs::net::{TcpNetEntry, TcpState};
 use procfs::process::{FDTarget, Process};
+
+use super::addresses::ip_address;
 
 /// A port that a component is about to listen on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +38,7 @@ pub struct PortInUse {
 pub fn check(claims: &[PortClaim]) -> Result<(), PortInUse> {
     for claim in claims {
         if is_taken(claim) {
-            return Err(PortInUse { claim: claim.clone(), holder: holder_of(claim.port) });
+            return Err(PortInUse { claim: claim.clone(), holder: holder_of(claim.address, claim.port) });
         }
     }
     Ok(())
@@ -56,19 +58,97 @@ fn is_taken(claim: &PortClaim) -> bool {
     }
 }
 
-fn holder_of(port: u16) -> Option<String> {
-    let sockets = [procfs::net::tcp(), procfs::net::tcp6()].into_iter().flatten().flatten();
-    let listens =
-        |socket: &TcpNetEntry| socket.state == TcpState::Listen && socket.local_address.port() == port;
-    let inodes: Vec<u64> = sockets.filter(listens).map(|socket| socket.inode).collect();
-    let holds = |process: &Process| {
-        let is_one = |target| matches!(target, FDTarget::Socket(inode) if inodes.contains(&inode));
-        process
-            .fd()
-            .is_ok_and(|descriptors| descriptors.flatten().any(|descriptor| is_one(descriptor.target)))
-    };
-    let process = procfs::process::all_processes().ok()?.flatten().find(holds)?;
-    Some(format!("{} (pid {})", process.stat().ok()?.comm, process.pid()))
+/// Adds the process that uses the port to the error of an attempt to listen on it.
+#[doc(hidden)]
+pub fn name_holder(error: io::Error, address: Option<IpAddr>, port: u16) -> io::Error {
+    let holder = (error.kind() == io::ErrorKind::AddrInUse).then(|| holder_of(address, port)).flatten();
+    holder.map_or(error, |holder| {
+        io::Error::new(io::ErrorKind::AddrInUse, format!("the port is in use by {holder}"))
+    })
+}
+
+/// Names the port and its process, if this line of a component's log is Go's error for a port that is in use.
+pub(crate) fn conflict_in(line: &str) -> Option<String> {
+    let place = line.split_once(": bind: address already in use")?.0.rsplit(' ').next()?;
+    let (address, port) = place.rsplit_once(':')?;
+    let holder = holder_of(address.trim_matches(['[', ']']).parse().ok(), port.parse().ok()?)?;
+    Some(format!("port {port} is in use by {holder}"))
+}
+
+fn holder_of(address: Option<IpAddr>, port: u16) -> Option<String> {
+    let mut blocking = listeners().into_iter().filter(|listener| listener.blocks(address, port));
+    Some(blocking.find_map(|listener| listener.holder())?.to_string())
+}
+
+/// A TCP socket that listens in the host's network.
+#[derive(Debug)]
+pub(crate) struct Listener {
+    address: SocketAddr,
+    pub inode: u64,
+}
+
+/// The process of a [`Listener`].
+#[derive(Debug, Clone)]
+pub(crate) struct Holder {
+    name: String,
+    pid: i32,
+    pub cgroups: String,
+}
+
+/// The kernel lists listening sockets first, so the connections, of which there can be very many, are not read.
+pub(crate) fn listeners() -> Vec<Listener> {
+    let files = ["tcp", "tcp6"].into_iter().filter_map(|table| File::open(format!("/proc/net/{table}")).ok());
+    let of_file = |file| BufReader::new(file).lines().skip(1).map_while(|line| Listener::parse(&line.ok()?));
+    files.flat_map(of_file).collect()
+}
+
+impl Listener {
+    /// Parses a line of `/proc/net/tcp`, in which an address is written as 32-bit words in the machine's byte order.
+    fn parse(line: &str) -> Option<Listener> {
+        const LISTENING: &str = "0A";
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let [_, local, _, LISTENING, _, _, _, _, _, inode, ..] = fields[..] else { return None };
+        let (address, port) = local.split_once(':')?;
+        let words = hex::decode(address).ok()?;
+        let bytes = words.as_chunks().0.iter().flat_map(|word| u32::from_be_bytes(*word).to_ne_bytes());
+        let address = ip_address(&Vec::from_iter(bytes))?.to_canonical();
+        let port = u16::from_str_radix(port, 16).ok()?;
+        Some(Listener { address: SocketAddr::new(address, port), inode: inode.parse().ok()? })
+    }
+
+    /// True if another socket cannot listen on this port and address. `None` means all addresses.
+    pub fn blocks(&self, address: Option<IpAddr>, port: u16) -> bool {
+        let own = self.address.ip();
+        self.address.port() == port
+            && (own.is_unspecified()
+                || address.is_none_or(|address| address.is_unspecified() || address == own))
+    }
+
+    /// `None` if `/proc` does not show the process to this user.
+    pub fn holder(&self) -> Option<Holder> {
+        let holds = |process: &Process| {
+            let is_it = |target| matches!(target, FDTarget::Socket(inode) if inode == self.inode);
+            process
+                .fd()
+                .is_ok_and(|descriptors| descriptors.flatten().any(|descriptor| is_it(descriptor.target)))
+        };
+        let process = procfs::process::all_processes().ok()?.flatten().find(holds)?;
+        let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).ok()?;
+        Some(Holder { name: process.stat().ok()?.comm, pid: process.pid, cgroups })
+    }
+}
+
+impl Holder {
+    /// The kubelet's cgroup driver `systemd` writes the dashes of a uid as underscores.
+    pub fn is_in_pod(&self, uid: &str) -> bool {
+        self.cgroups.replace('_', "-").contains(&format!("pod{uid}"))
+    }
+}
+
+impl std::fmt::Display for Holder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} (pid {})", self.name, self.pid)
+    }
 }
 
 #[cfg(test)]
@@ -94,6 +174,12 @@ mod tests {
             assert!(holder.ends_with(&format!("(pid {})", std::process::id())), "{holder}");
             assert!(error.to_string().ends_with("choose another port (spec.api.port)"), "{error}");
         }
+        let own = format!("(pid {})", std::process::id());
+        let refused = TcpListener::bind(("127.0.0.1", port)).unwrap_err();
+        assert!(name_holder(refused, None, port).to_string().ends_with(&own));
+        let line = |host| format!("Error: listen tcp {host}:{port}: bind: address already in use");
+        assert!(conflict_in(&line("")).unwrap().ends_with(&own));
+        assert_eq!(conflict_in(&line("127.0.0.2")), None);
         drop(listener);
         check(&[claim(None, port), claim(Some("127.0.0.1"), port)]).unwrap();
     }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 
 use super::connection::Connection;
-use super::containerd::Containerd;
+use super::containerd::{Containerd, database};
 use super::images::{Bundles, Progress};
 use super::kubelet::{self, Kubelet};
 use super::machine::Machine;
@@ -88,6 +88,7 @@ impl Worker {
         resolved: &Resolved<'_>,
     ) -> Result<Option<ManagedRuntime>, WorkerError> {
         let Some(mut runtime) = resolved.containerd().map(Runtime::new) else { return Ok(None) };
+        database::repair(&runtime.containerd).await?;
         runtime.apply(&mut self.group).await?;
         let Containerd { paths, search, .. } = &runtime.containerd;
         files::ensure_directory(&paths.images_dir(), Access::new(DIRECTORY_MODE))?;

@@ -19,6 +19,7 @@ use super::system_images::choose_pause_image;
 use super::trust::Restart;
 use super::{KUBELET_STAGE, START_USUALLY_WITHIN, WorkerError};
 use crate::host::causes::with_causes;
+use crate::host::timed::Deadline;
 use crate::status::problems::{Reporter, Severity};
 use crate::supervise::Group;
 
@@ -29,6 +30,8 @@ const PORTS_AGAIN: Backoff = Backoff::new(Duration::from_secs(2), RETRY_AFTER_MA
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 /// Interval of looking for changes of the machine.
 const MACHINE_LOOK_EVERY: Duration = Duration::from_secs(10);
+/// A round that takes longer is reported as overdue. It may have to restart both containerd and the kubelet.
+const MACHINE_ROUND_WITHIN: Duration = Duration::from_secs(600);
 
 /// Follows changes to the list of controllers, and to the ports that lead to them. Most other changes to the profile take effect
 /// at the next start.
@@ -48,6 +51,7 @@ pub(super) async fn follow_profile(
     let failures = Failures::new("connect to the API to watch the worker profile");
     let mut retry = PORTS_AGAIN;
     loop {
+        let _deadline = Deadline::new("the renewal of the worker profile's watch", 2 * PROFILE_EVERY);
         let is_early = matches!(node.resolved.config.join, Join::Controller { .. })
             && started.elapsed() < START_USUALLY_WITHIN;
         if is_early && *node.settings.borrow() != profile.kubelet_configuration {
@@ -91,6 +95,7 @@ pub(super) async fn follow_machine(
     let mut looks = tokio::time::interval(MACHINE_LOOK_EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        let _deadline = Deadline::new("the check for changes of this machine", MACHINE_ROUND_WITHIN);
         tokio::select! {
             Some(runtime) = changed(runtime.as_mut()) => runtime.follow_change(group).await,
             Some(Restart { reason, answer }) = asked.recv() => {
@@ -100,6 +105,9 @@ pub(super) async fn follow_machine(
             }
             _ = settings.changed() => restart_because(group, node.kubelet(&machine), "its profile has changed").await,
             _ = looks.tick() => {
+                if let Some(runtime) = &runtime {
+                    runtime.report_database(group);
+                }
                 if let Some(runtime) = &mut runtime
                     && choose_pause_image(runtime, Some(&node.profile), node.resolved.config).await
                 {

@@ -2,11 +2,14 @@
 //!
 //! Invariant: a configuration file that does not begin with `# k0s_managed=true` belongs to the user and is never written. Pods
 //! keep running while containerd restarts, because a separate process (the shim) holds them. `role` calls this module, and
-//! `images` fills containerd's image store.
+//! `images` fills containerd's image store. `database` repairs a damaged database before a start.
 
+mod bolt;
 pub mod client;
+pub(crate) mod database;
 pub(crate) mod drop_ins;
 pub(crate) mod named_programs;
+mod orphans;
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -36,19 +36,33 @@ pub(super) async fn run() -> Infallible {
     let problem = Reporter::new(NAME);
     loop {
         let attempt = async {
-            let own = tokio::fs::read_to_string(resolv_conf::OF_HOST[0]).await?;
-            let server = resolv_conf::on_loopback(&own)
-                .ok_or_else(|| io::Error::other("/etc/resolv.conf names no server on loopback"))?;
+            let server = server().await?;
             let sockets =
                 (UdpSocket::bind((address, PORT)).await?, TcpListener::bind((address, PORT)).await?);
             problem.resolve();
-            relay(sockets, SocketAddr::new(server, PORT)).await;
+            tokio::select! {
+                () = relay(sockets, SocketAddr::new(server, PORT)) => {}
+                () = replaced(server) => {}
+            }
             io::Result::Ok(())
         };
         if let Err(error) = attempt.await {
             let message = format!("pods cannot resolve outside names through {address}: {error}");
             problem.report(Severity::Warning, message, format!("correct or unset {VARIABLE}"));
         }
+        sleep(RETRY_AFTER).await;
+    }
+}
+
+async fn server() -> io::Result<IpAddr> {
+    let own = tokio::fs::read_to_string(resolv_conf::OF_HOST[0]).await?;
+    resolv_conf::on_loopback(&own)
+        .ok_or_else(|| io::Error::other("/etc/resolv.conf names no server on loopback"))
+}
+
+/// Waits until the machine has another server on loopback.
+async fn replaced(old: IpAddr) {
+    while !server().await.is_ok_and(|new| new != old) {
         sleep(RETRY_AFTER).await;
     }
 }

@@ -38,7 +38,7 @@ impl Stale {
     pub(super) fn remedy(&self) -> String {
         match self {
             Stale::Renamed { old, new } => format!(
-                "to stay {old}, set the host name back or start with --kubelet-extra-args=--hostname-override={old}; to become {new}, \
+                "to stay {old}, set the host name back or start with --node-name={old}; to become {new}, \
                  {NEW_TOKEN}"
             ),
             Stale::Damaged | Stale::Rejected => NEW_TOKEN.to_owned(),
@@ -81,7 +81,7 @@ pub fn check_name(name: &str) -> Result<(), InvalidName> {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the host name {0:?} cannot be the name of a node, which has at most 63 letters, digits, '-' and '.', with a letter or digit at each \
-     end: change the host name, or start with --kubelet-extra-args=--hostname-override=NAME"
+     end: change the host name, or start with --node-name=NAME"
 )]
 pub struct InvalidName(String);
 
@@ -96,7 +96,7 @@ mod tests {
         certificates::tests::write(&certificates::client_file(dir.path()), "box");
         assert_eq!(Stale::of(dir.path(), "box"), None);
         let remedy = Stale::of(dir.path(), "renamed").unwrap().remedy();
-        assert!(remedy.contains("--hostname-override=box") && remedy.contains("token create"), "{remedy}");
+        assert!(remedy.contains("--node-name=box") && remedy.contains("token create"), "{remedy}");
     }
 
     #[test]

@@ -38,6 +38,7 @@ const IMAGE_LIMITS: [&str; 2] = ["imageGCHighThresholdPercent", "imageGCLowThres
 const CONTAINERD_ADDRESS: &str = "CONTAINERD_ADDRESS";
 const HEALTHZ_PORT: u16 = 10248;
 const PORT: u16 = 10250;
+const CONFIG_FILE: &str = "config.yaml";
 const CONFIG_MODE: u32 = 0o600;
 const CA_MODE: u32 = 0o644;
 const DIRECTORY_MODE: u32 = 0o755;
@@ -153,7 +154,7 @@ impl KubeletOptions {
             );
         }
         let ca = run_dir.join("ca.crt");
-        let config = run_dir.join("config.yaml");
+        let config = run_dir.join(CONFIG_FILE);
         files::ensure(&ca, facts.ca_certificate, Access::new(CA_MODE))?;
         let has_own_containerd =
             facts.runtime_endpoint.ends_with(&*paths.containerd_socket().to_string_lossy());
@@ -282,6 +283,18 @@ impl KubeletOptions {
     /// True if the user has chosen the `resolv.conf` for pods.
     pub(super) fn names_resolv_conf(&self, profile: &Map<String, Value>) -> bool {
         self.extra_args.contains_key("resolv-conf") || profile.get(RESOLV_CONF).is_some_and(Value::is_string)
+    }
+
+    /// The addresses that the user has chosen.
+    pub(super) fn named_addresses(&self) -> Vec<IpAddr> {
+        let given = self.extra_args.get(NODE_IP).into_iter().flat_map(|given| given.split(','));
+        given.filter_map(|address| address.trim().parse().ok()).collect()
+    }
+
+    /// The file from which the running kubelet takes the DNS settings of new pods.
+    pub(super) fn resolv_conf_in_use(&self, paths: &Paths) -> Result<PathBuf, tower::BoxError> {
+        let text = std::fs::read_to_string(paths.kubelet_run_dir().join(CONFIG_FILE))?;
+        Ok(self.setting(&serde_saphyr::from_str(&text)?, "resolv-conf", RESOLV_CONF).unwrap_or_default())
     }
 
     /// Name of this node in the cluster: the host's, unless the user has chosen another, in lower case.

@@ -59,7 +59,9 @@ impl LoadBalancer {
         avoided: watch::Receiver<BTreeSet<String>>,
         first: First,
     ) -> io::Result<LoadBalancer> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
+            crate::host::ports::name_holder(error, Some(Ipv4Addr::LOCALHOST.into()), port)
+        })?;
         Ok(LoadBalancer::on(listener, servers, avoided, first))
     }
 

@@ -39,6 +39,7 @@ pub(super) struct Machine<'a> {
 
 struct Reporters {
     name: Reporter,
+    named_addresses: Reporter,
     name_servers: Reporter,
     route: Reporter,
     certificates: Reporter,
@@ -53,6 +54,7 @@ impl<'a> Machine<'a> {
     ) -> Result<Machine<'a>, WorkerError> {
         let reporters = Reporters {
             name: Reporter::new("host name"),
+            named_addresses: Reporter::new("--node-ip"),
             name_servers: Reporter::new("name servers"),
             route: Reporter::new("routes"),
             certificates: Reporter::new("kubelet's certificates"),
@@ -82,6 +84,7 @@ impl<'a> Machine<'a> {
         kernel::restore_settings();
         self.route_services();
         self.compare_name();
+        self.check_named_addresses();
         let changes = [
             (self.follow_addresses(), "this machine's addresses have changed"),
             (self.follow_name_servers(), "this machine's name servers have changed"),
@@ -110,6 +113,15 @@ impl<'a> Machine<'a> {
         let may_change = self.addresses.is_empty() || self.addresses.iter().any(is_gone);
         let wanted = may_change.then(|| self.address_failures.note(self.wanted_addresses())).flatten();
         wanted.is_some_and(|wanted| std::mem::replace(&mut self.addresses, wanted.clone()) != wanted)
+    }
+
+    /// Reports chosen addresses that have become wrong, because k0s cannot replace those.
+    fn check_named_addresses(&self) {
+        let named = self.config.kubelet.named_addresses();
+        let families = network::families(self.profile);
+        let message = network::fault_of_named(&named, &families, network::is_own);
+        let remedy = "restart k0s with --node-ip set to one address of this machine for each address family of the pods";
+        self.reporters.named_addresses.show(Severity::Warning, message, remedy);
     }
 
     fn route_services(&self) {
@@ -168,7 +180,7 @@ impl<'a> Machine<'a> {
             false => self.reporters.name.report(
                 Severity::Warning,
                 format!("has changed from {old} to {new}, so the next start of k0s makes this machine another node"),
-                format!("to stay {old}, set it back or start with --kubelet-extra-args=--hostname-override={old}"),
+                format!("to stay {old}, set it back or start with --node-name={old}"),
             ),
         }
     }

@@ -25,7 +25,7 @@ pub(crate) enum Family {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "pods of this cluster have {family} addresses, but this machine has none: add one, or name the node's addresses with \
-     --kubelet-extra-args=--node-ip=ADDRESS[,ADDRESS]"
+     --node-ip=ADDRESS[,ADDRESS]"
 )]
 pub struct MissingFamily {
     family: &'static str,
@@ -34,6 +34,10 @@ pub struct MissingFamily {
 impl Family {
     pub fn of(address: IpAddr) -> Family {
         if address.is_ipv6() { Family::Ipv6 } else { Family::Ipv4 }
+    }
+
+    fn name(self) -> &'static str {
+        if self == Family::Ipv6 { "IPv6" } else { "IPv4" }
     }
 
     /// Returns the source address that the default route uses.
@@ -59,9 +63,7 @@ pub(super) fn families(profile: &NodeProfile) -> Vec<Family> {
 /// Returns the addresses to give to the kubelet. Empty if the kubelet should choose by itself, or the machine has no address yet.
 pub(super) fn node_addresses(profile: &NodeProfile) -> Result<Vec<IpAddr>, MissingFamily> {
     let address = |family: Family| own_address(family, profile);
-    let required = |family| {
-        address(family).ok_or(MissingFamily { family: if family == Family::Ipv6 { "IPv6" } else { "IPv4" } })
-    };
+    let required = |family: Family| address(family).ok_or(MissingFamily { family: family.name() });
     match families(profile).as_slice() {
         // Let the kubelet choose only if there are several addresses. It first looks up the host name, which takes minutes if no
         // DNS server answers.
@@ -71,6 +73,27 @@ pub(super) fn node_addresses(profile: &NodeProfile) -> Result<Vec<IpAddr>, Missi
         [Family::Ipv4] => Ok(Vec::from_iter(address(Family::Ipv4))),
         families => families.iter().copied().map(required).collect(),
     }
+}
+
+/// Describes what is wrong with the addresses that the user has chosen. An unspecified address only chooses a family.
+pub(super) fn fault_of_named(
+    named: &[IpAddr],
+    families: &[Family],
+    is_own: impl Fn(IpAddr) -> bool,
+) -> Option<String> {
+    if let Some(lost) = named.iter().find(|address| !address.is_unspecified() && !is_own(**address)) {
+        return Some(format!(
+            "this machine no longer has the address {lost}, so other machines cannot reach this node"
+        ));
+    }
+    let is_named =
+        |family: &&Family| named.is_empty() || named.iter().any(|address| Family::of(*address) == **family);
+    let missing = families.iter().find(|family| !is_named(family))?.name();
+    Some(format!("names no {missing} address, although the pods of this cluster have {missing} addresses"))
+}
+
+pub(super) fn is_own(address: IpAddr) -> bool {
+    !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
 pub(super) fn own_address(family: Family, profile: &NodeProfile) -> Option<IpAddr> {
@@ -181,6 +204,18 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn chosen_addresses_must_exist_and_cover_the_families_of_pods() {
+        let named = [IpAddr::from([192, 0, 2, 1])];
+        let both = [Family::Ipv4, Family::Ipv6];
+        assert_eq!(fault_of_named(&[], &both, |_| false), None);
+        assert_eq!(fault_of_named(&named, &both[..1], |_| true), None);
+        assert!(fault_of_named(&named, &both, |_| true).unwrap().contains("no IPv6 address"));
+        assert!(
+            fault_of_named(&named, &both, |_| false).unwrap().contains("no longer has the address 192.0.2.1")
+        );
+    }
 
     #[test]
     fn a_machine_without_a_default_route_gets_an_address_and_a_route_to_services() {

@@ -8,8 +8,10 @@ mod bridge;
 #[doc(hidden)]
 pub mod diagnosis;
 mod host;
+mod pod_ports;
 mod sandboxes;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -34,9 +36,10 @@ use super::packet_filter::PacketFilter;
 use super::pod_range::PodRange;
 use super::profile::{NodeProfile, Source};
 use super::registration::Registration;
-use super::{Config, START_USUALLY_WITHIN, kubelet, network};
+use super::{Config, START_USUALLY_WITHIN, kubelet, network, shared_address};
 use crate::host::causes::with_causes;
 use crate::host::dns;
+use crate::host::timed::Deadline;
 use crate::status::problems::{Reporter, Severity};
 pub use crate::status::refresh::Refresh;
 use crate::status::report::{self, Report};
@@ -44,12 +47,15 @@ use crate::supervise::StatusBoard;
 use bridge::Bridge;
 use diagnosis::{Reason, Seen, condition, items, text};
 use host::Host;
+use pod_ports::PodPorts;
 use sandboxes::Sandboxes;
 
 const LOOK_AT_START_EVERY: Duration = Duration::from_secs(2);
 const LOOK_NOT_READY_EVERY: Duration = Duration::from_secs(10);
 /// At this interval, an expired lease is noticed within a minute. `k0s status` triggers an extra check.
 const LOOK_READY_EVERY: Duration = Duration::from_secs(20);
+/// A round that takes longer, with its pause, is reported as overdue.
+const ROUND_WITHIN: Duration = Duration::from_secs(180);
 /// Number of CoreDNS pods on other nodes that are queried directly, to see whether the pod network reaches them.
 const PEERS_MAX: usize = 3;
 const SYSTEM: &str = "/api/v1/namespaces/kube-system";
@@ -78,6 +84,7 @@ struct Examiner<'a> {
     pod_range: PodRange,
     bridge: Bridge,
     sandboxes: Sandboxes,
+    pod_ports: PodPorts,
     /// When this worker has started, in seconds since the epoch.
     started: i64,
     /// The cluster's ranges of pod addresses, once they were read.
@@ -86,6 +93,7 @@ struct Examiner<'a> {
     found: Option<(Client, Value)>,
     /// The nodes whose CoreDNS pods did not answer at the last check.
     silent: Vec<String>,
+    address: Reporter,
     clock: Reporter,
     resources: Reporter,
     system_pods: Reporter,
@@ -95,8 +103,10 @@ struct Examiner<'a> {
 }
 
 pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refresh) -> Infallible {
+    let without_links = Reporter::new("test pods");
     let links = CheckLinks::make(&node.config.paths).inspect_err(|error| {
-        tracing::warn!("`k0s check` will not probe this node's network: {}: {error}", report::LINKS)
+        let message = format!("`k0s check` will not probe this node's network: {}: {error}", report::LINKS);
+        without_links.report(Severity::Warning, message, "make that directory writable, and restart k0s");
     });
     let search_path = std::env::join_paths(&node.search_path).unwrap_or_default();
     let mut filter = PacketFilter::new(search_path, network::families(node.profile));
@@ -107,6 +117,7 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
     let mut asked = refresh.asked.subscribe();
     let mut start_ends = Instant::now() + START_USUALLY_WITHIN;
     loop {
+        let _deadline = Deadline::new("the check of the node's readiness", ROUND_WITHIN);
         let number = *asked.borrow_and_update();
         let (looked, filtered) = join(examiner.look(), filter.look(&runtime)).await;
         filter_failures.note(filtered);
@@ -145,6 +156,19 @@ fn has_kube_router(pods: &[Value]) -> bool {
     pods.iter().any(|pod| pod["metadata"]["labels"]["k8s-app"] == "kube-router")
 }
 
+fn shared_address_of(node: &Value) -> Option<String> {
+    node["metadata"]["annotations"][shared_address::ANNOTATION].as_str().map(str::to_owned)
+}
+
+/// If `reason` is only that a pod is not ready, and a port of that pod is in use, returns the conflict instead.
+fn with_port_conflict(reason: Reason, pods: &[Value], conflicts: &BTreeMap<String, Reason>) -> Reason {
+    let pod = pods.iter().find(|pod| diagnosis::reason_of_pod(pod, None) == reason);
+    match pod.and_then(|pod| conflicts.get(text(&pod["metadata"]["name"]))) {
+        Some(conflict) => Reason { is_usual_at_start: reason.is_usual_at_start, ..conflict.clone() },
+        None => reason,
+    }
+}
+
 impl<'a> Examiner<'a> {
     fn new(node: Node<'a>) -> Examiner<'a> {
         let kubelet = node.components.snapshot().into_iter().find(|found| found.name == kubelet::NAME);
@@ -157,6 +181,8 @@ impl<'a> Examiner<'a> {
             ranges: None,
             found: None,
             silent: Vec::new(),
+            pod_ports: PodPorts::new(),
+            address: Reporter::new(shared_address::SUBJECT),
             clock: Reporter::new("clock"),
             resources: Reporter::new("resources"),
             system_pods: Reporter::new("system pods"),
@@ -185,6 +211,7 @@ impl<'a> Examiner<'a> {
         let pods = pods["items"].as_array().map_or(&[][..], Vec::as_slice);
         if let Some(node) = &node {
             self.report_shortage(node);
+            self.address.show(Severity::Warning, shared_address_of(node), shared_address::REMEDY);
             let ranges: Vec<&str> = items(&node["spec"]["podCIDRs"]).filter_map(Value::as_str).collect();
             self.pod_range.follow(&ranges, &self.node.runtime).await;
             if has_kube_router(pods) {
@@ -202,9 +229,12 @@ impl<'a> Examiner<'a> {
             self.ranges = Some(serde_json::from_str(text(&map["data"]["podCIDRs"])).unwrap_or_default());
         }
         self.host.compare_routes(self.ranges.as_deref().unwrap_or_default(), &profile.service_cidrs);
-        self.report_system_pods(pods);
+        self.read_kube_proxy(&client, pods).await;
+        let conflicts = self.pod_ports.follow(pods);
+        self.report_system_pods(pods, &conflicts);
         let sandboxes = self.follow_sandboxes(&client).await;
         self.host.find_programs(&self.node.search_path)?;
+        self.sandboxes.failed.values().try_for_each(|(error, _)| self.host.check_file_system(error))?;
         let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let of_system = self.sandboxes.failed.iter().find(|((namespace, _), _)| namespace == "kube-system");
         let sandbox_error = of_system.map(|(_, (error, _))| error.clone());
@@ -215,7 +245,7 @@ impl<'a> Examiner<'a> {
             boot_id: boot_id.trim(),
             sandbox_error: sandbox_error.as_deref(),
         };
-        seen.reason().map_or(sandboxes, Err)?;
+        seen.reason().map(|reason| with_port_conflict(reason, pods, &conflicts)).map_or(sandboxes, Err)?;
         let lease = self
             .get(
                 &client,
@@ -227,6 +257,23 @@ impl<'a> Examiner<'a> {
         diagnosis::stale_lease(&lease.unwrap_or_default(), self.started, Timestamp::now().as_second())
             .map_or(Ok(()), Err)?;
         self.ask_dns(&client, &seen).await
+    }
+
+    /// Reads kube-proxy's configuration once for each new pod. The next check repeats a failed attempt.
+    async fn read_kube_proxy(&mut self, client: &Client, pods: &[Value]) {
+        let Some(pod) = pods.iter().find(|pod| pod_ports::app(pod) == "kube-proxy") else { return };
+        let uid = text(&pod["metadata"]["uid"]);
+        if self.pod_ports.kube_proxy.0 == uid {
+            return;
+        }
+        match self.get(client, &format!("{SYSTEM}/configmaps/kube-proxy")).await {
+            Ok(map) => {
+                let configuration =
+                    serde_saphyr::from_str(text(&map.unwrap_or_default()["data"]["config.conf"]));
+                self.pod_ports.kube_proxy = (uid.to_owned(), configuration.unwrap_or_default());
+            }
+            Err(failure) => tracing::debug!("cannot read the ports of kube-proxy: {}", failure.message()),
+        }
     }
 
     /// Fails if creating an ordinary pod's sandbox has failed at least twice, and the pod is still waiting.
@@ -286,16 +333,21 @@ impl<'a> Examiner<'a> {
             .map(|((_, node), _)| node.to_string());
         let earlier = std::mem::replace(&mut self.silent, silent.collect());
         let lasting = self.silent.iter().find(|node| earlier.contains(node));
+        let shared = seen.node.and_then(shared_address_of);
         self.pod_network.show(
             Severity::Error,
             lasting.map(|node| format!("the pod of CoreDNS on {node} does not answer this node")),
-            diagnosis::BETWEEN_NODES,
+            if shared.is_some() { shared_address::REMEDY } else { diagnosis::BETWEEN_NODES },
         );
         // If the service `kube-dns` does not exist, CoreDNS is disabled and no answer is expected.
         if has_answer || self.get(client, &format!("{SYSTEM}/services/kube-dns")).await?.is_none() {
             return Ok(());
         }
-        Err(seen.reason_of_dns(&endpoints))
+        let reason = seen.reason_of_dns(&endpoints);
+        Err(match shared.filter(|_| !peers.is_empty()) {
+            Some(cause) => diagnosis::waiting(format!("{cause}: {}", reason.message), shared_address::REMEDY),
+            None => reason,
+        })
     }
 
     /// Writes this machine's problems to its Node's annotation, if they have changed. The next check repeats a failed write.
@@ -352,10 +404,11 @@ impl<'a> Examiner<'a> {
         }
     }
 
-    fn report_system_pods(&self, pods: &[Value]) {
+    fn report_system_pods(&self, pods: &[Value], conflicts: &BTreeMap<String, Reason>) {
         let reasons: Vec<_> = pods
             .iter()
             .filter_map(|pod| diagnosis::overdue(pod, self.started, Timestamp::now().as_second()))
+            .map(|reason| with_port_conflict(reason, pods, conflicts))
             .collect();
         let messages: Vec<_> = reasons.iter().map(|reason| reason.message.as_str()).collect();
         match reasons.first() {

@@ -102,6 +102,7 @@ impl Worker {
             ended = joined => ended,
             never = Box::pin(trust.follow()) => match never {},
             never = Box::pin(super::dns_relay::run()) => match never {},
+            never = Box::pin(super::pod_dns::follow(config, profile)) => match never {},
             never = deprecations => match never {},
             never = system_images::report(config, connection, name) => match never {},
             never = Box::pin(registries::follow(config, connection)) => match never {},

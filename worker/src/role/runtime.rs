@@ -13,10 +13,10 @@ use tokio::time::{sleep, timeout};
 
 use super::containerd::client::Client;
 use super::containerd::drop_ins::{self, Found, Texts, Trial};
-use super::containerd::{self, Containerd};
+use super::containerd::{self, Containerd, database};
 use crate::host::causes::with_causes;
 use crate::status::problems::{Reporter, Severity};
-use crate::supervise::{Group, StartError, error_line};
+use crate::supervise::{Group, StartError, State, error_line};
 
 /// containerd starts before the kubelet, and stops after it.
 const STAGE: usize = 0;
@@ -38,6 +38,7 @@ pub(super) struct Runtime {
     used: Texts,
     refused: BTreeMap<PathBuf, Reporter>,
     reporter: Reporter,
+    database: Reporter,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -63,6 +64,7 @@ impl Runtime {
             used: Texts::new(),
             refused: BTreeMap::new(),
             reporter,
+            database: Reporter::new("containerd's database"),
         }
     }
 
@@ -82,7 +84,11 @@ impl Runtime {
                 restart.run_with(&all.collect()).await.map(|()| drop_ins::Outcome::default())
             }
         };
-        let outcome = outcome.map_err(RuntimeError)?;
+        let outcome = outcome.map_err(|reason| {
+            let damage = database::damage(&self.containerd.paths);
+            RuntimeError(damage.map_or(reason, |(message, remedy)| format!("{message}; {remedy}")))
+        })?;
+        self.report_database(group);
         self.refused.retain(|path, _| outcome.refused.contains_key(path));
         for (path, reason) in outcome.refused {
             let effect = if outcome.used.contains_key(&path) {
@@ -100,6 +106,16 @@ impl Runtime {
         }
         self.used = outcome.used;
         Ok(())
+    }
+
+    /// Reports damage that keeps containerd from running now, or else an earlier repair.
+    pub fn report_database(&self, group: &Group) {
+        let paths = &self.containerd.paths;
+        let found = group.board().snapshot().into_iter().find(|found| found.name == containerd::NAME);
+        match found.filter(|found| found.state != State::Ready).and_then(|_| database::damage(paths)) {
+            Some((message, remedy)) => self.database.report(Severity::NotReady, message, remedy),
+            None => database::report_repair(paths, &self.database),
+        }
     }
 
     /// Waits until the files differ from those of the last attempt, and have stopped changing. Cancel safe.

@@ -22,6 +22,7 @@ use super::spawn::{Launched, SpawnError};
 use super::spec::{ComponentSpec, Probe, Readiness};
 use super::status::{Check, ComponentStatus, Exit, State};
 use crate::host::causes::with_causes;
+use crate::host::ports;
 use crate::host::problems::{Reporter, Severity};
 
 /// Pause between two probes of a component that is not ready yet.
@@ -272,8 +273,15 @@ impl Task {
                 Verdict::GiveUp => return self.give_up(),
             };
             if self.restarts.in_a_row() >= EXITS_REPORTED_FROM {
-                let message = format!("keeps exiting: {}", error_line(&self.last_lines.snapshot()));
-                let remedy = format!("check its settings, and see `k0s logs {}`", self.spec.name);
+                let lines = self.last_lines.snapshot();
+                let (cause, remedy) = match lines.iter().rev().find_map(|line| ports::conflict_in(line)) {
+                    Some(conflict) => (conflict, "stop that process".to_owned()),
+                    None => (
+                        error_line(&lines).to_owned(),
+                        format!("check its settings, and see `k0s logs {}`", self.spec.name),
+                    ),
+                };
+                let message = format!("keeps exiting: {cause}");
                 self.exits.report(Severity::NotReady, message, remedy);
             }
             if self.back_off(delay).await {

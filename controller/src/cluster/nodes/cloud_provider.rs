@@ -142,9 +142,7 @@ fn addresses(node: &Node) -> (Vec<NodeAddress>, Vec<String>) {
         }
     }
     if !wanted.iter().any(|address| address.type_ == "InternalIP") {
-        problems.push(
-            "it has no internal address: start it with --kubelet-extra-args=--node-ip=ADDRESS".to_owned(),
-        );
+        problems.push("it has no internal address: start it with --node-ip=ADDRESS".to_owned());
     }
     let is_other = |address: &&NodeAddress| !["InternalIP", "ExternalIP"].contains(&address.type_.as_str());
     wanted.extend(current.iter().filter(is_other).cloned());

@@ -12,6 +12,7 @@ use kube::api::{AttachParams, WatchEvent};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use worker::role::readiness::diagnosis::{CHECK_LABEL, seconds, text};
+use worker::status::Status;
 
 use super::api::{Api, SYSTEM, request};
 use super::objects::JOBS;
@@ -20,6 +21,7 @@ use super::{Check, Fault, clocks, in_pod, name};
 use crate::config::join_host_port;
 use crate::kubernetes::api_servers;
 use crate::kubernetes::controller_list::{self, ADDRESS, LABELS, NODE};
+use crate::machine::service;
 use crate::operation::probe::Probe;
 
 pub const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
@@ -35,8 +37,10 @@ pub struct Controller {
     api: Api,
 }
 
-pub fn own_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().to_lowercase()
+/// The value of this machine's `--node-name`, or else its host name.
+pub fn own_name(status: &Result<Status, Fault>) -> String {
+    let given = status.as_ref().ok().and_then(|status| service::value(&status.args, "node-name"));
+    given.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned()).to_lowercase()
 }
 
 /// The controller or witness of a lease, unless it has stopped.
@@ -106,11 +110,15 @@ impl Check<'_> {
         all.extend(leases.iter().filter_map(|lease| {
             Some((text(&lease["metadata"]["annotations"][ADDRESS]).parse().ok()?, lease))
         }));
+        let own_name = own_name(&self.own_status().await);
         let ask = async |(address, lease): (IpAddr, &Value)| {
             let is_own = address == own.address;
             let place = join_host_port(address, own.port.get());
-            let machine =
-                if is_own { own_name() } else { text(&lease["metadata"]["annotations"][NODE]).to_owned() };
+            let machine = if is_own {
+                own_name.clone()
+            } else {
+                text(&lease["metadata"]["annotations"][NODE]).to_owned()
+            };
             let api =
                 Api::new(self.options, &if is_own { own.local_url() } else { format!("https://{place}") });
             let before = Timestamp::now().as_second();

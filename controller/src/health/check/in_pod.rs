@@ -2,12 +2,15 @@
 //!
 //! Invariant: the format of arguments and results never changes, because a controller and a node may run different releases. The
 //! client returns its results in its termination message, one line per target, so they arrive even if logs do not work.
+//! The line of `names` follows, if the controller has asked for it.
+
+pub(super) mod names;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -50,7 +53,14 @@ pub async fn probe(targets: &[String], patience: Duration) -> String {
             Err(_) => sleep(AGAIN_AFTER).await,
         }
     };
-    join_all(targets.iter().map(repeat)).await.join("\n")
+    let of_names = async {
+        let domain = std::env::var(names::VARIABLE).ok()?;
+        let settings = std::fs::read_to_string("/etc/resolv.conf").ok()?;
+        timeout(patience, names::resolve(&settings, &domain)).await.ok()
+    };
+    let (mut lines, of_names) = join(join_all(targets.iter().map(repeat)), of_names).await;
+    lines.extend(of_names);
+    lines.join("\n")
 }
 
 async fn attempt(target: &str, within: Duration) -> io::Result<()> {

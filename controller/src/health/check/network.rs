@@ -1,9 +1,12 @@
 //! Probes of the network, from a client pod on each node: other pods, services, a host port and DNS.
 
-use serde_json::Value;
+pub(super) mod shared_addresses;
+
+use serde_json::{Value, json};
 use worker::role::readiness::diagnosis::{BETWEEN_NODES, items, text};
 
 use super::api::SYSTEM;
+use super::in_pod::names;
 use super::objects::POLICIES;
 use super::pods::{self, Server};
 use super::{CLIENTS_BY, Check, Fault, REPEATED_FOR, in_pod, name};
@@ -98,10 +101,15 @@ impl Check<'_> {
         let arguments =
             [patience].into_iter().chain(targets.iter().map(|target| target.argument.clone())).collect();
         pods::run_k0s(&mut spec, own.program.expect("only such nodes get a client"), arguments);
+        if targets.iter().any(|target| target.probe == Probe::Dns) {
+            let domain = &self.options.config.spec.network.cluster_domain;
+            spec["containers"][0]["env"] = json!([{"name": names::VARIABLE, "value": domain}]);
+        }
         self.pod("client", spec)
     }
 
     fn judge(&self, node: &str, targets: Vec<Target>, results: &str) {
+        names::judge(node, results.lines().nth(targets.len()).unwrap_or_default(), &self.outcomes);
         let results = results.lines().chain(std::iter::repeat("the pod has left no result"));
         for (Target { probe, peer, mut fault, .. }, result) in targets.into_iter().zip(results) {
             let subject = peer.map_or(node.to_owned(), |peer| format!("{node} to {peer}"));

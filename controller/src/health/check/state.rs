@@ -8,15 +8,17 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 use worker::host::causes::with_causes;
 use worker::role::readiness::diagnosis::{self, condition, text};
-use worker::status::problems::{Problem, Severity};
-use worker::status::report::{OF_CERTIFICATES, OF_DISKS, Report};
-use worker::status::{Components, Status, client};
+use worker::status::problems::Problem;
+use worker::status::report::{self, OF_CERTIFICATES, OF_DISKS, Report};
+use worker::status::{Components, Status, client, detection};
 
 use super::api::{Api, SYSTEM};
 use super::control_plane::{Controller, LEASES, listed, own_name, time_of};
+use super::network::shared_addresses;
 use super::pods::Server;
 use super::{AGAIN_AFTER, Check, Fault, Outcomes, STATE_BY, name};
 use crate::config::join_host_port;
+use crate::config::release::Release;
 use crate::health::monitoring::certificates;
 use crate::operation::probe::Probe;
 use crate::virtual_address;
@@ -34,6 +36,8 @@ impl Check<'_> {
             last = timeout_at(end, next).await.unwrap_or(last);
         }
         self.outcomes.append(last);
+        // `of_nodes` has reported it if the nodes cannot be listed.
+        shared_addresses::explain(&self.api.list("/api/v1/nodes").await.unwrap_or_default(), &self.outcomes);
     }
 
     async fn state(&self, controllers: &[Controller], servers: &[Server]) -> Outcomes {
@@ -82,11 +86,10 @@ impl Check<'_> {
             let is_of_earlier_release =
                 servers.iter().any(|server| name(&server.node) == name(node) && server.program.is_none());
             let is_silent = condition(node, "Ready")["status"] == "Unknown";
-            of_machine(
-                name(node),
-                Report::in_object(node).filter(|_| !is_of_earlier_release && !is_silent),
-                found,
-            );
+            match is_of_earlier_release || is_silent {
+                true => of_machine(name(node), None, found),
+                false => of_object(name(node), node, found),
+            }
         }
         Ok(())
     }
@@ -94,7 +97,8 @@ impl Check<'_> {
     async fn of_controllers(&self, controllers: &[Controller], found: &Outcomes) -> Result<(), Fault> {
         let mut holders = Vec::new();
         for controller in controllers.iter().filter(|controller| !controller.lease.is_empty()) {
-            let report = Report::in_object(&self.api.get(&format!("{LEASES}/{}", controller.lease)).await?);
+            let lease = self.api.get(&format!("{LEASES}/{}", controller.lease)).await?;
+            let report = Report::in_object(&lease);
             holders.extend(
                 report
                     .iter()
@@ -102,15 +106,16 @@ impl Check<'_> {
                     .map(|address| (address.clone(), controller.name.as_str())),
             );
             if !controller.is_own {
-                of_machine(&controller.name, report, found);
+                of_object(&controller.name, &lease, found);
             }
         }
         // A witness that does not answer is reported by the datastore's status, not here.
+        let own = own_name(&self.own_status().await);
         for lease in
             self.api.list(&format!("{LEASES}?labelSelector=app.kubernetes.io/component%3Dwitness")).await?
         {
-            if let Some(witness) = listed(&lease).filter(|witness| witness.node != own_name()) {
-                of_machine(&witness.node, Report::in_object(&lease), found);
+            if let Some(witness) = listed(&lease).filter(|witness| witness.node != own) {
+                of_object(&witness.node, &lease, found);
             }
         }
         let spec = &self.options.config.spec;
@@ -202,9 +207,15 @@ fn workload(pod: &Value) -> String {
 
 /// Probes this machine. This works without an API server.
 pub(super) fn of_own_machine(check: &Check<'_>, status: Result<Status, Fault>, found: &Outcomes) {
-    let machine = own_name();
+    let machine = own_name(&status);
     match status {
-        Ok(status) => of_machine(&machine, Some(Report::of(status.problems)), found),
+        Ok(Status { version, mut problems, .. }) => {
+            // The command may be of a later release than the k0s that runs.
+            let is_current = Release::parse(&version) >= Some(Release::own());
+            found.limit_detection(Some(if is_current { detection::NEWEST } else { detection::FIRST }));
+            problems.retain(report::is_published);
+            of_machine(&machine, Some(&problems), found);
+        }
         Err(fault) => found.add(Probe::Status, &machine, Err(fault)),
     }
     // Other files may be left over from upstream's k0s.
@@ -223,33 +234,26 @@ pub(super) fn of_own_machine(check: &Check<'_>, status: Result<Status, Fault>, f
     }
 }
 
-fn of_machine(machine: &str, report: Option<Report>, found: &Outcomes) {
+/// Probes the report that a machine has written to its Node or its lease.
+fn of_object(machine: &str, object: &Value, found: &Outcomes) {
+    found.limit_detection(report::detects(object));
+    of_machine(machine, Report::in_object(object).map(|report| report.problems).as_deref(), found);
+}
+
+fn of_machine(machine: &str, problems: Option<&[Problem]>, found: &Outcomes) {
     for probe in [Probe::Status, Probe::Certificates, Probe::Disk] {
-        match report {
+        match problems {
             Some(_) => found.add(probe, machine, Ok(())),
             None => found.skip(probe, machine, "the machine does not report its problems"),
         }
     }
-    for Problem { subject, severity, message, remedy, .. } in
-        report.into_iter().flat_map(|report| report.problems)
-    {
-        let kinds = [
-            (Probe::Disk, &OF_DISKS[..]),
-            (Probe::Certificates, &OF_CERTIFICATES),
-            (Probe::Clock, &["clock"]),
-        ];
+    let kinds =
+        [(Probe::Disk, &OF_DISKS[..]), (Probe::Certificates, &OF_CERTIFICATES), (Probe::Clock, &["clock"])];
+    for problem in problems.into_iter().flatten() {
         let probe = kinds
             .iter()
-            .find(|(_, starts)| starts.iter().any(|start| subject.starts_with(start)))
+            .find(|(_, starts)| starts.iter().any(|start| problem.subject.starts_with(start)))
             .map_or(Probe::Status, |(probe, _)| *probe);
-        let fault = Fault::new(
-            format!("{subject}: {message}"),
-            if remedy.is_empty() { "see `k0s status` there" } else { &remedy },
-        );
-        if severity == Severity::Warning {
-            found.warn(probe, machine, fault)
-        } else {
-            found.fail_part(probe, machine, subject, fault)
-        }
+        found.add_problem(probe, machine, problem);
     }
 }

@@ -16,7 +16,7 @@ use worker::host::join_token::Role;
 use worker::host::paths::Paths;
 use worker::host::ports;
 
-use super::{listeners, plan_of};
+use super::{listeners, peer_listener, plan_of};
 use crate::backup;
 pub use crate::compat::run::check::machine::{addresses, controller};
 use crate::config::Datastore;
@@ -119,6 +119,13 @@ fn ports_in_use(options: &ControllerOptions) -> Vec<String> {
     let taken =
         listeners(options, &plan_of(options)).into_iter().filter_map(|claim| ports::check(&[claim]).err());
     taken.filter(|taken| taken.holder.as_ref().is_some_and(is_foreign)).map(text).collect()
+}
+
+/// Returns the conflict if another process listens on the port for the datastore's other members.
+pub(crate) fn taken_peer_port(options: &ControllerOptions) -> Option<ports::PortInUse> {
+    let own = format!("(pid {})", std::process::id());
+    let taken = ports::check(&[peer_listener(options)?]).err()?;
+    taken.holder.as_ref().is_some_and(|holder| !holder.ends_with(&own)).then_some(taken)
 }
 
 /// Reports missing files that a component is told to read. Files in k0s's own directories are skipped: a start creates them.

@@ -17,6 +17,9 @@ pub const CHECK_LABEL: &str = "k0s.k0sproject.io/check";
 const STARTS_WITHIN_SECONDS: i64 = 120;
 const RECOVERS_WITHIN_SECONDS: i64 = 20;
 pub const BETWEEN_NODES: &str = "compare `ip route` on both nodes, and let every firewall and network policy between them pass the packets of pods, BGP (port 179) and IP in IP or VXLAN; if a node has just got a new address, kube-router needs up to five minutes to follow";
+/// containerd's words for a failure that no pod can cause.
+pub(super) const ROOT_NOT_MOUNTED: &str = "failed to mount rootfs";
+pub(super) const LOCAL_DISK: &str = "put the node's data directory on a local disk or a volume with --data-dir, because containerd cannot mount containers on an overlay or NFS file system";
 const DNS_POD: &str = "kube-dns";
 const IMAGES: &str = "let this machine reach the registry (HTTPS_PROXY), or put an image bundle into `images` in the data directory";
 
@@ -117,7 +120,7 @@ impl Seen<'_> {
         (!has_address).then(|| {
             waiting(
                 "the node has no IP address",
-                "give this machine an address and a default route, or check --kubelet-extra-args=--node-ip",
+                "give this machine an address and a default route, or check --node-ip",
             )
         })
     }
@@ -193,6 +196,7 @@ pub(super) fn stale_lease(lease: &Value, started: i64, now: i64) -> Option<Reaso
 pub(super) fn remedy_for_sandbox(error: &str) -> &'static str {
     let known = [
         ("failed to pull", IMAGES),
+        (ROOT_NOT_MOUNTED, LOCAL_DISK),
         (
             "no IP addresses available",
             "remove pods from the node, or the files of pods that are gone from /var/lib/cni/networks",

@@ -1,4 +1,4 @@
-//! Finds faults of the machine that can be detected without the API: in its firewall, its routes, and the programs that its
+//! Finds faults of the machine that can be detected without the API: in its firewall, its routes, its file system, and the programs that its
 //! settings name.
 
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tower::BoxError;
 
-use super::diagnosis::{Reason, failed, waiting};
+use super::diagnosis::{LOCAL_DISK, ROOT_NOT_MOUNTED, Reason, failed, waiting};
 use crate::host::firewall::{self, Firewall};
 use crate::host::routes;
 use crate::role::Config;
@@ -20,6 +20,8 @@ use crate::status::problems::{Reporter, Severity};
 const FIREWALL_EVERY: Duration = Duration::from_secs(300);
 const FIREWALL_GAP: Duration = Duration::from_secs(8);
 const FIREWALL_WITHIN: Duration = Duration::from_secs(10);
+const OVERLAY_MAGIC: u64 = 0x794c_7630;
+const NFS_MAGIC: u64 = 0x6969;
 
 pub(super) struct Host<'a> {
     config: &'a Config,
@@ -66,6 +68,24 @@ impl<'a> Host<'a> {
         let dropped = rules.drops(&self.ports, true);
         self.last = Some((Instant::now(), dropped.is_some()));
         self.firewall.show(Severity::Warning, dropped, firewall::REMEDY);
+    }
+
+    /// Fails if this error of a sandbox comes from the file system of the data directory. With another snapshotter than the
+    /// default one, containerd can use any file system, so the file system alone is no fault.
+    pub fn check_file_system(&self, sandbox_error: &str) -> Result<(), Reason> {
+        if self.config.own_runtime.is_some() || !sandbox_error.contains(ROOT_NOT_MOUNTED) {
+            return Ok(());
+        }
+        let directory = self.config.paths.containerd_dir();
+        let kind = match rustix::fs::statfs(&directory).map(|found| found.f_type as u64) {
+            Ok(OVERLAY_MAGIC) => "overlay",
+            Ok(NFS_MAGIC) => "NFS",
+            _ => return Ok(()),
+        };
+        Err(failed(
+            format!("no pod can start: {} is on an {kind} file system", directory.display()),
+            LOCAL_DISK,
+        ))
     }
 
     /// Checks for missing programs, and fails if every pod needs one of them. `search_path` is containerd's PATH.

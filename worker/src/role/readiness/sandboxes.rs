@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use super::diagnosis::{items, sandbox_error};
+use super::diagnosis::{ROOT_NOT_MOUNTED, items, sandbox_error};
 use crate::role::failures::Failures;
 
 /// At most this many bytes of the newest log lines are read at each check.
@@ -66,6 +66,9 @@ impl Sandboxes {
 
 /// True if the pod asks for something that can make its own sandbox fail while those of others work.
 pub(super) fn may_be_own_fault(pod: &Value, error: &str) -> bool {
+    if error.contains(ROOT_NOT_MOUNTED) {
+        return false;
+    }
     let spec = &pod["spec"];
     let special = [
         "/runtimeClassName",
@@ -75,7 +78,8 @@ pub(super) fn may_be_own_fault(pod: &Value, error: &str) -> bool {
         "/securityContext/seLinuxOptions",
         "/securityContext/seccompProfile/localhostProfile",
     ];
-    let mut annotations = pod["metadata"]["annotations"].as_object().into_iter().flat_map(|all| all.keys());
+    let annotations = pod["metadata"]["annotations"].as_object().into_iter().flat_map(|all| all.keys());
+    let mut annotations = annotations.filter(|name| !name.starts_with("k0s.k0sproject.io/"));
     // With a tiny memory limit such as `128m`, runc is killed while it creates the sandbox.
     let has_limit =
         items(&spec["containers"]).all(|container| container["resources"]["limits"]["memory"].is_string());
@@ -87,6 +91,14 @@ pub(super) fn may_be_own_fault(pod: &Value, error: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pod_is_not_blamed_for_the_file_system_or_for_an_annotation_of_k0s() {
+        let with = |name: &str| serde_json::json!({"metadata": {"annotations": {name: ""}}});
+        assert!(may_be_own_fault(&with("k8s.v1.cni.cncf.io/networks"), "no such network"));
+        assert!(!may_be_own_fault(&with("k8s.v1.cni.cncf.io/networks"), "failed to mount rootfs component"));
+        assert!(!may_be_own_fault(&with("k0s.k0sproject.io/cni-checksum"), "no such network"));
+    }
 
     #[test]
     fn each_new_attempt_counts_once_also_after_a_rotation() {

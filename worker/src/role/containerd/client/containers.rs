@@ -47,6 +47,20 @@ struct ExecSyncRequest {
     command: Vec<String>,
 }
 
+#[derive(Clone, PartialEq, Message)]
+struct ContainerStatusRequest {
+    #[prost(string, tag = "1")]
+    id: String,
+    #[prost(bool, tag = "2")]
+    verbose: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ContainerStatusResponse {
+    #[prost(map = "string, string", tag = "2")]
+    info: HashMap<String, String>,
+}
+
 impl Container {
     /// Returns a label or annotation that the kubelet has set on the container, such as `pod.name`. Empty if it is absent.
     pub fn fact(&self, name: &str) -> &str {
@@ -64,6 +78,15 @@ impl Client {
         let list: ListContainersResponse =
             self.call(PathAndQuery::from_static("/runtime.v1.RuntimeService/ListContainers"), ()).await?;
         Ok(list.containers.into_iter().filter(|container| container.state == RUNNING).collect())
+    }
+
+    /// Returns the pid of the container's first process. `None` if the runtime does not tell it, as containerd and CRI-O do.
+    pub(crate) async fn process_of(&self, container: &Container) -> Result<Option<u64>, Status> {
+        let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/ContainerStatus");
+        let request = ContainerStatusRequest { id: container.id.clone(), verbose: true };
+        let status: ContainerStatusResponse = self.call(path, request).await?;
+        let info = status.info.get("info").and_then(|text| serde_json::from_str(text).ok());
+        Ok(info.and_then(|info: serde_json::Value| info["pid"].as_u64()))
     }
 
     /// Sends the container its stop signal, and kills it after `grace`.
