@@ -9,10 +9,11 @@ use backoff::Backoff;
 use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 use worker::host::causes::with_causes;
+use worker::host::timed::Deadline;
 use worker::status::problems::Severity;
 
 use super::catalog::{Catalog, Detail};
-use super::condition::InCharge;
+use super::condition::{BULK_WITHIN, InCharge, TARGET_WITHIN};
 use super::files::Files;
 use super::lineage::Lineage;
 use super::names::ARCHIVE;
@@ -50,6 +51,8 @@ struct Archiver<'a> {
     due: Timestamp,
     survey_at: Instant,
     owner_at: Instant,
+    /// The deadline of the work in progress. Replacing it meets the previous one.
+    deadline: Deadline,
 }
 
 /// Takes archives until the series must end or `is_over` returns true. It never interrupts an upload.
@@ -65,12 +68,14 @@ pub async fn run(term: &Term<'_>, in_charge: &InCharge, is_over: impl Fn() -> bo
         due: Timestamp::MIN,
         survey_at: now,
         owner_at: now,
+        deadline: round_deadline(),
     };
     let problem = in_charge.failure("an archive");
     let mut retry = RETRY;
     let mut again_at = now;
     let mut last_wish = 0;
     while !is_over() && term.now().is_some() && term.begun.elapsed() < SERIES_MAX {
+        archiver.deadline = round_deadline();
         in_charge.note(|condition| condition.uptime = term.uptime());
         let record = BackupRecord::read(&term.datastore).await;
         let wish = record.as_ref().map_or(last_wish, |record| record.wanted_revision);
@@ -84,6 +89,10 @@ pub async fn run(term: &Term<'_>, in_charge: &InCharge, is_over: impl Fn() -> bo
         let until_due = archiver.due.duration_since(Timestamp::now()).try_into().unwrap_or(LOOK_EVERY);
         sleep(LOOK_EVERY.min(until_due)).await;
     }
+}
+
+fn round_deadline() -> Deadline {
+    Deadline::new("the check of the backup target", TARGET_WITHIN)
 }
 
 /// Returns the time at which the lineage's newest series needs its next archive, or `None` if it needs an archive now.
@@ -183,6 +192,7 @@ impl Archiver<'_> {
     }
 
     async fn take(&mut self, target: &Target) -> io::Result<Saved> {
+        self.deadline = Deadline::new("the upload of an archive to the backup target", BULK_WITHIN);
         let job = self.term.job;
         let rotations = RotationStore::in_datastore(&self.term.job.paths);
         let (rotation, _) = rotations.read().await?;
@@ -214,7 +224,8 @@ impl Archiver<'_> {
     }
 
     /// Deletes expired files. Returns true if the target may have changed.
-    async fn prune(&self, target: &Target, catalog: &Catalog, saved: &Saved) -> bool {
+    async fn prune(&mut self, target: &Target, catalog: &Catalog, saved: &Saved) -> bool {
+        self.deadline = Deadline::new("the deletion of old backups", BULK_WITHIN);
         let term = self.term;
         let pruned = prune::run(term.job, target, catalog, term.cluster(), (saved, term.uptime())).await;
         let message = pruned

@@ -21,6 +21,10 @@ use crate::os::failure_log::FailureLog;
 /// The subject under which problems with backups are reported.
 pub const SUBJECT: &str = "backup";
 const OF_CHANGES: &str = "continuous backup";
+/// Work on the target that takes longer is reported as overdue. A directory on a network file system can hang without an error.
+pub const TARGET_WITHIN: Duration = Duration::from_secs(120);
+/// The same limit for the work that grows with the cluster or the target: writing an archive, and deleting old files.
+pub const BULK_WITHIN: Duration = Duration::from_secs(3600);
 const SHARE_EVERY: Duration = Duration::from_secs(2);
 /// Pauses between two writes of the backup record: when only the newest saved state has changed, and when only the uptime has.
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);

@@ -11,9 +11,10 @@ use backoff::Backoff;
 use jiff::Timestamp;
 use sha2::{Digest, Sha256};
 use tokio::time::sleep;
+use worker::host::timed::Deadline;
 use worker::status::problems::Severity;
 
-use super::condition::InCharge;
+use super::condition::{InCharge, TARGET_WITHIN};
 use super::named::{NamedFiles, NeededBy};
 use super::names::{FILES, checksum};
 use super::scheduled::Job;
@@ -130,6 +131,7 @@ pub async fn send(term: &Term<'_>, in_charge: &InCharge) -> Infallible {
     let mut retry = RETRY;
     let problem = in_charge.failure("the configuration and the manifests");
     loop {
+        let _deadline = Deadline::new("the backup of the configuration and the manifests", 2 * TARGET_WITHIN);
         files.look(term.job, in_charge).await;
         if files.digest != sent {
             let upload = async {

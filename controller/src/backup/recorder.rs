@@ -19,9 +19,10 @@ use sha2::digest::Output;
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
+use worker::host::timed::Deadline;
 
 use super::changes::{self, Revision, revision_of};
-use super::condition::{Failure, InCharge};
+use super::condition::{Failure, InCharge, TARGET_WITHIN};
 use super::names::Changes;
 use super::term::Term;
 use super::{encryption, record};
@@ -118,6 +119,7 @@ async fn send(term: &Term<'_>, mut files: mpsc::Receiver<File>, in_charge: &InCh
         in_charge.note(|condition| condition.in_flight = file.since.map(Instant::into_std));
         loop {
             let sent = async {
+                let _deadline = Deadline::new("the upload of changes to the backup target", TARGET_WITHIN);
                 let target = open.take().map_or_else(|| term.job.target(), Ok)?;
                 if checked.elapsed() > OWNER_EVERY {
                     if !term.is_owner(&target).await? {

@@ -6,9 +6,10 @@ use std::time::Duration;
 use backoff::Backoff;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use worker::host::timed::Deadline;
 use worker::status::problems::{Reporter, Severity};
 
-use super::condition::{InCharge, Monitor, SUBJECT};
+use super::condition::{InCharge, Monitor, SUBJECT, TARGET_WITHIN};
 use super::ownership::Refusal;
 use super::record::BackupRecord;
 use super::scheduled::Job;
@@ -47,7 +48,10 @@ impl Job {
         let mut retry = RETRY;
         in_charge.pause();
         loop {
-            match failure.unless(Term::begin(self, last.as_ref()).await) {
+            let deadline = Deadline::new("the opening of the backup target", TARGET_WITHIN);
+            let begun = Term::begin(self, last.as_ref()).await;
+            drop(deadline);
+            match failure.unless(begun) {
                 None => sleep(retry.next_pause()).await,
                 Some(Ok(term)) => {
                     refusal.resolve();

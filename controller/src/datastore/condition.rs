@@ -4,14 +4,15 @@
 //! None of the requests made here write to the datastore.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kine_rs::snapshot::FENCE;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use worker::host::paths::Paths;
+use worker::host::timed::Deadline;
 use worker::status::Datastore;
 use worker::status::problems::{Reporter, Severity};
 
@@ -21,6 +22,8 @@ use crate::config::DatastoreKind;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(4);
+/// A datastore that has answered before, and then answers no request for this long, is reported as overdue.
+const SILENT_FOR_MAX: Duration = Duration::from_secs(120);
 /// Number of log entries by which a member may lag behind the leader. A busy cluster writes this many in a few seconds.
 pub const LAG_ENTRIES_MAX: u64 = 5_000;
 
@@ -29,6 +32,8 @@ pub struct Condition {
     members: Members,
     /// False until this member first has a leader. The wait for that first leader is reported separately.
     has_started: AtomicBool,
+    /// Replaced at each answer of the datastore.
+    next_answer: Mutex<Option<Deadline>>,
     own: Reporter,
     others: Reporter,
     full_disks: Reporter,
@@ -44,6 +49,7 @@ impl Condition {
             in_use,
             members: Members::of(&paths.datastore_socket()),
             has_started: AtomicBool::new(false),
+            next_answer: Mutex::default(),
             own: Reporter::new("datastore"),
             evidence: kine_rs::backend::evidence_directory(&paths.database()),
             repair: Reporter::new("datastore"),
@@ -77,20 +83,28 @@ impl Condition {
             }),
             &format!("check this machine's memory and disk, then remove {}", self.evidence.display()),
         );
-        if in_use.datastore.kind() != DatastoreKind::ExternalEtcd {
+        if in_use.datastore.kind() == DatastoreKind::ExternalEtcd {
+            self.expect_answer(None);
+        } else {
             // After a timeout, show the fields that were filled in so far.
             timeout(ANSWERED_WITHIN, self.ask(&in_use, &mut found)).await.ok();
         }
         found
     }
 
+    fn expect_answer(&self, deadline: Option<Deadline>) {
+        *self.next_answer.lock().expect("no holder panics") = deadline;
+    }
+
     async fn ask(&self, in_use: &InUse, found: &mut Datastore) {
         if let Some(outage) = in_use.health.report().outage {
+            self.expect_answer(None);
             let remedy = "check the database server and the network to it";
             return self.own.report(Severity::NotReady, outage.reason, remedy);
         }
         // An error means that the datastore has not started yet.
         let Ok(status) = self.members.status().await else { return };
+        self.expect_answer(Some(Deadline::new("the request for the datastore's status", SILENT_FOR_MAX)));
         found.size_bytes = Some(status.db_size);
         found.alarms = status.alarms.clone();
         let is_raft = in_use.datastore.kind() == DatastoreKind::Raft;

@@ -29,6 +29,7 @@ use kube::Client;
 use prometheus::{IntCounterVec, Opts, Registry};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use worker::host::timed::Deadline;
 use worker::status::problems::Reporter;
 
 pub use self::decision::Decision;
@@ -39,6 +40,8 @@ pub use self::watches::{Cache, Connect, Watches, all, named};
 
 /// Minimum time between the starts of two rounds, so that a burst of changes causes only a few rounds.
 const ROUND_GAP: Duration = Duration::from_millis(50);
+/// A round or a step that is still running this long after its time limit has blocked its task, and is reported as overdue.
+const OVERDUE_AFTER: Duration = Duration::from_secs(30);
 
 /// A reconciler for one aspect of the cluster. It can be dropped at any point and recreated, on this controller or another one.
 pub trait Part: Send + Sync {
@@ -158,6 +161,7 @@ impl Driver {
 
 fn round<P: Part>(part: &P) -> BoxFuture<'_, Result<Decision<Job<'_>>, Failure>> {
     Box::pin(async move {
+        let _deadline = deadline(part, P::WITHIN);
         let facts = within(P::WITHIN, part.observe()).await?;
         Ok(Decision::of::<P>(facts).map(|step, limit| job(part, step, limit.unwrap_or(P::WITHIN))))
     })
@@ -166,7 +170,9 @@ fn round<P: Part>(part: &P) -> BoxFuture<'_, Result<Decision<Job<'_>>, Failure>>
 fn job<P: Part>(part: &P, step: P::Step, limit: Duration) -> Job<'_> {
     Box::new(move |failing_since| {
         async move {
+            let running = deadline(part, limit);
             let Err(failure) = within(limit, part.act(&step)).await else { return Ok(()) };
+            drop(running);
             if failure.is_shown(failing_since.elapsed()) {
                 // Ignore errors: the failure may be that the object cannot be written, and `k0s status` shows it anyway.
                 timeout(P::WITHIN, part.show(&step, &failure.to_string())).await.ok();
@@ -175,6 +181,10 @@ fn job<P: Part>(part: &P, step: P::Step, limit: Duration) -> Job<'_> {
         }
         .boxed()
     })
+}
+
+fn deadline(part: &impl Part, limit: Duration) -> Deadline {
+    Deadline::new(format_args!("the work on {:?}", part.subject().name), limit.saturating_add(OVERDUE_AFTER))
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
@@ -206,11 +216,20 @@ async fn next_round(
 }
 
 /// Reports these problems, and resolves the previously shown problems that are not among them.
-fn show(problems: Vec<(Subject, String)>, shown: &mut BTreeMap<String, Reporter>) {
+fn show(mut problems: Vec<(Subject, String)>, shown: &mut BTreeMap<(String, String), Reporter>) {
+    if let Some((first, _)) = problems.get(SHOWN_MAX) {
+        let more = Subject::new(first.severity, &first.name).key("more");
+        let message = format!(
+            "has a problem, too; the status leaves out this one and {} more",
+            problems.len() - SHOWN_MAX - 1
+        );
+        problems.truncate(SHOWN_MAX);
+        problems.push((more, message));
+    }
     let mut earlier = std::mem::take(shown);
-    for (Subject { name, severity, remedy, .. }, message) in problems.into_iter().take(SHOWN_MAX) {
-        shown.entry(name).or_insert_with_key(|name| {
-            let reporter = earlier.remove(name).unwrap_or_else(|| Reporter::new(name));
+    for (Subject { name, key, severity, remedy }, message) in problems {
+        shown.entry((name, key)).or_insert_with_key(|subject| {
+            let reporter = earlier.remove(subject).unwrap_or_else(|| Reporter::new(&subject.0));
             reporter.report(severity, message, remedy);
             reporter
         });

@@ -1,9 +1,11 @@
 //! Logs the failures of a retry loop, without writing a warning for every attempt.
 //!
-//! Use `kubernetes::reconcile` instead where `k0s status` must show the failure.
+//! `k0s status` shows a warning when the failures go on for minutes. Use `kubernetes::reconcile` where it must show them sooner.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
+
+use worker::host::timed::RepeatedFailure;
 
 /// A failure that lasts less than this is normal while a server restarts, and is logged only at debug level.
 const QUIET_FOR: Duration = Duration::from_secs(10);
@@ -13,16 +15,21 @@ pub struct FailureLog {
     subject: String,
     /// When the next warning is due. `None` after a success.
     due: Option<Instant>,
+    problem: RepeatedFailure,
 }
 
 impl FailureLog {
     /// `subject` begins each line, as in "cannot renew the lease".
     pub fn new(subject: impl Into<String>) -> FailureLog {
-        FailureLog { subject: subject.into(), due: None }
+        FailureLog { subject: subject.into(), due: None, problem: RepeatedFailure::default() }
     }
 
     /// Logs an error and returns `None`, or returns the value of a success.
     pub fn note<T>(&mut self, result: Result<T, impl Display>) -> Option<T> {
+        match &result {
+            Ok(_) => self.problem.end(),
+            Err(error) => self.problem.add(format!("{}: {error}", self.subject)),
+        }
         match &result {
             Ok(_) => self.due = None,
             Err(error) if self.is_due(Instant::now()) => tracing::warn!("{}: {error}", self.subject),

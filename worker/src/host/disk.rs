@@ -7,8 +7,11 @@ use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use super::paths::Paths;
 use super::problems::{Reporter, Severity};
+use super::timed::Deadline;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// A round takes longer only if a disk does not answer.
+const ROUND_WITHIN: Duration = Duration::from_secs(60);
 const FULL_BYTES: u64 = 16 << 20;
 const FULL_INODES: u64 = 100;
 /// A disk is nearly full if its free space is below both this limit and a twentieth of its size.
@@ -25,6 +28,7 @@ pub async fn follow(paths: Paths) {
         paths.run_dir,
     ];
     loop {
+        let _deadline = Deadline::new("the check of the disks", ROUND_WITHIN);
         match directories.iter().filter_map(|directory| Some((fault(directory)?, directory))).min() {
             Some(((severity, state, remedy), directory)) => {
                 reporter.report(severity, format!("the disk of {} {state}", directory.display()), remedy)

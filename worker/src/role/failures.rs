@@ -1,7 +1,7 @@
 //! Logs the errors of an action that a loop repeats until it works.
 //!
 //! Such an action usually fails for a while during a start, and the node's readiness already reports an unreachable API. So each error is
-//! logged at the level debug, and becomes a warning only when the action has kept failing.
+//! logged at the level debug, and becomes a warning only when the action has kept failing. The status then shows it, too.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use tower::BoxError;
 
 use super::START_USUALLY_WITHIN;
 use crate::host::causes::with_causes;
+use crate::host::timed::RepeatedFailure;
 
 const WARN_AFTER: Duration = START_USUALLY_WITHIN;
 const WARN_AGAIN_EVERY: Duration = Duration::from_secs(600);
@@ -20,11 +21,12 @@ pub(super) struct Failures {
     action: &'static str,
     /// The time from which a failure is a warning. `None` if the last attempt succeeded.
     warn_from: Mutex<Option<Instant>>,
+    problem: RepeatedFailure,
 }
 
 impl Failures {
     pub fn new(action: &'static str) -> Failures {
-        Failures { action, warn_from: Mutex::new(None) }
+        Failures { action, warn_from: Mutex::new(None), problem: RepeatedFailure::default() }
     }
 
     /// Returns the value of a successful attempt, and logs the error of a failed one.
@@ -43,10 +45,12 @@ impl Failures {
         let error = match attempt {
             Ok(value) => {
                 *warn_from = None;
+                self.problem.end();
                 return Some(value);
             }
             Err(error) => with_causes(&*error),
         };
+        self.problem.add(format!("cannot {}: {error}", self.action));
         if now < *warn_from.get_or_insert(now + WARN_AFTER) {
             tracing::debug!("cannot {}: {error}", self.action);
         } else {

@@ -47,6 +47,8 @@ pub struct Facts {
     is_on_trial: bool,
     /// A virtual IP that this controller holds, and the name of another machine that also holds it.
     rival: Option<(String, String)>,
+    /// The other controllers that do not run. It is empty with raft, because the datastore's monitor reports its members.
+    down: Vec<Controller>,
 }
 
 #[derive(Debug)]
@@ -120,6 +122,16 @@ impl Controllers {
     }
 }
 
+/// The controllers that have stopped, or whose leases have expired. `others` has a sighting of every lease but this controller's.
+fn not_running(all: &[Lease], others: &BTreeMap<String, Sighting>, now: Instant) -> Vec<Controller> {
+    let runs = |lease: &&Lease| {
+        others.get(&leases::key(lease)).is_none_or(|seen| seen.is_held() && now < seen.expires())
+    };
+    // A machine whose address has changed has several leases.
+    let running = Vec::from_iter(all.iter().filter(runs).filter_map(Controller::of).map(|found| found.node));
+    all.iter().filter_map(Controller::of).filter(|found| !running.contains(&found.node)).collect()
+}
+
 impl Part for Controllers {
     type Facts = Facts;
     type Step = Step;
@@ -142,6 +154,7 @@ impl Part for Controllers {
                 are_elections_spared: false,
                 is_on_trial,
                 rival: None,
+                down: Vec::new(),
             });
         }
         let mut all = leases::list(&self.leases).await.describe("cannot renew it")?;
@@ -152,8 +165,13 @@ impl Part for Controllers {
         }
         let census =
             leases::count(&all, &self.cx.key(), &mut self.others.get(), (Timestamp::now(), Instant::now()));
+        let down = match self.cx.members() {
+            Some(_) => Vec::new(),
+            None => not_running(&all, &self.others.get(), Instant::now()),
+        };
         Ok(Facts {
             name,
+            down,
             census,
             rival: self.rival(&all),
             published: self.cx.desired.borrow().census,
@@ -163,7 +181,7 @@ impl Part for Controllers {
     }
 
     fn decide(
-        Facts { name, census, published, are_elections_spared, is_on_trial, rival }: Facts,
+        Facts { name, census, published, are_elections_spared, is_on_trial, rival, down }: Facts,
         decision: &mut Decision<Step>,
     ) {
         if let Some((address, other)) = rival {
@@ -171,6 +189,15 @@ impl Part for Controllers {
             decision.problem(
                 subject,
                 format!("{other} holds it, too: the two controllers do not hear each other"),
+            );
+        }
+        for Controller { node, lease, .. } in down {
+            let remedy = format!(
+                "start k0s there; if it is gone for good, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
+            );
+            decision.problem(
+                Subject::warning("other controllers").key(lease).remedy(remedy),
+                format!("{node} does not run"),
             );
         }
         if published != Some(census) {
@@ -205,6 +232,40 @@ mod tests {
     use super::*;
 
     #[test]
+    fn controllers_that_have_stopped_or_crashed_are_shown() {
+        let clock = Timestamp::from_second(1_800_000_000).unwrap();
+        let lease = |(name, node, holder, age): (&str, &str, &str, u64)| {
+            let renewed = format!("{:.6}", clock - Duration::from_secs(age));
+            serde_json::from_value::<Lease>(json!({
+                "metadata": {"name": format!("k0s-ctrl-{name}"), "annotations": {NODE: node}},
+                "spec": {"holderIdentity": holder, "leaseDurationSeconds": 60, "renewTime": renewed},
+            }))
+            .unwrap()
+        };
+        let all = [
+            ("own", "own", "own", 900),
+            ("well", "well", "well", 5),
+            ("well-before", "well", "well", 900),
+            ("crashed", "crashed", "crashed", 61),
+            ("stopped", "stopped", "", 5),
+        ]
+        .map(lease);
+        let now = Instant::now();
+        let mut others = BTreeMap::new();
+        let census = leases::count(&all, &leases::key(&all[0]), &mut others, (clock, now));
+        let decision = Decision::of::<Controllers>(Facts {
+            is_on_trial: false,
+            name: String::new(),
+            rival: None,
+            down: not_running(&all, &others, now),
+            census,
+            published: Some(census),
+            are_elections_spared: false,
+        });
+        decision.assert(&["Renew", "crashed does not run", "stopped does not run"]);
+    }
+
+    #[test]
     fn only_a_controller_that_is_spared_its_elections_stops_renewing() {
         let census = |running| Census { running, ..Census::default() };
         for (running, are_elections_spared, expected, goes_on) in [
@@ -216,6 +277,7 @@ mod tests {
                 is_on_trial: false,
                 name: String::new(),
                 rival: None,
+                down: Vec::new(),
                 census: census(running),
                 published: Some(census(1)),
                 are_elections_spared,

@@ -79,7 +79,7 @@ impl<T, E: Into<Failure>> Describe<T> for Result<T, E> {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Subject {
     pub(super) name: String,
-    key: String,
+    pub(super) key: String,
     pub(super) severity: Severity,
     pub(super) remedy: String,
 }

@@ -201,3 +201,54 @@ fn a_cache_shows_only_whole_lists_and_reports_only_changes_of_what_it_keeps() {
         assert_eq!(cache.read().ok().map(|all| all.into_keys().collect::<String>()).as_deref(), names);
     }
 }
+
+#[test]
+fn problems_with_one_name_are_all_shown_up_to_the_limit() {
+    let problem =
+        |number: usize| (Subject::warning("many").key(number.to_string()), format!("fault {number}"));
+    let mut shown = BTreeMap::new();
+    show((0..SHOWN_MAX + 3).map(problem).collect(), &mut shown);
+    assert!(is_shown("many: fault 0") && is_shown("many: fault 99") && !is_shown("many: fault 100"));
+    assert!(is_shown("many: has a problem, too; the status leaves out this one and 2 more"));
+    show(vec![problem(1)], &mut shown);
+    assert!(!is_shown("many: fault 0") && is_shown("many: fault 1"));
+}
+
+#[tokio::test]
+async fn a_round_that_blocks_its_task_is_reported_as_overdue() {
+    struct Blocking;
+
+    impl Part for Blocking {
+        type Facts = ();
+        type Step = Infallible;
+        const WITHIN: Duration = Duration::ZERO;
+
+        fn subject(&self) -> Subject {
+            Subject::warning("blocking")
+        }
+
+        async fn observe(&self) -> Result<(), Failure> {
+            let begun = Instant::now();
+            while !is_overdue() {
+                assert!(begun.elapsed() < 4 * OVERDUE_AFTER, "it is not reported");
+                std::thread::sleep(Duration::from_millis(50));
+            }
+            Ok(())
+        }
+
+        fn decide((): (), _: &mut Decision<Infallible>) {}
+
+        async fn act(&self, step: &Infallible) -> Result<(), Failure> {
+            match *step {}
+        }
+    }
+
+    fn is_overdue() -> bool {
+        problems::current()
+            .iter()
+            .any(|problem| problem.message.starts_with("the work on \"blocking\" has not"))
+    }
+
+    assert!(round(&Blocking).await.is_ok());
+    assert!(!is_overdue());
+}

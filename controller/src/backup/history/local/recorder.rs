@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use proto::mvccpb::Event;
 use proto::mvccpb::event::EventType;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use worker::host::timed::Deadline;
 use worker::status::problems::{Reporter, Severity};
 
 use super::segments::{self, Entry, Frame, Writer};
@@ -30,6 +31,8 @@ const WRITE_QUIET_AFTER: Duration = Duration::from_mins(2);
 const PENDING_BYTES_MAX: usize = 1 << 20;
 const MAKE_ROOM_EVERY: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// A write that takes longer is reported as overdue.
+const WRITE_WITHIN: Duration = Duration::from_secs(120);
 
 enum Fault {
     Disk(io::Error),
@@ -207,6 +210,7 @@ impl Recorder {
         &mut self,
         work: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
     ) -> Result<(), Fault> {
+        let _deadline = Deadline::new("a write to the local history", WRITE_WITHIN);
         let mut writer = self.writer.take().expect("the last task has returned it");
         let (done, writer) = blocking(move || (work(&mut writer), writer)).await;
         self.writer = Some(writer);
