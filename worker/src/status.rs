@@ -5,6 +5,8 @@
 
 pub mod client;
 mod connection;
+#[doc(hidden)]
+pub mod detection;
 pub(crate) mod refresh;
 #[doc(hidden)]
 pub mod report;

@@ -159,6 +159,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_check_shows_the_problems_of_every_stack_that_k0s_generates() {
+        use worker::status::problems::{Problem, Severity};
+
+        use crate::cluster::{addons, configuration};
+        let others = [addons::CALICO, addons::bootstrap_rbac::STACK, configuration::DEFINITION_STACK];
+        for stack in addons::STACKS.into_iter().chain(others) {
+            let [message, remedy, since] = [const { String::new() }; 3];
+            let problem = Problem {
+                subject: format!("stack {stack}"),
+                severity: Severity::Error,
+                message,
+                remedy,
+                since,
+            };
+            assert!(worker::status::report::is_published(&problem), "{stack}");
+        }
+    }
+
+    #[test]
     fn stacks_are_applied_in_order_and_pruned_once_for_each_state_of_the_ledger() {
         let stacks = [
             ("second", 2, false, None, true),

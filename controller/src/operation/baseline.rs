@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::operation::probe::{Failed, Probe};
+use crate::operation::probe::{DetectedBy, Failed, Probe};
 
 /// The add-ons without which pods have no network.
 pub const NETWORK: [&str; 4] = ["calico-node", "coredns", "kube-proxy", "kube-router"];
@@ -18,10 +18,18 @@ pub struct Baseline {
     pub nodes: Vec<String>,
     /// The machines on which not all probes could run.
     pub silent: Vec<String>,
+    /// The number of the newest release whose kinds of problems all machines have reported. `+k0s.101` does not write it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub detects: Option<u32>,
 }
 
 /// True if the failure `now` counts against the new release. If its machine has no baseline, only a vital failure counts.
+/// A failure that the check before the upgrade could not have found never counts.
 pub fn counts(baseline: Option<&Baseline>, now: &Failed) -> bool {
+    let detects = baseline.and_then(|baseline| baseline.detects);
+    if now.detected_by > detects.map_or(DetectedBy::All, DetectedBy::Since) {
+        return false;
+    }
     let Some(baseline) = baseline else { return is_vital(now) };
     let was_unknown =
         now.probe != Probe::SystemPods && baseline.silent.iter().any(|machine| now.concerns(machine));
@@ -52,6 +60,8 @@ fn explains(before: &Failed, now: &Failed) -> bool {
         Probe::Pod | Probe::Api if now.concerns(&before.subject) => true,
         // The node need not match exactly: a drain moves pods, and each check pairs the nodes differently.
         Probe::SystemPods => is_alike,
+        // Problems such as those of the backups belong to the controller that has a lease, and a restart moves the lease.
+        Probe::Status if now.detected_by != DetectedBy::All => is_alike,
         Probe::PodToPod if is_between_nodes(now) => {
             is_alike && before.subject.split(" to ").any(|node| now.concerns(node))
         }
@@ -99,6 +109,27 @@ mod tests {
                 "{now:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_failure_counts_only_if_the_previous_release_could_detect_it() {
+        let status = |detected_by| Failed { detected_by, ..failed((Status, "a", "backup")) };
+        let kinds = [DetectedBy::All, DetectedBy::Since(102), DetectedBy::Unknown].map(status);
+        for (detects, expected) in [
+            (None, [true, false, false]),
+            (Some(101), [true, false, false]),
+            (Some(102), [true, true, false]),
+        ] {
+            let baseline = Baseline { detects, ..Baseline::default() };
+            assert_eq!(kinds.each_ref().map(|now| counts(Some(&baseline), now)), expected, "{detects:?}");
+        }
+        let elsewhere = Baseline {
+            detects: Some(102),
+            failed: vec![failed((Status, "b", "backup"))],
+            ..Baseline::default()
+        };
+        assert!(!counts(Some(&elsewhere), &kinds[1]));
+        assert!(!counts(None, &Failed { detected_by: DetectedBy::Unknown, ..failed((Dns, "a", "")) }));
     }
 
     #[test]

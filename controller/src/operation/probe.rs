@@ -3,6 +3,8 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use worker::status::detection;
+use worker::status::problems::Problem;
 
 /// The probes, in the order in which `k0s check` prints them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -38,11 +40,42 @@ pub struct Failed {
     /// Distinguishes several failures of one subject. It names a workload, or the subject of a problem that a machine reports.
     pub part: String,
     pub cause: String,
+    /// Only the machine that has run the check needs this, to decide whether the failure counts against a new release.
+    #[serde(skip)]
+    pub detected_by: DetectedBy,
+}
+
+/// The releases that would have found a failure.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DetectedBy {
+    /// Every release that has `k0s check`.
+    #[default]
+    All,
+    /// The releases from this number on.
+    Since(u32),
+    /// Possibly only this release.
+    Unknown,
+}
+
+impl DetectedBy {
+    pub fn of(problem: &Problem) -> DetectedBy {
+        match detection::first_release(problem) {
+            Some(detection::FIRST) => DetectedBy::All,
+            Some(number) => DetectedBy::Since(number),
+            None => DetectedBy::Unknown,
+        }
+    }
 }
 
 impl Failed {
     pub fn of_cluster(probe: Probe, cause: impl Into<String>) -> Failed {
-        Failed { probe, subject: String::new(), part: String::new(), cause: cause.into() }
+        Failed {
+            probe,
+            subject: String::new(),
+            part: String::new(),
+            cause: cause.into(),
+            detected_by: DetectedBy::All,
+        }
     }
 
     pub fn concerns(&self, machine: &str) -> bool {

@@ -14,8 +14,9 @@ use kube::Api;
 use tokio::time::{Instant, sleep};
 use worker::host::paths::Paths;
 use worker::role::{self, profile};
-use worker::status::problems::{self, Reporter, Severity};
-use worker::status::report::TRIAL;
+use worker::status::detection::OnTrial;
+use worker::status::problems::{Reporter, Severity};
+use worker::status::report::{TRIAL, all_problems};
 
 use self::node_check::Request;
 use self::probes::{AddOns, Prober, Scope};
@@ -48,6 +49,7 @@ pub fn follow(paths: Paths, judge: Judge) -> impl Future<Output = ()> {
         .flatten()
         .filter(|record| record.state == UpgradeState::Trial && super::guard::is_guarded());
     let problem = Reporter::new(TRIAL);
+    let on_trial = trial.as_ref().map(|_| OnTrial::begin());
     if trial.is_some() {
         wait(&problem);
     }
@@ -59,6 +61,7 @@ pub fn follow(paths: Paths, judge: Judge) -> impl Future<Output = ()> {
             }
         }
         drop(problem);
+        drop(on_trial);
         pending().await
     }
 }
@@ -86,7 +89,10 @@ impl Judge {
         let mut passed_with = None;
         loop {
             sleep(LOOK_EVERY).await;
-            if problems::current().iter().any(|problem| problem.subject != TRIAL && before.is_new(problem)) {
+            if all_problems(Vec::new())
+                .iter()
+                .any(|problem| problem.subject != TRIAL && before.is_new(problem))
+            {
                 continue;
             }
             let (add_ons, is_pulling) = self.add_ons().await;

@@ -7,7 +7,6 @@ use crate::config::common::Side;
 use crate::kubernetes::controller_list::{self, Controller};
 use crate::kubernetes::reconcile::{Cache, Decision, Failure, Part, Subject, Watches};
 
-/// `k0s check` shows the problems of other controllers that have this subject (`worker::status::report`).
 const SUBJECT: &str = "other controllers' settings";
 
 pub struct Agreement {

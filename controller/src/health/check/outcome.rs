@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use serde::Serialize;
 use worker::role::readiness::diagnosis::Reason;
+use worker::status::problems::{Problem, Severity};
 
 use crate::kubernetes::reconcile::Memory;
-use crate::operation::probe::{Failed, Probe};
+use crate::operation::probe::{DetectedBy, Failed, Probe};
 
 /// A line of the text output names at most this many subjects.
 const SUBJECTS_SHOWN: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Verdict {
+pub enum Verdict {
     Passed,
     Skipped,
     Warning,
@@ -37,14 +38,24 @@ struct Outcome {
     subject: String,
     #[serde(skip)]
     part: String,
+    #[serde(skip)]
+    detected_by: DetectedBy,
+}
+
+impl Outcome {
+    fn new(probe: Probe, subject: &str, result: Verdict, fault: Fault) -> Outcome {
+        let subject = subject.to_owned();
+        Outcome { probe, result, fault, subject, part: String::new(), detected_by: DetectedBy::All }
+    }
 }
 
 fn failures(outcomes: &[Outcome]) -> Vec<Failed> {
-    let failed = |Outcome { probe, fault, subject, part, .. }: &Outcome| Failed {
+    let failed = |Outcome { probe, fault, subject, part, detected_by, .. }: &Outcome| Failed {
         probe: *probe,
         subject: subject.clone(),
         part: part.clone(),
         cause: fault.cause.clone(),
+        detected_by: *detected_by,
     };
     outcomes.iter().filter(|outcome| outcome.result == Verdict::Failed).map(failed).collect()
 }
@@ -65,13 +76,20 @@ impl Summary {
 }
 
 #[derive(Default)]
-pub struct Outcomes(Memory<Vec<Outcome>>);
+pub struct Outcomes {
+    found: Memory<Vec<Outcome>>,
+    /// Becomes [`Summary::detects`].
+    detects: Memory<Option<u32>>,
+}
 
 #[derive(Serialize)]
 pub struct Summary {
     pub passed: bool,
     seconds: f64,
     probes: Vec<Outcome>,
+    /// The number of the newest release whose kinds of problems all machines have reported.
+    #[serde(skip)]
+    pub detects: Option<u32>,
 }
 
 impl Probe {
@@ -116,37 +134,66 @@ impl Outcomes {
 
     /// Marks each of these probes as skipped if it has no outcome yet.
     pub fn skip_rest(&self, probes: &[Probe], reason: &str) {
-        for probe in probes.iter().filter(|probe| !self.0.get().iter().any(|found| found.probe == **probe)) {
+        for probe in
+            probes.iter().filter(|probe| !self.found.get().iter().any(|found| found.probe == **probe))
+        {
             self.skip(*probe, "", reason);
         }
     }
 
     fn push(&self, probe: Probe, subject: &str, result: Verdict, fault: Fault) {
-        self.0.get().push(Outcome { probe, result, fault, subject: subject.to_owned(), part: String::new() });
+        self.found.get().push(Outcome::new(probe, subject, result, fault));
     }
 
     pub fn fail_part(&self, probe: Probe, subject: &str, part: String, fault: Fault) {
-        self.0.get().push(Outcome {
-            probe,
-            result: Verdict::Failed,
-            fault,
-            subject: subject.to_owned(),
-            part,
+        self.found.get().push(Outcome { part, ..Outcome::new(probe, subject, Verdict::Failed, fault) });
+    }
+
+    /// Adds a failure that the check of an earlier release does not find, and that therefore never fails a trial.
+    pub fn fail_outside_trials(&self, probe: Probe, subject: &str, fault: Fault) {
+        let outcome = Outcome::new(probe, subject, Verdict::Failed, fault);
+        self.found.get().push(Outcome { detected_by: DetectedBy::Unknown, ..outcome });
+    }
+
+    /// Adds a problem from the status of a machine.
+    pub fn add_problem(&self, probe: Probe, machine: &str, problem: &Problem) {
+        let Problem { subject, severity, message, remedy, .. } = problem;
+        let remedy = if remedy.is_empty() { "see `k0s status` there" } else { remedy };
+        let fault = Fault::new(format!("{subject}: {message}"), remedy);
+        let result = if *severity == Severity::Warning { Verdict::Warning } else { Verdict::Failed };
+        self.found.get().push(Outcome {
+            part: subject.clone(),
+            detected_by: DetectedBy::of(problem),
+            ..Outcome::new(probe, machine, result, fault)
         });
     }
 
+    /// Records that a machine reports only the kinds of problems of this release.
+    pub fn limit_detection(&self, release: Option<u32>) {
+        let mut detects = self.detects.get();
+        *detects = detects.iter().copied().chain(release).min();
+    }
+
+    /// Lets `explain` rewrite the fault of each failed probe, which it gets with the probe's subject.
+    pub fn explain(&self, explain: impl Fn(Probe, &str, &mut Fault)) {
+        for outcome in self.found.get().iter_mut().filter(|outcome| outcome.result == Verdict::Failed) {
+            explain(outcome.probe, &outcome.subject, &mut outcome.fault);
+        }
+    }
+
     pub fn append(&self, more: Outcomes) {
-        self.0.get().append(&mut more.0.get());
+        self.found.get().append(&mut more.found.get());
+        self.limit_detection(*more.detects.get());
     }
 
     pub fn failures(&self) -> Vec<Failed> {
-        failures(&self.0.get())
+        failures(&self.found.get())
     }
 
     /// Builds the summary. A probe counts as passed for a subject only if it has no warning or failure for that subject.
     pub fn summary(self, took: Duration) -> Summary {
         let passed = self.failures().is_empty();
-        let mut probes = std::mem::take(&mut *self.0.get());
+        let mut probes = std::mem::take(&mut *self.found.get());
         let faulty: Vec<_> = probes
             .iter()
             .filter(|found| found.result >= Verdict::Warning)
@@ -157,17 +204,35 @@ impl Outcomes {
         });
         probes.sort();
         probes.dedup();
-        Summary { passed, seconds: (took.as_secs_f64() * 10.0).round() / 10.0, probes }
+        let detects = *self.detects.get();
+        Summary { passed, detects, seconds: (took.as_secs_f64() * 10.0).round() / 10.0, probes }
     }
 }
 
-/// Outcomes that differ only in their subjects share a line.
-impl fmt::Display for Summary {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let word = |value: serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-        for alike in
-            self.probes.chunk_by(|a, b| (a.probe, a.result, &a.fault) == (b.probe, b.result, &b.fault))
-        {
+/// A line of the text output. Outcomes that differ only in their subjects share a line.
+pub struct Line {
+    pub verdict: Verdict,
+    pub probe: String,
+    pub details: String,
+    pub remedy: String,
+}
+
+impl Verdict {
+    pub fn word(self) -> &'static str {
+        match self {
+            Verdict::Passed => "passed",
+            Verdict::Skipped => "skipped",
+            Verdict::Warning => "warning",
+            Verdict::Failed => "FAILED",
+        }
+    }
+}
+
+impl Summary {
+    pub fn lines(&self) -> impl Iterator<Item = Line> {
+        let groups =
+            self.probes.chunk_by(|a, b| (a.probe, a.result, &a.fault) == (b.probe, b.result, &b.fault));
+        groups.map(|alike| {
             let Outcome { probe, result, fault: Fault { cause, remedy }, .. } = &alike[0];
             let mut subjects: Vec<_> =
                 alike.iter().take(SUBJECTS_SHOWN).map(|found| found.subject.clone()).collect();
@@ -176,33 +241,63 @@ impl fmt::Display for Summary {
             );
             let details: Vec<_> =
                 [subjects.join(", "), cause.clone()].into_iter().filter(|text| !text.is_empty()).collect();
-            let result = if *result == Verdict::Failed {
-                "FAILED".to_owned()
-            } else {
-                word(serde_json::json!(result))
-            };
-            let lines = [format!("{result:9}{:17}{}", word(serde_json::json!(probe)), details.join(": "))];
-            for line in
-                lines.into_iter().chain((!remedy.is_empty()).then(|| format!("{:26}Remedy: {remedy}", "")))
-            {
+            Line {
+                verdict: *result,
+                probe: serde_json::json!(probe).as_str().unwrap_or_default().to_owned(),
+                details: details.join(": "),
+                remedy: remedy.clone(),
+            }
+        })
+    }
+
+    /// The last line of the text output.
+    pub fn counts(&self) -> String {
+        let count = |verdict| self.probes.iter().filter(|found| found.result == verdict).count();
+        let [passed, skipped, warned, failed] =
+            [Verdict::Passed, Verdict::Skipped, Verdict::Warning, Verdict::Failed].map(count);
+        format!(
+            "Summary: {passed} passed, {skipped} skipped, {warned} with a warning, {failed} failed, in {} s",
+            self.seconds
+        )
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Line { verdict, probe, details, remedy } in self.lines() {
+            let remedy = (!remedy.is_empty()).then(|| format!("{:26}Remedy: {remedy}", ""));
+            for line in [format!("{:9}{probe:17}{details}", verdict.word())].into_iter().chain(remedy) {
                 // Remove control characters, because parts of the text come from nodes and pods.
                 writeln!(f, "{}", line.replace(char::is_control, " ").trim_end())?;
             }
         }
-        let count = |verdict| self.probes.iter().filter(|found| found.result == verdict).count();
-        let [passed, skipped, warned, failed] =
-            [Verdict::Passed, Verdict::Skipped, Verdict::Warning, Verdict::Failed].map(count);
-        writeln!(
-            f,
-            "\nSummary: {passed} passed, {skipped} skipped, {warned} with a warning, {failed} failed, in {} s",
-            self.seconds
-        )
+        writeln!(f, "\n{}", self.counts())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failure_says_which_releases_detect_it_and_the_oldest_machine_limits_the_baseline() {
+        let state = Outcomes::default();
+        for subject in ["routes", "backup", "a later feature"] {
+            let [message, remedy, since] = [const { String::new() }; 3];
+            let problem =
+                Problem { subject: subject.to_owned(), severity: Severity::Error, message, remedy, since };
+            state.add_problem(Probe::Status, "a", &problem);
+        }
+        state.fail_outside_trials(Probe::Dns, "a", Fault::default());
+        assert_eq!(
+            Vec::from_iter(state.failures().iter().map(|failed| failed.detected_by)),
+            [DetectedBy::All, DetectedBy::Since(102), DetectedBy::Unknown, DetectedBy::Unknown]
+        );
+        [Some(102), Some(101), None].into_iter().for_each(|release| state.limit_detection(release));
+        let all = Outcomes::default();
+        all.append(state);
+        assert_eq!(all.summary(Duration::ZERO).detects, Some(101));
+    }
 
     #[test]
     fn only_a_failure_fails_and_it_hides_the_parts_that_have_passed() {

@@ -101,7 +101,12 @@ impl Prober {
             let keeps = is_of_present.clone();
             let summary =
                 self.check(Vec::new(), limit, move |failed| is_patient && is_of_present(failed)).await;
-            baseline = Baseline { failed: bounded(&summary, keeps), silent: summary.silent(), ..known };
+            baseline = Baseline {
+                failed: bounded(&summary, keeps),
+                silent: summary.silent(),
+                detects: summary.detects,
+                ..known
+            };
             if baseline.failed.is_empty() {
                 break;
             }
