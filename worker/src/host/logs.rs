@@ -194,10 +194,11 @@ impl Output {
         }
     }
 
-    fn on_console(&self, line: &Line, metadata: &Metadata<'_>) -> Option<String> {
+    fn on_console(&self, line: Line, metadata: &Metadata<'_>) -> Option<String> {
         if *metadata.level() > self.level || self.is_quiet.load(Ordering::Relaxed) {
             return None;
         }
+        let line = if self.has_reader || self.console == Console::Short { line.printable() } else { line };
         match self.console == Console::Steps && self.has_reader {
             true => is_step(metadata.target(), *metadata.level()).then(|| line.brief(self.colours)),
             false if self.is_journal => {
@@ -214,7 +215,7 @@ impl<S: Subscriber> Layer<S> for &'static Output {
         if self.console != Console::Short {
             self.files.push(line.stored());
         }
-        if let Some(text) = self.on_console(&line, event.metadata()) {
+        if let Some(text) = self.on_console(line, event.metadata()) {
             self.print(text);
         }
     }
@@ -235,7 +236,7 @@ mod tests {
 
     impl<S: Subscriber> Layer<S> for Sink {
         fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-            self.1.lock().unwrap().extend(self.0.on_console(&Line::of(event), event.metadata()));
+            self.1.lock().unwrap().extend(self.0.on_console(Line::of(event), event.metadata()));
         }
     }
 
@@ -277,6 +278,13 @@ mod tests {
         assert!(line.ends_with(" INFO  k0s: again restarts=3 reason=\"x y\"\n"), "{line}");
         let coloured = Output { colours: Colours::On, ..output(Console::Short) };
         assert!(logged(coloured, || tracing::error!("bad")).contains("\x1b[31mERROR\x1b[0m"));
+    }
+
+    #[test]
+    fn control_characters_do_not_reach_a_reader() {
+        let log = || tracing::warn!(node = %"b\x07", "a\x1b[2J");
+        let line = logged(Output { has_reader: true, ..output(Console::LongRunning) }, log);
+        assert!(line.ends_with(": a?[2J node=b?\n"), "{line}");
     }
 
     #[test]

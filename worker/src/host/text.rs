@@ -1,4 +1,5 @@
-//! Text of a file as editors and shells save it: UTF-8 or UTF-16, with or without a byte order mark.
+//! Text from outside of k0s. It decodes a file as editors and shells save it (UTF-8 or UTF-16, with or without a byte order mark),
+//! and makes text safe to show on a terminal.
 
 use std::borrow::Cow;
 
@@ -24,9 +25,22 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     text.ok().filter(|_| odd.is_empty()).map(Cow::from).ok_or(NotText(0))
 }
 
+/// Replaces each character that a terminal would act on by a question mark. Line feeds and tabs are kept.
+#[doc(hidden)]
+pub fn printable(text: &str) -> Cow<'_, str> {
+    let changes_direction = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_unsafe = |c: char| c.is_control() && c != '\n' && c != '\t' || changes_direction(c);
+    if text.contains(is_unsafe) { text.replace(is_unsafe, "?").into() } else { text.into() }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn printable_text_has_no_control_characters_but_keeps_its_lines() {
+        assert_eq!(printable("ä\x1b]0;x\x07\r\x7f\u{9b}\u{202e}\n\tb"), "ä?]0;x?????\n\tb");
+    }
 
     #[test]
     fn every_usual_encoding_gives_the_same_text() {

@@ -8,6 +8,8 @@ use time::macros::format_description;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
+use crate::host::text::printable;
+
 /// The tag of lines that come from k0s itself rather than from a component.
 pub(super) const OWN_TAG: &str = "k0s";
 const RESET: &str = "\x1b[0m";
@@ -36,6 +38,14 @@ impl Line {
 
     pub fn new(level: Level, message: String) -> Line {
         Line { time: SystemTime::now(), level, fields: Fields { message, ..Fields::default() } }
+    }
+
+    /// Returns the line without control characters, which may come from the cluster or from a component.
+    pub fn printable(mut self) -> Line {
+        for text in [&mut self.fields.message, &mut self.fields.others] {
+            *text = printable(text).into_owned();
+        }
+        self
     }
 
     pub fn full(&self, colours: Colours) -> String {
