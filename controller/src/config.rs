@@ -57,7 +57,7 @@ pub use api::{Api, CUSTOM_CERTIFICATE, CertificateAuthority};
 pub(crate) use backup::{BackupSpec, S3Spec};
 pub use backup::{Keep, Location, endpoint as s3_endpoint};
 pub use cluster_wide::definition;
-pub(crate) use cluster_wide::without_defaults;
+pub(crate) use cluster_wide::{is_always_read_from_file, without_defaults};
 pub use cni::{Calico, CalicoMode, Hairpin, KubeRouter, Overlay, Provider};
 pub use components::{
     ControllerManager, InstallConfig, Konnectivity, MetricsServer, Scheduler, SystemUsers, Telemetry,

@@ -19,6 +19,7 @@ mod channels;
 pub mod check;
 mod clock;
 mod components;
+mod config_file;
 mod error;
 mod facts;
 mod kubelet;

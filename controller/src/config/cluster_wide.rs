@@ -22,6 +22,13 @@ const NODE_OWN: [&str; 9] = [
     "/network/serviceCIDR",
 ];
 
+/// Returns true if a controller reads this field from its file even with dynamic configuration. `pointer` is relative to `spec`.
+pub(crate) fn is_always_read_from_file(pointer: &str) -> bool {
+    // kube-apiserver takes the ranges of services from the file's `dualStack`.
+    let mut own = NODE_OWN.iter().chain(&["/hardening", "/network/dualStack"]);
+    own.any(|own| pointer.strip_prefix(own).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')))
+}
+
 /// Returns the configuration `own`, with its cluster-wide part replaced by that of `object`.
 pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig {
     let mut spec = object.get("spec").cloned().unwrap_or_default();

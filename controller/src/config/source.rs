@@ -29,6 +29,11 @@ impl Source {
         }
     }
 
+    /// The source of a k0s that was started with the configuration at this path, as [`Source::path`] has returned it.
+    pub(crate) fn of_started(path: &Path) -> Self {
+        Self::from_flag(Some(path).filter(|path| *path != Path::new(DEFAULT_FILE)))
+    }
+
     /// The path, if the source is a file.
     pub fn path(&self) -> Option<PathBuf> {
         match self {
