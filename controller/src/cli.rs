@@ -5,28 +5,39 @@
 //! Invariant: every command that exists works in full. Every error is printed as `Error: …` on stderr, with exit status 1.
 //! Success has exit status 0.
 
+// This module comes first, because its macros apply only to the modules that follow it.
+#[macro_use]
+mod output;
+
 mod airgap;
 mod backup;
 mod certificate;
 mod check;
+mod completion;
 mod config;
 mod controller;
+mod countdown;
 mod ctr;
 mod datastore;
 mod etcd;
 mod feature_gates;
 mod fetch;
+mod help;
 mod history;
 mod install;
 mod instance;
 mod kubeconfig;
 mod kubectl;
 mod logs;
+mod needs;
+mod process;
 #[cfg(test)]
 mod reference;
 mod reset;
+mod restart;
 mod restore;
 mod sandbox;
+mod screen;
 mod secrets_encrypt;
 mod start;
 mod status;
@@ -42,7 +53,6 @@ mod witness;
 mod worker;
 
 use std::ffi::OsString;
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -51,10 +61,11 @@ use anyhow::Context;
 use clap::error::ErrorKind;
 use clap::{
     ArgAction, ArgMatches, Args, Command as ClapCommand, CommandFactory, FromArgMatches, Parser, Subcommand,
-    ValueEnum,
 };
 use tracing::Level;
 
+use self::output::print;
+use self::screen::Screen;
 use crate::run::NodeError;
 use ::worker::host::causes::with_causes;
 use ::worker::host::logs::{self as log, Console};
@@ -84,12 +95,12 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a controller: the Kubernetes control plane and its datastore
+    /// Run a controller in the foreground: the Kubernetes control plane and its datastore
     #[command(visible_alias = "server")]
     Controller(Box<controller::Controller>),
-    /// Run a worker: join a cluster and run its pods
+    /// Run a worker in the foreground: join a cluster and run its pods
     Worker(Box<worker::Worker>),
-    /// Run a throw-away control plane for tests, or to browse a backup. It needs no root
+    /// Run a temporary control plane for tests, or to browse a backup. It does not need root
     Sandbox(Box<sandbox::Sandbox>),
     /// Run kubectl with the administrator's credentials of the cluster on this machine
     // This variant exists only for the help text. `run` recognises the command earlier, and passes its arguments to kubectl.
@@ -99,10 +110,10 @@ enum Command {
     // Like `Kubectl`, this variant exists only for the help text.
     #[command(disable_help_flag = true)]
     Ctr,
-    /// Print kubeconfig files
+    /// Print a kubeconfig for the administrator or for another user
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Kubeconfig(kubeconfig::Kubeconfig),
-    /// Print and check configuration files
+    /// Create, validate and edit the configuration
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Config {
         #[command(flatten)]
@@ -113,10 +124,10 @@ enum Command {
     /// Manage the datastore: its members, alarms and space
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Etcd(etcd::Etcd),
-    /// Move the cluster's data to another storage
+    /// Move the cluster's data to another storage, such as raft or PostgreSQL
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Datastore(datastore::Datastore),
-    /// Manage the tokens that machines join the cluster with
+    /// Manage the tokens with which machines join the cluster
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Token(token::Token),
     /// Older name of `config create`
@@ -130,45 +141,47 @@ enum Command {
         #[command(subcommand)]
         command: config::Validate,
     },
-    /// Show the status of the running k0s
+    /// Show whether this machine is ready, and list its problems
     Status(status::Status),
-    /// Do the cluster's work once, with a pod on each node, and name what fails
+    /// Test the cluster from end to end: pods, network, DNS, logs and exec
     Check(check::Check),
-    /// The program of the pods of `check`
+    /// Run inside a test pod of `k0s check`
     #[command(hide = true, name = crate::health::check::in_pod::COMMAND)]
     CheckPod(check::InPod),
     /// Write this machine's state and logs to one archive, without secrets
     SupportBundle(support_bundle::SupportBundle),
     /// Show the log of k0s and its components
     Logs(logs::Logs),
-    /// Collect the images of a cluster for nodes without a registry
+    /// List and download the images for an air-gapped cluster
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Airgap(airgap::Airgap),
-    /// Install k0s as a service of this machine
+    /// Install k0s as a systemd or OpenRC service
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Install(install::Install),
     /// Start the service that `k0s install` has created
     Start(start::Start),
-    /// Stop the k0s that runs on this machine
+    /// Stop k0s on this machine. Pods keep running
     Stop(stop::Stop),
+    /// Restart k0s on this machine, for example to apply a change of k0s.yaml. Pods keep running
+    Restart(restart::Restart),
     /// Save the cluster's data, keys and configuration to one archive while the controller runs
     Backup(backup::Backup),
     /// Restore a backup into an empty data directory, or over a stopped cluster
     Restore(restore::Restore),
-    /// Show objects as they were, and undo changes and deletions
+    /// Show earlier versions of Kubernetes objects, and undo changes and deletions
     #[command(subcommand_required = true, arg_required_else_help = true)]
     History(history::History),
     /// Manage the encryption of Secrets in the datastore
     #[command(subcommand_required = true, arg_required_else_help = true)]
     SecretsEncrypt(secrets_encrypt::SecretsEncrypt),
-    /// List the certificates of this machine, and replace those of the cluster
+    /// List, renew and rotate certificates and CAs
     #[command(subcommand_required = true, arg_required_else_help = true)]
     Certificate(certificate::Certificate),
-    /// Replace k0s on this machine by another release, and go back if that is not healthy
+    /// Upgrade k0s on this machine, and roll back if the new release is not healthy
     Upgrade(upgrade::Upgrade),
-    /// Get Kubernetes and the system images for a k0s that has none inside
+    /// Download or build Kubernetes and the system images, if the k0s binary does not include them
     Fetch(fetch::Fetch),
-    /// Remove k0s from this machine, with its cluster's data
+    /// Uninstall k0s, and delete the cluster's data on this machine
     Reset(reset::Reset),
     /// Show whether this machine meets the requirements of k0s
     Sysinfo(sysinfo::Sysinfo),
@@ -176,21 +189,17 @@ enum Command {
     #[command(long_flag = "version")]
     Version(version::Version),
     /// Print a completion script for a shell
-    Completion { shell: Shell },
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Shell {
-    Bash,
-    Zsh,
-    Fish,
-    Powershell,
+    Completion {
+        /// The shell: bash, zsh, fish or powershell
+        #[arg(hide_possible_values = true)]
+        shell: completion::Shell,
+    },
 }
 
 /// Flags that name the directories of a controller. They may stand before a subcommand, too.
 #[derive(Debug, Clone, Args)]
 struct PathFlags {
-    #[arg(long, global = true, value_name = "DIR", help = format!("Directory of everything that must survive a restart [default: {}]", paths::DEFAULT_DATA_DIR))]
+    #[arg(long, global = true, value_name = "DIR", help = format!("Directory of the cluster's data, keys and logs [default: {}]", paths::DEFAULT_DATA_DIR))]
     data_dir: Option<PathBuf>,
     /// Directory of sockets and lock files [default: /run/k0s for root, else <data-dir>/run]
     #[arg(long, global = true, value_name = "DIR")]
@@ -221,7 +230,7 @@ struct LogFlags {
 /// Log level of a command that keeps running, which logs at level info by default.
 #[derive(Debug, Clone, Copy, Args)]
 struct LongRunningLogFlags {
-    /// Show the components' lines on a terminal, too; --verbose=false shows warnings and errors only
+    /// Also show the logs of the components on a terminal. With --verbose=false, show only warnings and errors
     #[arg(short, long, action = ArgAction::Set, value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", value_parser = usage::parse_bool)]
     verbose: Option<bool>,
@@ -264,8 +273,7 @@ pub fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if console::end_soon() {
-                // Ignore a failed write: with stderr closed, there is no other place to report to.
-                writeln!(std::io::stderr(), "Error: {}", chain(&error)).ok();
+                eprintln!("Error: {}", chain(&error));
             }
             ExitCode::FAILURE
         }
@@ -288,8 +296,8 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
         Ok(parsed) => parsed,
         Err(error) => return help_or_error(&error, &command, &arguments),
     };
-    witness::check(&matches)?;
-    match cli.command {
+    let requirement = needs::check(&matches)?;
+    let ended = match cli.command {
         Command::Controller(controller) => controller.run(started),
         Command::Worker(worker) => worker.run(started),
         Command::Sandbox(sandbox) => sandbox.run(started),
@@ -311,6 +319,7 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
         Command::Install(install) => install.run(&mut command, &arguments),
         Command::Start(start) => start.run(),
         Command::Stop(stop) => stop.run(),
+        Command::Restart(restart) => restart.run(),
         Command::Backup(backup) => backup.run(),
         Command::Restore(restore) => restore.run(),
         Command::History(history) => history.run(),
@@ -322,8 +331,9 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
         Command::Reset(reset) => reset.run(),
         Command::Sysinfo(sysinfo) => sysinfo.run(),
         Command::Version(version) => version.run(),
-        Command::Completion { shell } => print(&completion(shell)),
-    }
+        Command::Completion { shell } => print(&completion::script(shell, Cli::command())),
+    };
+    ended.map_err(|error| requirement.explain(error))
 }
 
 fn parse(command: &mut ClapCommand, arguments: &[OsString]) -> Result<(Cli, ArgMatches), clap::Error> {
@@ -333,32 +343,19 @@ fn parse(command: &mut ClapCommand, arguments: &[OsString]) -> Result<(Cli, ArgM
 
 /// Prints the help if it was requested. Any other parse error is returned without the usage text, as in upstream.
 fn help_or_error(error: &clap::Error, command: &ClapCommand, arguments: &[OsString]) -> anyhow::Result<()> {
+    let page = |screen: Option<Screen>| {
+        let root = Cli::command();
+        let (path, _) = usage::called(&root, arguments);
+        help::page(root, &path, screen.unwrap_or(Screen::PLAIN))
+    };
     match error.kind() {
-        ErrorKind::DisplayHelp => print(&error.render().to_string()),
+        ErrorKind::DisplayHelp => output::print_page(&page(Screen::of(std::io::stdout()))),
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            writeln!(std::io::stderr(), "{}", error.render().to_string().trim_end())?;
+            output::write_stderr(page(Screen::of(std::io::stderr())).as_str());
             anyhow::bail!("a command is missing")
         }
         _ => anyhow::bail!("{}", usage::message(error, command, arguments)),
     }
-}
-
-fn completion(shell: Shell) -> String {
-    let shell = match shell {
-        Shell::Bash => clap_complete::Shell::Bash,
-        Shell::Zsh => clap_complete::Shell::Zsh,
-        Shell::Fish => clap_complete::Shell::Fish,
-        Shell::Powershell => clap_complete::Shell::PowerShell,
-    };
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut usage::as_upstream(Cli::command()), "k0s", &mut script);
-    String::from_utf8(script).expect("names of commands and flags are ASCII")
-}
-
-/// Writes a command's output to standard output.
-fn print(text: &str) -> anyhow::Result<()> {
-    let mut stdout = std::io::stdout().lock();
-    stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).context("cannot write to standard output")
 }
 
 fn is_root() -> bool {
@@ -435,10 +432,14 @@ mod tests {
                 "k0s cotroller",
                 "unknown command \"cotroller\" for \"k0s\"\n\nDid you mean this?\n\tcontroller\n",
             ),
-            ("k0s config validate", "required flag(s) \"config\" not set"),
+            ("k0s certificate accept-ca", "required flag(s) \"token-file\" not set"),
             ("k0s config validate --config", "flag needs an argument: --config"),
             ("k0s history undo", "at least one of the flags in the group [at at-revision] is required"),
-            ("k0s kubeconfig create", "accepts 1 arg(s), received 0"),
+            (
+                "k0s completion",
+                "accepts 1 arg(s), received 0\nMissing argument SHELL: The shell: bash, zsh, fish or powershell\n\
+                 Example: k0s completion bash | sudo tee /etc/bash_completion.d/k0s > /dev/null",
+            ),
             (
                 "k0s status components --max-count x",
                 "invalid argument \"x\" for \"--max-count\" flag: invalid digit found in string",
@@ -457,6 +458,15 @@ mod tests {
             ),
         ] {
             assert_eq!(parsed(line).map(|_| ()).unwrap_err(), expected, "{line}");
+        }
+        for (line, name) in
+            [("k0s kubeconfig create", "USER"), ("k0s restore", "FILE|TARGET"), ("k0s upgrade", "FILE|URL")]
+        {
+            let error = parsed(line).unwrap_err();
+            assert!(
+                error.starts_with(&format!("accepts 1 arg(s), received 0\nMissing argument {name}: ")),
+                "{error}"
+            );
         }
         assert_eq!(parsed("k0s kubeconfig create --help").map(|_| ()).unwrap_err(), "help");
         // k0sctl and other tools use these command lines.
@@ -544,13 +554,6 @@ mod tests {
             parsed(&format!("k0s sandbox --from a {flag}")).unwrap();
         }
         parsed("k0s sandbox").unwrap();
-    }
-
-    #[test]
-    fn every_shell_gets_a_script() {
-        for shell in Shell::value_variants() {
-            assert!(completion(*shell).contains("kubeconfig"));
-        }
     }
 
     #[test]

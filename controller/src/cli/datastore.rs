@@ -3,6 +3,7 @@
 
 mod export;
 mod moving;
+mod prune;
 mod rollback;
 
 use anyhow::ensure;
@@ -11,13 +12,12 @@ use tokio::runtime::Runtime;
 use worker::host::paths::Paths;
 
 use super::instance::Located;
-use super::{LogFlags, PathFlags, instance, print, status};
+use super::{LogFlags, PathFlags, instance, status};
 use crate::config::{self, ClusterSpec, DatastoreKind, Source};
 use crate::datastore::client;
 use crate::kubernetes::api_client;
 use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::etcd_member::EtcdMember;
-use crate::moving::prune::{self, Mode, Outcome};
 use crate::operation::move_record::Board;
 
 #[derive(Debug, Args)]
@@ -34,16 +34,12 @@ pub struct Datastore {
 enum Command {
     /// Move the running cluster to another storage
     Move(moving::Move),
-    /// Return the stopped cluster to the old data of its last move, and lose all later writes
+    /// Roll the stopped cluster back to the data from before its last move; all later writes are lost
     Rollback(rollback::Rollback),
-    /// End all writes, and save the data for upstream's etcd
+    /// Stop all writes to the cluster, and save its data as a snapshot for upstream's etcd
     Export(export::Export),
-    /// Remove the old data of this controller's moves and takeovers
-    Prune {
-        /// Only list it
-        #[arg(long)]
-        dry_run: bool,
-    },
+    /// Delete the old data that a move, or a takeover from upstream k0s, has left on this controller
+    Prune(prune::Prune),
 }
 
 /// The controller that runs on this machine.
@@ -64,10 +60,7 @@ impl Datastore {
             }
             Command::Rollback(command) => runtime.block_on(command.run(&located)),
             Command::Export(command) => runtime.block_on(command.run(&Controller::of(&located, &runtime)?)),
-            Command::Prune { dry_run } => {
-                let mode = if dry_run { Mode::DryRun } else { Mode::Remove };
-                runtime.block_on(prune(&Controller::of(&located, &runtime)?, mode))
-            }
+            Command::Prune(command) => runtime.block_on(command.run(&Controller::of(&located, &runtime)?)),
         }
     }
 }
@@ -95,30 +88,4 @@ impl Controller {
         }
         Ok(())
     }
-}
-
-async fn prune(controller: &Controller, mode: Mode) -> anyhow::Result<()> {
-    let Controller { paths, spec, board } = controller;
-    let verb = if mode == Mode::DryRun { "would remove" } else { "removed" };
-    let mut is_clean = true;
-    let report = |outcome| {
-        match outcome {
-            Outcome::Removed(name) => {
-                is_clean = false;
-                print(&format!("{verb} {name}\n"))?;
-            }
-            Outcome::Kept(name, reason) => eprintln!("Warning: keeping {name}: {reason}"),
-            Outcome::Unreachable(error) => {
-                is_clean = false;
-                eprintln!("Warning: old data may remain: {error}");
-            }
-        }
-        Ok(())
-    };
-    prune::run(paths, (&spec.storage, board), mode, report).await?;
-    // `k0s datastore move` may have been killed before it deleted these objects.
-    if mode == Mode::Remove && board.record().await?.is_some() {
-        controller.remove_member_objects(&spec.datastore(&paths.data_dir)?).await?;
-    }
-    if is_clean { print("nothing to remove\n") } else { Ok(()) }
 }

@@ -22,8 +22,9 @@ use worker::preflight::{self, Roles};
 use worker::role;
 
 use super::controller::{Controller, refuse};
+use super::screen::Tone;
 use super::worker::Worker;
-use super::{LogFlags, usage};
+use super::{LogFlags, output, start, usage};
 use crate::config::Datastore;
 use crate::join::entry::TokenSource;
 use crate::machine::service::{self, Definition, Role, Service, users};
@@ -36,23 +37,23 @@ const STOP_WITHIN: Duration = Duration::from_secs(120);
 pub struct Install {
     #[command(subcommand)]
     role: InstallRole,
-    /// Replace the service if it is installed already
+    /// Replace the service if it is already installed
     #[arg(long, global = true)]
     force: bool,
-    /// Environment variable of the service; without a value, that of this command
+    /// Set an environment variable for the service. Without a value, it is copied from the current environment
     #[arg(short, long = "env", global = true, value_name = "NAME[=VALUE]")]
     environment: Vec<String>,
-    /// Start the service, too
+    /// Start the service after installing it, or restart it if it is running
     #[arg(long, global = true)]
     start: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum InstallRole {
-    /// Install a controller; takes the flags of `k0s controller`
+    /// Install a controller as a service, with the same flags as `k0s controller`
     #[command(alias = "server")]
     Controller(Box<Controller>),
-    /// Install a worker; takes the flags of `k0s worker`
+    /// Install a worker as a service, with the same flags as `k0s worker`
     Worker(Box<Worker>),
 }
 
@@ -109,14 +110,22 @@ impl Install {
             users::create(&options.config.spec.install_config.users, &options.paths.data_dir)?;
         }
         service.install(&definition)?;
-        if self.start {
-            // Restart a running service, because it keeps its old definition until it starts again.
-            if service.is_active()? {
-                service.stop()?;
+        output::tell(|page| {
+            page.sentences(&[
+                Tone::Good.of(format!("Installed the service {}.", service.role.service_name())),
+                Tone::Plain
+                    .of(format!("It is defined in {}, and starts at every boot.", service.file().display())),
+            ]);
+            // A running service keeps its old definition until it starts again.
+            match (self.start, service.is_active()) {
+                (true, _) => {}
+                (false, Ok(true)) => {
+                    page.next_steps(&[("k0s restart", "Apply the new flags to the running k0s")])
+                }
+                (false, _) => page.next_steps(&[("k0s start", "Start k0s now")]),
             }
-            service.start()?;
-        }
-        Ok(())
+        });
+        if self.start { start::afresh(service) } else { Ok(()) }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use clap::{Arg, Command, CommandFactory};
 
-use super::Cli;
+use super::{Cli, help};
 use crate::config::generated_page::{self, inline};
 
 const INTRODUCTION: &str = "# Commands
@@ -90,11 +90,20 @@ fn describe(command: &Command, name: &str, groups: &[Group], page: &mut String) 
     if !rows.is_empty() {
         *page += &table(&rows);
     }
+    let examples = help::examples(name);
+    if !examples.is_empty() {
+        let lines = examples.iter().map(|example| format!("# {}\n{}\n", example.purpose, example.line));
+        *page += &format!("\n```sh\n{}```\n", lines.collect::<String>());
+    }
     let subcommands: Vec<&Command> = command.get_subcommands().filter(|sub| !sub.is_hide_set()).collect();
     let name_of = |sub: &Command| format!("{name} {}", sub.get_name());
-    let link = |sub: &&Command| format!("[{}](#{})", sub.get_name(), name_of(sub).replace(' ', "-"));
     if name == "k0s" {
-        *page += &format!("\nCommands: {}.\n", subcommands.iter().map(link).collect::<Vec<_>>().join(", "));
+        page.push('\n');
+        for (task, names) in help::COMMAND_GROUPS {
+            let known = names.split(' ').filter(|name| command.find_subcommand(name).is_some());
+            let links: Vec<String> = known.map(|name| format!("[{name}](#k0s-{name})")).collect();
+            *page += &format!("- {task}: {}.\n", links.join(", "));
+        }
     }
     for sub in subcommands {
         describe(sub, &name_of(sub), groups, page);

@@ -11,10 +11,15 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use worker::host::paths::{self, PathChoices, Paths};
 
-use super::{LogFlags, PathFlags};
+use super::screen::{Page, Screen, Tone};
+use super::{LogFlags, PathFlags, countdown, output};
 use crate::config::{self, HostAddresses, Overrides, Source, StorageType, SystemUsers};
+use crate::machine::reset::preview::{self, Preview};
 use crate::machine::reset::{self, Options};
 use crate::machine::service::{self, Service};
+
+/// The countdown is longer if backups would be deleted, so that the user has time to read their names.
+const SECONDS_WITH_BACKUPS: u64 = 10;
 
 #[derive(Debug, Args)]
 pub struct Reset {
@@ -25,12 +30,18 @@ pub struct Reset {
     /// Configuration file, for the names of the system users [default: /etc/k0s/k0s.yaml if it exists]
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The kubelet's directory, if it had another one [default: <data-dir>/kubelet]
+    /// Directory of the kubelet, if k0s ran with this flag [default: <data-dir>/kubelet]
     #[arg(long, value_name = "DIR")]
     kubelet_root_dir: Option<PathBuf>,
     /// The container runtime whose pods are removed, if k0s did not run containerd: remote:unix:///path/to/socket
     #[arg(long, value_name = "remote:URL")]
     cri_socket: Option<String>,
+    /// List what the reset would delete, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Skip the countdown of five seconds on a terminal
+    #[arg(short, long)]
+    yes: bool,
 }
 
 impl Reset {
@@ -63,10 +74,58 @@ impl Reset {
         let runtime = runtime.map(|socket| super::worker::runtime_url(&socket)).transpose()?;
         let own_runtime = runtime.map(|url| url.trim_start_matches("unix://").into());
         let users = system_users(self.config.or_else(|| directory("config")).as_deref(), &paths.data_dir);
-        reset::run(&Options { paths, kubelet_dir, own_runtime, users, service })?;
-        eprintln!("k0s has been removed from this machine");
+        let options = Options { paths, kubelet_dir, own_runtime, users, service };
+        let preview = preview::of(&options)?;
+        if self.dry_run {
+            return show(&preview, &options);
+        }
+        if !self.yes && countdown::is_watched() && !preview.deleted.is_empty() {
+            preview::check_stopped(&options)?;
+            announce(&preview);
+        }
+        reset::run(&options)?;
+        match preview.deleted.is_empty() {
+            true => eprintln!("k0s was not found on this machine, so nothing was removed"),
+            false => eprintln!("k0s has been removed from this machine"),
+        }
         Ok(())
     }
+}
+
+/// Prints the result of a dry run.
+fn show(preview: &Preview, options: &Options) -> anyhow::Result<()> {
+    if preview.deleted.is_empty() {
+        return super::print("nothing to remove\n");
+    }
+    let Some(screen) = Screen::of(std::io::stdout()) else {
+        return super::print(&String::from_iter(
+            preview.deleted.iter().map(|item| format!("would remove {item}\n")),
+        ));
+    };
+    let mut page = Page::new(screen);
+    countdown::list(&mut page, "A reset would delete:", &preview.deleted);
+    page.blank();
+    let stop = if preview::check_stopped(options).is_err() {
+        "k0s is running, so a reset needs `k0s stop` first."
+    } else {
+        ""
+    };
+    page.sentences(&[Tone::Plain.of("Nothing was changed."), Tone::Plain.of(stop)]);
+    output::print_page(&page)
+}
+
+fn announce(preview: &Preview) {
+    output::tell(|page| {
+        countdown::list(page, "This reset cannot be undone. It deletes:", &preview.deleted);
+        if preview.has_backups {
+            page.blank();
+            page.sentences(&[
+                Tone::Warning.of("To keep these backups, press Ctrl-C and copy them."),
+                Tone::Plain.of("`k0s restore --replace` restores a backup without a reset."),
+            ]);
+        }
+    });
+    countdown::wait(if preview.has_backups { SECONDS_WITH_BACKUPS } else { countdown::SECONDS });
 }
 
 /// Returns the data directory of the service. Fails if `--data-dir` names a different directory.

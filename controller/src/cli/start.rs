@@ -2,9 +2,11 @@
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use worker::host::progress;
 
-use super::LogFlags;
-use crate::machine::service::Service;
+use super::screen::Tone;
+use super::{LogFlags, output};
+use crate::machine::service::{Role, Service};
 
 #[derive(Debug, Args)]
 pub struct Start {
@@ -22,6 +24,36 @@ impl Start {
         if service.is_active()? {
             bail!("already running");
         }
-        Ok(service.start()?)
+        start(service, "Started")
     }
+}
+
+/// Starts the service, after stopping it if it is running.
+pub fn afresh(service: Service) -> anyhow::Result<()> {
+    if !service.is_active()? {
+        return start(service, "Started");
+    }
+    let bar = progress::waiting("stopping k0s");
+    service.stop()?;
+    drop(bar);
+    start(service, "Restarted")
+}
+
+fn start(service: Service, verb: &str) -> anyhow::Result<()> {
+    service.start()?;
+    output::tell(|page| {
+        page.sentences(&[
+            Tone::Good.of(format!("{verb} the service {}.", service.role.service_name())),
+            Tone::Plain.of("k0s is now starting in the background."),
+        ]);
+        let mut steps =
+            vec![("k0s status", "Show whether this machine is ready"), ("k0s logs -f", "Follow the start")];
+        let is_witness =
+            service.arguments().is_ok_and(|arguments| super::usage::is_on(&arguments, "--witness"));
+        if service.role == Role::Controller && !is_witness {
+            steps.push(("k0s check", "Wait for the start, and test the cluster"));
+        }
+        page.next_steps(&steps);
+    });
+    Ok(())
 }

@@ -1,6 +1,8 @@
 //! `k0s status` and `k0s status components`.
 
-use std::time::Duration;
+mod terminal;
+
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -10,7 +12,9 @@ use worker::status::problems::{Problem, Severity};
 use worker::status::{self, client};
 
 use super::instance::{self, Located};
-use super::{LogFlags, PathFlags};
+use super::screen::Screen;
+use super::witness::Witness;
+use super::{LogFlags, PathFlags, output};
 use crate::config::Source;
 use crate::operation::gate::InFlight;
 use crate::operation::survey::Surveyor;
@@ -26,17 +30,17 @@ pub struct Status {
     paths: PathFlags,
     #[command(flatten)]
     logs: LogFlags,
-    /// Output format; without it plain text, of components YAML
+    /// Output format [default: text; in a pipe, `components` prints YAML]
     #[arg(short, long, value_name = "FORMAT", global = true)]
     out: Option<Format>,
 }
 
 #[derive(Debug, Subcommand)]
 enum StatusCommand {
-    /// Show the health of every component
+    /// Show the state of each process that k0s runs, such as kube-apiserver or the kubelet
     Components {
-        /// Entries to show for each component
-        #[arg(long, default_value_t = 1)]
+        /// Number of recent health probes to show for each component
+        #[arg(long, value_name = "N", default_value_t = 1)]
         max_count: usize,
     },
 }
@@ -54,6 +58,8 @@ struct Document {
     status: status::Extended,
     #[serde(rename = "Operations", skip_serializing_if = "Vec::is_empty")]
     operations: Vec<InFlight>,
+    #[serde(rename = "Witness", skip_serializing_if = "std::ops::Not::not")]
+    is_witness: bool,
 }
 
 impl Status {
@@ -70,11 +76,16 @@ fn node(paths: PathFlags, format: Option<Format>) -> anyhow::Result<()> {
     let located = instance::locate(paths.choices())?;
     let status = extended(&located)?;
     let operations = if status.status.role == "controller" { operations(&located)? } else { Vec::new() };
-    let status = Document { status, operations };
-    super::print(&match format {
-        None => plain(&status),
-        Some(format) => format.write(&status)?,
-    })
+    let document = Document { status, operations, is_witness: Witness::of(&located).is_some() };
+    let status = &document.status.status;
+    match (format, Screen::of(std::io::stdout())) {
+        (Some(format), _) => super::print(&format.write(&document)?),
+        (None, None) => super::print(&(facts(&document) + &readiness(status))),
+        (None, Some(screen)) => {
+            let role = if document.is_witness { "witness" } else { &status.role };
+            output::print_page(&terminal::node(status, role, &facts(&document), screen))
+        }
+    }
 }
 
 /// Returns the operations in flight whose records can be read quickly. The rest of the status reports what does not answer.
@@ -95,16 +106,18 @@ fn extended(located: &Located) -> anyhow::Result<status::Extended> {
 }
 
 fn ask(located: &Located, path: &str) -> anyhow::Result<Bytes> {
-    let answer = super::runtime()?.block_on(client::get(&located.paths.status_socket, path));
-    answer.map_err(|error| located.unanswered(error))
+    Ok(super::runtime()?.block_on(client::get(&located.paths.status_socket, path))?)
 }
 
-fn plain(Document { status, operations }: &Document) -> String {
+fn facts(Document { status, operations, is_witness }: &Document) -> String {
     let status::Extended { status, holders, reach } = status;
     let mut text = format!(
         "Version: {}\nProcess ID: {}\nRole: {}\nWorkloads: {}\nSingleNode: {}\n",
         status.version, status.pid, status.role, status.workloads, status.single_node
     );
+    if *is_witness {
+        text += "Witness: true\n";
+    }
     if status.workloads {
         // Scripts wait for the first of these lines.
         let status::ConnectionStatus { success, message } = &status.worker_to_api;
@@ -118,8 +131,12 @@ fn plain(Document { status, operations }: &Document) -> String {
         holders.iter().map(|(address, holder)| format!("Virtual address: {address} is held by {holder}\n")),
     );
     text.extend(operations.iter().map(|operation| format!("Operation: {operation}\n")));
-    text += &status.ready.map(|ready| format!("Ready: {ready}\n")).unwrap_or_default();
-    text + &status.problems.iter().map(problem).collect::<String>()
+    text
+}
+
+fn readiness(status: &status::Status) -> String {
+    let ready = status.ready.map(|ready| format!("Ready: {ready}\n"));
+    ready.into_iter().chain(status.problems.iter().map(problem)).collect()
 }
 
 fn datastore(datastore: &status::Datastore) -> String {
@@ -157,12 +174,16 @@ fn restorable(reach: &status::Reach) -> String {
     text
 }
 
-fn problem(problem: &Problem) -> String {
-    let label = match problem.severity {
+fn label(severity: Severity) -> &'static str {
+    match severity {
         Severity::NotReady | Severity::Error => "Problem",
         Severity::Waiting => "Waiting",
         Severity::Warning => "Warning",
-    };
+    }
+}
+
+fn problem(problem: &Problem) -> String {
+    let label = label(problem.severity);
     let remedy =
         if problem.remedy.is_empty() { String::new() } else { format!("  Remedy: {}\n", problem.remedy) };
     format!("{label}: {}: {}\n{remedy}", problem.subject, problem.message)
@@ -186,7 +207,13 @@ fn components(paths: PathFlags, format: Option<Format>, max_count: usize) -> any
     let answer = ask(&instance::locate(paths.choices())?, &format!("/components?maxCount={max_count}"))?;
     let components: status::Components =
         serde_json::from_slice(&answer).context("k0s sent a reply that could not be parsed")?;
-    super::print(&format.unwrap_or(Format::Yaml).write(&components)?)
+    match Screen::of(std::io::stdout()).filter(|_| format.is_none()) {
+        Some(screen) => {
+            let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+            output::print_page(&terminal::components(&components, now, screen))
+        }
+        None => super::print(&format.unwrap_or(Format::Yaml).write(&components)?),
+    }
 }
 
 impl Format {

@@ -7,24 +7,26 @@ use clap::{ArgAction, Args, ValueEnum};
 use worker::host::paths::{DEFAULT_DATA_DIR, PathChoices};
 use worker::preflight::{self, Category, Finding, Roles, Scope};
 
+use super::screen::{Page, Screen, Tone};
 use super::usage::parse_bool;
-use super::{LogFlags, instance};
+use super::{LogFlags, instance, output};
 use crate::config::{PEER_PORT, Source};
 use crate::run::check::surroundings;
 
 #[derive(Debug, Args)]
 pub struct Sysinfo {
-    /// Check what a controller needs
+    /// Check the requirements of a controller
     #[arg(long, action = ArgAction::Set, value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_value = "true", default_missing_value = "true", value_parser = parse_bool)]
     controller: bool,
-    /// Check what a worker needs
+    /// Check the requirements of a worker
     #[arg(long, action = ArgAction::Set, value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_value = "true", default_missing_value = "true", value_parser = parse_bool)]
     worker: bool,
     /// Data directory whose file system is checked
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
     data_dir: PathBuf,
+    /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
     output: Format,
     #[command(flatten)]
@@ -45,11 +47,16 @@ impl Sysinfo {
         let data_dir = std::path::absolute(&self.data_dir).context("--data-dir")?;
         let mut findings = preflight::examine(roles, &data_dir, Scope::Everything);
         findings.extend(of_surroundings(roles, data_dir));
-        super::print(&match self.output {
-            Format::Text => text(&findings) + &summary(&findings),
-            Format::Json => serde_json::to_string_pretty(&findings).context("cannot write JSON")? + "\n",
-            Format::Yaml => serde_saphyr::to_string(&findings).context("cannot write YAML")?,
-        })?;
+        match (self.output, Screen::of(std::io::stdout())) {
+            (Format::Text, Some(screen)) => output::print_page(&page(&findings, screen)),
+            (Format::Text, None) => super::print(&text(&findings)),
+            (Format::Json, _) => {
+                super::print(&(serde_json::to_string_pretty(&findings).context("cannot write JSON")? + "\n"))
+            }
+            (Format::Yaml, _) => {
+                super::print(&serde_saphyr::to_string(&findings).context("cannot write YAML")?)
+            }
+        }?;
         if findings.iter().any(Finding::is_failure) {
             bail!("sysinfo failed");
         }
@@ -96,24 +103,48 @@ fn of_surroundings(roles: Roles, data_dir: PathBuf) -> Vec<Finding> {
     all.into_iter().flatten().collect()
 }
 
-/// Counts the findings, and repeats the warnings and then the failures.
-fn summary(findings: &[Finding]) -> String {
+/// Returns the line that counts the findings, and the findings to repeat below it: the warnings and then the failures.
+fn summary(findings: &[Finding]) -> (String, Vec<&Finding>) {
     let (failures, warnings): (Vec<&Finding>, Vec<&Finding>) = findings
         .iter()
         .filter(|finding| finding.category != Category::Pass)
         .partition(|finding| finding.is_failure());
-    let lines: String = warnings.iter().chain(&failures).map(|finding| format!("  {finding}\n")).collect();
     let passed = findings.len() - warnings.len() - failures.len();
-    format!(
-        "\nSummary: {passed} passed, {} with a warning, {} failed\n{lines}",
-        warnings.len(),
-        failures.len()
-    )
+    let counts =
+        format!("Summary: {passed} passed, {} with a warning, {} failed", warnings.len(), failures.len());
+    (counts, [warnings, failures].concat())
 }
 
-/// Formats the findings as a tree: each check is below its parent, indented by two spaces.
+/// The findings form a tree: each check is below its parent, indented by two spaces.
+fn indent(finding: &Finding) -> usize {
+    2 * finding.path.len().saturating_sub(1)
+}
+
 fn text(findings: &[Finding]) -> String {
-    let line =
-        |finding: &Finding| format!("{}{finding}\n", "  ".repeat(finding.path.len().saturating_sub(1)));
-    findings.iter().map(line).collect()
+    let (counts, repeated) = summary(findings);
+    let mut text: String =
+        findings.iter().map(|finding| format!("{}{finding}\n", " ".repeat(indent(finding)))).collect();
+    text += &format!("\n{counts}\n");
+    text.extend(repeated.iter().map(|finding| format!("  {finding}\n")));
+    text
+}
+
+fn page(findings: &[Finding], screen: Screen) -> Page {
+    let tone = |finding: &Finding| match finding.category {
+        Category::Pass => Tone::Good,
+        Category::Warning => Tone::Warning,
+        Category::Rejected | Category::Error => Tone::Bad,
+    };
+    let spans = |finding: &Finding| {
+        let line = finding.to_string();
+        let (name, result) = line.split_at(finding.display_name.len() + ":".len());
+        [Tone::Plain.of(name), tone(finding).of(result)]
+    };
+    let (counts, repeated) = summary(findings);
+    let mut page = Page::new(screen);
+    findings.iter().for_each(|finding| page.entry(indent(finding), &spans(finding)));
+    page.blank();
+    page.sentences(&[repeated.last().map_or(Tone::Good, |worst| tone(worst)).of(counts)]);
+    repeated.iter().for_each(|finding| page.entry(2, &spans(finding)));
+    page
 }

@@ -10,6 +10,7 @@ use clap::builder::ValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
+use super::help;
 use crate::config::GoDuration;
 
 /// Command names of other programs, and the k0s commands to suggest for them.
@@ -150,7 +151,7 @@ pub fn message(error: &clap::Error, root: &Command, arguments: &[OsString]) -> S
                     Vec::from_iter(names).join(" ")
                 )
             }
-            None => "accepts 1 arg(s), received 0".to_owned(),
+            None => format!("accepts 1 arg(s), received 0{}", missing(command, &path)),
         },
         ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
             let value = first(error, ContextKind::InvalidValue);
@@ -167,6 +168,16 @@ pub fn message(error: &clap::Error, root: &Command, arguments: &[OsString]) -> S
         }
         _ => clap_message(error),
     }
+}
+
+/// The lines that name and explain the missing argument of a command, and show an example.
+fn missing(command: &Command, path: &str) -> String {
+    let Some(argument) = command.get_positionals().next() else { return String::new() };
+    let name = argument.get_value_names().and_then(<[_]>::first);
+    let name = name.map_or_else(|| argument.get_id().as_str().to_uppercase(), ToString::to_string);
+    let meaning = argument.get_help().map(|help| format!(": {help}")).unwrap_or_default();
+    let example = help::examples(path).first().map(|example| format!("\nExample: {}", example.line));
+    format!("\nMissing argument {name}{meaning}{}", example.unwrap_or_default())
 }
 
 fn detail(error: &clap::Error) -> String {
@@ -194,11 +205,19 @@ fn long_name(arg: &str) -> Option<&str> {
 }
 
 /// The subcommand that was called, and its path: `k0s config validate`.
-fn called<'a>(root: &'a Command, arguments: &[OsString]) -> (String, &'a Command) {
+pub fn called<'a>(root: &'a Command, arguments: &[OsString]) -> (String, &'a Command) {
     let mut path = root.get_name().to_owned();
     let mut command = root;
-    for sub in arguments.iter().skip(1) {
-        if let Some(sub) = command.find_subcommand(sub) {
+    let mut words = arguments.iter().skip(1);
+    while let Some(word) = words.next() {
+        let flag = word.to_str().and_then(|word| word.strip_prefix("--"));
+        let takes_word = |known: &Arg| known.get_action().takes_values() && !known.is_require_equals_set();
+        if command
+            .get_arguments()
+            .any(|known| flag.is_some() && known.get_long() == flag && takes_word(known))
+        {
+            words.next();
+        } else if let Some(sub) = command.find_subcommand(word) {
             path = format!("{path} {}", sub.get_name());
             command = sub;
         }

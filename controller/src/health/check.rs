@@ -28,8 +28,8 @@ use worker::role::readiness::diagnosis::{condition, text};
 
 use self::api::Api;
 use self::objects::Objects;
-pub use self::outcome::Summary;
 use self::outcome::{Fault, Outcomes};
+pub use self::outcome::{Line, Summary, Verdict};
 use crate::config::K0sConfig;
 use crate::operation::probe::{Failed, Probe};
 
@@ -84,6 +84,12 @@ pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Su
         check.outcomes.warn(Probe::Check, "", Fault::new(left, "Kubernetes removes them as soon as it can"));
     }
     check.outcomes.summary(begun.elapsed())
+}
+
+/// Returns the names of the cluster's nodes, or `None` if the API does not answer.
+pub async fn node_names(options: &Options) -> Option<Vec<String>> {
+    let api = Api::new(options, &options.config.spec.api.local_url());
+    Some(api.list("/api/v1/nodes").await.ok()?.iter().map(|node| name(node).to_owned()).collect())
 }
 
 impl Options {

@@ -6,7 +6,7 @@
 //! Invariant: no file is deleted while something is still mounted below the directory, because that could be a volume with data.
 //! A failed step is reported at the end, and the steps that do not depend on it still run. The service is removed last, because
 //! its definition is the only record of where the directories are. `owned` decides which parts of the directories belong to k0s.
-//! Called by `k0s reset`.
+//! `preview` lists what would be deleted. Called by `k0s reset`.
 
 #[cfg(test)]
 pub(crate) mod apart;
@@ -19,6 +19,7 @@ mod leftovers;
 mod mounts;
 mod network;
 mod owned;
+pub(crate) mod preview;
 mod problems;
 mod processes;
 
@@ -69,30 +70,15 @@ pub enum ResetError {
 
 pub fn run(options: &Options) -> Result<(), ResetError> {
     let Options { paths, kubelet_dir, own_runtime, users, service } = options;
-    if let Some(running) = service.filter(|service| service.is_active().unwrap_or(false)) {
-        return Err(ResetError::ServiceRuns(running.role.service_name()));
-    }
-    let directories =
-        [(kubelet_dir, "--kubelet-root-dir"), (&paths.run_dir, "--run-dir"), (&paths.data_dir, "--data-dir")];
-    if let Some((path, flag)) = directories.iter().rfind(|(path, _)| path.exists() && !path.is_dir()) {
-        return Err(ResetError::NotDirectory { path: path.to_path_buf(), flag });
-    }
-    let data = Owned::data_dir(&paths.data_dir, service.map(|_| paths.data_dir.as_path()));
-    let has_files = |path: &Path| path.exists() && !owned::is_empty(path);
-    // If a service is installed, continue in order to remove it, even though its directory is kept.
-    if data.is_none() && has_files(&paths.data_dir) && service.is_none() {
-        return Err(ResetError::ForeignDirectory(paths.data_dir.clone()));
-    }
+    check_service(options)?;
+    let data = data_of(options)?;
     let (run, _locks) = claim(paths, data.as_ref())?;
     let kubelet = Owned::kubelet_dir(kubelet_dir, paths, data.as_ref());
-    // If this k0s has run no pods, the machine's firewall rules, interfaces and logs may belong to another Kubernetes.
-    let mark_of_pods = paths.containerd_dir();
-    let ran_pods = kubelet.is_some()
-        || mark_of_pods.exists() && data.as_ref().is_some_and(|data| data.contains(&mark_of_pods));
+    let ran_pods = has_run_pods(paths, kubelet.as_ref(), data.as_ref());
     let run_trees = run.as_ref().map(Owned::trees).unwrap_or_default();
     let own = [kubelet, run, data];
     for ((path, flag), _) in
-        directories.iter().zip(&own).filter(|((path, _), own)| own.is_none() && has_files(path))
+        directories_of(options).iter().zip(&own).filter(|((path, _), own)| own.is_none() && has_files(path))
     {
         if !own.iter().flatten().any(|other| other.contains(path)) {
             tracing::warn!("{} ({flag}) has no sign of k0s, so it is left as it is", path.display());
@@ -132,7 +118,7 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
     if has_traces {
         // The cleanup after pods is incomplete, so leave a sign from which the next reset knows that pods ran here.
         problems.note("directories", Purpose::Data.of(&paths.data_dir).claim(DIRECTORY));
-        problems.note("directories", fs::create_dir_all(&mark_of_pods));
+        problems.note("directories", fs::create_dir_all(paths.containerd_dir()));
     }
     if let Some(unpacked) = executables::cache_directory() {
         problems.note("unpacked programs", directories::remove(&unpacked));
@@ -147,6 +133,44 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
         true => Ok(()),
         false => Err(ResetError::Incomplete(problems.0)),
     }
+}
+
+fn check_service(options: &Options) -> Result<(), ResetError> {
+    match options.service.filter(|service| service.is_active().unwrap_or(false)) {
+        Some(running) => Err(ResetError::ServiceRuns(running.role.service_name())),
+        None => Ok(()),
+    }
+}
+
+/// The directories of a node, each with the flag that names it.
+fn directories_of(Options { paths, kubelet_dir, .. }: &Options) -> [(&Path, &'static str); 3] {
+    [(kubelet_dir, "--kubelet-root-dir"), (&paths.run_dir, "--run-dir"), (&paths.data_dir, "--data-dir")]
+}
+
+/// Returns the part of the data directory that k0s owns. Refuses paths that were probably given by mistake.
+fn data_of(options: &Options) -> Result<Option<Owned<'_>>, ResetError> {
+    let Options { paths, service, .. } = options;
+    if let Some((path, flag)) =
+        directories_of(options).iter().rfind(|(path, _)| path.exists() && !path.is_dir())
+    {
+        return Err(ResetError::NotDirectory { path: path.to_path_buf(), flag });
+    }
+    let data = Owned::data_dir(&paths.data_dir, service.map(|_| paths.data_dir.as_path()));
+    // If a service is installed, continue in order to remove it, even though its directory is kept.
+    if data.is_none() && has_files(&paths.data_dir) && service.is_none() {
+        return Err(ResetError::ForeignDirectory(paths.data_dir.clone()));
+    }
+    Ok(data)
+}
+
+fn has_files(path: &Path) -> bool {
+    path.exists() && !owned::is_empty(path)
+}
+
+/// If this k0s has run no pods, the machine's firewall rules, interfaces and logs may belong to another Kubernetes.
+fn has_run_pods(paths: &Paths, kubelet: Option<&Owned>, data: Option<&Owned>) -> bool {
+    let mark = paths.containerd_dir();
+    kubelet.is_some() || mark.exists() && data.is_some_and(|data| data.contains(&mark))
 }
 
 /// Locks the directories, so that no k0s starts while they are deleted. Also returns the part of the run directory that k0s owns.

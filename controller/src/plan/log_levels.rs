@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 /// Each component and its default level, as in upstream k0s. Components that this build does not run are also accepted, so that
 /// upstream's command lines work.
-const DEFAULTS: [(&str, &str); 7] = [
+pub(crate) const DEFAULTS: [(&str, &str); 7] = [
     ("containerd", "info"),
     ("etcd", "info"),
     ("konnectivity-server", "1"),

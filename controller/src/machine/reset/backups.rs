@@ -1,19 +1,16 @@
 //! Lists the backups that a reset is about to delete, before the reset changes anything.
 //!
-//! A reset asks for no confirmation, because scripts run it. On a terminal it pauses, so that the user can interrupt it.
-//! Called by `reset`.
+//! Called by `reset` and `preview`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{IsTerminal, Read};
+use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use flate2::read::GzDecoder;
 
 use super::directories;
 
-const PAUSE: Duration = Duration::from_secs(10);
 /// Levels of directories that are searched.
 const DEPTH_MAX: u8 = 5;
 /// Directories that are not searched, because they contain the files of containers, of which there can be millions.
@@ -30,22 +27,20 @@ enum Kind {
 
 /// Warns of each backup in these files and directories.
 pub fn announce(deleted: &[PathBuf]) {
-    let found = find(deleted);
-    for (path, kind) in &found {
+    descriptions(deleted).iter().for_each(|backup| tracing::warn!("this reset deletes {backup}"));
+}
+
+/// Describes each backup in these files and directories.
+pub fn descriptions(deleted: &[PathBuf]) -> Vec<String> {
+    let describe = |(path, kind): (PathBuf, Kind)| {
         let what = match kind {
             Kind::Archive => "the backup archive",
             Kind::Target => "the scheduled backups in",
             Kind::OldData => "the data from before a restore or a move in",
         };
-        tracing::warn!("this reset deletes {what} {}", path.display());
-    }
-    if !found.is_empty() && std::io::stderr().is_terminal() {
-        eprintln!(
-            "To keep these backups, press Ctrl-C within {} s and copy them. `k0s restore --replace` restores one without a reset.",
-            PAUSE.as_secs()
-        );
-        std::thread::sleep(PAUSE);
-    }
+        format!("{what} {}", path.display())
+    };
+    find(deleted).into_iter().map(describe).collect()
 }
 
 fn find(deleted: &[PathBuf]) -> BTreeSet<(PathBuf, Kind)> {

@@ -52,6 +52,11 @@ pub fn end_all(paths: &Paths, run_trees: &[PathBuf]) -> Result<(), ProcessError>
     }
 }
 
+/// Returns true if [`end_all`] may have something to kill.
+pub fn any_runs(paths: &Paths, run_trees: &[PathBuf]) -> bool {
+    !of_node(paths, run_trees).is_ok_and(|processes| processes.is_empty())
+}
+
 /// Identifies a process without holding a pidfd, because a machine can have more processes than k0s may have open files.
 #[derive(Debug, Clone, Copy)]
 struct Process {

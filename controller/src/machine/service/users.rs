@@ -66,6 +66,12 @@ pub fn remove(users: &SystemUsers, data_dir: &Path) -> Result<(), UserError> {
     Ok(())
 }
 
+/// Returns the users that [`remove`] would remove.
+pub(crate) fn created<'a>(users: &'a SystemUsers, data_dir: &Path) -> impl Iterator<Item = &'a str> {
+    let is_created = move |name: &&str| matches!(field(PASSWD, name, HOME), Ok(Some(home)) if Path::new(&home) == data_dir);
+    names(users).into_iter().filter(is_created)
+}
+
 /// Position of the home directory in a line of `/etc/passwd`.
 const HOME: usize = 5;
 
