@@ -21,7 +21,6 @@ macro_rules! eprintln {
     };
 }
 
-#[allow(unused_macros)]
 macro_rules! println {
     ($($arguments:tt)*) => {
         $crate::cli::output::print(&(format!($($arguments)*) + "\n")).expect("standard output is open")

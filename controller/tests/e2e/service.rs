@@ -15,7 +15,7 @@ use worker::host::paths::{PathChoices, Paths};
 use worker::supervise::cgroup_prefix;
 
 /// A service is in a control group with the name of its unit, and `stop` waits until it has ended.
-const SYSTEMCTL: &str = r#"#!/bin/sh
+pub const SYSTEMCTL: &str = r#"#!/bin/sh
 echo "$*" >>/run/calls
 for name; do :; done
 unit=/etc/systemd/system/$name.service
@@ -46,6 +46,11 @@ impl Machine {
     /// Runs k0s with these arguments, as a shell reads them, and returns everything that it says.
     fn k0s(&self, arguments: &str) -> String {
         self.run(&format!("{} {arguments} 2>&1", k0s().display()))
+    }
+
+    /// Runs k0s on a wide terminal, and returns what it shows.
+    fn on_terminal(&self, arguments: &str) -> String {
+        self.run(&crate::terminal::on_terminal(200, &format!("NO_COLOR=1 {} {arguments}", k0s().display())))
     }
 
     /// Runs a command that must fail.
@@ -82,6 +87,7 @@ fn a_service_is_installed_started_stopped_and_removed() {
     a_reset_takes_the_directories_of_the_service_and_keeps_volumes(&machine);
     a_start_is_refused_when_a_check_fails(&machine);
     a_controller_has_system_users_until_the_reset(&machine);
+    a_terminal_is_told_what_was_done_and_what_comes_next(&machine);
 }
 
 fn directories(machine: &Machine) -> String {
@@ -139,7 +145,7 @@ fn a_worker_is_a_service(machine: &Machine) {
     assert_eq!(machine.calls(), "daemon-reload\nenable k0sworker\n");
     fs::write(&token, join_token(machine)).unwrap();
 
-    machine.k0s("start");
+    assert_eq!(machine.k0s("start"), "", "scripts treat any output as a failure");
     assert_eq!(machine.calls(), "is-active k0sworker\nstart --no-block k0sworker\n");
     let status = until("the service to answer", || {
         let status = machine.run(&format!("{} status {directories} || :", k0s().display()));
@@ -254,6 +260,47 @@ fn a_restore_in_place_keeps_the_service(machine: &Machine) {
     assert!(machine.k0s("restore --rejoin").contains("k0s install controller --force --token-file"));
     machine.k0s(&format!("install controller --force --token-file /run/new-token {}", directories(machine)));
     assert!(machine.k0s("restore --rejoin").contains("write it to /run/new-token"));
+}
+
+fn a_terminal_is_told_what_was_done_and_what_comes_next(machine: &Machine) {
+    let says = |arguments: &str, expected: &[&str]| {
+        let said = machine.on_terminal(arguments);
+        assert!(expected.iter().all(|part| said.contains(part)), "{arguments}: {said}");
+        said
+    };
+    let flags = format!(
+        "{} --bin-dir={} --token-file={}",
+        directories(machine),
+        bin_dir().display(),
+        machine.at("token").display()
+    );
+    says(&format!("install worker {flags}"), &["Installed the service k0sworker.", "k0s start"]);
+    let answers = || {
+        until("the service to answer", || {
+            let status = machine.run(&format!("{} status || :", k0s().display()));
+            status.lines().find(|line| line.starts_with("Process ID:")).map(str::to_owned)
+        })
+    };
+    says("start", &["Started the service k0sworker.", "k0s status"]);
+    let first = answers();
+    says("restart", &["Restarted the service k0sworker."]);
+    assert_ne!(answers(), first);
+    says("reset --dry-run", &["k0sworker.service", "needs `k0s stop` first"]);
+    says("stop", &["Stopped the service k0sworker.", "k0s start"]);
+
+    let data_dir = machine.at("k0s").display().to_string();
+    let listing = || machine.run(&format!("find {data_dir}/ /etc/systemd/system | sort"));
+    let before = listing();
+    assert!(machine.k0s("reset --dry-run").contains(&format!("would remove {data_dir} (")));
+    // The signal arrives during the countdown, as Ctrl-C would.
+    let interrupted = format!("timeout --foreground --signal=INT 2 {} reset || :", k0s().display());
+    assert!(!machine.run(&crate::terminal::on_terminal(200, &interrupted)).contains("has been removed"));
+    assert_eq!(listing(), before);
+    says("reset", &[&format!("- {data_dir} ("), "5... 4... 3... 2... 1...", "k0s has been removed"]);
+    says(&format!("reset {}", directories(machine)), &["nothing was removed"]);
+
+    machine.k0s(&format!("install worker {flags}"));
+    assert!(!says("reset --yes", &["k0s has been removed"]).contains("5..."));
 }
 
 fn component_group(machine: &Machine) -> String {
