@@ -71,7 +71,8 @@ pub enum PkiError {
     #[error("{path} cannot be used")]
     Unusable { path: PathBuf, source: CertificateError },
     #[error(
-        "found {certificate} but not its key {key}: put the key beside it, or remove the certificate to have a new CA made"
+        "found {certificate} but not its key {key}: copy the key from another controller or from a backup; only if no copy \
+         exists, follow \"Replace a lost CA\" in the manual, because all controllers need the same new CA"
     )]
     AuthorityWithoutKey { certificate: PathBuf, key: PathBuf },
     #[error(
@@ -80,7 +81,7 @@ pub enum PkiError {
     )]
     AuthorityNotImported { path: PathBuf },
     #[error(
-        "{certificate} and {key} do not both exist: is this the data directory of a controller (--data-dir)?"
+        "{certificate} and {key} do not both exist: check --data-dir, or copy the missing file from another controller or from a backup"
     )]
     NoAuthority { certificate: PathBuf, key: PathBuf },
     #[error(

@@ -57,7 +57,9 @@ pub enum Unfit {
     #[error(transparent)]
     Certificate(#[from] CertificateError),
     #[error(
-        "\"{subject}\" is valid from {from} to {to}: check this machine's clock, or have it issued again"
+        "\"{subject}\" is valid from {} to {}: check this machine's clock, or have it issued again",
+        certificate::shown(.from),
+        certificate::shown(.to)
     )]
     Time { subject: String, from: OffsetDateTime, to: OffsetDateTime },
     #[error("\"{0}\" is not in this CA's chain: leave it out, or add the certificate that links it")]
@@ -101,6 +103,21 @@ pub fn fingerprint(key: &str) -> Result<String, CertificateError> {
 /// The certificates in a PEM text.
 pub fn certificates(text: &str) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(text.as_bytes()).map_while(Result::ok).collect()
+}
+
+/// True if the two PEM texts have a certificate with the same key.
+pub fn share_a_key(text: &str, other: &str) -> bool {
+    let keys = |text| {
+        let all = certificates(text);
+        Vec::from_iter(parsed(&all).into_iter().flatten().map(|found| found.public_key().raw.to_vec()))
+    };
+    let own = keys(text);
+    keys(other).iter().any(|key| own.contains(key))
+}
+
+/// The first reason why Kubernetes' programs may refuse a CA in this PEM text.
+pub fn first_flaw(text: &str) -> Option<&'static str> {
+    parsed(&certificates(text)).ok()?.iter().find_map(flaw)
 }
 
 /// True if the first CA of `text` can take the place of the first CA of `other`: it has the same key, and is valid at least as long.

@@ -16,7 +16,7 @@ use crate::os::fault;
 use crate::pki::authorities::Signers;
 use crate::pki::certificate::Authority;
 use crate::pki::journal::Journal;
-use crate::pki::succession::Key;
+use crate::pki::succession::{Key, first_flaw};
 use crate::pki::{Authorities, Issued, PeerRequest, PkiError, Request, leaves, renewal};
 use crate::plan;
 
@@ -26,6 +26,7 @@ pub struct Certificates {
     checked: Instant,
     renewal: Reporter,
     ca: Reporter,
+    ca_files: Reporter,
 }
 
 struct Source {
@@ -78,7 +79,11 @@ impl Certificates {
         let (source, issued) = blocking(move || Source::issue(&authorities, paths, request)).await?;
         let renewal = Reporter::new("certificates");
         let ca = Reporter::new("CA");
-        Ok(Certificates { source, issued, checked: Instant::now(), renewal, ca })
+        let ca_files = Reporter::new("CA files");
+        let certificates = Certificates { source, issued, checked: Instant::now(), renewal, ca, ca_files };
+        // An unsuitable CA can keep the API server from becoming ready, so this cannot wait for the first renewal check.
+        certificates.examine_ca_files();
+        Ok(certificates)
     }
 
     pub async fn change(&mut self, Change { record, new_leaves }: Change) -> Result<(), String> {
@@ -124,6 +129,7 @@ impl Certificates {
             self.checked = Instant::now();
             let now = OffsetDateTime::now_utc();
             self.examine_cas(now);
+            self.examine_ca_files();
             if !self.issued.are_due(now) {
                 continue;
             }
@@ -145,6 +151,33 @@ impl Certificates {
                     "",
                 ),
             }
+        }
+    }
+
+    fn examine_ca_files(&self) {
+        let Source { paths, signers, .. } = &*self.source;
+        let in_use =
+            renewal::CAS.into_iter().filter(|kind| *kind != Key::Datastore || signers.datastore.is_some());
+        let mut files = in_use.flat_map(|kind| <[&str; 2]>::from(kind.files())).map(|file| paths.pki(file));
+        if let Some(file) = files.find(|file| !file.exists()) {
+            let message = format!("{} is missing, so k0s cannot start again", file.display());
+            self.ca_files.report(
+                Severity::Warning,
+                message,
+                "copy it from another controller or from a backup",
+            );
+        } else {
+            let message = first_flaw(&signers.cluster.pem.certificate).map(|flaw| {
+                format!(
+                    "{} has {flaw}, so Kubernetes may refuse its certificates",
+                    paths.pki("ca.crt").display()
+                )
+            });
+            self.ca_files.show(
+                Severity::Warning,
+                message,
+                "have the CA issued again without that, and restart k0s",
+            );
         }
     }
 

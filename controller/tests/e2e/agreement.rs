@@ -73,6 +73,26 @@ fn a_weaker_controller_is_refused_or_reported_and_a_stopped_one_keeps_its_names(
             &format!("{name} is a name of the API server of the controller {}", host_name(2)),
         );
     }
+    a_lost_ca_key_and_a_ca_of_its_own_are_reported(&mut first, &mut second);
+}
+
+fn a_lost_ca_key_and_a_ca_of_its_own_are_reported(first: &mut Cluster, second: &mut Cluster) {
+    second.start();
+    second.wait_until_up();
+    let pki = first.data_dir().join("pki");
+    fs::remove_file(pki.join("ca.key")).unwrap();
+    until_status_has(first, "ca.key is missing");
+    first.k0s(&["stop"]);
+    first.wait_until_ended();
+    let refusal = error_of(first.controller(&[]));
+    assert!(refusal.contains("copy the key from another controller"), "{refusal}");
+
+    fs::remove_file(pki.join("ca.crt")).unwrap();
+    first.start();
+    first.wait_until_up();
+    // Either controller may lead now, and the other one reports the difference.
+    let reports = |machine: &Cluster| machine.log().contains("is not the CA of the leading controller");
+    until("a report of the other CA", || (reports(first) || reports(second)).then_some(()));
 }
 
 fn until_status_has(machine: &Cluster, text: &str) {

@@ -91,7 +91,7 @@ impl Failure {
         match self {
             Failure::Unauthorized => NEW_TOKEN,
             Failure::OtherCa => {
-                "if the cluster's CA was replaced while this machine was off, make a token with `k0s token create --role=worker` on a \
+                "if the cluster's CA was replaced while this machine was off, make a token with `k0s token create --role=worker --expiry=1h` on a \
                  controller, write it to this machine's token file (--token-file), and restart k0s; the node keeps its name and its pods"
             }
             Failure::OtherTime => {

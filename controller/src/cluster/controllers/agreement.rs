@@ -1,27 +1,43 @@
 //! Warns about every other controller whose guards or address ranges differ from this controller's. `config::common` compares them.
+//! It also warns if this controller has another CA than the leader.
 
 use std::convert::Infallible;
+use std::path::PathBuf;
 
-use crate::cluster::context::Context;
+use k8s_openapi::api::core::v1::ConfigMap;
+
+use crate::cluster::context::{Context, SYSTEM};
+use crate::cluster::nodes::worker_config::OF_NODES;
 use crate::config::common::Side;
 use crate::kubernetes::controller_list::{self, Controller};
-use crate::kubernetes::reconcile::{Cache, Decision, Failure, Part, Subject, Watches};
+use crate::kubernetes::reconcile::{Cache, Decision, Failure, Part, Subject, Watches, named};
+use crate::pki::succession::share_a_key;
 
 const SUBJECT: &str = "other controllers' settings";
 
 pub struct Agreement {
     own: Controller,
     all: Cache<Controller>,
+    ca_file: PathBuf,
+    /// The CAs that the leader has published for the nodes.
+    published: Cache<String>,
 }
 
 pub struct Facts {
     own: Controller,
     all: Vec<Controller>,
+    has_other_ca: bool,
 }
 
 impl Agreement {
     pub fn new(cx: Context, watches: &mut Watches) -> Agreement {
-        Agreement { own: cx.listed(), all: controller_list::watch(&cx.client, watches) }
+        Agreement {
+            own: cx.listed(),
+            all: controller_list::watch(&cx.client, watches),
+            ca_file: cx.settings.paths.pki("ca.crt"),
+            published: watches
+                .cache(cx.within::<ConfigMap>(SYSTEM), named(OF_NODES), |map| map.data?.remove("ca.crt")),
+        }
     }
 }
 
@@ -34,10 +50,18 @@ impl Part for Agreement {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        Ok(Facts { own: self.own.clone(), all: self.all.read()?.into_values().collect() })
+        // `rotation::certificates` reports a missing file.
+        let cas = std::fs::read_to_string(&self.ca_file).ok().zip(self.published.only()?);
+        let has_other_ca = cas.is_some_and(|(own, published)| !share_a_key(&own, &published));
+        Ok(Facts { own: self.own.clone(), all: self.all.read()?.into_values().collect(), has_other_ca })
     }
 
-    fn decide(Facts { own, all }: Facts, decision: &mut Decision<Infallible>) {
+    fn decide(Facts { own, all, has_other_ca }: Facts, decision: &mut Decision<Infallible>) {
+        if has_other_ca && all.len() > 1 {
+            let remedy = "copy pki/ca.crt and pki/ca.key from a controller with the right CA to the others, and restart k0s there";
+            let message = "this controller's pki/ca.crt is not the CA of the leading controller, so clients reach only some controllers";
+            decision.problem(Subject::warning(SUBJECT).key("CA").remedy(remedy), message);
+        }
         // This controller's own lease may still have the settings of its last start.
         for other in all.iter().filter(|other| (&other.node, other.address) != (&own.node, own.address)) {
             let Some((here, there)) = own.settings.as_ref().zip(other.settings.as_ref()) else { continue };
@@ -89,9 +113,9 @@ mod tests {
         let of_earlier_release = Controller { settings: None, ..controller("c", None) };
         let all = vec![controller("a", Some(Hardening::Cis)), controller("b", None), of_earlier_release];
         for own in &all[..2] {
-            Decision::of::<Agreement>(Facts { own: own.clone(), all: all.clone() })
+            Decision::of::<Agreement>(Facts { own: own.clone(), all: all.clone(), has_other_ca: false })
                 .assert(&["so b is weaker"]);
         }
-        Decision::of::<Agreement>(Facts { own: controller("a", None), all }).assert(&[]);
+        Decision::of::<Agreement>(Facts { own: controller("a", None), all, has_other_ca: false }).assert(&[]);
     }
 }
