@@ -43,15 +43,15 @@ pub struct Certificate {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show every certificate of this machine with its end
+    /// Show every certificate of this machine with its expiry date
     List(Output),
     /// Replace the certificates and keys of all machines, or a CA, or the service-account key; or wait for the rotation in flight
     Rotate(rotate::Rotate),
     /// Show the phase of the rotation, and what still depends on the old keys
     Status(Output),
-    /// Give up a rotation whose new keys have signed nothing yet
+    /// Cancel a rotation whose new keys have not signed anything yet
     Cancel,
-    /// End the trust in the keys that a rotation has replaced; there is no way back
+    /// Stop trusting the keys that a rotation has replaced. This cannot be undone
     DropOld {
         /// Drop them although these still depend on them
         #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
@@ -73,7 +73,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct Output {
-    /// Output format; without it plain text
+    /// Output format [default: text]
     #[arg(short, long, alias = "output", value_name = "FORMAT")]
     out: Option<Format>,
 }

@@ -57,7 +57,7 @@ pub struct ChoiceFlags {
     /// Archive of `k0s backup list` to begin with [default: the newest that fits]
     #[arg(long, value_name = "NAME")]
     archive: Option<String>,
-    /// Series to end in, if histories compete
+    /// Series of backups to use, if several copies of the cluster have written to the target
     #[arg(long, value_name = "NAME")]
     series: Option<String>,
 }

@@ -31,7 +31,7 @@ pub struct Drill {
     /// Directory with kube-apiserver [default: that of the running k0s]
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// Output format; without it plain text
+    /// Output format [default: text]
     #[arg(short, long, value_name = "FORMAT")]
     out: Option<Format>,
 }

@@ -26,7 +26,7 @@ pub enum Inspect {
     List {
         #[command(flatten)]
         target: Named,
-        /// Output format; without it a table
+        /// Output format [default: a table]
         #[arg(short, long, value_name = "FORMAT")]
         out: Option<Format>,
     },

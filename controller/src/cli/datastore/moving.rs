@@ -35,7 +35,7 @@ pub struct Move {
     /// Take the database from this k0s.yaml
     #[arg(long, short, value_name = "FILE", conflicts_with = "data_source")]
     config: Option<PathBuf>,
-    /// Only check
+    /// Check whether the move is possible, and change nothing
     #[arg(long)]
     dry_run: bool,
     /// Confirm that only this cluster uses the external etcd
@@ -44,7 +44,7 @@ pub struct Move {
     /// Port of raft while upstream's etcd has 2380
     #[arg(long, value_name = "PORT", default_value_t = 2382, value_parser = clap::value_parser!(u16).range(1..))]
     interim_port: u16,
-    /// End the move in flight
+    /// Cancel the move that is in progress
     #[arg(long, conflicts_with_all = ["to", "dry_run"])]
     cancel: bool,
 }

@@ -12,7 +12,7 @@ use crate::moving::rollback::{self, Outcome, Request};
 
 #[derive(Debug, Args)]
 pub struct Rollback {
-    /// Only name the time and the revision after which writes would be lost; k0s may be running
+    /// Show the time and the revision after which writes would be lost, and change nothing. k0s may be running
     #[arg(long)]
     dry_run: bool,
     /// Roll back on this controller although another one led the move, which must not roll back
