@@ -176,7 +176,9 @@ _ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because i
             } else if let Ok(alarms) = self.members.alarms().await {
                 let remedy =
                     "free disk space there; until then, the loss of another member can stop all writes";
-                self.full_disks.show(Severity::Warning, full_disks(&alarms, &group), remedy);
+                let message = full_disks(&alarms, &group);
+                found.alarms.extend(message.as_ref().map(|_| "NOSPACE".to_owned()));
+                self.full_disks.show(Severity::Warning, message, remedy);
             }
         }
     }

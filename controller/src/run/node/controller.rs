@@ -17,6 +17,7 @@ use futures::future::OptionFuture;
 use tokio::sync::oneshot;
 use worker::host::causes::with_causes;
 use worker::host::ports;
+use worker::status::problems::{Reporter, Severity};
 
 use super::{DATASTORE_STOP_WITHIN, Node, beside};
 use crate::backup::history;
@@ -225,8 +226,9 @@ async fn run_control_plane(
     }
     let keeps_history = decide_on_history(options, &datastore).await;
     own_keys.catch_up(&mut prepared.certificates).await;
+    let unencrypted = Reporter::new("hardening");
     if is_own_store {
-        prepare_secrets(options, &mut prepared).await?;
+        prepare_secrets(options, &mut prepared, &unencrypted).await?;
     }
 
     let has_keyring = prepared.facts.has_keyring;
@@ -276,7 +278,11 @@ async fn wait_until_voter(options: &ControllerOptions, channels: &Channels) -> D
 }
 
 /// Tells kube-apiserver the prefix of the cluster's keys, and whether a keyring encrypts the Secrets.
-async fn prepare_secrets(options: &ControllerOptions, prepared: &mut Prepared) -> Result<(), NodeError> {
+async fn prepare_secrets(
+    options: &ControllerOptions,
+    prepared: &mut Prepared,
+    unencrypted: &Reporter,
+) -> Result<(), NodeError> {
     let prefix = stored_prefix(options).await;
     let is_wanted = plan::hardening::encrypts_secrets(&options.config);
     let encrypts = is_wanted && prefix.is_none();
@@ -285,9 +291,10 @@ async fn prepare_secrets(options: &ControllerOptions, prepared: &mut Prepared) -
             return Err(NodeError::SecretsElsewhere { prefix });
         }
         if is_wanted {
-            tracing::warn!(
+            let message = format!(
                 "spec.hardening encrypts no Secrets: this cluster has its keys in {prefix}, not in /registry"
             );
+            unencrypted.report(Severity::Warning, message, "");
         }
         prepared.of_api_server.spec.api.extra_args.entry("etcd-prefix".to_owned()).or_insert(prefix);
     }
