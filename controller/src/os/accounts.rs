@@ -95,10 +95,15 @@ impl Accounts {
         }
         if !self.missing.is_empty() {
             let names = self.missing.join(", ");
-            tracing::warn!(
+            let message = format!(
                 "system users not found: {names}; their components run as root \
                  (to change that: useradd --system --user-group --shell /usr/sbin/nologin NAME)"
             );
+            // A machine on which `k0s install` has not run has none of the users, and nothing is wrong with it.
+            match self.users.is_empty() {
+                true => tracing::info!("{message}"),
+                false => tracing::warn!("{message}"),
+            }
         }
     }
 }

@@ -10,10 +10,29 @@ use std::process::Command;
 use std::ptr::{null, null_mut};
 
 use payload::{Content, LAUNCHED_FROM, PROGRAM};
-use testkit::node::Cluster;
+use testkit::node::{Cluster, host};
 use testkit::programs::k0s;
 
 use crate::refusals::error_of;
+
+#[test]
+fn a_healthy_first_start_logs_no_warning() {
+    // These warnings are true statements about the machine that runs the test.
+    const OF_MACHINE: [&str; 3] = ["pre-flight check: ", "the hard limit of open files", "disk: "];
+    if !host::is_possible("a_healthy_first_start_logs_no_warning") {
+        return;
+    }
+    let mut cluster = Cluster::on_own_host("single", None);
+    cluster.arguments.push("--single".to_owned());
+    cluster.start();
+    cluster.wait_until_ready();
+    let log = cluster.log();
+    let is_warning = |line: &&str| {
+        [" WARN  k0s: ", " ERROR k0s: ", "check --profile"].iter().any(|sign| line.contains(sign))
+            && !OF_MACHINE.iter().any(|sign| line.contains(sign))
+    };
+    assert_eq!(Vec::from_iter(log.lines().filter(is_warning)), [] as [&str; 0]);
+}
 
 /// The k0s inside the one file is a script that runs the k0s under test, whose start then fails, because it has no programs.
 #[test]

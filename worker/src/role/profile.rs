@@ -201,7 +201,15 @@ impl Source {
             if failure.is_final() && rejections == 0 || waited > START_USUALLY_WITHIN {
                 reporter.report(Severity::NotReady, message, remedy);
             } else if waited > REPORTED_AFTER {
-                reporter.report(Severity::Waiting, message, remedy);
+                // A new cluster needs some seconds to write its profiles, so there is nothing to correct yet.
+                match failure {
+                    Failure::Refused(_) => reporter.report(
+                        Severity::Waiting,
+                        format!("waiting for the controllers to publish the worker profile {}", self.name()),
+                        "",
+                    ),
+                    _ => reporter.report(Severity::Waiting, message, remedy),
+                }
             }
             tokio::time::sleep(RETRY_EVERY).await;
         }
@@ -216,14 +224,17 @@ impl Source {
         let maps = Api::<ConfigMap>::namespaced(client, NAMESPACE);
         let mut maps = pin!(watcher::watch_object(maps, &self.name()).default_backoff());
         let failures = Failures::new("watch the worker profile");
+        let ignored = Reporter::new("worker profile");
         loop {
             let Some(Some(map)) = failures.note(maps.next().await?) else { continue };
             match self.remember(map) {
                 Ok(profile) if is_wanted(&profile) => return Some(profile),
-                Ok(_) => {}
-                Err(error) => {
-                    tracing::warn!("the changed worker profile is ignored: {}", with_causes(&error))
-                }
+                Ok(_) => ignored.resolve(),
+                Err(error) => ignored.report(
+                    Severity::Warning,
+                    format!("the changed worker profile is ignored: {}", with_causes(&error)),
+                    "correct it in spec.workerProfiles",
+                ),
             }
         }
     }
