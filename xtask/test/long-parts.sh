@@ -32,7 +32,7 @@ readonly OF_CLUSTERS='binary_id(controller::e2e)'
 readonly OF_PROGRAMS='test(/^long::(official|first_run)::/)'
 readonly OF_BREAKAGES='test(/^long::breakages::/)'
 readonly OF_PLANS='test(/^long::autopilot::/)'
-readonly OF_ROLLBACKS='test(/^long::rollback::/)'
+readonly OF_ROLLBACKS='test(/^long::(rollback|new_problems)::/)'
 readonly OF_WALKS='test(/^long::lifecycle::/)'
 # controller/tests/e2e/long/lifecycle.rs has this number, too.
 readonly WALKS=10
