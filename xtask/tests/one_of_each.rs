@@ -52,6 +52,7 @@ fn one_place_replaces_a_file() {
         "kine-rs/src/cli/logs/rotation.rs",
         "kine-rs/src/snapshot/etcd_dir.rs",
         "worker/src/host/logs/files.rs",
+        "worker/src/role/containerd/database.rs",
     ];
     check(&["fs::rename", ".persist("], "internal/atomic-file/", &exceptions);
 }

@@ -21,8 +21,8 @@ use crate::host::resolver::{Resolver, WILDCARD_REMEDY};
 use crate::status::problems::{Reporter, Severity};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Interval of the queries for search domains that had no wildcard. CoreDNS logs each query that it cannot forward.
-const SEARCH_EVERY: Duration = Duration::from_secs(300);
+/// Interval of the queries for search domains that had no wildcard or gave no answer. CoreDNS logs each query that it cannot forward.
+const SEARCH_EVERY: Duration = Duration::from_secs(60);
 const PORT: u16 = 53;
 const RECREATE: &str = "recreate the CoreDNS pods: run `k0s kubectl -n kube-system delete pods -l k8s-app=kube-dns` on a controller";
 

@@ -34,9 +34,21 @@ const NETWORK_RECORDS: &str = "/var/lib/cni/results";
 const PLUGINS: &str = "/opt/cni/bin";
 /// Has a directory for each pod of this containerd.
 const SANDBOXES: &str = "io.containerd.grpc.v1.cri/sandboxes";
+/// Both directories have an entry for each container that has run since the boot. The first is below containerd's run directory.
+const TASKS: &str = "io.containerd.runtime.v2.task/k8s.io";
+const RUNC_STATES: &str = "/run/containerd/runc/k8s.io";
 
 pub(super) async fn remove(containerd: &Containerd) {
     stop_containers(&containerd.paths.containerd_socket()).await;
+    // containerd removes the entries of unknown containers from its own directory, but not from that of runc.
+    for task in drop_ins::entries(&containerd.paths.containerd_run_dir().join(TASKS)) {
+        let state = Path::new(RUNC_STATES).join(task.file_name().expect("it is an entry of a directory"));
+        if state.exists()
+            && let Err(error) = fs::remove_dir_all(&state)
+        {
+            tracing::warn!("cannot remove {}: {error}", state.display());
+        }
+    }
     let sandboxes = drop_ins::entries(&containerd.paths.containerd_dir().join(SANDBOXES));
     if sandboxes.is_empty() {
         return;
