@@ -49,7 +49,7 @@ pub struct Upgrade {
     /// Time in which the new k0s must become healthy; otherwise the old one runs again
     #[arg(long, value_name = "DURATION", default_value = "10m")]
     timeout: GoDuration,
-    /// Install the new k0s at once, without checks of the cluster, a backup or going back
+    /// Install the new k0s at once, without checks of the cluster, a backup or an automatic rollback
     #[arg(long)]
     no_trial: bool,
     /// Accept a file of an older release
@@ -61,16 +61,16 @@ pub struct Upgrade {
     /// Check the files, this machine and the cluster, and change nothing
     #[arg(long, conflicts_with = "no_trial")]
     dry_run: bool,
-    /// Go on in spite of these findings
+    /// Upgrade although these checks fail
     #[arg(long, value_name = "CHECK,…", value_delimiter = ',')]
     ignore: Vec<Kind>,
     /// Upgrade this controller although another one is being upgraded; the datastore may lose its quorum meanwhile
     #[arg(long)]
     force: bool,
-    /// Go back to the k0s from before the last upgrade
+    /// Roll back to the k0s binary from before the last upgrade
     #[arg(long, conflicts_with_all = ["source", "sha256", "no_trial", "images", "dry_run", "ignore", "force"])]
     rollback: bool,
-    /// With --rollback, on a controller: take all machines back
+    /// With --rollback, on a controller: roll back all machines
     #[arg(long, requires = "rollback", conflicts_with = "source")]
     cluster: bool,
 }
