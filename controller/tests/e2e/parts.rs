@@ -60,7 +60,8 @@ const OF_PAIRS: [Write; 4] = [
     ("chart cold", "-n kube-system chart NAME", "revision: 1"),
     ("stack cold", "configmap NAME", "stack-checksum"),
 ];
-const ANSWERS: [Write; 9] = [
+const ANSWERS: [Write; 10] = [
+    ("node address of twin-a", "node twin-a", "shared-address"),
     ("release of this machine", "controlnodes", "k0s.k0sproject.io/release"),
     ("checks of workers", "node cold", "check-answer"),
     ("certificate request kubelet-serving", "csr kubelet-serving", "type: Approved"),
@@ -214,6 +215,11 @@ fn ask_for_writes(cluster: &Cluster) {
         create(cluster, &PAIRS.replace("NAME", name));
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
         write(&cluster.data_dir().join(format!("manifests/{name}/a.yaml")), &map.to_string());
+    }
+    for name in ["twin-a", "twin-b"] {
+        let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.8"}]});
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "status": status});
+        create(cluster, &node.to_string());
     }
     create(cluster, AUTOPILOT);
     let joining = ["--as=system:bootstrap:abcdef", "--as-group=system:bootstrappers"];
