@@ -52,7 +52,7 @@ pub async fn create(
 /// Tokens of the cluster, ordered by id. Includes those that other tools made.
 pub async fn list(client: &Client) -> Result<Vec<Listed>, kube::Error> {
     let of_tokens = ListParams::default().fields(&format!("type={SECRET_TYPE}"));
-    Ok(secrets(client).list(&of_tokens).await?.items.iter().map(listed).collect())
+    crate::kubernetes::reconcile::api::list(&secrets(client), of_tokens, |secret| listed(&secret)).await
 }
 
 /// Invalidates a token by deleting its Secret. It is not an error if the token does not exist.

@@ -6,11 +6,13 @@
 //! ```
 //! Invariant: a [`Subject`] has at most one step in flight, and its next step is decided from facts that were read after the
 //! previous step ended. A failed step is decided again after a pause, and does not block other steps. A successful step does not
-//! start a new round by itself, but its effect does, through a watch. `failure` has the rule for when a failure is shown.
+//! start a new round by itself, but its effect does, through a watch. The caches take in all waiting events before a round, and
+//! keep doing so during it. `failure` has the rule for when a failure is shown.
 
 pub mod api;
 mod decision;
 mod failure;
+mod kept;
 pub mod leadership;
 mod steps;
 #[cfg(test)]
@@ -35,11 +37,15 @@ use worker::status::problems::Reporter;
 pub use self::decision::Decision;
 pub use self::failure::{Describe, Failure, Subject};
 use self::failure::{RETRY, SHOWN_MAX, Streak};
+pub use self::kept::Kept;
 use self::steps::{Job, Steps};
-pub use self::watches::{Cache, Connect, Watches, all, named};
+pub use self::watches::{Cache, Connect, OnDemand, Watches, all, named};
 
-/// Minimum time between the starts of two rounds, so that a burst of changes causes only a few rounds.
+/// Minimum time between the end of a round and the start of the next. A burst of changes then causes only a few rounds, and slow
+/// rounds leave time for the watches.
 const ROUND_GAP: Duration = Duration::from_millis(50);
+/// A round that is due waits while more events are ready, but at most this long.
+const TAKE_IN_WITHIN: Duration = Duration::from_secs(1);
 /// A round or a step that is still running this long after its time limit has blocked its task, and is reported as overdue.
 const OVERDUE_AFTER: Duration = Duration::from_secs(30);
 
@@ -137,7 +143,8 @@ impl Driver {
         loop {
             let begun = Instant::now();
             rounds.inc();
-            let pause = match steps.beside(round()).await {
+            let outcome = watches.beside(steps.beside(round())).await;
+            let pause = match outcome {
                 Ok(decision) => {
                     observing.end();
                     show(decision.problems, &mut problems);
@@ -154,7 +161,7 @@ impl Driver {
                 }
             };
             let due = pause.and_then(|pause| Instant::now().checked_add(pause));
-            has_news = next_round(&mut steps, &mut watches, due, begun + ROUND_GAP).await;
+            has_news = next_round(&mut steps, &mut watches, due, Instant::now() + ROUND_GAP).await;
         }
     }
 }
@@ -201,13 +208,19 @@ async fn next_round(
 ) -> bool {
     let mut has_changed = false;
     let mut makes_up = false;
+    let mut taken_in_by = earliest;
     loop {
         let at = due.into_iter().chain(steps.next_retry()).min();
+        let takes_events = !has_changed || Instant::now() < taken_in_by;
         tokio::select! {
             biased;
             has_missed_news = steps.next_end() => makes_up |= has_missed_news,
+            () = watches.changed(), if takes_events => {
+                if !std::mem::replace(&mut has_changed, true) {
+                    taken_in_by = Instant::now() + TAKE_IN_WITHIN;
+                }
+            }
             () = sleep_until(at.unwrap_or(earliest).max(earliest)), if at.is_some() => return has_changed || !makes_up,
-            () = watches.changed() => has_changed = true,
         }
         if has_changed || makes_up {
             due = Some(earliest);

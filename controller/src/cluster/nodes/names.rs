@@ -37,8 +37,9 @@ const RETRY_EVERY: Duration = Duration::from_secs(5);
 const DENY_AFTER: Duration = Duration::from_secs(300);
 /// Limit of requests that wait for their name to become free. Further requests are denied at once.
 const WAITING_MAX: usize = 100;
-/// Limit of requests that are examined in one round, oldest first.
-const EXAMINED_MAX: usize = WAITING_MAX + 20;
+/// Limit of new requests that are examined in one round, oldest first. A round has time to answer only about this many before the
+/// next round examines the rest again.
+const NEW_MAX: usize = 16;
 
 pub struct NodeNames {
     cx: Context,
@@ -150,7 +151,11 @@ impl Part for NodeNames {
     async fn observe(&self) -> Result<Facts, Failure> {
         let mut requests: Vec<_> = self.pending.read()?.into_values().collect();
         requests.sort_by_key(|(_, request)| request.creation_timestamp());
-        requests.truncate(EXAMINED_MAX);
+        let is_refused =
+            |(_, request): &(_, CertificateSigningRequest)| request.annotations().contains_key(REFUSAL);
+        let (refused, new): (Vec<_>, Vec<_>) = requests.into_iter().partition(is_refused);
+        let requests =
+            Vec::from_iter(refused.into_iter().take(WAITING_MAX).chain(new.into_iter().take(NEW_MAX)));
         self.seen.get().retain(|uid, _| requests.iter().any(|(_, request)| request.metadata.uid == *uid));
         let controllers =
             if requests.is_empty() { Vec::new() } else { controller_list::list(&self.cx.client).await? };

@@ -1,6 +1,7 @@
 //! Common requests to the API server, with helpers for object names and errors.
 
 use std::fmt::Debug;
+use std::time::Duration;
 
 use kube::Api;
 use kube::api::{ListParams, ObjectMeta, Patch, PatchParams};
@@ -12,6 +13,9 @@ use worker::host::causes::with_causes;
 pub const FIELD_MANAGER: &str = "k0s";
 /// Maximum number of objects in one page of a list.
 const PAGE: u32 = 100;
+/// How often a request is repeated while the API server answers "429 Too Many Requests", and the pause before each repetition.
+pub const BUSY_RETRIES_MAX: usize = 15;
+pub const BUSY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Writes the object by server-side apply. The API server stores nothing if the object is already as wanted.
 pub async fn apply<K: Clone + DeserializeOwned + Debug>(api: &Api<K>, object: &Value) -> kube::Result<K> {
@@ -40,11 +44,27 @@ pub async fn list<K: Clone + DeserializeOwned + Debug, T>(
     let mut parameters = selection.limit(PAGE);
     let mut all = Vec::new();
     loop {
-        let page = api.list(&parameters).await?;
+        let page = patiently(|| api.list(&parameters)).await?;
         all.extend(page.items.into_iter().map(extract));
         let Some(token) = page.metadata.continue_.filter(|token| !token.is_empty()) else { return Ok(all) };
         parameters = parameters.continue_token(&token);
     }
+}
+
+/// Repeats a request while the API server is busy.
+pub async fn patiently<T, F: Future<Output = kube::Result<T>>>(request: impl Fn() -> F) -> kube::Result<T> {
+    for _ in 0..BUSY_RETRIES_MAX {
+        match request().await {
+            Err(error) if is_busy(&error) => {}
+            answer => return answer,
+        }
+        tokio::time::sleep(BUSY_PAUSE).await;
+    }
+    request().await
+}
+
+pub fn is_busy(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == 429)
 }
 
 /// Parses an annotation whose value is JSON.

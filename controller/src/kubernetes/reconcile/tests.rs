@@ -202,6 +202,56 @@ fn a_cache_shows_only_whole_lists_and_reports_only_changes_of_what_it_keeps() {
     }
 }
 
+#[tokio::test]
+async fn a_slow_part_sees_a_burst_of_events_in_a_few_rounds() {
+    struct Slow(Cache<bool>, watch::Sender<Vec<usize>>);
+
+    impl Part for Slow {
+        type Facts = ();
+        type Step = Infallible;
+
+        fn subject(&self) -> Subject {
+            Subject::warning("slow")
+        }
+
+        async fn observe(&self) -> Result<(), Failure> {
+            let objects = self.0.view(BTreeMap::len).unwrap_or(0);
+            std::thread::sleep(2 * ROUND_GAP);
+            self.1.send_modify(|rounds| rounds.push(objects));
+            Ok(())
+        }
+
+        fn decide((): (), _: &mut Decision<Infallible>) {}
+
+        async fn act(&self, step: &Infallible) -> Result<(), Failure> {
+            match *step {}
+        }
+    }
+
+    let map = |number: usize| -> ConfigMap {
+        serde_json::from_value(json!({"metadata": {"name": number.to_string()}, "immutable": true})).unwrap()
+    };
+    let events = [Event::InitDone].into_iter().chain((0..300).map(move |number| Event::Apply(map(number))));
+    let events = futures::stream::iter(events.map(Ok)).boxed();
+    let (sender, mut rounds) = watch::channel(Vec::new());
+    let new = |watches: &mut Watches| Slow(watches.fill(events, |map: ConfigMap| map.immutable), sender);
+    let driver = Driver::default();
+    tokio::select! {
+        never = driver.run("slow", new) => match never {},
+        rounds = rounds.wait_for(|rounds| rounds.len() == 2) => assert_eq!(*rounds.unwrap(), [0, 300]),
+    }
+}
+
+#[tokio::test]
+async fn a_kept_result_is_read_again_only_for_another_key_or_after_an_error() {
+    let kept = Kept::default();
+    for (key, read, expected) in
+        [(1, Ok("a"), Ok("a")), (1, Ok("b"), Ok("a")), (2, Err(()), Err(())), (2, Ok("c"), Ok("c"))]
+    {
+        assert_eq!(kept.get(key, std::future::ready(read)).await, expected);
+    }
+}
+
 #[test]
 fn problems_with_one_name_are_all_shown_up_to_the_limit() {
     let problem =

@@ -25,6 +25,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_s
 /// Interval at which a watch with its own client reconnects, in order to use the newest certificate.
 const RECONNECT_EVERY: Duration = Duration::from_secs(1800);
 const RECONNECT_AFTER: Duration = Duration::from_secs(2);
+/// The number of objects in one page of a watch's first list. All objects of a page are in memory at once, with all their fields.
+const PAGE: u32 = 100;
 
 /// Returns a client with this machine's newest credentials, if it has any.
 pub type Connect = Arc<dyn Fn() -> BoxFuture<'static, Option<Client>> + Send + Sync>;
@@ -36,13 +38,21 @@ impl<K: Resource + Clone + DeserializeOwned + Debug + Send + 'static> Object for
 pub struct Watches {
     changes: SelectAll<BoxStream<'static, ()>>,
     preconditions: Vec<BoxFuture<'static, ()>>,
+    /// True if a change came during the last round.
+    has_pending_change: bool,
 }
 
 /// The watched objects of one namespace, or cluster-scoped objects, by name. It may not yet reflect a very recent write.
 pub struct Cache<T>(Arc<Memory<Result<BTreeMap<String, T>, Failure>>>);
 
+/// A cache of many objects that a part needs only at times. It lists and watches them from the first read until [`OnDemand::stop`].
+pub struct OnDemand<T> {
+    cache: Cache<T>,
+    is_wanted: watch::Sender<bool>,
+}
+
 pub fn all() -> Config {
-    Config::default()
+    Config::default().page_size(PAGE)
 }
 
 pub fn named(name: &str) -> Config {
@@ -72,16 +82,30 @@ impl Watches {
         selection: Config,
         extract: fn(K) -> Option<T>,
     ) -> Cache<T> {
-        let mut retry = RETRY;
-        let paced = watcher(api, selection).then(move |event| {
-            let pause = event.is_err().then(|| retry.next_pause());
-            // Each attempt to list begins with `Init`.
-            if !matches!(event, Err(_) | Ok(Event::Init)) {
-                retry.reset();
+        self.fill(paced(api, selection), extract)
+    }
+
+    /// Like `cache`, but the watch runs only while the part needs it.
+    pub fn on_demand<K: Object, T: PartialEq + Send + 'static>(
+        &mut self,
+        api: Api<K>,
+        selection: Config,
+        extract: fn(K) -> Option<T>,
+    ) -> OnDemand<T> {
+        let is_wanted = watch::Sender::new(false);
+        let cache = Cache::unread();
+        let periods = stream::unfold((is_wanted.subscribe(), cache.share()), move |(mut wanted, cache)| {
+            let events = paced(api.clone(), selection.clone());
+            async move {
+                cache.replace(Err(Failure::Unknown));
+                wanted.wait_for(|is_wanted| *is_wanted).await.map(drop).ok()?;
+                let mut later = wanted.clone();
+                let stopped = async move { later.wait_for(|is_wanted| !is_wanted).await.is_ok() };
+                Some((events.take_until(stopped), (wanted, cache)))
             }
-            futures::future::OptionFuture::from(pause.map(sleep)).map(|_| event)
         });
-        self.fill(paced.boxed(), extract)
+        self.feed(cache.share(), periods.flatten().boxed(), extract);
+        OnDemand { cache, is_wanted }
     }
 
     /// Like `cache`, for a part that outlives its credentials or starts before they exist. Connection errors are not reported,
@@ -112,8 +136,17 @@ impl Watches {
         events: BoxStream<'static, watcher::Result<Event<K>>>,
         extract: fn(K) -> Option<T>,
     ) -> Cache<T> {
-        let cache = Cache(Arc::new(Memory(Err(Failure::Unknown).into())));
-        let own = Cache(Arc::clone(&cache.0));
+        let cache = Cache::unread();
+        self.feed(cache.share(), events, extract);
+        cache
+    }
+
+    fn feed<K: Object, T: PartialEq + Send + 'static>(
+        &mut self,
+        own: Cache<T>,
+        events: BoxStream<'static, watcher::Result<Event<K>>>,
+        extract: fn(K) -> Option<T>,
+    ) {
         let mut listed = BTreeMap::new();
         self.on(events.filter_map(move |event| {
             let has_changed = match event {
@@ -134,18 +167,71 @@ impl Watches {
             };
             ready(has_changed.then_some(()))
         }));
-        cache
     }
 
     pub(super) async fn begin(&mut self) {
         join_all(std::mem::take(&mut self.preconditions)).await;
     }
 
+    /// Keeps the caches current while `round` runs. The next call of `changed` reports any change during that time.
+    pub(super) async fn beside<T>(&mut self, round: impl Future<Output = T>) -> T {
+        let mut round = std::pin::pin!(round);
+        loop {
+            tokio::select! {
+                biased;
+                outcome = &mut round => return outcome,
+                Some(()) = self.changes.next() => self.has_pending_change = true,
+            }
+        }
+    }
+
     /// Cancel safe.
     pub(super) async fn changed(&mut self) {
-        if self.changes.next().await.is_none() {
+        if !std::mem::take(&mut self.has_pending_change) && self.changes.next().await.is_none() {
             pending().await
         }
+    }
+}
+
+/// The events of a watch, with a growing pause after each error.
+fn paced<K: Object>(api: Api<K>, selection: Config) -> BoxStream<'static, watcher::Result<Event<K>>> {
+    let mut retry = RETRY;
+    let paced = watcher(api, selection).then(move |event| {
+        let pause = event.is_err().then(|| retry.next_pause());
+        // Each attempt to list begins with `Init`.
+        if !matches!(event, Err(_) | Ok(Event::Init)) {
+            retry.reset();
+        }
+        futures::future::OptionFuture::from(pause.map(sleep)).map(|_| event)
+    });
+    paced.boxed()
+}
+
+impl<T> OnDemand<T> {
+    /// Starts the watch if it does not run. The cache fails with `Failure::Unknown` until its first list is complete.
+    pub fn cache(&self) -> &Cache<T> {
+        self.is_wanted.send_if_modified(|is_wanted| !std::mem::replace(is_wanted, true));
+        &self.cache
+    }
+
+    /// Ends the watch, and frees the cache.
+    pub fn stop(&self) {
+        self.is_wanted.send_if_modified(std::mem::take);
+    }
+}
+
+impl<T> Cache<T> {
+    fn unread() -> Cache<T> {
+        Cache(Arc::new(Memory(Err(Failure::Unknown).into())))
+    }
+
+    fn share(&self) -> Cache<T> {
+        Cache(Arc::clone(&self.0))
+    }
+
+    /// Looks at the objects without copying them.
+    pub fn view<R>(&self, look: impl FnOnce(&BTreeMap<String, T>) -> R) -> Result<R, Failure> {
+        self.0.get().as_ref().map(look).map_err(Failure::clone)
     }
 }
 

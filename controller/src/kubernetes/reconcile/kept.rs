@@ -1,0 +1,27 @@
+//! Keeps the result of a request until a watch shows that it may have changed.
+//!
+//! A cache can lag behind a part's own writes. A part that must not decide on such facts reads the object from the API instead.
+//! It puts the cached version and the number of its own ended steps into the key, and so makes no request while it only waits.
+
+use super::Memory;
+
+pub struct Kept<K, T>(Memory<Option<(K, T)>>);
+
+impl<K, T> Default for Kept<K, T> {
+    fn default() -> Kept<K, T> {
+        Kept(Memory::default())
+    }
+}
+
+impl<K: PartialEq, T: Clone> Kept<K, T> {
+    /// Returns the last result if it was read with this key. Otherwise runs `read`. An error is not kept.
+    pub async fn get<E>(&self, key: K, read: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+        let last = self.0.get().as_ref().filter(|(known, _)| *known == key).map(|(_, value)| value.clone());
+        if let Some(value) = last {
+            return Ok(value);
+        }
+        let value = read.await?;
+        *self.0.get() = Some((key, value.clone()));
+        Ok(value)
+    }
+}
