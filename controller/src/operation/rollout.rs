@@ -13,11 +13,16 @@ use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 
 use super::baseline::Baseline;
+use crate::kubernetes::reconcile::api::patiently;
 
 pub const NAME: &str = "k0s-upgrade";
 pub const SYSTEM: &str = "kube-system";
 /// The record's key in the ConfigMap.
 pub const KEY: &str = "record";
+/// A ConfigMap holds 1 MiB. The rest is left for the fields that are filled in later.
+const BYTES_MAX: usize = 960 * 1024;
+/// The number of nodes that a baseline keeps if it has no room for all.
+const SAMPLE_NODES: usize = 500;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
@@ -66,9 +71,26 @@ impl Rollout {
     }
 
     pub async fn read(client: &Client) -> kube::Result<Rollout> {
-        let ConfigMap { data, metadata, .. } = Rollout::api(client).get_opt(NAME).await?.unwrap_or_default();
+        let maps = Rollout::api(client);
+        Ok(Rollout::of(patiently(|| maps.get_opt(NAME)).await?.unwrap_or_default()))
+    }
+
+    pub fn of(ConfigMap { data, metadata, .. }: ConfigMap) -> Rollout {
         let record = data.and_then(|data| serde_json::from_str(data.get(KEY)?).ok());
-        Ok(Rollout { resource_version: metadata.resource_version, ..record.unwrap_or_default() })
+        Rollout { resource_version: metadata.resource_version, ..record.unwrap_or_default() }
+    }
+
+    /// Shortens the baseline until the record fits into a ConfigMap. No trial compares the causes of earlier failures, and the
+    /// nodes only say where the controllers' trials and the check of the add-ons may run their pods.
+    pub fn fitted(mut self) -> Rollout {
+        let is_too_large = |rollout: &Rollout| serde_json::json!(rollout).to_string().len() > BYTES_MAX;
+        if is_too_large(&self) {
+            self.baseline.failed.iter_mut().for_each(|failed| failed.cause.clear());
+        }
+        if is_too_large(&self) {
+            self.baseline.nodes.truncate(SAMPLE_NODES);
+        }
+        self
     }
 
     pub async fn write(&self, client: &Client) -> kube::Result<()> {
@@ -111,5 +133,33 @@ impl Rollout {
     /// The baseline for the trial with this id.
     pub fn baseline_of(self, id: &str) -> Option<Baseline> {
         (self.stage == Stage::Running && self.covers(id)).then_some(self.baseline)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::operation::probe::{Failed, Probe};
+
+    #[test]
+    fn the_record_of_5000_nodes_with_long_names_and_many_faults_fits_into_a_config_map() {
+        let rollout = |nodes: usize| {
+            let names = Vec::from_iter((0..nodes).map(|number| format!("{number:063}")));
+            let failed = |name: &String| Failed {
+                subject: format!("{name} to {name}"),
+                ..Failed::of_cluster(Probe::PodToPod, "x".repeat(400))
+            };
+            let failed = names.iter().take(1000).map(failed).collect();
+            let baseline =
+                Baseline { failed, nodes: names.clone(), silent: names.clone(), ..Baseline::default() };
+            Rollout { machines: names, baseline, ..Rollout::default() }
+        };
+        assert_eq!(rollout(100).fitted(), rollout(100));
+        let large = rollout(5000).fitted();
+        assert!(serde_json::json!(large).to_string().len() <= BYTES_MAX);
+        assert_eq!(
+            [large.machines.len(), large.baseline.silent.len(), large.baseline.failed.len()],
+            [5000, 5000, 1000]
+        );
     }
 }

@@ -16,6 +16,7 @@ use kube::api::DeleteParams;
 use serde_json::json;
 
 use self::next::{Facts, Step};
+use self::workloads::Watched;
 use crate::cluster::context::{Context, SYSTEM};
 use crate::cluster::leases::Roster;
 use crate::cluster::nodes::worker_config::OF_NODES;
@@ -29,7 +30,7 @@ use crate::pki::succession::{Key, certificates, covers};
 const OF_EXTENSIONS: &str = "extension-apiserver-authentication";
 const SUBJECT: &str = "certificates of the cluster";
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The interval in the phase `Waiting`. It is long, because each round lists all nodes and system pods, for up to weeks.
+/// The interval in the phase `Waiting`. It is long, because this phase can last for weeks.
 const WAITING_LOOK_EVERY: Duration = Duration::from_secs(15);
 const IDLE_LOOK_EVERY: Duration = Duration::from_secs(5);
 
@@ -38,6 +39,7 @@ pub struct Certificates {
     store: RotationStore,
     roster: Roster,
     published: Cache<BTreeMap<String, String>>,
+    watched: Watched,
 }
 
 impl Certificates {
@@ -46,6 +48,7 @@ impl Certificates {
             store: RotationStore::of(&cx.settings.paths, &cx.own.spec),
             roster: Roster::new(&cx.settings, cx.own.spec.api.address).with_witnesses(),
             published: watches.cache(cx.within::<ConfigMap>(SYSTEM), named(OF_NODES), |map| map.data),
+            watched: Watched::new(&cx, watches),
             cx,
         }
     }
@@ -101,12 +104,13 @@ impl Part for Certificates {
         if is_done {
             record.check_dropped(&self.cx.settings.paths.pki_dir())?;
             if !record.has_outdated_pods {
+                self.watched.stop();
                 return Ok(facts);
             }
         } else {
             facts.controllers = self.roster.running(client).await?;
         }
-        facts.nodes = workloads::nodes(client).await?;
+        facts.nodes = self.watched.nodes()?;
         if is_done || record.phase == Phase::Issue && record.replaces(Key::Cluster) {
             let map = self.cx.within::<ConfigMap>(SYSTEM).get_opt("kube-root-ca.crt").await?;
             let lacks_ca = |text: String| match is_done {
@@ -117,7 +121,7 @@ impl Part for Certificates {
         }
         if is_done || matches!(record.phase, Phase::Renew | Phase::Waiting) && record.concerns_pods() {
             let provider = self.cx.desired.borrow().config.spec.network.provider;
-            facts.workloads = workloads::of_system(client, provider).await?;
+            facts.workloads = self.watched.of_system(provider)?;
         }
         Ok(facts)
     }

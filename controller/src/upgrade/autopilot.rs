@@ -17,6 +17,7 @@ pub mod lease;
 pub(crate) mod leftovers;
 mod next;
 mod origin;
+mod reader;
 mod relay;
 pub(crate) mod rights;
 mod staging;
@@ -29,7 +30,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::{Timestamp, Zoned};
-use kube::api::{ListParams, ObjectMeta};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 use tokio::time::Instant;
@@ -37,23 +37,23 @@ use tokio::time::Instant;
 pub use self::channel::Channels;
 use self::facts::{Change, Facts, Machine, PlanChange, Step};
 use self::origin::Origin;
+use self::reader::{Marks, Reader, Selection, Stored};
 pub use self::relay::Relay;
 use crate::config::release::Release;
-use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, all, api, named};
+use crate::kubernetes::reconcile::{Decision, Failure, Memory, Part, Subject, Watches, api};
 use crate::kubernetes::resources::plan::{self as resource, NAME, State, Status, TargetState};
-use crate::kubernetes::resources::update_config::UpdateConfig;
 use crate::operation::rollout::Rollout;
 use crate::os::fault;
 use crate::upgrade::artifacts::relay::RELAYS;
 use crate::upgrade::context::Context;
 use crate::upgrade::fleet::{Fleet, Id};
 use crate::upgrade::plan::{self, ATTEMPT, Plan, RESTARTED};
-use crate::upgrade::signal::{self, OPEN, Phase, Role, Signal};
+use crate::upgrade::signal::{self, Phase, Role, Signal};
 
 pub struct Pilot {
     cx: Context,
     plans: Api<resource::Plan>,
-    update_configs: Api<UpdateConfig>,
+    reader: Reader,
     seen: Memory<BTreeMap<Id, Seen>>,
     /// The Plan's attempt and the states of its commands, with the time at which this leader first saw them.
     states: Memory<Option<(String, Vec<State>, Instant)>>,
@@ -87,15 +87,13 @@ impl Part for Pilot {
 
     async fn observe(&self) -> Result<Facts, Failure> {
         let client = &self.cx.client;
-        let object = self.plans.get_opt(NAME).await?;
+        let Stored { object, rollout, update_config } = self.reader.stored().await?;
         let fleet = self.cx.fleet()?;
-        let rollout = Rollout::read(client).await?;
         let mut facts =
             Facts { fleet, rollout, time: Timestamp::now(), now: signal::now(), ..Facts::default() };
         facts.leader = self.cx.settings.control_node();
         if let Some(origin) = object.as_ref().and_then(Origin::of) {
-            let config = self.update_configs.get_opt(&api::path_segment(&origin.update_config)).await?;
-            let strategy = config.as_ref().map(|config| &config.spec.upgrade_strategy);
+            let strategy = update_config.as_ref().map(|config| &config.spec.upgrade_strategy);
             facts.closed_window = origin.closed_window(strategy, &Zoned::now());
             facts.is_from_channel = true;
         }
@@ -110,14 +108,21 @@ impl Part for Pilot {
             running.is_some_and(|(plan, status, _)| staging::is_due(plan, status, &facts.rollout));
         facts.is_from_upstream =
             is_staging && crate::cluster::addons::bootstrap_rbac::serves_upstreams_plan(client).await?;
-        facts.machines = self.machines(running, is_staging).await?;
+        let selection = if is_staging { Selection::All } else { Selection::WithOpenSignal };
+        facts.machines = self.machines(running, selection).await?;
         if facts.closed_window.is_some() {
             self.await_window(&mut facts).await?;
         }
         if let Some((plan, status)) = &stored {
-            let has_newcomers = status.state == State::Completed && !late::newcomers(&facts, plan).is_empty();
+            if status.state == State::Completed {
+                let newcomers = late::newcomers(&facts, plan).into_iter();
+                let newcomers = Vec::from_iter(newcomers.map(|name| (Role::Worker, name.clone())));
+                if !newcomers.is_empty() {
+                    facts.discovered = self.reader.discover_for(plan, &newcomers).await?;
+                }
+            }
             for (at, (command, progress)) in plan.commands.iter().zip(&status.commands).enumerate() {
-                if has_newcomers || running.is_some() && !progress.has_targets() {
+                if running.is_some() && !progress.has_targets() {
                     facts.discovered.insert(at, targets::discover(client, command).await?);
                 }
             }
@@ -144,6 +149,28 @@ impl Part for Pilot {
     }
 
     async fn act(&self, step: &Step) -> Result<(), Failure> {
+        let outcome = self.carry_out(step).await;
+        self.reader.note_step();
+        outcome
+    }
+}
+
+impl Pilot {
+    pub fn new(cx: Context, watches: &mut Watches) -> Pilot {
+        let plans = cx.define(watches);
+        let reader = Reader::new(&cx, watches);
+        watches.value(&cx.fleet);
+        Pilot {
+            cx,
+            plans,
+            reader,
+            seen: Memory::default(),
+            states: Memory::default(),
+            objection: Memory::default(),
+        }
+    }
+
+    async fn carry_out(&self, step: &Step) -> Result<(), Failure> {
         let (object, objection) = match step {
             Step::Record(record) => return self.record(record).await,
             Step::Machine(change, id, signals) => return self.change(change, id, signals).await,
@@ -156,24 +183,6 @@ impl Part for Pilot {
             last.take().filter(|last| last.attempt == attempt).map_or_else(Instant::now, |last| last.since);
         *last = objection.map(|objection| Objected { attempt, since, objection });
         Ok(())
-    }
-}
-
-impl Pilot {
-    pub fn new(cx: Context, watches: &mut Watches) -> Pilot {
-        let plans = cx.define(watches);
-        watches.changes(plans.clone(), named(NAME));
-        let update_configs = cx.define(watches);
-        watches.changes(update_configs.clone(), all());
-        watches.value(&cx.fleet);
-        Pilot {
-            cx,
-            plans,
-            update_configs,
-            seen: Memory::default(),
-            states: Memory::default(),
-            objection: Memory::default(),
-        }
     }
 
     /// Runs while the window is closed. Makes machines wait that have their turn and their binary, but whose drain has not begun.
@@ -216,59 +225,38 @@ impl Pilot {
     async fn machines(
         &self,
         running: Option<(&Plan, &Status, usize)>,
-        wants_all: bool,
-    ) -> kube::Result<BTreeMap<Id, Machine>> {
-        let client = &self.cx.client;
-        let mut machines = BTreeMap::new();
+        selection: Selection,
+    ) -> Result<BTreeMap<Id, Machine>, Failure> {
+        let mut due = Vec::new();
         let mut in_turn = BTreeSet::new();
-        for role in [Role::Controller, Role::Worker] {
-            for machine in
-                targets::list(client, role, ListParams::default().labels(if wants_all { "" } else { OPEN }))
-                    .await?
-            {
-                machines.insert((role, machine.name.clone().unwrap_or_default()), machine);
-            }
-        }
         if let Some((plan, status, at)) = running {
             for (role, n) in status.commands[at].due(plan.commands[at].concurrent(), plan.is_reopened) {
                 let target = &status.commands[at].targets(role)[n];
                 let id = (role, target.name.clone());
                 in_turn.extend((target.state == TargetState::SignalSent).then(|| id.clone()));
-                if !machines.contains_key(&id) {
-                    machines.extend(targets::get(client, role, &id.1).await?.map(|machine| (id, machine)));
-                }
+                due.push(id);
             }
         }
-        Ok(self.remember(machines, &in_turn))
+        Ok(self.remember(self.reader.machines(selection, due).await?, &in_turn))
     }
 
-    fn remember(&self, machines: BTreeMap<Id, ObjectMeta>, in_turn: &BTreeSet<Id>) -> BTreeMap<Id, Machine> {
+    fn remember(&self, machines: BTreeMap<Id, Marks>, in_turn: &BTreeSet<Id>) -> BTreeMap<Id, Machine> {
         let mut all = self.seen.get();
         all.retain(|id, seen| {
             seen.has_turn == in_turn.contains(id)
-                && machines.get(id).is_some_and(|machine| Signal::of(machine) == seen.signal)
+                && machines.get(id).is_some_and(|machine| machine.signal == seen.signal)
         });
-        let known = |(id, machine): (Id, ObjectMeta)| {
+        let known = |(id, Marks { platform, signal, is_open, .. }): (Id, Marks)| {
             let seen = all.entry(id.clone()).or_insert_with(|| Seen {
                 has_turn: in_turn.contains(&id),
-                signal: Signal::of(&machine),
+                signal: signal.clone(),
                 since: Instant::now(),
                 obstacle: None,
                 pods: None,
             });
-            let platform = targets::platform(&machine);
-            let is_open = machine.labels.is_some_and(|labels| labels.contains_key(OPEN));
-            (
-                id,
-                Machine {
-                    platform,
-                    is_open,
-                    signal: seen.signal.clone(),
-                    waited: seen.since.elapsed(),
-                    obstacle: seen.obstacle.clone(),
-                    awaits_window: false,
-                },
-            )
+            let waited = seen.since.elapsed();
+            let obstacle = seen.obstacle.clone();
+            (id, Machine { platform, is_open, signal, waited, obstacle, awaits_window: false })
         };
         machines.into_iter().map(known).collect()
     }

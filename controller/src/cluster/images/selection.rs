@@ -21,9 +21,9 @@ use crate::cluster::context::{Context, SYSTEM};
 use crate::config::Images;
 use crate::config::release::Kubernetes;
 use crate::kubernetes::reconcile::{
-    Cache, Decision, Describe, Failure, Memory, Part, Subject, Watches, all, api, named,
+    Cache, Decision, Describe, Failure, Memory, OnDemand, Part, Subject, Watches, all, api, named,
 };
-use crate::operation::rollout::{Rollout, Stage};
+use crate::operation::rollout::{self, Rollout, Stage};
 use crate::operation::upgrade_record::UpgradeRecord;
 
 /// Annotation of a Node: the system images that it has, separated by commas, the preferred ones first.
@@ -52,6 +52,9 @@ pub fn hold_back(objects: &mut [Value]) {
 pub struct ImageNames {
     cx: Context,
     nodes: Cache<Option<Vec<String>>>,
+    /// The system pods, while an image is about to change or has just changed.
+    pods: OnDemand<Use>,
+    rollout: Cache<Stage>,
     reports: Memory<Reports>,
     trials: Memory<Trials>,
     pulled: watch::Sender<Pulled>,
@@ -262,6 +265,9 @@ impl ImageNames {
         };
         ImageNames {
             nodes: watches.cache(cx.all(), all(), images),
+            rollout: watches
+                .cache(Rollout::api(&cx.client), named(rollout::NAME), |map| Some(Rollout::of(map).stage)),
+            pods: watches.on_demand(cx.within::<Pod>(SYSTEM), all(), |pod| Some(Use::of(pod))),
             cx,
             reports: Memory::default(),
             trials: Memory::default(),
@@ -270,20 +276,21 @@ impl ImageNames {
         }
     }
 
-    async fn follow_trials(&self, facts: &mut Facts) -> kube::Result<()> {
+    async fn follow_trials(&self, facts: &mut Facts) -> Result<(), Failure> {
         let wanted = image_choice::of_release(&facts.images, facts.kubernetes, &facts.choice().choices);
         let due: Vec<_> = wanted
             .iter()
             .filter_map(|new| Some((new.clone(), pulls::replaced(new, &facts.running)?.clone())))
             .collect();
         if !due.is_empty() || self.trials.get().is_watching() {
-            let pods = api::list(&self.cx.within::<Pod>(SYSTEM), ListParams::default(), Use::of).await?;
-            let has_plan = Rollout::read(&self.cx.client).await?.stage == Stage::Running;
-            self.trials.get().follow(
-                due,
-                &pods,
-                has_plan || UpgradeRecord::is_on_trial(&self.cx.settings.paths),
-            );
+            let has_plan = self.rollout.only()? == Some(Stage::Running);
+            let is_judged = has_plan || UpgradeRecord::is_on_trial(&self.cx.settings.paths);
+            let follow = |pods: &BTreeMap<_, _>| {
+                self.trials.get().follow(due, &Vec::from_iter(pods.values()), is_judged)
+            };
+            self.pods.cache().view(follow)?;
+        } else {
+            self.pods.stop();
         }
         let trials = self.trials.get();
         (facts.taken_back, facts.has_trials) = (trials.failed.clone(), trials.is_watching());
@@ -316,24 +323,17 @@ impl ImageNames {
 
     /// Returns the images that system pods have failed to pull.
     async fn failed_pulls(&self) -> kube::Result<BTreeSet<String>> {
-        let pods = self.cx.within::<Pod>(SYSTEM);
-        let mut failed = BTreeSet::new();
-        for status in pods
-            .list(&ListParams::default().fields("status.phase=Pending"))
-            .await?
-            .into_iter()
-            .filter_map(|pod| pod.status)
-        {
-            for container in
-                status.init_container_statuses.into_iter().chain(status.container_statuses).flatten()
-            {
-                let reason = container.state.and_then(|state| state.waiting?.reason).unwrap_or_default();
-                if CANNOT_PULL.contains(&reason.as_str()) {
-                    failed.insert(container.image);
-                }
-            }
-        }
-        Ok(failed)
+        let of_pod = |pod: Pod| {
+            let status = pod.status.unwrap_or_default();
+            let containers =
+                status.init_container_statuses.into_iter().chain(status.container_statuses).flatten();
+            Vec::from_iter(containers.filter_map(|container| {
+                let reason = container.state?.waiting?.reason?;
+                CANNOT_PULL.contains(&reason.as_str()).then_some(container.image)
+            }))
+        };
+        let pending = ListParams::default().fields("status.phase=Pending");
+        Ok(api::list(&self.cx.within::<Pod>(SYSTEM), pending, of_pod).await?.into_iter().flatten().collect())
     }
 }
 

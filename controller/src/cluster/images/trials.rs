@@ -16,6 +16,7 @@ const WATCHED_FOR: Duration = Duration::from_secs(900);
 const RESTARTS_MAX: u64 = 2;
 
 /// The images that a system pod uses, and the health of that pod.
+#[derive(PartialEq, Eq)]
 pub struct Use {
     images: Vec<String>,
     is_ready: bool,
@@ -51,7 +52,7 @@ impl Trials {
 
     /// Updates the trials from the state of `pods`. `due` lists the pending changes as `(new, old)` images. While an upgrade is
     /// being judged (`is_judged`), no image is rolled back, because the upgrade must see the failure.
-    pub fn follow(&mut self, due: Vec<(String, String)>, pods: &[Use], is_judged: bool) {
+    pub fn follow(&mut self, due: Vec<(String, String)>, pods: &[&Use], is_judged: bool) {
         let any = |image: &String, is: fn(&Use) -> bool| {
             pods.iter().any(|pod| pod.images.contains(image) && is(pod))
         };
@@ -85,8 +86,8 @@ mod tests {
             (true, false, true, 0),
         ] {
             let mut trials = Trials::default();
-            trials.follow(vec![("new".to_owned(), "old".to_owned())], &[pod("old", has_worked)], is_judged);
-            trials.follow(Vec::new(), &[pod("new", false), pod("new", works_somewhere)], is_judged);
+            trials.follow(vec![("new".to_owned(), "old".to_owned())], &[&pod("old", has_worked)], is_judged);
+            trials.follow(Vec::new(), &[&pod("new", false), &pod("new", works_somewhere)], is_judged);
             assert_eq!(trials.failed.len(), failures);
         }
     }

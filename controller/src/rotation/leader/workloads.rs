@@ -1,23 +1,23 @@
-//! Reads the facts about nodes and system pods that a rotation needs.
+//! The facts about nodes and system pods that a rotation needs. The leader watches them only while it has such work.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::core::v1 as core;
-use kube::api::ListParams;
+use kube::api::{ListParams, PartialObjectMeta};
 use kube::{Api, Client, ResourceExt};
 
 use crate::cluster::addons::{CALICO, STACKS};
-use crate::cluster::context::SYSTEM;
+use crate::cluster::context::{Context, SYSTEM};
 use crate::cluster::objects::STACK;
 use crate::config::Provider;
-use crate::kubernetes::reconcile::api;
+use crate::kubernetes::reconcile::{Failure, OnDemand, Watches, all, api};
 
 const STEP: &str = "k0s.k0sproject.io/certificates";
 /// Every release of ours that can take part in a rotation also writes this annotation, so it identifies such nodes.
 const IMAGES: &str = "k0s.k0sproject.io/system-images";
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Node {
     /// True if the kubelet reports its status. The node need not be ready, because a cluster may have no pod network yet.
     pub is_alive: bool,
@@ -26,7 +26,7 @@ pub struct Node {
     pub step: Option<String>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pod {
     pub name: String,
     pub node: String,
@@ -37,43 +37,69 @@ pub struct Pod {
 /// The pods that are not being deleted, by the name of their DaemonSet or Deployment.
 pub type Workloads = BTreeMap<String, Vec<Pod>>;
 
-pub async fn nodes(client: &Client) -> kube::Result<BTreeMap<String, Node>> {
-    let summary = |node: core::Node| {
-        let mut conditions = node.status.iter().flat_map(|status| &status.conditions).flatten();
-        let is_alive =
-            conditions.any(|condition| condition.type_ == "Ready" && condition.status != "Unknown");
-        let annotations = node.annotations();
-        (
-            node.name_any(),
-            Node {
-                is_alive,
-                can_follow: annotations.contains_key(IMAGES),
-                step: annotations.get(STEP).cloned(),
-            },
-        )
-    };
-    Ok(api::list(&Api::all(client.clone()), ListParams::default(), summary).await?.into_iter().collect())
+pub struct Watched {
+    nodes: OnDemand<Node>,
+    /// The stack of each DaemonSet, and of each Deployment.
+    stacks: [OnDemand<String>; 2],
+    /// Each system pod, with the name of its workload.
+    pods: OnDemand<(String, Pod)>,
 }
 
-/// The DaemonSets and Deployments of k0s's own add-ons, with their pods.
-pub async fn of_system(client: &Client, provider: Provider) -> kube::Result<Workloads> {
-    let stacks: Vec<_> = STACKS.into_iter().chain((provider == Provider::Calico).then_some(CALICO)).collect();
-    let own = ListParams::default().labels(&format!("{STACK} in ({})", stacks.join(",")));
-    let sets =
-        api::list(&Api::<DaemonSet>::namespaced(client.clone(), SYSTEM), own.clone(), |set| set.name_any())
-            .await?;
-    let deployments =
-        api::list(&Api::<Deployment>::namespaced(client.clone(), SYSTEM), own, |set| set.name_any()).await?;
-    let mut workloads: Workloads =
-        sets.into_iter().chain(deployments).map(|name| (name, Vec::new())).collect();
-    for (owner, pod) in api::list(&Api::namespaced(client.clone(), SYSTEM), ListParams::default(), owned)
-        .await?
-        .into_iter()
-        .flatten()
-    {
-        workloads.entry(owner).and_modify(|pods| pods.push(pod));
+impl Watched {
+    pub fn new(cx: &Context, watches: &mut Watches) -> Watched {
+        let daemon_sets = cx.within::<PartialObjectMeta<DaemonSet>>(SYSTEM);
+        let deployments = cx.within::<PartialObjectMeta<Deployment>>(SYSTEM);
+        Watched {
+            nodes: watches.on_demand(cx.all(), all(), |node| Some(Node::of(&node))),
+            stacks: [
+                watches.on_demand(daemon_sets, all(), |set| set.labels().get(STACK).cloned()),
+                watches.on_demand(deployments, all(), |set| set.labels().get(STACK).cloned()),
+            ],
+            pods: watches.on_demand(cx.within(SYSTEM), all(), owned),
+        }
     }
-    Ok(workloads)
+
+    pub fn nodes(&self) -> Result<BTreeMap<String, Node>, Failure> {
+        self.nodes.cache().read()
+    }
+
+    /// The DaemonSets and Deployments of k0s's own add-ons, with their pods.
+    pub fn of_system(&self, provider: Provider) -> Result<Workloads, Failure> {
+        let is_own = |stack: &str| STACKS.contains(&stack) || provider == Provider::Calico && stack == CALICO;
+        let pods = self.pods.cache();
+        let mut workloads = Workloads::new();
+        for stacks in self.stacks.each_ref().map(OnDemand::cache) {
+            let own = stacks.read()?.into_iter().filter(|(_, stack)| is_own(stack));
+            workloads.extend(own.map(|(name, _)| (name, Vec::new())));
+        }
+        for (owner, pod) in pods.read()?.into_values() {
+            workloads.entry(owner).and_modify(|pods| pods.push(pod));
+        }
+        Ok(workloads)
+    }
+
+    pub fn stop(&self) {
+        self.nodes.stop();
+        self.stacks.iter().for_each(OnDemand::stop);
+        self.pods.stop();
+    }
+}
+
+impl Node {
+    fn of(node: &core::Node) -> Node {
+        let mut conditions = node.status.iter().flat_map(|status| &status.conditions).flatten();
+        Node {
+            is_alive: conditions.any(|condition| condition.type_ == "Ready" && condition.status != "Unknown"),
+            can_follow: node.annotations().contains_key(IMAGES),
+            step: node.annotations().get(STEP).cloned(),
+        }
+    }
+}
+
+/// Lists the nodes once, for a command.
+pub async fn nodes(client: &Client) -> kube::Result<BTreeMap<String, Node>> {
+    let summary = |node: core::Node| (node.name_any(), Node::of(&node));
+    Ok(api::list(&Api::all(client.clone()), ListParams::default(), summary).await?.into_iter().collect())
 }
 
 fn owned(pod: core::Pod) -> Option<(String, Pod)> {

@@ -84,6 +84,7 @@ pub async fn examine(
     let was_paused = plan.is_paused;
     let keeps = plan.keeps;
     Rollout { to: to.to_owned(), machines, baseline, add_ons, was_paused, keeps, ..rollout }
+        .fitted()
         .write(&cx.client)
         .await?;
     events::tell(cx, object, news).await;

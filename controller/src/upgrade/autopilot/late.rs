@@ -3,6 +3,7 @@
 //! Invariant: a Plan is reopened only while its controllers still run its release, and never for a worker with a later release.
 //! A channel's Plan stays completed until its window opens, so that it blocks no other operation meanwhile.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -60,13 +61,18 @@ pub fn reopen(facts: &Facts, plan: &Plan, status: &mut Status, decision: &mut De
         return false;
     }
     let newcomers = newcomers(facts, plan);
+    let nodes = BTreeSet::from_iter(fleet.iter().map(|(id, member)| member.node.as_ref().unwrap_or(&id.1)));
     let mut waiting = Vec::new();
     for (at, (command, progress)) in plan.commands.iter().zip(&mut status.commands).enumerate() {
         let Some(targets) = progress.k0supdate.as_mut().or(progress.airgapupdate.as_mut()) else { continue };
         let selected = facts.discovered.get(&at).and_then(|found| found.as_ref().ok());
-        for name in
-            newcomers.iter().filter(|name| selected.is_some_and(|(_, workers)| workers.contains_key(**name)))
-        {
+        let mut joining = newcomers.clone();
+        joining.retain(|name| selected.is_some_and(|(_, workers)| workers.contains_key(*name)));
+        if !joining.is_empty() {
+            // Forget deleted nodes, or the Plan of a cluster that keeps replacing its machines would outgrow its size limit.
+            targets.workers.retain(|target| nodes.contains(&target.name));
+        }
+        for name in &joining {
             targets
                 .workers
                 .retain(|target| target.name != **name || target.state == TargetState::SignalApplyFailed);

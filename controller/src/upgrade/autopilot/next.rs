@@ -89,9 +89,14 @@ fn advance(
     if facts.rollout.rolls_back(&plan.upgrade()) {
         status.describe(State::ApplyFailed, facts.rollout.reason.clone());
     } else if !facts.discovered.is_empty() {
+        let before = status.clone();
         for (at, discovered) in facts.discovered.clone() {
             targets::enter(discovered, &plan.commands[at], &mut status.commands[at], &facts.now);
             targets::order(&plan.commands[at], &facts.fleet, &facts.leader, &mut status.commands[at]);
+        }
+        if let Some(reason) = targets::oversize(object, status) {
+            *status = before;
+            status.describe(State::IncompleteTargets, reason);
         }
     } else if staging::is_due(plan, status, &facts.rollout) {
         staging::advance(facts, (object, plan), status, decision);

@@ -4,15 +4,22 @@ use std::collections::BTreeMap;
 
 use kube::Client;
 use kube::api::{ListParams, ObjectMeta};
+use serde_json::json;
 
 use crate::config::release::Release;
 use crate::kubernetes::reconcile::api;
 use crate::kubernetes::resources::plan::{
-    Discovery, Machines, Progress, State, Status, Target, TargetState, Targets,
+    self as resource, Discovery, Machines, Progress, State, Status, Target, TargetState, Targets,
 };
 use crate::upgrade::fleet::{self, Fleet, Id};
 use crate::upgrade::plan::{Command, Plan};
 use crate::upgrade::signal::Role;
+
+/// The number of faulty machines that a command's description names.
+const PROBLEMS_MAX: usize = 10;
+/// The size up to which a Plan's spec, annotations and status may grow. The datastore takes 1.5 MiB by default, and the rest is left
+/// for descriptions and for the metadata that the API server adds.
+const PLAN_BYTES_MAX: usize = (1536 - 32) * 1024;
 
 /// The platform of each machine, by the machine's name. `None` if the machine does not exist.
 type Found = BTreeMap<String, Option<String>>;
@@ -106,10 +113,29 @@ pub fn enter(discovered: Discovered, command: &Command, progress: &mut Progress,
     if !command.is_airgap && targets.controllers.is_empty() && targets.workers.is_empty() {
         problems.push("targets matches no machine".to_owned());
     }
+    if problems.len() > PROBLEMS_MAX {
+        let more = problems.split_off(PROBLEMS_MAX).len();
+        problems.push(format!("{more} more machines have such problems"));
+    }
     if !problems.is_empty() {
         (progress.state, progress.description) = (State::IncompleteTargets, problems.join("; "));
     }
     *if command.is_airgap { &mut progress.airgapupdate } else { &mut progress.k0supdate } = Some(targets);
+}
+
+/// The reason why the Plan could not be stored with this status, now or after its machines have got their final states.
+pub fn oversize(object: &resource::Plan, status: &Status) -> Option<String> {
+    let machines = status.targets().count();
+    let growth = machines * ("SignalMissingNode".len() - "SignalPending".len());
+    let bytes = json!([object.spec, object.metadata.annotations, status]).to_string().len() + growth;
+    (bytes > PLAN_BYTES_MAX).then(|| {
+        format!(
+            "its commands have {machines} targets together, which need {} KiB, and a Plan can hold {} KiB; \
+             use selectors instead of lists of names, or split the commands or the workers among several Plans",
+            bytes / 1024,
+            PLAN_BYTES_MAX / 1024
+        )
+    })
 }
 
 /// Finds the controllers and the workers. A controller that runs pods is always upgraded as a controller: it is dropped if a
@@ -154,7 +180,7 @@ pub async fn get(client: &Client, role: Role, name: &str) -> kube::Result<Option
         .map(|machine| machine.metadata))
 }
 
-pub async fn list(client: &Client, role: Role, selection: ListParams) -> kube::Result<Vec<ObjectMeta>> {
+async fn list(client: &Client, role: Role, selection: ListParams) -> kube::Result<Vec<ObjectMeta>> {
     api::list(&role.objects(client), selection, |machine| ObjectMeta {
         managed_fields: None,
         ..machine.metadata
@@ -164,10 +190,11 @@ pub async fn list(client: &Client, role: Role, selection: ListParams) -> kube::R
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, from_value};
 
     use super::*;
     use crate::upgrade::fleet::Member;
+    use crate::upgrade::signal;
 
     fn plan_of(update: &Value) -> Plan {
         Plan::of(&from_value(json!({"spec": {"commands": [{"k0supdate": update}]}})).unwrap())
@@ -198,6 +225,23 @@ mod tests {
             let all = progress.targets(Role::Controller).iter().chain(progress.targets(Role::Worker));
             assert_eq!(String::from_iter(all.map(|target| &*target.name)), expected);
         }
+    }
+
+    #[test]
+    fn two_commands_for_5000_nodes_with_long_names_fit_into_a_plan_and_three_are_refused() {
+        let plan = plan_of(&json!({"platforms": {"linux-amd64": {"url": "file:///k0s"}}}));
+        let workers = |platform: &str| {
+            Found::from_iter((0..5000).map(|number| (format!("{number:063}"), Some(platform.to_owned()))))
+        };
+        let mut progress = Progress::default();
+        enter(Ok((Found::new(), workers("linux-amd64"))), &plan.commands[0], &mut progress, &signal::now());
+        let object = resource::Plan::new(resource::NAME, Default::default());
+        let with = |commands| Status { commands: vec![progress.clone(); commands], ..Status::default() };
+        assert_eq!(oversize(&object, &with(2)), None);
+        assert!(oversize(&object, &with(3)).unwrap().contains("15000 targets"));
+
+        enter(Ok((Found::new(), workers("linux-arm"))), &plan.commands[0], &mut progress, "");
+        assert!(progress.description.len() < 2048 && progress.description.contains("4990 more"));
     }
 
     #[test]

@@ -63,7 +63,7 @@ pub enum Step {
 impl ClusterRollback {
     pub fn new(cx: Context, watches: &mut Watches) -> ClusterRollback {
         let plans = cx.define(watches);
-        watches.changes(plans.clone(), named(resource::NAME));
+        watches.changes(cx.all::<kube::api::PartialObjectMeta<resource::Plan>>(), named(resource::NAME));
         watches.changes(Rollout::api(&cx.client), named(rollout::NAME));
         watches.value(&cx.fleet);
         ClusterRollback { cx, plans, seen: Memory::default() }
@@ -167,6 +167,19 @@ impl Part for ClusterRollback {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
+        let own = self.cx.settings.control_node();
+        let fleet = self.cx.fleet()?;
+        if fleet.0.values().any(|member| member.has_open_signal) {
+            // The Plan is still at work. It changes often and may be large, so do not read it until the last signal is closed.
+            *self.seen.get() = None;
+            return Ok(Facts {
+                object: None,
+                rollout: Rollout::default(),
+                fleet,
+                own,
+                waited: Duration::ZERO,
+            });
+        }
         // Read the rollout before the Plan, so that the Plan is never older than the rollout that it is compared with.
         let rollout = Rollout::read(&self.cx.client).await?;
         let object = self.plans.get_opt(resource::NAME).await?;
@@ -175,7 +188,7 @@ impl Part for ClusterRollback {
         let now = (object.is_some(), rollout.stage, fleet.to_roll_back(&rollout).len());
         seen.take_if(|(last, _)| *last != now || fleet.0.values().any(|member| member.has_open_signal));
         let waited = seen.get_or_insert((now, Instant::now())).1.elapsed();
-        Ok(Facts { object, rollout, fleet, own: self.cx.settings.control_node(), waited })
+        Ok(Facts { object, rollout, fleet, own, waited })
     }
 
     fn decide(facts: Facts, decision: &mut Decision<Step>) {
