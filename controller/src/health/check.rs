@@ -12,6 +12,7 @@ mod clocks;
 mod control_plane;
 pub mod in_pod;
 mod network;
+mod nodes;
 mod objects;
 mod outcome;
 mod pods;
@@ -24,7 +25,7 @@ use futures::future::{join, join3};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 use worker::host::paths::Paths;
-use worker::role::readiness::diagnosis::{condition, text};
+use worker::role::readiness::diagnosis::text;
 
 use self::api::Api;
 use self::objects::Objects;
@@ -89,7 +90,7 @@ pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Su
 /// Returns the names of the cluster's nodes, or `None` if the API does not answer.
 pub async fn node_names(options: &Options) -> Option<Vec<String>> {
     let api = Api::new(options, &options.config.spec.api.local_url());
-    Some(api.list("/api/v1/nodes").await.ok()?.iter().map(|node| name(node).to_owned()).collect())
+    api.list_with(nodes::NODES, |node| name(&node).to_owned()).await.ok()
 }
 
 impl Options {
@@ -100,12 +101,11 @@ impl Options {
 
 impl Check<'_> {
     async fn probe(&self) {
-        let (own, nodes, written) =
-            join3(self.own_status(), self.api.list("/api/v1/nodes"), self.write_and_watch()).await;
+        let (own, nodes, written) = join3(self.own_status(), self.nodes(), self.write_and_watch()).await;
         let written = written.and(nodes.as_ref().map(drop).map_err(Fault::clone));
         self.outcomes.add(Probe::Write, "", written.clone());
         let Ok(nodes) = nodes else { return state::of_own_machine(self, own, &self.outcomes) };
-        if nodes.is_empty() && own.is_ok_and(|own| own.workloads) {
+        if nodes.is_empty() && self.options.nodes.is_empty() && own.is_ok_and(|own| own.workloads) {
             let fault = Fault::new(
                 "this controller should run pods, and the cluster has no node yet",
                 "see `k0s status`, and run the check again",
@@ -113,7 +113,7 @@ impl Check<'_> {
             self.outcomes.add(Probe::Pod, "", Err(fault));
         }
         let controllers = self.controllers().await;
-        let nodes = self.choose(nodes);
+        let nodes = self.choose(nodes).await;
         let mut servers = Vec::new();
         if written.is_ok() && !nodes.is_empty() {
             servers = join(self.start_servers(&nodes), self.admit()).await.0;
@@ -127,27 +127,7 @@ impl Check<'_> {
             },
         );
         self.await_state(&controllers, &servers).await;
-    }
-
-    /// Returns the nodes that were asked for. If that is a single node, adds a second one as its peer for the network probes.
-    fn choose(&self, mut all: Vec<Value>) -> Vec<Value> {
-        for unknown in self.options.nodes.iter().filter(|asked| !all.iter().any(|node| name(node) == *asked))
-        {
-            self.outcomes.add(
-                Probe::Pod,
-                unknown,
-                Err(Fault::new("--node: the cluster has no such node", "see `k0s kubectl get nodes`")),
-            );
-        }
-        for node in all.extract_if(.., |node| node["metadata"]["labels"]["kubernetes.io/os"] == "windows") {
-            self.outcomes.skip(Probe::Pod, name(&node), "it runs Windows");
-        }
-        let (mut chosen, others): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|node| self.covers(name(node)));
-        if chosen.len() == 1 {
-            chosen.extend(others.into_iter().find(|node| condition(node, "Ready")["status"] == "True"));
-        }
-        chosen
+        network::shared_addresses::explain(&nodes, &self.outcomes);
     }
 
     fn covers(&self, node: &str) -> bool {

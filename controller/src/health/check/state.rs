@@ -12,9 +12,8 @@ use worker::status::problems::Problem;
 use worker::status::report::{self, OF_CERTIFICATES, OF_DISKS, Report};
 use worker::status::{Components, Status, client, detection};
 
-use super::api::{Api, SYSTEM};
+use super::api::Api;
 use super::control_plane::{Controller, LEASES, listed, own_name, time_of};
-use super::network::shared_addresses;
 use super::pods::Server;
 use super::{AGAIN_AFTER, Check, Fault, Outcomes, STATE_BY, name};
 use crate::config::join_host_port;
@@ -36,8 +35,6 @@ impl Check<'_> {
             last = timeout_at(end, next).await.unwrap_or(last);
         }
         self.outcomes.append(last);
-        // `of_nodes` has reported it if the nodes cannot be listed.
-        shared_addresses::explain(&self.api.list("/api/v1/nodes").await.unwrap_or_default(), &self.outcomes);
     }
 
     async fn state(&self, controllers: &[Controller], servers: &[Server]) -> Outcomes {
@@ -82,7 +79,7 @@ impl Check<'_> {
     }
 
     async fn of_nodes(&self, servers: &[Server], found: &Outcomes) -> Result<(), Fault> {
-        for node in self.api.list("/api/v1/nodes").await?.iter().filter(|node| self.covers(name(node))) {
+        for node in &self.nodes().await? {
             let is_of_earlier_release =
                 servers.iter().any(|server| name(&server.node) == name(node) && server.program.is_none());
             let is_silent = condition(node, "Ready")["status"] == "Unknown";
@@ -150,7 +147,7 @@ impl Check<'_> {
         if servers.is_empty() {
             return Ok(());
         }
-        for pod in self.api.list(&format!("{SYSTEM}/pods")).await? {
+        self.visit_system_pods(|pod| {
             let fault =
                 diagnosis::is_unready(&pod).then(|| Fault::from(diagnosis::reason_of_pod(&pod, None)));
             match (pod["spec"]["nodeName"].as_str(), fault) {
@@ -161,8 +158,8 @@ impl Check<'_> {
                 }
                 _ => {}
             }
-        }
-        Ok(())
+        })
+        .await
     }
 
     async fn of_metrics(&self, servers: &[Server], found: &Outcomes) -> Result<(), Fault> {
@@ -180,8 +177,7 @@ impl Check<'_> {
                     "see `k0s kubectl -n kube-system describe deployment metrics-server`, and its log",
                 )
             };
-            let measured: Vec<Value> =
-                self.api.list("/apis/metrics.k8s.io/v1beta1/nodes").await.map_err(explain)?;
+            let measured = self.measured_nodes().await.map_err(explain)?;
             for node in servers.iter().map(|server| name(&server.node)).filter(|node| self.covers(node)) {
                 let fault = Fault::new(
                     "metrics-server has no figures of the node",
@@ -190,7 +186,7 @@ impl Check<'_> {
                 found.add(
                     Probe::Metrics,
                     node,
-                    measured.iter().find(|other| name(other) == node).map(drop).ok_or(fault),
+                    measured.iter().find(|other| *other == node).map(drop).ok_or(fault),
                 );
             }
         }

@@ -33,6 +33,8 @@ pub const FIRST_WITHIN: Duration = Duration::from_secs(60);
 pub const FURTHER_WITHIN: Duration = Duration::from_secs(150);
 /// The most nodes on which a controller's trial runs test pods.
 const NODES_MAX: usize = 5;
+/// One check covers at most this many nodes, because it holds them and their test pods in memory. More nodes get several checks.
+const BATCH_NODES: usize = 100;
 /// Limits the stored failures, because a baseline must fit into a ConfigMap.
 const FAILURES_MAX: usize = 1000;
 const CAUSE_BYTES_MAX: usize = 400;
@@ -85,27 +87,43 @@ impl Prober {
         Ok(api_client::admin(&self.paths, &self.config.spec.api).map_err(|error| with_causes(&error))?)
     }
 
-    /// Runs the check for a baseline. If anything fails, runs a second, more patient check, whose result counts.
+    /// Runs the check on all nodes for a baseline.
     pub async fn baseline(&self) -> Baseline {
         let nodes = self.nodes().await.unwrap_or_default();
         let (present, absent): (Vec<_>, Vec<_>) =
             nodes.keys().cloned().partition(|name| nodes[name].is_some());
-        let mut baseline = Baseline { nodes: present, ..Baseline::default() };
-        let limit = FIRST_WITHIN + Duration::from_secs(nodes.len() as u64);
+        if nodes.len() <= BATCH_NODES {
+            let limit = FIRST_WITHIN + Duration::from_secs(nodes.len() as u64);
+            return Baseline { nodes: present, ..self.baseline_of(&[], &absent, limit).await };
+        }
+        let mut whole = Baseline { nodes: present, ..Baseline::default() };
+        for batch in Vec::from_iter(nodes.into_keys()).chunks(BATCH_NODES) {
+            let limit = FIRST_WITHIN + Duration::from_secs(batch.len() as u64);
+            let Baseline { failed, silent, detects, .. } = self.baseline_of(batch, &absent, limit).await;
+            add_new(&mut whole.failed, failed);
+            add_new(&mut whole.silent, silent);
+            whole.detects = whole.detects.into_iter().chain(detects).min();
+        }
+        whole.failed.truncate(FAILURES_MAX);
+        whole
+    }
+
+    /// Checks these nodes, or all if the list is empty. If anything fails, runs a second, more patient check, whose result counts.
+    async fn baseline_of(&self, nodes: &[String], absent: &[String], limit: Duration) -> Baseline {
+        let mut baseline = Baseline::default();
         for is_patient in [false, true] {
-            let known = baseline.clone();
-            let absent = absent.clone();
+            let absent = absent.to_vec();
             let is_of_present = move |failed: &Failed| {
                 failed.probe != Probe::Check && !absent.iter().any(|node| failed.concerns(node))
             };
             let keeps = is_of_present.clone();
             let summary =
-                self.check(Vec::new(), limit, move |failed| is_patient && is_of_present(failed)).await;
+                self.check(nodes.to_vec(), limit, move |failed| is_patient && is_of_present(failed)).await;
             baseline = Baseline {
                 failed: bounded(&summary, keeps),
                 silent: summary.silent(),
                 detects: summary.detects,
-                ..known
+                nodes: Vec::new(),
             };
             if baseline.failed.is_empty() {
                 break;
@@ -131,7 +149,8 @@ impl Prober {
         baseline: Option<Baseline>,
         limit: Duration,
     ) -> Result<Vec<Failed>, Failure> {
-        let nodes = self.nodes().await?;
+        // No node is excused when a worker is judged, because the check pairs the worker with any ready node.
+        let nodes = if matches!(scope, Scope::Worker(_)) { BTreeMap::new() } else { self.nodes().await? };
         let add_ons = self.add_ons().await?;
         let is_fit = |name: &String| match &baseline {
             Some(baseline) => nodes[name].is_some() && baseline.nodes.contains(name),
@@ -148,15 +167,23 @@ impl Prober {
         {
             return Ok(vec![Failed::of_cluster(Probe::Check, "no node answers any more")]);
         }
-        // When a worker is judged, no node is excused as unfit, because the check pairs the worker with any ready node.
-        unfit.retain(|node| !chosen.contains(node) && !matches!(scope, Scope::Worker(_)));
+        unfit.retain(|node| !chosen.contains(node));
         let counts = move |failed: &Failed| {
             scope.includes(failed)
                 && !unfit.iter().any(|node| failed.concerns(node))
                 && baseline::counts(baseline.as_ref(), failed)
         };
-        let limit = limit + Duration::from_secs(chosen.len() as u64);
-        let mut failed = bounded(&self.check(chosen, limit, counts.clone()).await, counts);
+        let mut failed = Vec::new();
+        // A cluster without nodes gets one check, too.
+        for batch in
+            chosen.chunks(BATCH_NODES).chain(chosen.is_empty().then_some(&[][..])).collect::<Vec<_>>()
+        {
+            let limit = limit + Duration::from_secs(batch.len() as u64);
+            failed = bounded(&self.check(batch.to_vec(), limit, counts.clone()).await, &counts);
+            if !failed.is_empty() {
+                break;
+            }
+        }
         if self.add_ons().await? != add_ons {
             failed.push(Failed::of_cluster(Probe::Check, "the add-ons have changed during the check"));
         }
@@ -198,8 +225,10 @@ impl Prober {
     pub async fn add_ons(&self) -> Result<AddOns, Failure> {
         let client = self.client()?;
         let all = ListParams::default();
-        let daemons = Api::<DaemonSet>::namespaced(client.clone(), SYSTEM).list_metadata(&all).await?;
-        let others = Api::<Deployment>::namespaced(client, SYSTEM).list_metadata(&all).await?;
+        let daemon_sets = Api::<DaemonSet>::namespaced(client.clone(), SYSTEM);
+        let deployments = Api::<Deployment>::namespaced(client, SYSTEM);
+        let daemons = api::patiently(|| daemon_sets.list_metadata(&all)).await?;
+        let others = api::patiently(|| deployments.list_metadata(&all)).await?;
         let workloads =
             daemons.into_iter().map(|set| set.metadata).chain(others.into_iter().map(|set| set.metadata));
         let is_add_on =
@@ -244,6 +273,12 @@ impl Prober {
         };
         timeout(within, wait).await.ok();
     }
+}
+
+/// Every batch reports the controllers again.
+fn add_new<T: PartialEq>(all: &mut Vec<T>, mut found: Vec<T>) {
+    found.retain(|one| !all.contains(one));
+    all.append(&mut found);
 }
 
 fn bounded(summary: &Summary, keeps: impl Fn(&Failed) -> bool) -> Vec<Failed> {

@@ -14,12 +14,19 @@ const AFFECTED: [Probe; 6] =
 
 pub fn explain(nodes: &[Value], outcomes: &Outcomes) {
     let in_use = |node| Node::deserialize(node).map(|node| shared_address::in_use(&node)).unwrap_or_default();
-    let nodes = Vec::from_iter(nodes.iter().map(|node| (name(node), in_use(node))));
+    let used = Vec::from_iter(nodes.iter().map(|node| (name(node), in_use(node))));
     let shared = shared_address::find(
-        nodes.iter().flat_map(|(node, addresses)| addresses.iter().map(|address| (*node, address.as_str()))),
+        used.iter().flat_map(|(node, addresses)| addresses.iter().map(|address| (*node, address.as_str()))),
     );
     outcomes.explain(|probe, subject, fault| {
-        let cause = subject.split(" to ").find_map(|node| shared.get(node));
+        // The leader's annotation also names a twin that this check has not read.
+        let noted = |wanted: &str| {
+            let node = nodes.iter().find(|node| name(node) == wanted)?;
+            node["metadata"]["annotations"][shared_address::ANNOTATION].as_str()
+        };
+        let cause = subject
+            .split(" to ")
+            .find_map(|node| shared.get(node).map(String::as_str).or_else(|| noted(node)));
         if let Some(cause) = cause.filter(|_| AFFECTED.contains(&probe)) {
             *fault = Fault::new(format!("{cause}: {}", fault.cause), REMEDY);
         }
