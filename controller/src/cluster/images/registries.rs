@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use worker::host::causes::with_causes;
 use worker::host::text;
 
-use self::hosts_file::{Access, Files};
+use self::hosts_file::{Access, CAS, Files};
 use crate::cluster::context::{Context, SYSTEM};
 use crate::cluster::objects;
 use crate::config::registries::{Registry, has_certificate};
@@ -29,6 +29,8 @@ use crate::os::blocking::blocking;
 /// Name of the Secret that the nodes read.
 const NAME: &str = "k0s-registries";
 const SUBJECT: &str = "registries";
+/// The limit of Kubernetes for the data of a Secret.
+const SECRET_BYTES_MAX: usize = 1 << 20;
 const READ_EVERY: Duration = Duration::from_secs(10);
 
 /// The files of each registry, by the name of its directory.
@@ -154,6 +156,23 @@ fn authorization(text: &str, host: &str) -> Option<String> {
     Some(login::basic(user, password))
 }
 
+/// Says that the files do not fit into the Secret, and names the registry with the largest CA.
+fn oversize(
+    wanted: Option<&Directories>,
+    registries: &[(Registry, Result<Access, Failure>)],
+) -> Option<String> {
+    let bytes = Some(json!(wanted).to_string().len()).filter(|bytes| *bytes > SECRET_BYTES_MAX)?;
+    let sizes = registries
+        .iter()
+        .map(|(registry, access)| (access.as_ref().map_or(0, |it| it.ca.len()), &registry.host));
+    let (largest, host) = sizes.max()?;
+    Some(format!(
+        "spec.registries needs {} KiB, and its Secret can hold 1024 KiB; the largest CA is that of {host}, with {} KiB",
+        bytes / 1024,
+        largest / 1024
+    ))
+}
+
 impl Part for Registries {
     type Facts = Facts;
     /// `None` deletes the Secret.
@@ -187,8 +206,18 @@ impl Part for Registries {
                 hosts_file::files(registry, &registries).or_else(|| published.as_ref()?.get(name).cloned());
             wanted.extend(files.map(|files| (name.to_owned(), files)));
         }
+        // A registry that keeps its previous files also keeps the CAs that they name.
+        let accesses = registries.iter().filter_map(|(_, access)| access.as_ref().ok());
+        let mut cas = published.as_ref().and_then(|all| all.get(CAS)).cloned().unwrap_or_default();
+        cas.extend(accesses.map(|access| hosts_file::ca_file(&access.ca)));
+        cas.retain(|name, _| wanted.values().flat_map(Files::values).any(|text| text.contains(name)));
+        wanted.extend((!cas.is_empty()).then(|| (CAS.to_owned(), cas)));
         let wanted = Some(wanted).filter(|wanted| !wanted.is_empty());
-        if wanted != published {
+        if let Some(message) = oversize(wanted.as_ref(), &registries) {
+            let remedy =
+                "keep only the CAs that each registry needs in its caFile; nodes keep their last settings";
+            decision.problem(Subject::error(SUBJECT).key("size").remedy(remedy), message);
+        } else if wanted != published {
             decision.step(Subject::error(SUBJECT), wanted);
         }
         decision.again_after = Some(READ_EVERY);
@@ -243,6 +272,29 @@ mod tests {
         let all = files.clone();
         files.remove("b");
         assert_eq!(decided(Err("gone".to_owned().into()), Some(files)), all);
+    }
+
+    #[test]
+    fn the_ca_of_a_mirror_is_stored_once_and_stays_while_its_file_cannot_be_read() {
+        let with_ca = |bytes: usize| {
+            let ca =
+                format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", "A".repeat(bytes));
+            Ok(Access { ca, authorization: None })
+        };
+        let files = decided(with_ca(600_000), None);
+        let [name] = Vec::from_iter(files[CAS].keys())[..] else { panic!("{:?}", files[CAS].keys()) };
+        for directory in ["mirror:5000", "_default", "a"] {
+            assert!(files[directory]["hosts.toml"].contains(&format!("ca = \"../+cas/{name}\"")));
+        }
+        assert_eq!(files.keys().next().unwrap(), CAS);
+        let mut earlier = files.clone();
+        earlier.remove("b");
+        assert!(decided(Err("gone".to_owned().into()), Some(earlier)) == files);
+
+        let [registry] =
+            config::registries_in(b"spec: {registries: [{host: a}]}").unwrap().unwrap().try_into().unwrap();
+        let facts = Facts { registries: vec![(registry, with_ca(1_100_000))], published: None };
+        Decision::of::<Registries>(facts).assert(&["the largest CA is that of a"]);
     }
 
     #[test]

@@ -7,9 +7,14 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 
 use crate::config::registries::{ANY, Registry, host_of};
 use crate::kubernetes::reconcile::Failure;
+
+/// The directory with the CAs of all registries, each stored once. No host has this name. It sorts before all hosts, so a node
+/// writes a CA before the files that name it.
+pub const CAS: &str = "+cas";
 
 /// File contents by file name.
 pub type Files = BTreeMap<String, String>;
@@ -38,15 +43,13 @@ pub fn files(registry: &Registry, all: &[(Registry, Result<Access, Failure>)]) -
     let entry = |host: &str| {
         all.iter().find(|(other, _)| other.host.trim_end_matches(":443") == host.trim_end_matches(":443"))
     };
-    let mut files = Files::new();
-    let mut settings = |host: &str, login: Login| {
+    let settings = |host: &str, login: Login| {
         let Some((registry, access)) = entry(host) else { return Some(String::new()) };
         let Access { ca, authorization } = access.as_ref().ok()?;
         let mut lines = String::from(if registry.insecure_skip_verify { "skip_verify = true\n" } else { "" });
         if !ca.is_empty() {
-            let name = format!("ca-{host}.pem");
-            lines += &format!("ca = {}\n", quoted(&name));
-            files.insert(name, without_keys(ca));
+            // containerd resolves the path against the directory of `hosts.toml`.
+            lines += &format!("ca = {}\n", quoted(&format!("../{CAS}/{}", ca_file(ca).0)));
         }
         lines.extend(
             authorization
@@ -79,8 +82,13 @@ pub fn files(registry: &Registry, all: &[(Registry, Result<Access, Failure>)]) -
         text += &format!("\n[host.{}]\ncapabilities = [\"pull\", \"resolve\"]\n", quoted(&own));
         text += &settings(&registry.host, Login::OfPod)?;
     }
-    files.insert("hosts.toml".to_owned(), text);
-    Some(files)
+    Some([("hosts.toml".to_owned(), text)].into())
+}
+
+/// The name and the content of a CA's file in [`CAS`].
+pub fn ca_file(pem: &str) -> (String, String) {
+    let certificates = without_keys(pem);
+    (format!("{}.pem", hex::encode(&Sha256::digest(&certificates)[..8])), certificates)
 }
 
 fn own_url(Registry { host, plain_http, .. }: &Registry) -> String {
