@@ -7,6 +7,7 @@
 mod bridge;
 #[doc(hidden)]
 pub mod diagnosis;
+mod dns_peers;
 mod host;
 mod pod_ports;
 mod sandboxes;
@@ -46,6 +47,7 @@ use crate::status::report::{self, Report};
 use crate::supervise::StatusBoard;
 use bridge::Bridge;
 use diagnosis::{Reason, Seen, condition, items, text};
+use dns_peers::DnsPeers;
 use host::Host;
 use pod_ports::PodPorts;
 use sandboxes::Sandboxes;
@@ -56,8 +58,10 @@ const LOOK_NOT_READY_EVERY: Duration = Duration::from_secs(10);
 const LOOK_READY_EVERY: Duration = Duration::from_secs(20);
 /// A round that takes longer, with its pause, is reported as overdue.
 const ROUND_WITHIN: Duration = Duration::from_secs(180);
-/// Number of CoreDNS pods on other nodes that are queried directly, to see whether the pod network reaches them.
-const PEERS_MAX: usize = 3;
+/// How long the checks of a ready node share one connection. A new client then takes up a renewed certificate.
+const CLIENT_KEPT_FOR: Duration = Duration::from_secs(600);
+/// If the shared connection is silent for this long, its controller may be gone, and the check makes a new connection.
+const KEPT_CLIENT_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 const SYSTEM: &str = "/api/v1/namespaces/kube-system";
 const BGP_PORT: u16 = 179;
 /// The largest clock difference that service account tokens tolerate.
@@ -91,6 +95,9 @@ struct Examiner<'a> {
     ranges: Option<Vec<String>>,
     /// The Node object from the current check, and the client that read it.
     found: Option<(Client, Value)>,
+    /// The client of the last check, with the time when it was made.
+    client: Option<(Client, Instant)>,
+    dns_peers: Option<DnsPeers>,
     /// The nodes whose CoreDNS pods did not answer at the last check.
     silent: Vec<String>,
     address: Reporter,
@@ -126,7 +133,8 @@ pub(super) async fn follow(node: Node<'_>, reporter: &Reporter, refresh: &Refres
             Ok(()) => {
                 reporter.resolve();
                 start_ends = Instant::now();
-                LOOK_READY_EVERY
+                // Nodes that one event has made ready together drift apart again.
+                LOOK_READY_EVERY.mul_f64(rand::random_range(0.8..=1.0))
             }
             Err(reason) if reason.is_usual_at_start && Instant::now() < start_ends => {
                 reporter.report(Severity::Waiting, format!("starting: {}", reason.message), "");
@@ -180,6 +188,8 @@ impl<'a> Examiner<'a> {
             started: kubelet.and_then(|kubelet| kubelet.started_at_unix_seconds).unwrap_or(0) as i64,
             ranges: None,
             found: None,
+            client: None,
+            dns_peers: None,
             silent: Vec::new(),
             pod_ports: PodPorts::new(),
             address: Reporter::new(shared_address::SUBJECT),
@@ -193,16 +203,31 @@ impl<'a> Examiner<'a> {
         }
     }
 
-    async fn look(&mut self) -> Result<(), Reason> {
-        let Node { name, connection, profile, source, .. } = self.node;
+    /// Reads the Node, over the connection of the last check if that still works.
+    async fn read_node(&mut self) -> Result<(Client, Option<Value>), Reason> {
+        let Node { name, connection, .. } = self.node;
+        // With `resourceVersion=0`, the API server answers from its cache.
+        let path = format!("/api/v1/nodes/{name}?resourceVersion=0");
+        if let Some((client, made)) = self.client.take().filter(|(_, made)| made.elapsed() < CLIENT_KEPT_FOR)
+            && let Ok(Ok(node)) = timeout(KEPT_CLIENT_ANSWERS_WITHIN, self.get(&client, &path)).await
+        {
+            self.client = Some((client.clone(), made));
+            return Ok((client, node));
+        }
         let client = connection.client().await.map_err(|error| Failure::Unreachable(with_causes(&error)))?;
         if !connection.access.has_certificate() && !connection.access.has_joined() {
             // A bootstrap token may not read a Node, but this request shows whether and why the API is unreachable.
             self.get(&client, "/api").await?;
             return Err(diagnosis::without_certificate());
         }
-        // With `resourceVersion=0`, the API server answers from its cache.
-        let node = self.get(&client, &format!("/api/v1/nodes/{name}?resourceVersion=0")).await?;
+        let node = self.get(&client, &path).await?;
+        self.client = Some((client.clone(), Instant::now()));
+        Ok((client, node))
+    }
+
+    async fn look(&mut self) -> Result<(), Reason> {
+        let Node { name, profile, source, .. } = self.node;
+        let (client, node) = self.read_node().await?;
         self.node.registration.follow(&client, name, node.as_ref()).await;
         let pods = self
             .get(&client, &format!("{SYSTEM}/pods?resourceVersion=0&fieldSelector=spec.nodeName%3D{name}"))
@@ -308,19 +333,12 @@ impl<'a> Examiner<'a> {
         let Some(service) = profile.cluster_dns() else { return Ok(()) };
         let question = format!("kubernetes.default.svc.{}", profile.cluster_domain());
         let answers = |server: IpAddr| dns::answers_node((server, DNS_PORT).into(), &question);
-        let endpoints = self
-            .get(client, &format!("{SYSTEM}/endpoints/kube-dns?resourceVersion=0"))
-            .await
-            .ok()
-            .flatten()
-            .unwrap_or_default();
-        let peers = items(&endpoints["subsets"])
-            .flat_map(|subset| items(&subset["addresses"]))
-            .filter(|pod| pod["nodeName"] != name);
-        let peers: Vec<(IpAddr, &str)> = peers
-            .filter_map(|pod| Some((text(&pod["ip"]).parse().ok()?, pod["nodeName"].as_str()?)))
-            .take(PEERS_MAX)
-            .collect();
+        let path = format!("{SYSTEM}/endpoints/kube-dns?resourceVersion=0");
+        let chosen = match self.dns_peers.take().filter(|kept| kept.is_current() && self.silent.is_empty()) {
+            Some(kept) => kept,
+            None => DnsPeers::choose(&self.get(client, &path).await.ok().flatten().unwrap_or_default(), name),
+        };
+        let peers = self.dns_peers.insert(chosen).pods.clone();
         if !peers.is_empty() && has_kube_router(seen.pods) {
             self.host.ports.push(BGP_PORT);
         }
@@ -343,6 +361,7 @@ impl<'a> Examiner<'a> {
         if has_answer || self.get(client, &format!("{SYSTEM}/services/kube-dns")).await?.is_none() {
             return Ok(());
         }
+        let endpoints = self.get(client, &path).await.ok().flatten().unwrap_or_default();
         let reason = seen.reason_of_dns(&endpoints);
         Err(match shared.filter(|_| !peers.is_empty()) {
             Some(cause) => diagnosis::waiting(format!("{cause}: {}", reason.message), shared_address::REMEDY),

@@ -1,30 +1,39 @@
 //! Compares the configured address ranges with those that the cluster uses. Kubernetes cannot change the ranges, and after a
-//! change its components fail without saying why.
+//! change its components fail without saying why. `capacity` warns before a range is used up.
+
+mod capacity;
 
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use kube::ResourceExt;
-use kube::api::ListParams;
+use kube::api::PartialObjectMeta;
 use worker::status::problems::Severity;
 
 use crate::cluster::context::Context;
 use crate::cluster::desired::ObjectState;
-use crate::config::{Cidr, K0sConfig};
-use crate::kubernetes::reconcile::{Decision, Describe, Failure, Part, Subject, Watches, api};
+use crate::config::{Cidr, K0sConfig, Provider};
+use crate::kubernetes::reconcile::{Cache, Decision, Describe, Failure, Part, Subject, Watches, all, named};
 use crate::plan::joined;
 
-/// Pause between checks while there is a problem.
-const CHECK_EVERY: Duration = Duration::from_secs(10);
+/// A service range with more host bits has room for more services than Kubernetes supports, so its use is not watched.
+const WATCHED_HOST_BITS_MAX: u8 = 16;
 /// If the user passes one of these kube-controller-manager arguments, the user is responsible for the nodes' pod ranges.
 const POD_RANGE_ARGUMENTS: [&str; 2] = ["allocate-node-cidrs", "cluster-cidr"];
 
-/// The part that checks the ranges at startup and whenever the configuration changes.
-pub struct Ranges(Context);
+pub struct Ranges {
+    cx: Context,
+    nodes: Cache<Vec<String>>,
+    /// The address of the service `kubernetes`.
+    service: Cache<IpAddr>,
+    /// The ranges of each ServiceCIDR, and the addresses that services have.
+    of_services: Option<(Cache<Vec<String>>, Cache<IpAddr>)>,
+}
 
+#[derive(Default)]
 pub struct Facts {
     config: Arc<K0sConfig>,
     /// Names of the arguments in `--kube-controller-manager-extra-args`.
@@ -33,12 +42,30 @@ pub struct Facts {
     nodes: Vec<(String, Vec<String>)>,
     /// Address of the service `kubernetes`.
     service: Option<IpAddr>,
+    service_ranges: Vec<Cidr>,
+    service_addresses: Vec<IpAddr>,
 }
 
 impl Ranges {
     pub fn new(cx: Context, watches: &mut Watches) -> Ranges {
         watches.value(&cx.desired);
-        Ranges(cx)
+        let is_small =
+            cx.own.spec.service_cidrs().iter().any(|range| range.host_bits() <= WATCHED_HOST_BITS_MAX);
+        let of_services = is_small.then(|| {
+            let addresses = cx.all::<PartialObjectMeta<IPAddress>>();
+            (
+                watches.cache(cx.all::<ServiceCIDR>(), all(), |range| range.spec?.cidrs),
+                watches.cache(addresses, all(), |address| address.name_any().parse().ok()),
+            )
+        });
+        let ranges = |node: Node| Some(node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default());
+        let address = |service: Service| service.spec?.cluster_ip?.parse().ok();
+        Ranges {
+            nodes: watches.cache(cx.all(), all(), ranges),
+            service: watches.cache(cx.within("default"), named("kubernetes"), address),
+            of_services,
+            cx,
+        }
     }
 }
 
@@ -51,21 +78,24 @@ impl Part for Ranges {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let cx = &self.0;
-        let desired = self.0.desired.borrow().clone();
+        let cx = &self.cx;
+        let desired = cx.desired.borrow().clone();
         if desired.object == ObjectState::Unread {
             return Err(Failure::Unknown);
         }
-        let ranges =
-            |node: Node| (node.name_any(), node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default());
-        let service =
-            cx.within::<Service>("default").get_opt("kubernetes").await.describe("cannot check them")?;
-        Ok(Facts {
+        let mut facts = Facts {
             config: desired.config,
             arguments: cx.settings.controller_manager_arguments.clone(),
-            nodes: api::list(&cx.all(), ListParams::default(), ranges).await.describe("cannot check them")?,
-            service: service.and_then(|service| service.spec?.cluster_ip?.parse().ok()),
-        })
+            nodes: self.nodes.read().describe("cannot check them")?.into_iter().collect(),
+            service: self.service.only().describe("cannot check them")?,
+            ..Facts::default()
+        };
+        if let Some((ranges, addresses)) = &self.of_services {
+            let ranges = ranges.read().describe("cannot check them")?.into_values().flatten();
+            facts.service_ranges = ranges.filter_map(|range| range.parse().ok()).collect();
+            facts.service_addresses = addresses.read().describe("cannot check them")?.into_values().collect();
+        }
+        Ok(facts)
     }
 
     fn decide(facts: Facts, decision: &mut Decision<Infallible>) {
@@ -83,8 +113,20 @@ impl Part for Ranges {
         ] {
             if let Some(problem) = problem {
                 decision.problem(Subject::new(Severity::NotReady, subject).remedy(remedy), problem);
-                decision.again_after = Some(CHECK_EVERY);
             }
+        }
+        let spec = &facts.config.spec;
+        // Calico assigns pod addresses by itself, and does not use the nodes' ranges.
+        if spec.network.provider != Provider::Calico
+            && let Some((severity, message)) = capacity::of_pods(&spec.pod_cidrs(), &facts.nodes)
+        {
+            let remedy = "delete the nodes that are gone, or set spec.network.podCIDR to a larger range that contains the present \
+                          one, and restart k0s on each controller";
+            decision.problem(Subject::new(severity, "room for nodes").remedy(remedy), message);
+        }
+        if let Some(message) = capacity::of_services(&facts.service_ranges, &facts.service_addresses) {
+            let remedy = "spec.network.serviceCIDR cannot change, so delete unused services, or add a range with a ServiceCIDR object";
+            decision.problem(Subject::warning("room for services").remedy(remedy), message);
         }
     }
 
@@ -156,13 +198,12 @@ mod tests {
         ] {
             let nodes = vec![("a".to_owned(), vec![range.to_owned()])];
             let decision = Decision::of::<Ranges>(Facts {
-                config: Arc::default(),
                 arguments: vec![argument.to_owned()],
                 nodes,
                 service: service.parse().ok(),
+                ..Facts::default()
             });
             decision.assert(expected);
-            assert_eq!(decision.again_after.is_none(), expected.is_empty());
         }
     }
 }

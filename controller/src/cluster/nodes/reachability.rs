@@ -1,13 +1,14 @@
 //! Reports nodes that are not ready, and nodes whose kubelet this controller's API server cannot reach, as it must for
 //! `kubectl logs`.
 //!
-//! This part writes nothing. Each round probes only a few nodes, so the load does not grow with the cluster.
+//! This part writes nothing. It sends each node of a large cluster one request a minute, and notices a broken tunnel within
+//! two minutes.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Node;
 use tokio::time::{Instant, timeout};
 
@@ -17,7 +18,12 @@ use crate::kubernetes::reconcile::{Cache, Decision, Failure, Memory, Part, Subje
 
 const ASK_EVERY: Duration = Duration::from_secs(15);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-const ASKED_MAX: usize = 16;
+/// Up to this many nodes, or failing nodes, are probed in every round. With more, each is probed at the longer interval.
+const FEW: usize = 16;
+const ASK_ONE_OF_MANY_EVERY: Duration = Duration::from_secs(60);
+const IN_FLIGHT_MAX: usize = 64;
+/// A round that has used this much time leaves its remaining nodes to the next round.
+const ASKING_WITHIN: Duration = Duration::from_secs(20);
 /// Time for a new node to become ready and to open its konnectivity tunnel.
 const STARTS_WITHIN: Duration = Duration::from_secs(120);
 const NAMED_MAX: usize = 5;
@@ -101,14 +107,10 @@ impl Part for Nodes {
                 nodes.insert(name, seen);
             }
         }
-        let mut due: Vec<_> = nodes
-            .iter_mut()
-            .filter(|(_, seen)| {
-                seen.ready == "True" && seen.asked.is_none_or(|at| at.elapsed() >= ASK_EVERY / 2)
-            })
-            .collect();
-        due.sort_by_key(|(_, seen)| (seen.failures == 0, seen.asked));
-        join_all(due.into_iter().take(ASKED_MAX).map(|(name, seen)| self.ask(name, seen))).await;
+        let asking = Vec::from_iter(
+            due(&mut nodes, Instant::now()).into_iter().map(|(name, seen)| self.ask(name, seen)),
+        );
+        timeout(ASKING_WITHIN, stream::iter(asking).buffer_unordered(IN_FLIGHT_MAX).count()).await.ok();
         self.seen.get().clone_from(&nodes);
         Ok((nodes, Instant::now()))
     }
@@ -144,6 +146,22 @@ impl Part for Nodes {
     }
 }
 
+/// The nodes to probe now. A node that has failed once comes first, because only a second failure is reported.
+fn due(nodes: &mut BTreeMap<String, Seen>, now: Instant) -> Vec<(&String, &mut Seen)> {
+    let count = nodes.len();
+    let failing = nodes.values().filter(|seen| seen.failures > 0).count();
+    let is_due = |seen: &Seen| {
+        let is_urgent = count <= FEW || seen.failures == 1 || seen.failures > 1 && failing <= FEW;
+        let interval = if is_urgent { ASK_EVERY / 2 } else { ASK_ONE_OF_MANY_EVERY };
+        seen.ready == "True" && seen.asked.is_none_or(|at| now - at >= interval)
+    };
+    let mut due = Vec::from_iter(nodes.iter_mut().filter(|(_, seen)| is_due(seen)));
+    due.sort_by_key(|(_, seen)| (seen.failures != 1, seen.asked));
+    // This spreads the requests over the minute.
+    due.truncate(FEW.max(count / 3));
+    due
+}
+
 fn named(nodes: &[(&String, &Seen)]) -> String {
     let names: Vec<_> = nodes.iter().take(NAMED_MAX).map(|(name, _)| name.as_str()).collect();
     names.join(", ") + if nodes.len() > NAMED_MAX { " and more" } else { "" }
@@ -152,6 +170,27 @@ fn named(nodes: &[(&String, &Seen)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_broken_tunnel_fails_twice_within_two_minutes_at_any_size() {
+        for count in [3, 17, 100, 5000] {
+            let mut nodes =
+                BTreeMap::from_iter((0..count).map(|n| (n.to_string(), Seen::new("True".into()))));
+            let begun = Instant::now();
+            let mut requests = 0;
+            for round in 0..18 {
+                let now = begun + ASK_EVERY * round;
+                for (name, seen) in due(&mut nodes, now) {
+                    requests += 1;
+                    seen.asked = Some(now);
+                    // Every tenth tunnel breaks two minutes before the end.
+                    seen.failures += u32::from(round >= 10 && name.ends_with('0'));
+                }
+            }
+            assert!(nodes.iter().all(|(name, seen)| (seen.failures > 1) == name.ends_with('0')), "{count}");
+            assert!(count <= FEW || requests <= 6 * count, "{count}: {requests}");
+        }
+    }
 
     #[test]
     fn a_new_node_has_time_and_a_single_failure_does_not_count() {

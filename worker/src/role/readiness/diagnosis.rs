@@ -82,7 +82,7 @@ impl Seen<'_> {
         let Some(node) = self.node else {
             return Some(waiting(
                 format!("the cluster has no node {}", self.name),
-                "if it was deleted, restart k0s to register it again; otherwise `k0s logs kubelet` says why the kubelet cannot",
+                "if it was deleted, restart k0s to register it again; otherwise `k0s logs kubelet` says why the kubelet cannot register it",
             ));
         };
         let ready = condition(node, "Ready");
@@ -94,6 +94,7 @@ impl Seen<'_> {
             ));
         }
         self.missing_address(node)
+            .or_else(|| self.missing_pod_range(node))
             .or_else(|| self.failing_pod(&NETWORK_PODS))
             .or_else(|| not_ready(ready))
             .or_else(|| {
@@ -121,6 +122,22 @@ impl Seen<'_> {
             waiting(
                 "the node has no IP address",
                 "give this machine an address and a default route, or check --node-ip",
+            )
+        })
+    }
+
+    /// kube-router exits on a node without a range of pod addresses.
+    fn missing_pod_range(&self, node: &Value) -> Option<Reason> {
+        let exits = |pod: &Value| {
+            pod["metadata"]["labels"]["k8s-app"] == "kube-router"
+                && is_unready(pod)
+                && items(&pod["status"]["containerStatuses"])
+                    .any(|state| state["restartCount"].as_u64() > Some(0))
+        };
+        (node["spec"]["podCIDR"].is_null() && self.pods.iter().any(exits)).then(|| {
+            failed(
+                "the cluster has given this node no range of pod addresses",
+                "`k0s status` on a controller says whether spec.network.podCIDR is used up, or kube-controller-manager does not run",
             )
         })
     }
@@ -352,6 +369,16 @@ mod tests {
         let error = sandbox_error(line);
         let seen = Seen { sandbox_error: error.as_deref(), ..seen(&node, &pods[..1]) };
         assert_eq!(seen.reason(), Some(failed("no pod can start: failed to pull image \"pause\"", IMAGES)));
+    }
+
+    #[test]
+    fn a_missing_pod_range_is_named_instead_of_the_exits_of_kube_router() {
+        let mut node = node("True", "");
+        let mut pods = [pod("kube-router", "CrashLoopBackOff")];
+        pods[0]["status"]["containerStatuses"][0]["restartCount"] = 1.into();
+        assert!(seen(&node, &pods).reason().unwrap().remedy.contains("spec.network.podCIDR"));
+        node["spec"] = json!({"podCIDR": "10.244.1.0/24"});
+        assert!(seen(&node, &pods).reason().unwrap().message.contains("keeps exiting"));
     }
 
     #[test]
