@@ -28,6 +28,7 @@ mod install;
 mod instance;
 mod kubeconfig;
 mod kubectl;
+mod last_failure;
 mod logs;
 mod needs;
 mod process;
@@ -298,8 +299,12 @@ fn run(arguments: Vec<OsString>, started: Instant) -> anyhow::Result<()> {
     };
     let requirement = needs::check(&matches)?;
     let ended = match cli.command {
-        Command::Controller(controller) => controller.run(started),
-        Command::Worker(worker) => worker.run(started),
+        Command::Controller(controller) => {
+            last_failure::remember(controller.paths.clone().choices(), || controller.run(started))
+        }
+        Command::Worker(worker) => {
+            last_failure::remember(worker.paths.clone().choices(), || worker.run(started))
+        }
         Command::Sandbox(sandbox) => sandbox.run(started),
         Command::Kubectl | Command::Ctr => unreachable!("these arguments were recognised above"),
         Command::Kubeconfig(kubeconfig) => kubeconfig.run(),

@@ -33,7 +33,7 @@ const CONTROL_PLANE_TAINT: &str = "node-role.kubernetes.io/control-plane:NoSched
 #[derive(Debug, Args)]
 pub struct Controller {
     #[command(flatten)]
-    paths: PathFlags,
+    pub(super) paths: PathFlags,
     #[command(flatten)]
     logs: LongRunningLogFlags,
     /// Token of the cluster to join; - is standard input. Other users of this machine can see arguments: prefer --token-file

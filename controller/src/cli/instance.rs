@@ -11,7 +11,7 @@ use anyhow::Context;
 use worker::host::instance::{self, Instance, RuntimeConfigSpec};
 use worker::host::paths::{self, PathChoices, Paths};
 
-pub use self::situation::{Role, Situation, State};
+pub use self::situation::{Role, Situation, State, is_locked};
 use crate::config::{self, HostAddresses, K0sConfig, Overrides, Source, StorageType};
 use crate::datastore::moves::Moves;
 use crate::machine::service::{self, Service};

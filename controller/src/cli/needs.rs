@@ -226,7 +226,7 @@ impl Requirement {
 pub fn obstacle_to_kubectl(located: &Located) -> Option<String> {
     let situation = located.situation();
     if situation.role == Some(Role::Worker) {
-        return Some(format!("{ON_WORKER}, or give it a kubeconfig with --kubeconfig FILE"));
+        return Some(format!("{ON_WORKER}, or name a kubeconfig of the cluster in the variable KUBECONFIG"));
     }
     let need = if situation.state == State::NotInstalled { Need::Keys } else { Need::Cluster };
     advice(need, &situation, &located.paths, &located.flags())
@@ -264,7 +264,7 @@ fn advice(need: Need, situation: &Situation, paths: &Paths, flags: &str) -> Opti
     let data_dir = paths.data_dir.display();
     let socket = paths.status_socket.display();
     let not_running = format!("k0s is not running (nothing answers on {socket})");
-    Some(match situation.state {
+    let advice = match situation.state {
         State::Running => return None,
         State::Starting | State::Preparing => format!(
             "k0s is still starting on this machine: repeat this command when `k0s status{flags}` says that it is ready"
@@ -297,6 +297,11 @@ fn advice(need: Need, situation: &Situation, paths: &Paths, flags: &str) -> Opti
         State::NotInstalled => {
             format!("{not_running}, and there is no cluster in {data_dir}: {TO_FIND_A_CLUSTER}")
         }
+    };
+    let has_ended = matches!(situation.state, State::Failing | State::StoppedService | State::Stopped);
+    Some(match super::last_failure::read(paths).filter(|_| has_ended) {
+        Some(failure) => format!("{advice}\nFirst fix the error with which k0s last ended: {failure}"),
+        None => advice,
     })
 }
 

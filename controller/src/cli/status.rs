@@ -31,7 +31,7 @@ pub struct Status {
     #[command(flatten)]
     logs: LogFlags,
     /// Output format [default: text; in a pipe, `components` prints YAML]
-    #[arg(short, long, value_name = "FORMAT", global = true)]
+    #[arg(short, long, alias = "output", value_name = "FORMAT", global = true)]
     out: Option<Format>,
 }
 

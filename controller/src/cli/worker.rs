@@ -39,7 +39,7 @@ pub struct Worker {
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     #[command(flatten)]
-    paths: PathFlags,
+    pub(super) paths: PathFlags,
     #[command(flatten)]
     logs: LongRunningLogFlags,
     /// Directory with the executables of a node, searched before PATH

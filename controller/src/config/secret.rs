@@ -286,7 +286,7 @@ mod tests {
             // Lists of URLs, and arguments after a URL.
             ("https://me:PW@one:1/,https://you:PW@two:2/", "a b"),
             ("--servers=https://one:1,https://you:PW@two:2/;redis://:PW@three/", "a"),
-            ("postgres://k0s:PW@db/k0s https://you:PW@two/", "a"),
+            ("postgres://PW", "k0s:a@db/k0s https://you:b@two/"),
             ("https://host/a --token=PW", "a b"),
             ("--options=url=https://host/a,password=PW", "a"),
             ("--require-signature=true", ""),

@@ -306,6 +306,7 @@ fn stacks_share_objects_and_take_what_kubectl_takes(cluster: &Cluster, manifests
     has("secret/s", ".data", r#"{"c":"eA=="}"#);
     has("namespace/shared", ".status.phase", "Active");
 
+    assert!(cluster.k0s(&["status"]).contains("web/b.yml is not applied"));
     fs::remove_dir_all(manifests.join("web")).unwrap();
     logged(cluster, "deleted Namespace shared");
     for once in ["web/b.yml is not applied", "away links to moved-away"] {

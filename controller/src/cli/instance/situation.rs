@@ -168,7 +168,7 @@ impl Located {
 }
 
 /// Every user can test the lock on the data directory. A k0s that starts at the same moment tries again.
-fn is_locked(path: &Path) -> bool {
+pub fn is_locked(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| {
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK)
     })

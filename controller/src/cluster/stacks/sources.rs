@@ -5,7 +5,7 @@
 //! One of k0s's own stacks is declared only once its files are up to date, because files from this controller's earlier time as
 //! leader may be older than the objects in the cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,11 +30,13 @@ const PLAN_LOOK_EVERY: Duration = Duration::from_secs(10);
 
 pub struct Sources {
     cx: Context,
-    /// Files that were logged as ignored.
-    ignored: Memory<BTreeSet<PathBuf>>,
+    /// The files that are not applied, with the reason.
+    ignored: Memory<BTreeMap<PathBuf, &'static str>>,
 }
 
 pub struct Facts {
+    /// A message for each ignored file that is probably meant to be applied.
+    unapplied: Vec<String>,
     own: Result<Own, Failure>,
     found: Result<BTreeMap<String, Files>, Failure>,
     built_in: Vec<(String, Source)>,
@@ -79,12 +81,21 @@ impl Sources {
             .inspect_err(|_| self.cx.backlog.mark_away())
             .map_err(|error| format!("{error}: {}", error.source))?;
         let mut ignored = self.ignored.get();
-        for (path, why) in found.ignored.iter().filter(|(path, _)| !ignored.contains(*path)) {
+        for (path, why) in found
+            .ignored
+            .iter()
+            .filter(|(path, _)| !ignored.contains_key(*path) && !looks_like_manifest(path))
+        {
             tracing::warn!("{} is not applied: {why}", path.display());
         }
-        *ignored = found.ignored.into_keys().collect();
+        *ignored = found.ignored;
         Ok(found.stacks)
     }
+}
+
+/// The status shows such a file. Other ignored files, such as a README, are only logged.
+fn looks_like_manifest(path: &std::path::Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "yml")
 }
 
 impl Part for Sources {
@@ -118,7 +129,11 @@ impl Part for Sources {
         let gateway = settings.paths.manifests_dir().join("metrics/pushgateway.yaml");
         let mut gateway = found.iter().filter_map(|found| found.get("metrics")?.bytes(&gateway));
         let has_pushgateway = gateway.any(|text| String::from_utf8_lossy(text).contains("k0s-pushgateway"));
+        let ignored = self.ignored.get().clone().into_iter().filter(|(path, _)| looks_like_manifest(path));
         Ok(Facts {
+            unapplied: ignored
+                .map(|(path, why)| format!("{} is not applied: {why}", path.display()))
+                .collect(),
             waits_for_plan,
             has_pushgateway,
             own,
@@ -130,7 +145,16 @@ impl Part for Sources {
     }
 
     fn decide(
-        Facts { own, found, built_in: mut stacks, declared, applies_files, has_pushgateway, waits_for_plan }: Facts,
+        Facts {
+            own,
+            found,
+            built_in: mut stacks,
+            declared,
+            applies_files,
+            has_pushgateway,
+            waits_for_plan,
+            unapplied,
+        }: Facts,
         decision: &mut Decision<Step>,
     ) {
         decision.again_after = waits_for_plan.then_some(PLAN_LOOK_EVERY);
@@ -146,6 +170,12 @@ impl Part for Sources {
             }
             Ok(_) | Err(Failure::Unknown) => {}
             Err(failure) => decision.failed(Subject::warning(OWN), failure.clone()),
+        }
+        for message in unapplied.into_iter().filter(|_| applies_files) {
+            decision.problem(
+                Subject::warning("ignored manifests").key(&message).remedy("rename or remove the file"),
+                message,
+            );
         }
         if has_pushgateway {
             let remedy = "scrape each controller instead, then delete <data>/manifests/metrics, which deletes the namespace k0s-system";
@@ -302,6 +332,7 @@ mod tests {
                 applies_files: true,
                 waits_for_plan: false,
                 has_pushgateway: false,
+                unapplied: Vec::new(),
             })
             .check(name, expected);
         }
