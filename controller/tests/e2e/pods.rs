@@ -199,6 +199,15 @@ fn one_machine_runs_a_complete_cluster_and_reset_leaves_nothing() {
         (found == running).then_some(())
     });
 
+    if effort::is_long() {
+        crate::causes::changed_dns_settings_and_a_wildcard_domain_are_named(&cluster);
+        crate::causes::changed_cas_are_named(&cluster);
+        crate::causes::the_process_on_a_port_of_a_system_pod_is_named(&cluster);
+    }
+    crate::causes::a_damaged_database_of_containerd_is_set_aside(&mut cluster);
+    cluster.kubectl(&["rollout", "status", "deployment/web", "--timeout=240s"]);
+    until("a page of the restarted pods", || host::page(&node_port));
+
     cluster.signal("TERM");
     assert!(cluster.wait_until_ended().0.success(), "{}", cluster.log());
     assert_eq!(host::page(&node_port).as_deref(), Some(PAGE));
