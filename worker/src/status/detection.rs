@@ -10,7 +10,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::problems::{Problem, Severity};
-use super::report::TRIAL;
 use crate::host::timed::OVERDUE;
 
 /// The number of the first release that published its problems, `+k0s.101`.
@@ -55,7 +54,7 @@ const READINESS_OF_101: [&str; 19] = [
     "rotation of keys",
     "service addresses",
     "witness",
-    TRIAL,
+    "trial",
 ];
 const ERRORS_OF_102: [&str; 11] = [
     "backup",
