@@ -19,10 +19,12 @@ fn file(paths: &Paths) -> PathBuf {
 /// Runs a controller or a worker, and keeps its error. Nothing is written on a machine where k0s has never run, or while another
 /// k0s uses the data directory. A failure to write is ignored, because the error is printed anyway.
 pub fn remember(choices: PathChoices, run: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let Ok(paths) = Paths::resolve(choices, super::is_root()) else { return run() };
+    // Test the lock first, because this process keeps its own lock until it exits.
+    let paths = Paths::resolve(choices, super::is_root()).ok().filter(|paths| !is_locked(&paths.data_dir));
+    let Some(paths) = paths else { return run() };
     fs::remove_file(file(&paths)).ok();
     run().inspect_err(|error| {
-        if paths.logs_dir().is_dir() && !is_locked(&paths.data_dir) {
+        if paths.logs_dir().is_dir() {
             files::replace(&file(&paths), summary(&super::chain(error)).as_bytes(), Access::new(0o600)).ok();
         }
     })
@@ -57,7 +59,17 @@ mod tests {
         fs::create_dir(paths.logs_dir()).unwrap();
         fail();
         assert_eq!(read(&paths).unwrap(), "it failed: the cause");
-        remember(choices, || Ok(())).unwrap();
+        remember(choices.clone(), || Ok(())).unwrap();
         assert_eq!(read(&paths), None);
+
+        let lock = fs::File::open(dir.path()).unwrap();
+        let fail_with_lock = || {
+            lock.lock()?;
+            anyhow::bail!("a component failed")
+        };
+        remember(choices.clone(), fail_with_lock).unwrap_err();
+        // This start finds the directory in use.
+        fail();
+        assert_eq!(read(&paths).unwrap(), "a component failed");
     }
 }
