@@ -68,7 +68,7 @@ pub enum CertificateError {
     Generate(#[from] rcgen::Error),
     #[error("it is not a PEM certificate")]
     NotACertificate,
-    #[error("its key is not an unencrypted PEM private key")]
+    #[error("its key is not a PEM private key, or it is encrypted")]
     NotAKey(#[source] rustls_pki_types::pem::Error),
     #[error(
         "its key cannot be used: it must be RSA from 2048 bits, ECDSA on P-256, P-384 or P-521, or Ed25519"
