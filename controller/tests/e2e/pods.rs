@@ -550,6 +550,7 @@ fn system_pods_share_a_shim_that_outlives_each(cluster: &Cluster) {
     let shared = shim("/coredns");
     assert_ne!(shim("httpd"), shared, "pods of users have shims of their own");
     let others = || [containers(cluster, "coredns"), containers(cluster, "metrics-server")];
+    everything_is_ready(cluster, 4);
     let before = others();
     // The first pods of a node. The shim was started for one of them.
     let first = ["-n", "kube-system", "-l", "k8s-app in (kube-proxy, kube-router)"];
