@@ -59,6 +59,15 @@ fn a_shared_address_is_named_and_node_ip_fixes_it() {
             (!machine.k0s(&["status"]).contains(CAUSE)).then_some(())
         });
     }
+    // kube-router reads its node's address only when it starts.
+    controller.kubectl(&[
+        "-n",
+        "kube-system",
+        "delete",
+        "pods",
+        "-l",
+        "k8s-app in (kube-router,calico-node)",
+    ]);
     until("the check to pass", || outcomes(&controller, &[], &["failed"]).is_empty().then_some(()));
     let subjects = outcomes(&controller, &[], &["passed"]);
     assert!(
