@@ -81,7 +81,9 @@ pub fn is_api_down(located: &Located) -> bool {
             located.ask_briefly::<Components>("/components?maxCount=0").unwrap_or_default().components;
         components.iter().any(|component| component.name == KUBE_APISERVER && component.state == State::Ready)
     };
-    located.is_stopped() || !is_ready() && refuses_connections(located).unwrap_or(false)
+    // An API server may run without k0s, as after `--init-only` or when k0s was killed.
+    let is_stopped = located.is_stopped();
+    (is_stopped || !is_ready()) && refuses_connections(located).unwrap_or(is_stopped)
 }
 
 fn refuses_connections(located: &Located) -> Option<bool> {
