@@ -549,7 +549,11 @@ fn system_pods_share_a_shim_that_outlives_each(cluster: &Cluster) {
     let shim = |program: &str| cluster.host().run(&format!("ps -o ppid= -p $(pgrep -of '^{program}')"));
     let shared = shim("/coredns");
     assert_ne!(shim("httpd"), shared, "pods of users have shims of their own");
-    let others = || [containers(cluster, "coredns"), containers(cluster, "metrics-server")];
+    // Readiness is not compared, because a pod on a busy machine can miss a probe at any time.
+    let others = || {
+        let found = ["coredns", "metrics-server"].into_iter().flat_map(|name| containers(cluster, name));
+        Vec::from_iter(found.map(|container| (container.id, container.restarts)))
+    };
     everything_is_ready(cluster, 4);
     let before = others();
     // The first pods of a node. The shim was started for one of them.
