@@ -37,18 +37,22 @@ const RETRY_EVERY: Duration = Duration::from_secs(5);
 const DENY_AFTER: Duration = Duration::from_secs(300);
 /// Limit of requests that wait for their name to become free. Further requests are denied at once.
 const WAITING_MAX: usize = 100;
-/// Limit of new requests that are examined in one round, oldest first. A round has time to answer only about this many before the
-/// next round examines the rest again.
+/// Limit of new requests that are examined in one round. A round has time to answer only about this many before the next round
+/// examines the rest again.
 const NEW_MAX: usize = 16;
 
 pub struct NodeNames {
     cx: Context,
-    pending: Cache<(Claim, CertificateSigningRequest)>,
+    pending: Cache<Request>,
     /// For each request uid: when this leader first saw the request, and how long the name's current holder has been silent.
     seen: Memory<BTreeMap<Option<String>, Seen>>,
+    failures: Memory<Failures>,
 }
 
+type Request = (Claim, CertificateSigningRequest);
 type Seen = (Instant, Option<Silence>);
+/// For each request uid: how often this leader has failed to answer the request.
+type Failures = BTreeMap<Option<String>, u32>;
 
 pub struct Facts {
     /// This controller's node name.
@@ -87,6 +91,7 @@ impl NodeNames {
             pending: watches.cache(cx.all(), all().fields(SIGNER), undecided),
             cx,
             seen: Memory::default(),
+            failures: Memory::default(),
         }
     }
 
@@ -149,13 +154,9 @@ impl Part for NodeNames {
     }
 
     async fn observe(&self) -> Result<Facts, Failure> {
-        let mut requests: Vec<_> = self.pending.read()?.into_values().collect();
-        requests.sort_by_key(|(_, request)| request.creation_timestamp());
-        let is_refused =
-            |(_, request): &(_, CertificateSigningRequest)| request.annotations().contains_key(REFUSAL);
-        let (refused, new): (Vec<_>, Vec<_>) = requests.into_iter().partition(is_refused);
-        let requests =
-            Vec::from_iter(refused.into_iter().take(WAITING_MAX).chain(new.into_iter().take(NEW_MAX)));
+        let requests = Vec::from_iter(self.pending.read()?.into_values());
+        self.failures.get().retain(|uid, _| requests.iter().any(|(_, request)| request.metadata.uid == *uid));
+        let requests = for_this_round(requests, &self.failures.get());
         self.seen.get().retain(|uid, _| requests.iter().any(|(_, request)| request.metadata.uid == *uid));
         let controllers =
             if requests.is_empty() { Vec::new() } else { controller_list::list(&self.cx.client).await? };
@@ -200,8 +201,22 @@ impl Part for NodeNames {
     }
 
     async fn act(&self, (answer, request): &(Answer, CertificateSigningRequest)) -> Result<(), Failure> {
-        self.answer(request, answer).await.describe("cannot answer its certificate request")
+        let outcome = self.answer(request, answer).await;
+        if outcome.is_err() {
+            *self.failures.get().entry(request.uid()).or_default() += 1;
+        }
+        outcome.describe("cannot answer its certificate request")
     }
+}
+
+/// Chooses the requests to examine, oldest first. A new request whose answer has failed goes behind those with fewer failures, so
+/// that requests which keep failing cannot block other machines.
+fn for_this_round(mut requests: Vec<Request>, failures: &Failures) -> Vec<Request> {
+    requests.sort_by_key(|(_, request)| request.creation_timestamp());
+    let (refused, mut new): (Vec<_>, Vec<_>) =
+        requests.into_iter().partition(|(_, request)| request.annotations().contains_key(REFUSAL));
+    new.sort_by_key(|(_, request)| failures.get(&request.metadata.uid).copied());
+    refused.into_iter().take(WAITING_MAX).chain(new.into_iter().take(NEW_MAX)).collect()
 }
 
 fn lease_for(Claim { name, machine }: Claim, holder: Holder) -> Lease {
@@ -222,6 +237,21 @@ fn lease_for(Claim { name, machine }: Claim, holder: Holder) -> Lease {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn requests_that_keep_failing_do_not_block_a_later_one() {
+        let request = |number: usize| {
+            let mut request = CertificateSigningRequest::default();
+            request.metadata.uid = Some(number.to_string());
+            (Claim { name: number.to_string(), machine: String::new() }, request)
+        };
+        let includes_the_last = |failures: &Failures| {
+            let chosen = for_this_round((0..=NEW_MAX).map(request).collect(), failures);
+            chosen.iter().any(|(claim, _)| claim.name == NEW_MAX.to_string())
+        };
+        assert!(!includes_the_last(&Failures::new()));
+        assert!(includes_the_last(&(0..NEW_MAX).map(|number| (Some(number.to_string()), 1)).collect()));
+    }
 
     #[test]
     fn a_refused_request_waits_with_its_reason_and_is_denied_in_the_end() {
