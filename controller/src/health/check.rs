@@ -69,8 +69,8 @@ pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Su
     let api = Api::new(options, &options.config.spec.api.local_url());
     let check = Check { options, begun, api, objects: Objects::new(options.limit), outcomes };
     let ended = tokio::select! {
-        ended = timeout_at(check.by(STATE_BY), Box::pin(check.probe())) => ended.map_err(|_| Fault::new("it has run out of time", "give a longer --timeout")),
-        () = interrupted => Err(Fault::new("it was interrupted", "run it again")),
+        ended = timeout_at(check.by(STATE_BY), Box::pin(check.probe())) => ended.map_err(|_| Fault::new("the check has run out of time", "give a longer --timeout")),
+        () = interrupted => Err(Fault::new("the check was interrupted", "run the check again")),
     };
     if let Err(fault) = ended {
         check.outcomes.add(Probe::Check, "", Err(fault));
@@ -81,7 +81,7 @@ pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Su
     )
     .await;
     if !matches!(removed, Ok(Ok(()))) {
-        let left = format!("it has not removed all objects {}* from kube-system", check.objects.name);
+        let left = format!("the check could not remove all its objects ({}*) from kube-system", check.objects.name);
         check.outcomes.warn(Probe::Check, "", Fault::new(left, "Kubernetes removes them as soon as it can"));
     }
     check.outcomes.summary(begun.elapsed())
@@ -123,7 +123,7 @@ impl Check<'_> {
             &Probe::OF_PODS,
             match nodes.is_empty() && self.options.nodes.is_empty() {
                 true => "the cluster has no nodes",
-                false => "it needs a pod of the check, and none has run",
+                false => "no test pod has started",
             },
         );
         self.await_state(&controllers, &servers).await;

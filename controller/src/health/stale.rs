@@ -25,7 +25,7 @@ const CA_PLACES: [&str; 5] = [
 ];
 const RESTART: &str = "restart k0s with `k0s restart`; pods keep running";
 
-/// Where a machine's name in the cluster comes from.
+/// The source of a machine's name in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Naming {
     HostName,
@@ -47,8 +47,8 @@ pub async fn follow(naming: Naming) -> Infallible {
         tokio::time::sleep(LOOK_EVERY).await;
         let earlier = std::mem::replace(&mut times, times_of_cas());
         if earlier != times {
-            let message = "this machine's CA certificates have changed, but k0s, containerd and the control plane still use \
-                those of their start";
+            let message = "this machine's CA certificates have changed, but k0s, containerd and the control plane still use the ones that \
+                they read at startup";
             cas.show(
                 Severity::Warning,
                 (digest_of_cas().await != first_cas).then(|| message.to_owned()),
@@ -56,8 +56,8 @@ pub async fn follow(naming: Naming) -> Infallible {
             );
         }
         // The message has no values, because the URL of a proxy may contain a password.
-        let message = "the proxy variables of the k0s service have changed, but k0s and its components still use those of \
-            their start";
+        let message = "the proxy variables of the k0s service have changed, but k0s and its components still use the values that they had \
+            at startup";
         let remedy = format!("with systemd, run `systemctl daemon-reload`; then {RESTART}");
         proxy.show(Severity::Warning, (proxies() != first_proxies).then(|| message.to_owned()), &remedy);
         let new = host_name();

@@ -157,7 +157,7 @@ fn fault(cause: String) -> Fault {
             "free space on the controllers' disks or in the datastore, then run `k0s etcd alarm disarm`",
         ),
         ("quota", "see `k0s kubectl -n kube-system describe resourcequota`"),
-        ("service account", "kube-controller-manager makes it: see `k0s logs kube-controller-manager`"),
+        ("service account", "kube-controller-manager creates the service account: see `k0s logs kube-controller-manager`"),
         ("denied", "exempt objects with the label k0s.k0sproject.io/check in kube-system from that policy"),
         ("PodSecurity", "the namespace kube-system needs the level privileged, as for kube-proxy"),
         ("certificate", "check the clocks, and see `k0s certificate list`"),

@@ -18,7 +18,7 @@ pub fn compare(machine: &str, theirs: Option<i64>, before: i64, found: &Outcomes
         ahead.abs(),
         if ahead > 0 { "ahead of" } else { "behind" }
     );
-    let fault = Fault::new(cause, "synchronise the clocks, or certificates and tokens are refused");
+    let fault = Fault::new(cause, "synchronise the clocks, otherwise certificates and tokens may be refused");
     match ahead.abs() {
         ..SKEW_NOTED_SECONDS => found.add(Probe::Clock, machine, Ok(())),
         SKEW_NOTED_SECONDS..=SKEW_MAX_SECONDS => found.warn(Probe::Clock, machine, fault),

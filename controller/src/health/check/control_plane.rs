@@ -64,7 +64,7 @@ impl Check<'_> {
         match self.api.with(async |_| pin!(events).try_next().await).await {
             Ok(Some(WatchEvent::Added(_))) => Ok(()),
             _ => Err(Fault::new(
-                "a write was accepted, but a watch has not got its event",
+                "a write was accepted, but a watch did not receive its event",
                 "see `k0s status` and `k0s logs kube-apiserver`",
             )),
         }
@@ -130,7 +130,8 @@ impl Check<'_> {
                 }
                 Err(Fault { cause, remedy }) => {
                     let gone = format!(
-                        "run `k0s status` there; if it is gone for good, run `k0s kubectl -n kube-node-lease delete lease {}`",
+                        "run `k0s status` on that controller; if the controller is gone for good, run `k0s kubectl -n kube-node-lease \
+                         delete lease {}`",
                         name(lease)
                     );
                     let fault = Fault::new(
@@ -207,7 +208,7 @@ async fn read_log(api: &Api, server: &Server) -> Result<(), Fault> {
     let log = api.text(&format!("{SYSTEM}/pods/{}/log?limitBytes=1024", name(&server.pod))).await?;
     (server.program.is_none() || log.contains(in_pod::GREETING))
         .then_some(())
-        .ok_or(Fault::new(format!("its log is {log:?}"), ""))
+        .ok_or(Fault::new(format!("the test pod's log has unexpected content: {log:?}"), ""))
 }
 
 async fn execute(api: &Api, server: &Server) -> Result<(), Fault> {
@@ -227,6 +228,6 @@ async fn execute(api: &Api, server: &Server) -> Result<(), Fault> {
         .await?;
     match status.status.as_deref() {
         Some("Success") => Ok(()),
-        _ => Err(Fault::new(status.message.unwrap_or("a command has printed nothing".to_owned()), "")),
+        _ => Err(Fault::new(status.message.unwrap_or("a command in the test pod printed nothing".to_owned()), "")),
     }
 }

@@ -42,7 +42,7 @@ impl Check<'_> {
             self.outcomes.skip(
                 probe,
                 name(&server.node),
-                "the node's k0s is of a release without this probe",
+                "the node runs a k0s release that does not have this probe",
             );
         }
         if able.is_empty() {
@@ -77,7 +77,7 @@ impl Check<'_> {
             && shared.iter().any(|target| target.probe == Probe::Service)
         {
             let fault = Fault::new(
-                "kube-controller-manager gives a new service no endpoints",
+                "kube-controller-manager has not created endpoints for a new service",
                 "see `k0s status` and `k0s logs kube-controller-manager` on the controllers",
             );
             self.outcomes.add(Probe::Service, "", Err(fault));
@@ -110,12 +110,13 @@ impl Check<'_> {
 
     fn judge(&self, node: &str, targets: Vec<Target>, results: &str) {
         names::judge(node, results.lines().nth(targets.len()).unwrap_or_default(), &self.outcomes);
-        let results = results.lines().chain(std::iter::repeat("the pod has left no result"));
+        let results = results.lines().chain(std::iter::repeat("the test pod reported no result"));
         for (Target { probe, peer, mut fault, .. }, result) in targets.into_iter().zip(results) {
             let subject = peer.map_or(node.to_owned(), |peer| format!("{node} to {peer}"));
             fault.cause += &format!(": {result}");
             if result == in_pod::ONLY_SMALL {
-                fault.remedy = "set the pod network's `mtu` in spec.network to what the path between the nodes carries, less that of a tunnel".to_owned();
+                fault.remedy = "set the pod network's `mtu` in spec.network to the MTU of the path between the nodes, minus the overhead \
+                    of any tunnel".to_owned();
             }
             match result {
                 in_pod::PASSED => self.outcomes.add(probe, &subject, Ok(())),
@@ -149,7 +150,7 @@ impl Check<'_> {
         let own = self.api.create(&format!("{SYSTEM}/services"), &self.objects.service()).await?;
         let of_api = self.api.get("/api/v1/namespaces/default/services/kubernetes").await?;
         let of_api = join_host_port(text(&of_api["spec"]["clusterIP"]), 443);
-        let remedy = "the controllers' firewalls must admit nodes and pods to the API's port, and the node must masquerade its pods";
+        let remedy = "the controllers' firewalls must allow nodes and pods to reach the API's port, and the node must masquerade its pods";
         let of_api = target(
             Probe::Service,
             format!("connect={of_api}"),

@@ -136,7 +136,7 @@ impl Check<'_> {
                     Err(fault) if self.covers(name(node)) => {
                         self.outcomes.add(Probe::Pod, name(node), Err(fault))
                     }
-                    Err(_) => self.outcomes.skip(Probe::PodToPod, name(node), "no pod starts there"),
+                    Err(_) => self.outcomes.skip(Probe::PodToPod, name(node), "no test pod has started on this node"),
                 }
             }
         }
@@ -196,7 +196,7 @@ impl Check<'_> {
                 && pod["status"]["phase"] != "Failed"
                 && !warning(warnings, pod, "FailedMount").is_some_and(|message| message.contains(LINKS))
         };
-        let mut failures = FailureLog::new("cannot list the pods of the check");
+        let mut failures = FailureLog::new("cannot list the test pods");
         while found.iter().flatten().any(|pod| is_awaited(pod, &warnings)) && Instant::now() < self.by(by) {
             sleep(AGAIN_AFTER).await;
             let listed = self.api.list(&self.objects.pods_path()).await.map_err(|fault| fault.cause);
@@ -237,7 +237,7 @@ fn diagnose(node: &Value, pod: &Value, warnings: &[Value]) -> Fault {
     let known = diagnosis::reason_of_pod(pod, sandbox.as_deref());
     if condition(pod, "PodScheduled").is_null() && pod["spec"]["nodeName"].is_null() {
         Fault::new(
-            "kube-scheduler does not place the pod",
+            "kube-scheduler has not scheduled the pod",
             "see `k0s status` and `k0s logs kube-scheduler` on the controllers",
         )
     } else if let Some(message) = status["message"].as_str() {

@@ -55,8 +55,8 @@ impl Check<'_> {
                 found.add(probe, "", result);
             }
         }
-        found.skip_rest(&[Probe::SystemPods, Probe::Metrics], "no node has run a pod of the check");
-        found.skip_rest(&[Probe::VirtualAddress], "the cluster has none");
+        found.skip_rest(&[Probe::SystemPods, Probe::Metrics], "no test pod has started");
+        found.skip_rest(&[Probe::VirtualAddress], "the cluster has no virtual IP");
         found
     }
 
@@ -124,13 +124,13 @@ impl Check<'_> {
                 Api::new(self.options, &format!("https://{}", join_host_port(address, spec.api.port.get())));
             let result = match names.len() {
                 2.. => Err(Fault::new(
-                    format!("{} hold it at once", names.join(" and ")),
+                    format!("{} hold this address at the same time", names.join(" and ")),
                     virtual_address::SEVERAL_HOLDERS,
                 )),
                 _ if !virtual_address::leads_to_api(spec) => Ok(()),
                 _ => time_of(&api).await.map(drop).map_err(|fault| {
                     Fault::new(
-                        format!("the API does not answer there: {}", fault.cause),
+                        format!("the API does not answer at this address: {}", fault.cause),
                         virtual_address::SILENT,
                     )
                 }),
@@ -180,7 +180,7 @@ impl Check<'_> {
             let measured = self.measured_nodes().await.map_err(explain)?;
             for node in servers.iter().map(|server| name(&server.node)).filter(|node| self.covers(node)) {
                 let fault = Fault::new(
-                    "metrics-server has no figures of the node",
+                    "metrics-server has no metrics for the node",
                     "pods must reach the node's port 10250: see `k0s kubectl -n kube-system logs deployment/metrics-server`",
                 );
                 found.add(
@@ -224,7 +224,7 @@ pub(super) fn of_own_machine(check: &Check<'_>, status: Result<Status, Fault>, f
     {
         let fault = Fault::new(
             format!("pki/{file} has expired"),
-            "check the clock; a restart of k0s renews it, and `k0s certificate renew-ca` renews a CA",
+            "check the clock; a restart of k0s renews a certificate, and `k0s certificate renew-ca` renews a CA",
         );
         found.add(Probe::Certificates, &machine, Err(fault));
     }

@@ -60,7 +60,7 @@ pub fn metrics(
         restarts.with_label_values(&[&component.name]).inc_by(component.restarts.into());
     }
 
-    let held = gauge("k0s_virtual_address_info", "The holder of a virtual address.", &["address", "holder"])?;
+    let held = gauge("k0s_virtual_address_info", "The controller that holds a virtual IP.", &["address", "holder"])?;
     for (address, holder) in activity.holders.current() {
         held.with_label_values(&[address, holder]).set(1.0);
     }
@@ -81,15 +81,15 @@ pub fn metrics(
             ("k0s_backup_newest_state_timestamp_seconds", "newest state", newest),
         ] {
             let time: jiff::Timestamp = time.and_then(|time| time.parse().ok()).unwrap_or_default();
-            gauge(name, &format!("Time of the {what} in the target; 0 without one."), &[])?
+            gauge(name, &format!("Time of the {what} in the backup target, or 0 if there is none."), &[])?
                 .with_label_values::<&str>(&[])
                 .set(time.as_second() as f64);
         }
-        gauge("k0s_backup_continuous", "1 if the target gets every change.", &[])?
+        gauge("k0s_backup_continuous", "1 if the backup target receives every change.", &[])?
             .with_label_values::<&str>(&[])
             .set(reach.is_some_and(|reach| reach.is_continuous).into());
         if let Some(seconds) = backup.lag_seconds {
-            gauge("k0s_backup_lag_seconds", "Age of the oldest change that the target lacks.", &[])?
+            gauge("k0s_backup_lag_seconds", "Age of the oldest change that is not yet in the backup target.", &[])?
                 .with_label_values::<&str>(&[])
                 .set(seconds as f64);
         }

@@ -25,7 +25,7 @@ const PAGE_WITHIN: Duration = Duration::from_secs(30);
 /// Keys of Secrets whose values are public.
 const PUBLIC: [&str; 7] =
     ["namespace", "ca.crt", "tls.crt", "token-id", "description", "expiration", "auth-extra-groups"];
-const ONLY_BY_FORM: &str = "some values of Secrets are hidden only where their form or name shows them";
+const ONLY_BY_FORM: &str = "some values of Secrets are redacted only where their format or name identifies them as secret";
 
 /// Returns the known secrets. `pid` is the process id of the running k0s.
 pub async fn known(options: &Options, pid: Option<u64>) -> Known {
@@ -40,7 +40,7 @@ pub async fn known(options: &Options, pid: Option<u64>) -> Known {
         match add_all_secrets(&mut known, paths, config).await {
             Ok(()) => has_all_secrets = true,
             Err(error) => {
-                tracing::warn!("{ONLY_BY_FORM}, since they cannot be read: {}", with_causes(&*error))
+                tracing::warn!("{ONLY_BY_FORM}, since the Secrets cannot be read: {}", with_causes(&*error))
             }
         }
     }
@@ -49,7 +49,7 @@ pub async fn known(options: &Options, pid: Option<u64>) -> Known {
         variables::of_containers(paths).iter().for_each(|value| known.add(value));
     }
     if known.has_overflowed {
-        tracing::warn!("{ONLY_BY_FORM}, since the cluster has too many");
+        tracing::warn!("{ONLY_BY_FORM}, since the cluster has too many Secrets");
     }
     known
 }
