@@ -122,11 +122,11 @@ async fn serve(mut node: impl Serves, signals: &mut Signals) -> Result<(), NodeE
         biased;
         request = signals.next() => match request {
             Request::Stop(signal) => {
-                tracing::info!("received {signal}, stopping; send it again to kill what is left");
+                tracing::info!("received {signal}, stopping; send the signal again to kill the remaining processes");
                 Ok(())
             }
             Request::Restart => {
-                tracing::info!("stopping, to start again from the installed file; pods keep running");
+                tracing::info!("stopping in order to restart from the installed k0s binary; pods keep running");
                 Err(RunError::Restart.into())
             }
         },

@@ -54,7 +54,7 @@ pub(super) async fn changed(options: &ControllerOptions) -> IpAddr {
         }
         if let Some((field, address)) = lost {
             let field = if options.node_address == Some(*address) { "--node-ip" } else { field };
-            let remedy = format!("bring it back, or set {field} to the new one and restart k0s");
+            let remedy = format!("restore that address, or set {field} to the new address and restart k0s");
             reporter.report(
                 Severity::NotReady,
                 format!("this machine no longer has the address {address}"),

@@ -29,7 +29,7 @@ pub(super) async fn follow(datastore: Datastore, paths: Paths, url: String, boar
         let reason = match &datastore {
             Datastore::ExternalEtcd(external) => {
                 etcd_returned(&external.endpoints, &paths, &url).await;
-                "the external etcd is back, and it would wait for up to two minutes"
+                "the external etcd is back, and kube-apiserver could otherwise take up to two minutes to reconnect"
             }
             Datastore::Raft { .. } => {
                 repaired(&paths).await;

@@ -53,7 +53,8 @@ fn ranges_with_own_address(options: &ControllerOptions) -> Vec<String> {
         .filter_map(|(of, ranges)| Some((of, ranges.into_iter().find(|range| range.overlaps(&own))?)));
     let warning = |(of, range)| {
         format!(
-            "spec.network: the range of {of}, {range}, contains this machine's address {address}: in a new cluster, choose one that no network of yours uses"
+            "spec.network: the range of {of}, {range}, contains this machine's address {address}: in a new cluster, choose a range that \
+             none of your networks uses"
         )
     };
     overlapping.map(warning).collect()

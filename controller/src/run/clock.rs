@@ -34,6 +34,6 @@ pub(super) async fn set_back(options: &ControllerOptions) {
         }
         let message =
             is_needed.then(|| "was set back, so this machine's certificates are not valid yet".to_owned());
-        reporter.show(Severity::NotReady, message, "restart k0s, which issues them again");
+        reporter.show(Severity::NotReady, message, "restart k0s, which issues new certificates");
     }
 }

@@ -155,7 +155,7 @@ impl<'a> Components<'a> {
                 Event::Chosen(choice) => wanted = choice,
                 Event::SecondController => {
                     tracing::info!(
-                        "a second controller joins: the components elect their leaders from now on"
+                        "a second controller is joining, so the components use leader election from now on"
                     );
                     self.facts.has_peers = true;
                 }
@@ -207,7 +207,7 @@ impl<'a> Components<'a> {
             Ok(true) => self.running = wanted,
             Ok(false) if wanted.emulated != self.running.emulated => stuck.report(
                 Severity::Error,
-                "a component starts only while it emulates the earlier minor release",
+                "a component fails to start unless it emulates the previous minor version of Kubernetes",
                 "`k0s logs k0s` names the setting: correct it before k0s restarts",
             ),
             Ok(false) => {}

@@ -79,14 +79,14 @@ impl Started {
     /// Returns the text of the file if it needs no restart. The text `harmless` is known to need none, and is not parsed again.
     fn look(&self, source: &Source, harmless: Option<Vec<u8>>) -> Result<Vec<u8>, Change> {
         let text = source.read().map(Option::unwrap_or_default).map_err(|error| Change {
-            message: format!("{source} cannot be read, so k0s could not start again: {error}"),
+            message: format!("{source} cannot be read, so k0s would fail to restart: {error}"),
             remedy: "put the file back before k0s restarts".to_owned(),
         })?;
         if harmless.as_ref() == Some(&text) {
             return Ok(text);
         }
         let fields = self.changed_fields(&text).ok_or_else(|| Change {
-            message: format!("{source} has changed and is not valid, so k0s could not start again"),
+            message: format!("{source} has changed and is not valid, so k0s would fail to restart"),
             remedy: format!("correct the mistakes that `k0s config validate --config {source}` names"),
         })?;
         match fields.is_empty() {

@@ -29,7 +29,7 @@ pub(crate) enum NodeError {
     #[error("{0}")]
     Skew(String),
     #[error(
-        "spec.api.encryptSecrets needs the keys in /registry, and this cluster has them in {prefix}: turn it off"
+        "spec.api.encryptSecrets needs the datastore prefix /registry, but this cluster uses {prefix}: turn the setting off"
     )]
     SecretsElsewhere { prefix: String },
     #[error("this machine's clock was set back, so everything was stopped")]
@@ -87,8 +87,8 @@ pub enum RunError {
     )]
     Removed(PathBuf),
     #[error(
-        "the other controllers have removed this one before it had finished joining, so everything was stopped; to try again, start it \
-         with a join token"
+        "the other controllers have removed this controller before it had finished joining, so everything was stopped; to try again, start \
+         it with a join token"
     )]
     NeverJoined,
     #[error(transparent)]
@@ -101,11 +101,11 @@ pub enum RunError {
     AddressChanged,
     #[error("cannot start again with this machine's new address or time")]
     StartAgain(#[source] io::Error),
-    #[error("k0s was asked to restart, but it has read standard input, so everything was stopped")]
+    #[error("k0s was asked to restart, but it cannot, because it took input from stdin at startup, so everything was stopped")]
     Restart,
-    #[error("cannot go on with the upgrade")]
+    #[error("cannot continue the upgrade")]
     Upgrade(#[source] io::Error),
-    #[error("stopped by a second signal before everything had stopped")]
+    #[error("a second signal interrupted the shutdown before everything had stopped")]
     Killed,
     #[error("not everything could be stopped: {0}")]
     Stop(String),

@@ -59,13 +59,13 @@ impl Fitted {
     /// Reports a version skew between the kubelet and the cluster's API server, for as long as it lasts.
     pub async fn compare_with_server(&self) -> Infallible {
         let problem = Reporter::new("version skew");
-        let mut failures = FailureLog::new("cannot ask the API server for its release");
+        let mut failures = FailureLog::new("cannot get the version of the API server");
         let server = async || {
             let kubeconfig = self.config.paths.kubelet_kubeconfig_in_use();
             let client =
                 role::api_client::of_file(&kubeconfig).await.map_err(|error| with_causes(&*error))?;
             let version = client.apiserver_version().await.map_err(|error| api::reason(&error))?.git_version;
-            Kubernetes::parse(&version).ok_or_else(|| format!("{version:?} is no release of Kubernetes"))
+            Kubernetes::parse(&version).ok_or_else(|| format!("{version:?} is not a version of Kubernetes"))
         };
         while let Some(kubelet) = &self.program {
             // A new node has no kubeconfig until it has joined.
@@ -100,7 +100,8 @@ impl SocketLink {
         {
             link.problem.report(
                 Severity::Warning,
-                format!("they name no pods: {} asks only {DEFAULT_CONTAINERD_SOCKET}, where k0s cannot make a link ({error})", kubelet.display()),
+                format!("they have no pod names, because {} queries only {DEFAULT_CONTAINERD_SOCKET}, and k0s cannot create a link there \
+                    ({error})", kubelet.display()),
                 "stop the other containerd and restart k0s, or use the kubelet that comes with k0s",
             );
         }

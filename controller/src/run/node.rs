@@ -118,7 +118,7 @@ impl Node {
             tasks.spawn("monitor of the backups", activity.backup.clone().share(options.paths.clone()));
         }
         if let Err(error) = backup::Origin::of(&source.status.args).publish(&options.paths) {
-            tracing::warn!("backups will not name this controller's flags: {}", with_causes(&error));
+            tracing::warn!("backups will not record this controller's flags: {}", with_causes(&error));
         }
         let arguments = source.status.args.clone();
         tasks.spawn("monitor of k0s.yaml", super::config_file::follow(options, &arguments));

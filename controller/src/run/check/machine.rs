@@ -70,7 +70,8 @@ pub fn doubts(paths: &Paths, is_controller: bool) -> Option<String> {
         |dir: &&Path| is_controller && dir.metadata().is_ok_and(|found| found.mode() & 0o001 == 0);
     let closed = program.ancestors().skip(1).find(is_closed)?.display();
     Some(format!(
-        "the system user of {name} may not enter {closed}, so it cannot run its program: move the programs, or open the directory"
+        "the system user of {name} may not enter {closed}, so it cannot run its program: move the programs, or make the directory \
+         accessible to all users"
     ))
 }
 

@@ -292,7 +292,7 @@ async fn prepare_secrets(
         }
         if is_wanted {
             let message = format!(
-                "spec.hardening encrypts no Secrets: this cluster has its keys in {prefix}, not in /registry"
+                "spec.hardening does not encrypt Secrets, because this cluster uses the datastore prefix {prefix} instead of /registry"
             );
             unencrypted.report(Severity::Warning, message, "");
         }

@@ -120,7 +120,7 @@ async fn vote(
     let port = spec.api.port.get();
     // Ignore a failure here. `relay_api` lists the servers again, and logs the error.
     let servers = watch::Sender::new(api_servers(paths, port).await.unwrap_or_default());
-    let mut failures = FailureLog::new("cannot note the controllers for this machine's commands");
+    let mut failures = FailureLog::new("cannot save the list of controllers that k0s commands on this machine use");
     failures.note(note_controllers(paths).await);
     tracing::info!("all components are ready: this witness votes");
     ready();
@@ -168,7 +168,7 @@ async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>
             Err(error) => problem.report(
                 Severity::Error,
                 format!("cannot relay the API on port {port} of loopback: {error}"),
-                "stop the program that has this port",
+                "stop the program that uses this port",
             ),
         }
         sleep(LIST_EVERY).await;
@@ -199,7 +199,8 @@ async fn relay_api(paths: &Paths, port: u16, servers: watch::Sender<Vec<String>>
             problem.report(
                 Severity::Warning,
                 format!("votes, but no API server answers among {known:?}"),
-                "run a controller without --witness; this machine needs its spec.api.port, and must reach that port",
+                "run a controller without --witness; this witness must have the same spec.api.port as that controller, and must be able to \
+                 reach that port",
             );
         }
     };
