@@ -99,7 +99,7 @@ impl Queue {
     }
 }
 
-/// Errors are ignored: the process goes on without its console, and there is no other place to report them.
+/// Errors are ignored: the process continues without its console, and there is no other place to report them.
 fn write_all(
     waiting: &Receiver<Vec<u8>>,
     mut output: impl Write,

@@ -24,7 +24,7 @@ enum LaunchError {
     OwnPath(#[source] io::Error),
     #[error(transparent)]
     Payload(#[from] PayloadError),
-    #[error("this file does not contain k0s; install k0s again")]
+    #[error("this binary is incomplete and does not contain k0s; install k0s again")]
     NoProgram,
     #[error("cannot run {program}")]
     Run { program: PathBuf, source: io::Error },

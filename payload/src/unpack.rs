@@ -71,7 +71,7 @@ impl Payload {
         }
         let (offset, length, format) = (number(0), number(1), number(2));
         if format != FORMAT {
-            return Err(damaged(format!("format {format}, this program reads {FORMAT}")));
+            return Err(damaged(format!("it has format {format}, but this binary reads only format {FORMAT}")));
         }
         if length > INDEX_BYTES_MAX || offset.checked_add(length) != Some(start) {
             return Err(damaged(format!("no index of {length} bytes at {offset}")));
