@@ -95,7 +95,7 @@ impl Failure {
                  controller, write it to this machine's token file (--token-file), and restart k0s; the node keeps its name and its pods"
             }
             Failure::OtherTime => {
-                "set the clocks of both machines; if they are right, the CA has expired: see `k0s status` on a controller"
+                "set the clocks of both machines; if the clocks are correct, the CA has expired: see `k0s status` on a controller"
             }
             Failure::Refused(_) => "see `k0s status` on the controllers",
             Failure::Unreachable(_) => {

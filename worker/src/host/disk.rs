@@ -47,7 +47,7 @@ fn fault(directory: &Path) -> Option<(Severity, &'static str, &'static str)> {
         Some((
             Severity::NotReady,
             "is read-only",
-            "look for its errors with `dmesg`, and repair or replace it",
+            "look for disk errors with `dmesg`, and repair or replace the disk",
         ))
     } else if free < FULL_BYTES.min(size / 20) {
         Some((Severity::Error, "is full", "free some space"))

@@ -314,7 +314,7 @@ pub mod tests {
     }
 
     #[test]
-    fn this_executable_under_another_name_is_passed_over() {
+    fn this_executable_under_another_name_is_skipped() {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(env::current_exe().unwrap(), dir.path().join("kubectl")).unwrap();
         assert_eq!(usable(dir.path(), "kubectl"), None);

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use self::rule::{Rule, Verdict};
 use super::netlink::{self, NETFILTER, find};
 
-pub const REMEDY: &str = "allow that; the manual's page Firewalls has rules for firewalld, ufw and nftables";
+pub const REMEDY: &str = "allow that traffic; the manual's page Firewalls has rules for firewalld, ufw and nftables";
 /// The kernel's limit for chains that jump to each other.
 const DEPTH_MAX: usize = 16;
 /// Name prefixes of the chains that pod networks create.

@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn token_survives_its_way_and_line_breaks_of_a_mail() {
+    fn token_survives_encoding_and_the_line_breaks_of_an_email() {
         let made = token(Role::Worker);
         let text = made.encode();
         // Go's gzip with the best compression writes the same first bytes.

@@ -11,7 +11,7 @@ use crate::host::mounts;
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
 const VERSION_2_MAGIC: u64 = 0x6367_7270;
 const NOT_MOUNTED: &str =
-    "have them mounted at boot; with OpenRC: rc-update add cgroups && rc-service cgroups start";
+    "mount the cgroups at boot; with OpenRC: rc-update add cgroups && rc-service cgroups start";
 
 const REQUIRED: [&str; 7] = ["cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "pids"];
 const RECOMMENDED: [&str; 2] = ["hugetlb", "blkio"];

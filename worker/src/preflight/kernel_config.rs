@@ -113,7 +113,7 @@ const OPTIONS: &[KernelOption] = &[
 
 pub(super) fn check(findings: &mut Findings, config: Option<&KernelConfig>, roles: Roles, scope: Scope) {
     let Some(config) = config else {
-        let outcome = Outcome::warning("no kernel config found", "its options cannot be checked");
+        let outcome = Outcome::warning("no kernel config found", "the kernel's options cannot be checked");
         return findings.add(&["os", "kernelConfig"], "Linux kernel config", outcome);
     };
     let mut path = vec!["os"];

@@ -57,7 +57,7 @@ fn default_route() -> Outcome {
         ),
         false => Outcome::warning(
             "none",
-            "this machine has no address, and a node needs one: a dummy interface will do",
+            "this machine has no address, and a node needs one: an address on a dummy interface is enough",
         ),
     }
 }
@@ -66,7 +66,7 @@ fn holds_containers(file_system: &str) -> Outcome {
     match file_system {
         "overlay" | "nfs" => Outcome::warning(
             file_system,
-            "containerd cannot mount containers on it, so no pod starts: put the data directory on a local disk or a volume",
+            "containerd cannot mount containers on this file system, so no pod starts: put the data directory on a local disk or a volume",
         ),
         _ => Outcome::pass(file_system),
     }

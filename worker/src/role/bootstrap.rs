@@ -116,7 +116,7 @@ impl ApiAccess {
                     access.forget_certificates(paths)?;
                 } else if certificates::is_premature(&access.certificate()) {
                     tracing::warn!(
-                        "this node's certificate was issued while the clock was ahead, so it requests a new one"
+                        "this node's certificate was issued while the clock was ahead, so it requests a new certificate"
                     );
                     access.forget_certificates(paths)?;
                 }
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn port_of_a_server_without_one_is_that_of_https() {
+    fn server_without_a_port_gets_the_https_port() {
         let access = |server: &str| ApiAccess {
             server_name: Arc::default(),
             server: server.to_owned(),

@@ -62,7 +62,7 @@ pub(super) async fn follow_profile(
         match controllers.follow(&profile).await {
             Ok(()) => reporter.resolve(),
             Err(error) => {
-                let remedy = "stop the program that has it, or choose another port in spec.network.nodeLocalLoadBalancing";
+                let remedy = "stop the program that uses the port, or choose another port in spec.network.nodeLocalLoadBalancing";
                 reporter.report(Severity::Error, with_causes(&error), remedy);
                 pause = retry.next_pause();
             }

@@ -175,7 +175,7 @@ impl Connection {
                 {
                     problem.report(
                         Severity::NotReady,
-                        format!("{error}, unless it is pre-shared and its Secret is on its way"),
+                        format!("{error}, unless the token is pre-shared and its Secret is on its way"),
                         "",
                     );
                 }

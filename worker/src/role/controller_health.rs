@@ -138,7 +138,7 @@ async fn ask_for_ever(
             match listed.borrow().contains(server) {
                 true => reporter.report(
                     Severity::Warning,
-                    "is unreachable or not ready, so this node prefers the others",
+                    "is unreachable or not ready, so this node prefers the other controllers",
                     "",
                 ),
                 false => reporter.resolve(),

@@ -38,8 +38,7 @@ impl Stale {
     pub(super) fn remedy(&self) -> String {
         match self {
             Stale::Renamed { old, new } => format!(
-                "to stay {old}, set the host name back or start with --node-name={old}; to become {new}, \
-                 {NEW_TOKEN}"
+                "to keep the node name {old}, restore the host name or start with --node-name={old}; to become {new}, {NEW_TOKEN}"
             ),
             Stale::Damaged | Stale::Rejected => NEW_TOKEN.to_owned(),
         }

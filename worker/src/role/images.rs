@@ -44,7 +44,7 @@ const ARCHIVES: [&str; 10] = ["tar", "gz", "tgz", "zst", "xz", "txz", "bz2", "lz
 /// Returns the names of the images in a bundle. Blocks the thread.
 #[doc(hidden)]
 pub fn names_in(file: &Path) -> io::Result<Vec<String>> {
-    let format = archive::Format::of(file)?.ok_or_else(|| io::Error::other("it is no archive"))?;
+    let format = archive::Format::of(file)?.ok_or_else(|| io::Error::other("it is not an archive"))?;
     let mut file = fs::File::open(file)?;
     let contents = format.contents(&mut file)?;
     // Seeking past the end of a file is not an error, so detect a truncated archive by the position.
@@ -77,7 +77,7 @@ pub enum ImportError {
     #[error("containerd has not imported {path} within {seconds} s")]
     TimedOut { path: PathBuf, seconds: u64 },
     #[error(
-        "{path} is ignored: it is no tar archive, neither plain nor compressed with gzip, zstd, xz or bzip2"
+        "{path} is ignored: it is not a tar archive, either plain or compressed with gzip, zstd, xz or bzip2"
     )]
     NoArchive { path: PathBuf },
     #[error("{path} is ignored: its name says that it is not complete")]
@@ -223,7 +223,7 @@ impl Bundles {
                     continue;
                 }
                 Ok(_) if path.ends_with("lost+found") => continue,
-                Ok(_) => "it is no file, and directories are not searched".to_owned(),
+                Ok(_) => "it is not a regular file, and directories are not searched".to_owned(),
                 // The images of a broken link are unpinned, as if the file were gone.
                 Err(error) if path.is_symlink() => format!("it is a link that cannot be followed: {error}"),
                 // The file was removed after the directory was listed.
@@ -263,7 +263,7 @@ impl Bundles {
                         self.reporter(path).resolve();
                     } else {
                         let message =
-                            format!("pods cannot use all of {}: {}", path.display(), unusable.join(", "));
+                            format!("pods cannot use all images of {}: {}", path.display(), unusable.join(", "));
                         let remedy =
                             "save images by name and tag, not by ID, and for this machine's architecture";
                         self.reporter(path).report(Severity::Warning, message, remedy);

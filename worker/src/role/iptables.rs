@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn iptables_of_the_host_is_passed_over_if_the_rules_are_in_the_other_mode() {
+    fn iptables_of_the_host_is_skipped_if_the_rules_are_in_the_other_mode() {
         let dir = tempfile::tempdir().unwrap();
         let search = executables::tests::search(dir.path());
         let at = |path: &str| dir.path().join(path);

@@ -57,7 +57,7 @@ pub fn restore_settings() {
     for file in ENABLED.map(|setting| Path::new("/proc/sys").join(setting)) {
         if fs::read_to_string(&file).is_ok_and(|value| value.trim() == "0") && enable(&file).is_ok() {
             tracing::warn!(
-                "{} was turned off, and pods need it: turned it on again; check /etc/sysctl.d",
+                "{} was turned off, but pods need it, so k0s turned it on again; check /etc/sysctl.d",
                 file.display()
             );
         }

@@ -87,7 +87,7 @@ impl<'a> Machine<'a> {
         self.check_named_addresses();
         let changes = [
             (self.follow_addresses(), "this machine's addresses have changed"),
-            (self.follow_name_servers(), "this machine's name servers have changed"),
+            (self.follow_name_servers(), "this machine's DNS servers have changed"),
             (self.follow_certificates(), "one of its certificates should have been renewed by now"),
         ];
         changes.into_iter().find(|(has_changed, _)| *has_changed).map(|(_, reason)| reason)
@@ -134,7 +134,7 @@ impl<'a> Machine<'a> {
                 self.reporters.route.report(
                     Severity::Error,
                     message,
-                    "add one: `ip route add default dev INTERFACE`",
+                    "add a default route: `ip route add default dev INTERFACE`",
                 );
             }
         }
@@ -155,8 +155,8 @@ impl<'a> Machine<'a> {
             true => self.reporters.name_servers.resolve(),
             false => self.reporters.name_servers.report(
                 Severity::Warning,
-                "/etc/resolv.conf contains no name server that pods can reach: they resolve only the names of the cluster",
-                "if they need others, add one, and then delete the pods of CoreDNS",
+                "/etc/resolv.conf contains no DNS server that pods can reach, so pods resolve only names inside the cluster",
+                "if pods need external names, add a DNS server to that file, and then delete the pods of CoreDNS",
             ),
         }
         Ok(Some(chosen.file))
@@ -179,8 +179,8 @@ impl<'a> Machine<'a> {
             true => self.reporters.name.resolve(),
             false => self.reporters.name.report(
                 Severity::Warning,
-                format!("has changed from {old} to {new}, so the next start of k0s makes this machine another node"),
-                format!("to stay {old}, set it back or start with --node-name={old}"),
+                format!("has changed from {old} to {new}, so the next start of k0s registers this machine as a different node"),
+                format!("to keep the node name {old}, restore the host name or start with --node-name={old}"),
             ),
         }
     }
@@ -208,7 +208,7 @@ impl<'a> Machine<'a> {
         match overdue {
             _ if self.started.elapsed() < START_USUALLY_WITHIN => {}
             Some(overdue) if was_overdue => {
-                let message = format!("one is valid until {} and was not renewed", overdue.not_after.date());
+                let message = format!("a certificate is valid until {} and was not renewed", overdue.not_after.date());
                 reporter.report(Severity::Warning, message, remedy);
             }
             None if lacks_serving => {

@@ -198,7 +198,7 @@ impl<'a> NameClaim<'a> {
                 problem.report(
                     Severity::NotReady,
                     format!("another machine runs as the node {}, so the kubelet is not started", self.name),
-                    "stop that machine, or give this one a host name of its own",
+                    "stop that machine, or give this machine a host name of its own",
                 );
             }
         }

@@ -112,8 +112,8 @@ impl PacketFilter {
             true => self.reporter.resolve(),
             false => self.reporter.report(
                 Severity::Error,
-                format!("the rules for {} were removed, as by a reload of the firewall", lost.join(", ")),
-                "k0s restores them; if this stays, delete these pods",
+                format!("the rules for {} were removed, for example by a reload of the firewall", lost.join(", ")),
+                "k0s restores the rules; if the problem persists, delete these pods",
             ),
         }
     }

@@ -31,7 +31,7 @@ const NAMESPACE: &str = "kube-system";
 const REJECTIONS_MAX: u32 = 20;
 const CACHE_MODE: u32 = 0o644;
 const RETRY_EVERY: Duration = Duration::from_millis(500);
-/// Time after which a node says what it waits for.
+/// Time after which a node reports what it is waiting for.
 const REPORTED_AFTER: Duration = Duration::from_secs(10);
 /// Time for the cluster to answer before a node that has joined earlier uses its last profile.
 const CACHE_AFTER: Duration = Duration::from_secs(15);

@@ -441,8 +441,8 @@ impl<'a> Examiner<'a> {
             None => self.resources.resolve(),
             Some(resource) => {
                 let message =
-                    format!("the node is short of {resource}, so pods are evicted and new ones kept away");
-                self.resources.report(Severity::Error, message, "free some, or move pods to other nodes");
+                    format!("the node is short of {resource}, so pods are evicted and no new pods are scheduled on it");
+                self.resources.report(Severity::Error, message, "free some of that resource, or move pods to other nodes");
             }
         }
     }

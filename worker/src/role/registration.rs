@@ -50,7 +50,7 @@ impl Registration {
         }
         if has_gone_back(seen_at, list.metadata.resource_version.unwrap_or_default().parse()?) {
             let (answer, restarted) = oneshot::channel();
-            let reason = "the cluster has gone back to a time before this node joined";
+            let reason = "the cluster has reverted to a state from before this node joined";
             self.restarts.send(Restart { reason, answer }).await?;
             restarted.await??;
         }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deletion_is_told_from_a_restore_by_the_revision() {
+    fn the_revision_distinguishes_a_deletion_from_a_restore() {
         for (now, expected) in [(5_001, false), (900_000, false), (1_000_005_000, true), (4_000, true)] {
             assert_eq!(has_gone_back(5_000, now), expected, "{now}");
         }

@@ -78,7 +78,7 @@ fn apply(secret: Option<&Secret>, config: &Config, reporter: &Reporter) {
         config.own_runtime.is_none() && texts.flatten().any(|text| text.contains(&shown))
     };
     let unused = (secret.is_some() && !is_used()).then(|| {
-        "this node's runtime has settings of its own for registries, in place of spec.registries".to_owned()
+        "this node's runtime uses its own registry settings instead of spec.registries".to_owned()
     });
     reporter.show(
         Severity::Warning,
@@ -90,7 +90,7 @@ fn apply(secret: Option<&Secret>, config: &Config, reporter: &Reporter) {
 fn write(directory: &Path, wanted: &Files) -> Result<(), BoxError> {
     let is_name = |name: &String| !name.is_empty() && !name.contains('/') && !name.starts_with('.');
     if !wanted.iter().all(|(host, files)| is_name(host) && files.keys().all(is_name)) {
-        return Err(format!("the Secret {SECRET} has a path in place of a name").into());
+        return Err(format!("the Secret {SECRET} contains a path where a host name or file name is expected").into());
     }
     for (host, texts) in wanted {
         files::ensure_directory(&directory.join(host), Access::new(0o700))?;

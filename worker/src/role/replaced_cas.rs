@@ -60,7 +60,7 @@ impl ReplacedCas {
     pub(super) fn read(kubelet_dir: &Path) -> Result<ReplacedCas, FileError> {
         let file = file(kubelet_dir);
         let damaged =
-            |_| io::Error::other("it is damaged: remove it, and this worker forgets the replaced CAs");
+            |_| io::Error::other("it is damaged: remove the file, which makes this worker forget which CAs were replaced");
         match fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ReplacedCas::default()),
             read => read

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_get_only_name_servers_that_they_can_reach_and_at_least_one() {
+    fn pods_get_only_dns_servers_that_they_can_reach_and_at_least_one() {
         let dir = tempfile::tempdir().unwrap();
         let candidates = ["host", "cache"].map(|name| dir.path().join(name));
         let [host, cache] = &candidates;

@@ -101,7 +101,7 @@ impl Runtime {
             reporter.report(
                 Severity::Error,
                 format!("containerd {effect}: {reason}"),
-                "correct or remove it",
+                "correct or remove the file",
             );
         }
         self.used = outcome.used;
@@ -139,7 +139,7 @@ impl Runtime {
         match applied {
             Ok(()) => self.reporter.resolve(),
             Err(error) if self.running.is_some() => {
-                self.reporter.report(Severity::Error, format!("the change is not used: {}", error.0), remedy);
+                self.reporter.report(Severity::Error, format!("the changed configuration was not applied: {}", error.0), remedy);
             }
             Err(error) => self.reporter.report(Severity::NotReady, error.to_string(), remedy),
         }

@@ -26,7 +26,7 @@ pub(super) async fn until_needed(access: &ApiAccess) -> ApiAccess {
     loop {
         sleep(ASK_EVERY).await;
         if let Some(named) = needed(access).await {
-            tracing::info!("{} answers only when TLS names it, so this node does that", access.server());
+            tracing::info!("{} answers only if the TLS handshake includes its name (SNI), so this node sends the name", access.server());
             return named;
         }
     }

@@ -41,7 +41,7 @@ pub(super) async fn is_under_way() -> bool {
 pub(super) async fn stop_pods(runtime: &Client) -> Result<(), tonic::Status> {
     let containers = runtime.running_containers().await?;
     let daemons = runtime.daemons().await?;
-    tracing::info!("the machine shuts down: stopping {} containers", containers.len());
+    tracing::info!("the machine is shutting down: stopping {} containers", containers.len());
     let (of_system, of_users): (Vec<_>, Vec<_>) = containers
         .iter()
         .partition(|container| container.is_of_system() || daemons.contains(&container.sandbox));

@@ -92,7 +92,7 @@ impl Trust<'_> {
                     Ok(Ok(()))
                 };
                 match taken.unwrap_or_else(|_| {
-                    Err("the cluster has not issued them: see `k0s kubectl get csr`".into())
+                    Err("the cluster has not issued the new certificates: see `k0s kubectl get csr`".into())
                 }) {
                     Ok(()) => {
                         problem.resolve();
@@ -101,7 +101,7 @@ impl Trust<'_> {
                     Err(error) => {
                         problem.report(
                             Severity::Warning,
-                            format!("cannot follow the cluster: {}", with_causes(&*error)),
+                            format!("cannot apply the cluster's change of CAs or certificates: {}", with_causes(&*error)),
                             "",
                         );
                         sleep(CLOCK_EVERY).await;
@@ -153,7 +153,7 @@ impl Trust<'_> {
             let requests = Api::all(self.connection.client().await?);
             let progress = Reporter::new("kubelet's new certificate");
             let certificate =
-                self.claim.request(&requests, &key, &progress).await?.ok_or("its request was denied")?;
+                self.claim.request(&requests, &key, &progress).await?.ok_or("the certificate signing request was denied")?;
             certificates::store_first_certificate(kubelet_dir, &certificate.0, &key.serialize_pem())?;
             awaits_serving = fs::remove_file(&serving).is_ok();
         }
@@ -188,7 +188,7 @@ impl Trust<'_> {
                 Some(end) => problem.report(
                     if end < now { Severity::NotReady } else { Severity::Warning },
                     format!(
-                        "the cluster's CA, as this node has it, {} {}",
+                        "this node's copy of the cluster's CA {} {}",
                         if end < now { "expired on" } else { "is valid until" },
                         end.date()
                     ),

@@ -74,7 +74,7 @@ impl Report {
         problems.extend((left_out > 0).then(|| Problem {
             subject: "more problems".to_owned(),
             severity: Severity::Warning,
-            message: format!("the machine's report leaves out {left_out} more"),
+            message: format!("the machine's report leaves out {left_out} more problems"),
             remedy: "run `k0s status` on that machine to see all problems".to_owned(),
             since: String::new(),
         }));
@@ -189,7 +189,7 @@ mod tests {
         let report = Report::of(all);
         assert_eq!(subjects(&report)[..2], ["disk", "backup"]);
         let [.., last] = &report.problems[PROBLEMS_MAX..] else { panic!("{report:?}") };
-        assert_eq!(last.message, "the machine's report leaves out 2 more");
+        assert_eq!(last.message, "the machine's report leaves out 2 more problems");
     }
 
     #[test]

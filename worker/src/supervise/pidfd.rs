@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_number_of_a_thread_is_no_process() {
+    fn a_thread_id_does_not_count_as_a_process() {
         let opened = std::thread::spawn(|| PidFd::open(rustix::thread::gettid())).join().unwrap();
         assert!(opened.unwrap().is_none());
     }

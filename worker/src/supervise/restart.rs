@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn never_ready_component_is_given_up_and_a_once_ready_one_is_not() {
+    fn restarts_stop_only_for_a_component_that_was_never_ready() {
         let mut never = Restarts::new(POLICY);
         let verdicts: Vec<_> = (0..3).map(|_| never.after(SHORT, 0.0)).collect();
         assert_eq!(verdicts[2], Verdict::GiveUp);

@@ -322,7 +322,7 @@ fn default_signals() {
 fn abandon(mut child: Child, cause: io::Error) -> io::Error {
     match child.kill().and_then(|()| child.wait()) {
         Ok(_) => cause,
-        Err(error) => io::Error::new(cause.kind(), format!("{cause}; and it cannot be killed: {error}")),
+        Err(error) => io::Error::new(cause.kind(), format!("{cause}, and the process cannot be killed: {error}")),
     }
 }
 

@@ -41,7 +41,7 @@ pub struct ComponentSpec {
     /// Must exist and be accessible to `user`.
     pub working_dir: PathBuf,
     pub readiness: Readiness,
-    /// Time for the component to become ready, before its start is given up.
+    /// Time for the component to become ready, before its start counts as failed.
     pub ready_within: Duration,
     /// Interval of the probe once the component is ready. The results go to the status and the log, and never cause a restart.
     pub check_every: Duration,

@@ -174,7 +174,7 @@ impl Supervisor {
                     }
                     tracing::info!(
                         component = name,
-                        "waiting for it to become ready, {}s so far: {reason}",
+                        "waiting for the component to become ready, {}s so far: {reason}",
                         waited.as_secs()
                     );
                 }
@@ -275,7 +275,7 @@ impl Task {
             if self.restarts.in_a_row() >= EXITS_REPORTED_FROM {
                 let lines = self.last_lines.snapshot();
                 let (cause, remedy) = match lines.iter().rev().find_map(|line| ports::conflict_in(line)) {
-                    Some(conflict) => (conflict, "stop that process".to_owned()),
+                    Some(conflict) => (conflict, "stop the process that uses the port".to_owned()),
                     None => (
                         error_line(&lines).to_owned(),
                         format!("check its settings, and see `k0s logs {}`", self.spec.name),
@@ -451,11 +451,11 @@ impl Task {
         self.publish(|status| {
             let last = status.reason.take().unwrap_or_default();
             status.state = State::Failed;
-            status.reason = Some(format!("{last}; tried {times} times, never ready, not tried again"));
+            status.reason = Some(format!("{last}; tried {times} times without becoming ready, and will not be started again"));
         });
         tracing::error!(
             component = self.spec.name,
-            "failed: tried {times} times, never ready, not tried again"
+            "failed: tried {times} times without becoming ready, and will not be started again"
         );
     }
 

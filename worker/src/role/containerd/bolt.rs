@@ -43,7 +43,7 @@ struct Visit {
     before: Option<Vec<u8>>,
 }
 
-/// Nobody may write to the file meanwhile.
+/// Checks the database file for damage. No process may write to the file during the check.
 pub(super) fn check(file: &File) -> Result<(), Fault> {
     let file_bytes = file.metadata()?.len();
     // bbolt makes a new database in an empty file.
@@ -186,7 +186,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_bbolt_can_open_is_not_damaged() {
+    fn a_file_that_bbolt_can_open_is_not_damaged() {
         assert_eq!(fault(|_| {}), None);
         assert_eq!(fault(Vec::clear), None);
         assert_eq!(fault(|file| file[..PAGE].fill(0)), None);

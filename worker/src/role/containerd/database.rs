@@ -25,7 +25,7 @@ const SNAPSHOTTERS: [&str; 2] =
     ["io.containerd.snapshotter.v1.overlayfs", "io.containerd.snapshotter.v1.native"];
 const OF_SNAPSHOTTER: &str = "metadata.db";
 
-/// A damaged file, which nobody else can open as a database while this exists.
+/// A damaged file, which no other process can open as a database while this value exists.
 struct Damaged {
     _lock: File,
     fault: Fault,
@@ -101,7 +101,7 @@ pub(crate) fn report_repair(paths: &Paths, reporter: &Reporter) {
             kept.display()
         )
     });
-    let remedy = "import the images that no registry has, and then delete that file to end this warning";
+    let remedy = "import the images that are not in any registry, and then delete the damaged file to clear this warning";
     reporter.show(Severity::Warning, message, remedy);
 }
 

@@ -79,7 +79,7 @@ impl Settings {
         }
         let missing = named.into_iter().filter(|(_, (program, _))| !exists(program));
         missing.map(|((name, _), (program, path))| Missing {
-            message: format!("{} names the program {program} for the runtime {name}, and it is missing or not executable", path.display()),
+            message: format!("{} names the program {program} for the runtime {name}, but that program is missing or not executable", path.display()),
             stops_all_pods: name == default,
         }).collect()
     }
@@ -103,7 +103,7 @@ impl Settings {
             .filter_map(serde_json::Value::as_str);
         let plugin = names.map(|name| Path::new(PLUGINS).join(name)).find(|plugin| !is_executable(plugin))?;
         Some(format!(
-            "{} names the plugin {}, and it is missing or not executable",
+            "{} names the plugin {}, but that plugin is missing or not executable",
             file.display(),
             plugin.display()
         ))

@@ -79,7 +79,7 @@ impl Format {
         let mut head = Vec::new();
         content.by_ref().take(HEADER_BYTES as u64).read_to_end(&mut head)?;
         if !is_tar(&head) {
-            return Err(io::Error::other("its compressed content is no tar archive"));
+            return Err(io::Error::other("its compressed content is not a tar archive"));
         }
         lists(tar::Archive::new(head.as_slice().chain(content)).entries()?)
     }
@@ -112,7 +112,7 @@ fn lists<R: Read>(entries: tar::Entries<'_, R>) -> io::Result<Contents> {
     }
     of_index
         .or(of_manifest)
-        .ok_or_else(|| io::Error::other("it has neither index.json nor manifest.json at its top"))
+        .ok_or_else(|| io::Error::other("it has neither index.json nor manifest.json in its top directory"))
 }
 
 /// Reads the names from `index.json`. containerd's own annotation has the full name. In the standard OCI annotation, skopeo and
@@ -237,7 +237,7 @@ mod tests {
     fn other_files_are_recognised_and_explained() {
         let error = |content: &[u8]| read(content).unwrap().unwrap_err().to_string();
         assert!(read(b"").is_none() && read(&[b'a'; 2000]).is_none());
-        assert!(error(&zstd::encode_all(&[b'a'; 2000][..], 1).unwrap()).contains("no tar archive"));
+        assert!(error(&zstd::encode_all(&[b'a'; 2000][..], 1).unwrap()).contains("not a tar archive"));
         assert!(error(&archive("images/index.json", &json!({}))).contains("neither index.json"));
         assert!(error(&zstd_with_window(31, &index(json!({})))).contains("too much memory"));
     }

@@ -63,7 +63,7 @@ impl Import<'_> {
         let mut images = 0;
         for name in &names {
             let Some(target) = client.image(name).await?.and_then(|image| image.target) else {
-                unusable.push(format!("containerd has left out {name}"));
+                unusable.push(format!("containerd did not import {name}"));
                 continue;
             };
             if is_new {
@@ -126,7 +126,7 @@ impl Import<'_> {
             {
                 return false;
             }
-            Err(error) => tracing::warn!("{name} is left packed until a pod needs it: {error}"),
+            Err(error) => tracing::warn!("cannot unpack {name} now, so it will be unpacked when a pod needs it: {error}"),
             Ok(()) => {}
         }
         true

@@ -34,7 +34,7 @@ impl Bridge {
             tracing::warn!("{NAME} was deleted: this node's pods are started again");
             let is_cut_off = |address| ranges.iter().any(|range| contains(range, address).unwrap_or(false));
             if let Err(error) = runtime.stop_pods_with(is_cut_off).await {
-                tracing::error!("cannot stop the pods without {NAME}: {}; delete them", error.message());
+                tracing::error!("cannot stop the pods that were connected to {NAME}: {}; delete these pods", error.message());
             }
         }
     }

@@ -60,7 +60,7 @@ impl From<Failure> for Reason {
 pub fn without_certificate() -> Reason {
     waiting(
         "the cluster has not issued this node's certificate",
-        "look for a pending request with `k0s kubectl get csr` on a controller, and at `k0s status` there",
+        "look for a pending request with `k0s kubectl get csr` on a controller, and see `k0s status` on that controller",
     )
 }
 
@@ -216,7 +216,7 @@ pub(super) fn remedy_for_sandbox(error: &str) -> &'static str {
         (ROOT_NOT_MOUNTED, LOCAL_DISK),
         (
             "no IP addresses available",
-            "remove pods from the node, or the files of pods that are gone from /var/lib/cni/networks",
+            "remove pods from the node, or delete the files of pods that no longer exist from /var/lib/cni/networks",
         ),
         (
             "failed to setup network",
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn dns_that_runs_is_told_from_dns_that_does_not() {
+    fn running_dns_is_distinguished_from_dns_that_is_down() {
         let node = node("True", "");
         let pods = [pod("kube-dns", "CrashLoopBackOff")];
         let running = json!({"subsets": [{"addresses": [{"ip": "10.244.1.2"}]}]});

@@ -90,7 +90,7 @@ impl<'a> Host<'a> {
 
     /// Checks for missing programs, and fails if every pod needs one of them. `search_path` is containerd's PATH.
     pub fn find_programs(&self, search_path: &[PathBuf]) -> Result<(), Reason> {
-        const REMEDY: &str = "install it, or correct that file";
+        const REMEDY: &str = "install the missing program, or correct the file that names it";
         if self.config.own_runtime.is_some() {
             return Ok(());
         }

@@ -80,7 +80,7 @@ impl Client {
         Ok(list.containers.into_iter().filter(|container| container.state == RUNNING).collect())
     }
 
-    /// Returns the pid of the container's first process. `None` if the runtime does not tell it, as containerd and CRI-O do.
+    /// Returns the pid of the container's first process, or `None` if the runtime does not report it. containerd and CRI-O report it.
     pub(crate) async fn process_of(&self, container: &Container) -> Result<Option<u64>, Status> {
         let path = PathAndQuery::from_static("/runtime.v1.RuntimeService/ContainerStatus");
         let request = ContainerStatusRequest { id: container.id.clone(), verbose: true };
