@@ -51,7 +51,7 @@ struct Archiver<'a> {
     due: Timestamp,
     survey_at: Instant,
     owner_at: Instant,
-    /// The deadline of the work in progress. Replacing it meets the previous one.
+    /// The deadline of the work in progress. A deadline counts as met when it is replaced.
     deadline: Deadline,
 }
 

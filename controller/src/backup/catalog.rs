@@ -94,7 +94,7 @@ impl Listing {
         gaps
     }
 
-    /// Adds the file only if it has revisions of a gap.
+    /// Adds the file only if it contains revisions that are missing in a gap.
     fn fill(&mut self, gaps: &Gaps, file: Stored) {
         let fills = |changes: Changes| {
             let mut gaps = gaps.get(&changes.series).into_iter().flatten();
@@ -169,9 +169,9 @@ impl Catalog {
                 Err(format!("it has no series {name}: see `k0s backup list`"))
             }
             ([], _) => {
-                Err("it has no scheduled archive; to restore one of `k0s backup`, name its file".to_owned())
+                Err("it has no scheduled archive. To restore an archive that `k0s backup` has written, name its file".to_owned())
             }
-            _ => Err("it has archives of several clusters: choose one of `k0s backup list` with --archive"
+            _ => Err("it has archives of several clusters: choose an archive from `k0s backup list` with --archive"
                 .to_owned()),
         }
     }

@@ -101,7 +101,7 @@ pub fn read(file: &Changes, compressed: impl Read) -> io::Result<Vec<Revision>> 
     let mut content = Bytes::from(content);
     let header = Header::decode_length_delimited(&mut content)?;
     if header.format != FORMAT {
-        return Err(io::Error::other("it is of a later release of k0s"));
+        return Err(io::Error::other("it was written by a later release of k0s"));
     }
     let mut revisions = Vec::new();
     while !content.is_empty() {
@@ -111,6 +111,6 @@ pub fn read(file: &Changes, compressed: impl Read) -> io::Result<Vec<Revision>> 
         == (&file.series, file.first, Some(file.last))
     {
         true => Ok(revisions),
-        false => Err(io::Error::new(io::ErrorKind::InvalidData, "it has other changes than its name says")),
+        false => Err(io::Error::new(io::ErrorKind::InvalidData, "the changes in the file do not match its name")),
     }
 }

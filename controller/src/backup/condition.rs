@@ -23,7 +23,7 @@ pub const SUBJECT: &str = "backup";
 const OF_CHANGES: &str = "continuous backup";
 /// Work on the target that takes longer is reported as overdue. A directory on a network file system can hang without an error.
 pub const TARGET_WITHIN: Duration = Duration::from_secs(120);
-/// The same limit for the work that grows with the cluster or the target: writing an archive, and deleting old files.
+/// Like `TARGET_WITHIN`, for the work that grows with the cluster or the target: writing an archive, and deleting old files.
 pub const BULK_WITHIN: Duration = Duration::from_secs(3600);
 const SHARE_EVERY: Duration = Duration::from_secs(2);
 /// Pauses between two writes of the backup record: when only the newest saved state has changed, and when only the uptime has.
@@ -65,7 +65,7 @@ impl Failure {
     /// Reports the problem if `outcome` is an error, and resolves the problem otherwise.
     pub fn unless<T>(&self, outcome: io::Result<T>) -> Option<T> {
         let message = outcome.as_ref().err().map(|error| format!("{}: {error}", self.1));
-        self.0.show(Severity::Error, message, "see spec.backup; k0s tries again");
+        self.0.show(Severity::Error, message, "check spec.backup (k0s keeps retrying)");
         outcome.ok()
     }
 }
@@ -124,7 +124,7 @@ impl InCharge {
         });
         let rival = lineage.open_rival().map(|place| {
             format!(
-                "a copy of this cluster has written the series {}, so a restore asks which to take",
+                "a copy of this cluster has written the series {}, so a restore will ask which series to use",
                 lineage.series[place].name
             )
         });
@@ -140,7 +140,7 @@ impl InCharge {
         self.future.show(
             Severity::Warning,
             future,
-            "check this machine's clock; if it is right, the archive expires in its turn",
+            "check this machine's clock. If the clock is right, do nothing: the archive will expire like any other",
         );
     }
 }
@@ -206,11 +206,11 @@ impl Monitor {
         let datastore = match Client::of(&paths.datastore_socket()) {
             Ok(datastore) => datastore,
             Err(error) => {
-                tracing::error!("cannot share the state of the backups: {error}");
+                tracing::error!("cannot share the state of the backups with the other controllers: {error}");
                 return std::future::pending().await;
             }
         };
-        let mut failures = FailureLog::new("cannot share the state of the backups");
+        let mut failures = FailureLog::new("cannot share the state of the backups with the other controllers");
         loop {
             failures.note(self.exchange(&datastore, &mut of_other, &mut written).await);
             sleep(SHARE_EVERY).await;

@@ -39,7 +39,7 @@ impl Identities {
                 io::Error::other(format!("--identity: cannot use {}: {reason}", file.display()))
             };
             if file.to_string_lossy().starts_with("AGE-SECRET-KEY") {
-                return Err(io::Error::other("--identity takes the file with a key, not the key"));
+                return Err(io::Error::other("--identity takes the path of a key file, not the key itself"));
             }
             let bytes = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
             let text = worker::host::text::decode(&bytes).unwrap_or_default();
@@ -47,7 +47,7 @@ impl Identities {
                 IdentityFile::from_buffer(text.as_bytes()).ok().and_then(|keys| keys.into_identities().ok());
             all.extend(
                 keys.filter(|keys| !keys.is_empty())
-                    .ok_or_else(|| failed("it is not a file of age-keygen".to_owned()))?,
+                    .ok_or_else(|| failed("it is not a key file from age-keygen".to_owned()))?,
             );
         }
         Ok(Identities { accepts_clear_text: accepts_clear_text || all.is_empty(), keys: all })
@@ -80,7 +80,8 @@ impl Identities {
                 refused("it is encrypted: name the file with its private key in --identity")
             }
             Err(DecryptError::NoMatchingKeys) => {
-                refused("no key of --identity fits it: add the private key for the encryptTo of that time")
+                refused("no key of --identity can decrypt it: add the private key for the spec.backup.encryptTo that was set when the \
+                    backup was taken")
             }
             Err(DecryptError::Io(error)) => Err(error),
             Err(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "its encryption is damaged")),

@@ -56,18 +56,18 @@ pub fn fetch<'a>(
     let restore = match (prepared, reader.interruption.take()) {
         (_, Some(error)) => Err(error).context(failed)?,
         (Err(error @ RestoreError::Unpack(UnpackError::Damaged(_))), _) => Err(error)
-            .context(format!("{failed}; begin with an older one of `k0s backup list`, in --archive"))?,
+            .context(format!("{failed}; choose an older archive from `k0s backup list` with --archive"))?,
         (prepared, _) => prepared?,
     };
     if lacks_files {
         tracing::warn!(
-            "the target lacks the newest configuration and manifests: those of {} are restored",
+            "the target lacks the newest configuration and manifests, so the restore uses the ones from {}",
             shown(of_files.time)
         );
     }
     let idle = if chain.changes.is_empty() { SEND_AFTER } else { SEND_QUIET_AFTER };
     if matches!(chain.point, Point::Time(time) if time > chain.end().0 + idle) {
-        tracing::warn!("the target has no changes between {} and that time", shown(reached.0));
+        tracing::warn!("the target has no changes between {} and the requested time", shown(reached.0));
     }
     Ok((restore, reached))
 }
@@ -79,7 +79,7 @@ fn download(reader: &Reader, files: &Archive, paths: &Paths) -> anyhow::Result<s
     if let Err(error) = reader.archive(&files.file).and_then(|mut content| io::copy(&mut content, &mut copy))
     {
         let way_out = if is_damage(&error) {
-            "; remove it from the target to restore with the files before it"
+            "; remove this file from the target to restore with the earlier configuration and manifests"
         } else {
             ""
         };

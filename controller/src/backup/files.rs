@@ -55,7 +55,8 @@ impl Files {
         in_charge.named_files.show(
             Severity::Warning,
             (!self.lacks.is_empty()).then(|| self.lacks.join("; ")),
-            "correct the file or the configuration if you can; otherwise keep what a restore needs off the site",
+            "correct the file or the configuration if you can. Otherwise keep your own off-site copy of the files or keys that the backup \
+             lacks",
         );
     }
 

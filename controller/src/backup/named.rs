@@ -114,7 +114,7 @@ impl NamedFiles {
             }
             let state = match files.len() < FILES_MAX {
                 true => state_of(&reference.path),
-                false => FileState::Lacking(format!("a backup has at most {FILES_MAX} such files")),
+                false => FileState::Lacking(format!("a backup holds at most {FILES_MAX} files that the configuration names")),
             };
             if let FileState::Read(content) = &state {
                 waiting.extend(references::in_file(&reference, &content.bytes));
@@ -153,7 +153,7 @@ impl NamedFile {
             FileState::Read(content) if self.reference.has_keys_of_secrets => {
                 let lacking = |name| {
                     format!(
-                        "the keys of the KMS provider {name:?}, which {path} names: they never leave their service"
+                        "the keys of the KMS provider {name:?}, which {path} names: these keys never leave the KMS"
                     )
                 };
                 references::kms_providers(&content.bytes).into_iter().map(lacking).collect()

@@ -63,7 +63,7 @@ pub fn first_revision(highest_known: i64, now: Timestamp) -> i64 {
 pub async fn begin(paths: &Paths, own: &Own) {
     let problem = Reporter::new("restore");
     while let Err(error) = try_begin(paths, own).await {
-        problem.report(Severity::NotReady, format!("cannot complete it: {error}"), "");
+        problem.report(Severity::NotReady, format!("cannot complete the restore: {error}"), "");
         tokio::time::sleep(RETRY_AFTER).await;
     }
 }
@@ -118,7 +118,7 @@ async fn look(datastore: &Client, jumps: Jumps) -> io::Result<()> {
         Some(written) if now - written < RENEW_AFTER => return Ok(()),
         Some(written) if now - written >= JUMP_MIN && jumps == Jumps::Count => {
             tracing::warn!(
-                "the datastore has gone back in time: a running Plan is ended, and every machine keeps its release"
+                "the datastore has reverted to an earlier state, so k0s ends any running Plan, and every machine keeps its release"
             );
             operations::end_upgrade(datastore, Cause::LostCommits, written + JUMP_MIN, &[]).await?;
         }

@@ -11,16 +11,16 @@ use super::record::BackupRecord;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error(
-        "it lacks what this cluster has written to it, as when a disk is not mounted, or not shared by all controllers"
+        "it lacks what this cluster has written to it, for example because a disk is not mounted or is not shared by all controllers"
     )]
     Replaced,
     #[error("it has the backups of another cluster")]
     Foreign,
-    #[error("this cluster was restored, and the one that it comes from may still use the target")]
+    #[error("this cluster was restored, and the original cluster may still use the target")]
     Restored,
-    #[error("another copy of this cluster has written to it since, or this cluster's disk was rolled back")]
+    #[error("another copy of this cluster has written to the target, or this cluster's disk was rolled back")]
     Taken,
-    #[error("it has changes that this cluster lacks, as after a disk was copied or rolled back")]
+    #[error("it has changes that this cluster lacks, for example because a disk was copied or rolled back")]
     Ahead,
 }
 

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_end_is_new_except_a_repeated_failure() {
+    fn each_end_of_a_plan_has_a_new_digest_except_a_repeated_failure() {
         let end = |attempt: &str, version: &str, state: &str| {
             digest(&json!({
                 "metadata": {"annotations": {ATTEMPT: attempt}},

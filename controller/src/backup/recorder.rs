@@ -183,7 +183,7 @@ impl Recorder<'_> {
             let reply = reply.ok_or_else(|| io::Error::other("the datastore has ended the watch"))?;
             if reply.compact_revision > 0 {
                 tracing::warn!(
-                    "the datastore has compacted changes that the target lacks: a new archive follows"
+                    "the datastore has compacted changes that the target lacks, so k0s will save a new archive"
                 );
                 return Ok(());
             }

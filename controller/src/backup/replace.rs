@@ -35,12 +35,12 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 pub(crate) enum ReplaceError {
     #[error(
         "the archive is a backup of another cluster, whose CA is not the one in {0}, so nothing was replaced: check the archive and \
-         --data-dir; to replace this cluster all the same, move {0} away and repeat the command"
+         --data-dir. To replace this cluster anyway, move {0} away and repeat the command"
     )]
     OtherCluster(PathBuf),
     #[error(
-        "this controller keeps its data in {0}, which the archive's configuration does not name, so nothing was replaced: name the \
-         configuration of the next start with --config"
+        "this controller keeps its data in {0}, which the archive's configuration does not name, so nothing was replaced: use --config to \
+         name the configuration with which k0s will start"
     )]
     UnknownStorage(String),
     #[error(
@@ -63,8 +63,8 @@ pub(crate) enum ReplaceError {
     )]
     Unsaved { database: String, source: Box<ConversionError> },
     #[error(
-        "this controller has the restored cluster, which has not started yet: start it, and run --rejoin only on the other controllers; \
-         to discard the restored data all the same, remove {0} and repeat the command"
+        "this controller has the restored cluster, which has not started yet: start it, and run --rejoin only on the other controllers. \
+         To discard the restored data anyway, remove {0} and repeat the command"
     )]
     JustRestored(PathBuf),
     #[error("{0} contains no data of a controller: check --data-dir")]

@@ -161,7 +161,7 @@ pub(super) fn known_stores(paths: &Paths) -> Result<Vec<Remembered>, FileError> 
 /// Deletes the replaced data of a controller that is ready. Blocks.
 pub(crate) fn remove_all(paths: &Paths) {
     if let Err(error) = try_remove_all(paths) {
-        tracing::warn!("the data that a restore has replaced was not deleted: {}", with_causes(&error));
+        tracing::warn!("cannot delete the old data that a restore has replaced: {}", with_causes(&error));
     }
 }
 
@@ -174,7 +174,7 @@ fn try_remove_all(paths: &Paths) -> Result<(), FileError> {
         let real = fs::canonicalize(&directory).map_err(FileError::on("read", &directory))?;
         if !in_use.is_some_and(|store| store.starts_with(real)) {
             tracing::info!(
-                "the restored cluster is ready: deleting the data that it has replaced, {}",
+                "the restored cluster is ready: deleting the replaced data in {}",
                 directory.display()
             );
             remove(&directory)?;

@@ -290,7 +290,7 @@ impl<'a> Restore<'a> {
             make_database_dir(self.paths)?;
             files::ensure_directory(&kept, PRIVATE)?;
             move_into(&file, &kept.join(file.file_name().unwrap_or_default()))?;
-            tracing::warn!("the archive lacks {}, so that was moved to {}", file.display(), kept.display());
+            tracing::warn!("the archive lacks {}, so the existing file was moved to {}", file.display(), kept.display());
         }
         fault::file_step("clear", data_dir)?;
         remove(&data_dir.join(KEYS))?;
@@ -369,7 +369,7 @@ fn rename_rival_bundles(unpacked: &Path, images: &Path) -> Result<(), FileError>
         if saved != digest(&own)? {
             let name = format!("restored-{saved}-{}", entry.file_name().display());
             tracing::warn!(
-                "{} differs from the bundle in the backup, which is restored as {name}",
+                "{} differs from the bundle in the backup, so the backup's bundle is restored as {name}",
                 own.display()
             );
             rename(&entry.path(), &unpacked.join(name))?;
@@ -453,13 +453,15 @@ fn check_contents(directory: &Path) -> Result<Option<Vec<u8>>, RestoreError> {
         {
             Err(ParseError::Document(error)) => problems.push(format!("{CONFIGURATION} is damaged: {error}")),
             Err(ParseError::Invalid(_)) => tracing::warn!(
-                "{CONFIGURATION} has settings that this k0s refuses: `k0s config validate` names them, correct them before the start"
+                "{CONFIGURATION} has settings that this k0s refuses: list them with `k0s config validate`, and correct them before you \
+                 start k0s"
             ),
             Ok(Ok(Datastore::Raft { .. }))
                 if !authorities::has_datastore_authority(&directory.join(KEYS)) =>
             {
                 tracing::warn!(
-                    "the archive contains neither pki/etcd/ca.crt nor pki/etcd/ca.key: the start makes a new CA for the datastore's members"
+                    "the archive contains neither pki/etcd/ca.crt nor pki/etcd/ca.key, so k0s will create a new CA for the datastore's \
+                     members when it starts"
                 )
             }
             Ok(_) => {}

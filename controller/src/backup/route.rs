@@ -135,7 +135,7 @@ impl Lineage {
                 let oldest =
                     self.archives().map(|(_, archive)| archive).find(is_chosen).ok_or("it has no archive")?;
                 return Err(format!(
-                    "it does not reach back that far: its oldest state is of {}, revision {}",
+                    "it does not reach back that far: its oldest state is from {}, revision {}",
                     shown(oldest.time),
                     oldest.revision
                 ));
@@ -229,7 +229,7 @@ impl Lineage {
         };
         let options: Vec<_> = places.iter().map(option).collect();
         format!(
-            "its histories compete, as after a copy has run or a clock was set: choose {}",
+            "its histories compete, for example because a copy of the cluster has run or a clock was changed: choose {}",
             options.join(" or ")
         )
     }
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_beside_a_step_of_the_clock_is_never_answered_with_a_far_older_state() {
+    fn a_time_near_a_clock_jump_never_restores_a_much_older_state() {
         let route = |archives: &[(&str, i64, i64)], point| {
             let names = archives.iter().map(|(series, second, revision)| {
                 Archive::name(ARCHIVE, at(*second), series, *revision, &[1; 8], false)

@@ -59,7 +59,8 @@ impl Job {
                 }
                 Some(Err(reason)) => {
                     let message = format!("nothing is saved to {}: {reason}", self.settings.target);
-                    let remedy = "if the target, as it is now, shall be this cluster's, run `k0s backup adopt`; otherwise correct it or spec.backup";
+                    let remedy = "to make this cluster the owner of the target as it is now, run `k0s backup adopt`. Otherwise correct \
+                        the target or spec.backup";
                     refusal.report(Severity::Error, message, remedy);
                     in_charge.note(|condition| condition.report = Default::default());
                     let may_return = reason == Refusal::Replaced;
@@ -76,7 +77,7 @@ impl Job {
     }
 
     async fn until_adopted(&self) {
-        let mut failures = FailureLog::new("cannot read the record of the backups");
+        let mut failures = FailureLog::new("cannot read the state of the backups from the datastore");
         let read = || async { BackupRecord::read(&self.datastore()?).await };
         while !failures.note(read().await).is_some_and(|record| record.wants_adoption) {
             sleep(ADOPTION_EVERY).await;

@@ -41,10 +41,11 @@ pub enum BackupError {
     #[error("cannot write the archive")]
     Write(#[source] io::Error),
     #[error(
-        "this controller cannot confirm that it has the newest data, as when most controllers are unreachable or the database is read-only"
+        "this controller cannot confirm that it has the newest data, for example because most controllers are unreachable or the database \
+         is read-only"
     )]
     NotCurrent(#[source] MembersError),
-    #[error("the backup could not be restored, because of this controller's keys: {}", .0.join("; "))]
+    #[error("the backup would be impossible to restore, because of this controller's keys: {}", .0.join("; "))]
     Keys(Vec<String>),
     #[error(transparent)]
     File(#[from] FileError),
@@ -322,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_that_failed_is_no_archive() {
+    fn the_output_of_a_failed_backup_is_not_a_valid_archive() {
         let dir = tempfile::tempdir().unwrap();
         let choices = PathChoices { data_dir: Some(dir.path().to_owned()), ..PathChoices::default() };
         let mut written = Vec::new();

@@ -172,7 +172,7 @@ impl<'a> Term<'a> {
         };
         let (content, size, sha256, (time, revision)) = blocking(stage).await?;
         if self.now().is_none() || !self.is_owner(target).await? {
-            return Err(io::Error::other("the clock was set, or the target has changed its owner"));
+            return Err(io::Error::other("the clock was changed, or the target has changed its owner"));
         }
         let series = self.link.series.clone();
         let is_encrypted = !self.job.settings.encrypt_to.is_empty();

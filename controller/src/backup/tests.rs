@@ -90,7 +90,7 @@ async fn the_backup_of_an_earlier_build_is_restored() {
 }
 
 #[test]
-fn a_target_of_release_100_is_restored_at_each_point_and_its_cluster_goes_on_in_it() {
+fn a_target_written_by_k0s_100_is_restored_at_each_point_and_its_cluster_keeps_using_it() {
     let dir = tempfile::tempdir().unwrap();
     unpack(&include_bytes!("../../../conformance/fixtures/backup-target-1.tar.gz")[..], dir.path()).unwrap();
     let reader = reader::Reader {

@@ -55,7 +55,7 @@ pub fn unpack(archive: impl Read, directory: &Path) -> Result<(), UnpackError> {
                 let mode = entry.header().mode()? & MODE_MAX;
                 let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path);
                 let file = file.map_err(|error| match error.kind() {
-                    io::ErrorKind::AlreadyExists => refused("there twice"),
+                    io::ErrorKind::AlreadyExists => refused("listed twice"),
                     _ => FileError::on("create", &path)(error).into(),
                 })?;
                 if copy(&mut entry, file, &path)? < entry.size() {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn archives_from_hostile_hands_are_refused_and_reach_nothing_outside() {
+    fn malicious_archives_are_refused_and_write_nothing_outside_the_directory() {
         let absolute = std::env::temp_dir().join(format!("k0s-unpack-{}", std::process::id()));
         let through = |kind| move |archive: &mut Archive| add(archive, "pki", kind, "..", b"");
         let cases: [(&str, Vec<u8>); 8] = [

@@ -280,7 +280,7 @@ impl ApiServer {
             let revision = self.store.values.get(&key).await?.map_or(0, |last| last.mod_revision);
             anyhow::ensure!(
                 self.store.values.replace(&key, revision, value.to_vec()).await?,
-                "kube-apiserver has changed {key}"
+                "kube-apiserver changed {key} at the same moment"
             );
             match objects.get(PLACE).await {
                 Err(kube::Error::Api(_)) => Ok(None),

@@ -79,7 +79,7 @@ impl Census {
             Ok(read) => self.faults.push(format!("only {read} of {stored} {resource} can be read")),
             // Leave out the server's error, because it may quote the Secret's value.
             Err(_) if resource == "secrets" => {
-                self.faults.push("cannot read the Secrets: one is damaged, or its key is missing".to_owned())
+                self.faults.push("cannot read the Secrets: a Secret is damaged, or its key is missing".to_owned())
             }
             Err(error) => self.faults.push(format!("cannot read the {resource}: {}", api::reason(&error))),
         }

@@ -140,7 +140,7 @@ impl Kind {
         }
         if self.has_webhook {
             return Err(format!(
-                "{api_version} is no longer served, and only its webhook converts it: serve that version again"
+                "{api_version} is no longer served, and only the conversion webhook can convert the object: serve that version again"
             ));
         }
         object["apiVersion"] = self.resource.api_version.clone().into();

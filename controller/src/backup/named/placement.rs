@@ -61,7 +61,7 @@ impl fmt::Display for Outcome {
             Outcome::Created(path) => write!(f, "restored {}, which the configuration names", quoted(path)),
             Outcome::Differs { path, copy } => write!(
                 f,
-                "{} differs from the file in the backup, and was not replaced: compare it with {} before the start",
+                "{} differs from the file in the backup, and was not replaced: compare it with {} before you start k0s",
                 quoted(path),
                 quoted(copy)
             ),
@@ -72,7 +72,7 @@ impl fmt::Display for Outcome {
                 path = quoted(path)
             ),
             Outcome::Lacking(lack) => {
-                write!(f, "{lack}; make sure that this machine has it before the start")
+                write!(f, "{lack}; make sure that this machine has it before you start k0s")
             }
         }
     }

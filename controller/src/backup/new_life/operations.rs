@@ -55,7 +55,7 @@ impl Cause {
         match self {
             // `+k0s.100` ignores a restore's note, and may have run since.
             Cause::Restore => plan.mod_revision >= first_revision,
-            // The leader goes on writing an old Plan until the loss is noticed.
+            // The leader keeps writing an old Plan until the loss is noticed.
             Cause::LostCommits => plan.create_revision >= first_revision,
         }
     }

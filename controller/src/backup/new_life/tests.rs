@@ -44,7 +44,7 @@ async fn upgrade(datastore: &Client) -> (Plan, Rollout) {
 }
 
 #[test]
-fn a_life_begins_above_the_known_revisions_whatever_the_clock_says() {
+fn a_restored_cluster_starts_above_the_known_revisions_whatever_the_clock_says() {
     let year = Duration::from_hours(365 * 24);
     let earlier = first_revision(500, EPOCH + year);
     assert!(first_revision(400, EPOCH + year + Duration::from_secs(1)) >= earlier + 1_000_000);

@@ -82,7 +82,7 @@ pub fn explained(error: object_store::Error) -> io::Error {
         Some("NoSuchBucket") => ": create the bucket, or correct its name",
         Some("InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken") => ": correct the credentials",
         Some("AccessDenied") => {
-            ": the credentials must allow to list, get, put and delete, and the bucket may demand s3.serverSideEncryption"
+            ": the credentials must allow listing, reading, writing and deleting objects, and the bucket may require s3.serverSideEncryption"
         }
         Some("AuthorizationHeaderMalformed" | "PermanentRedirect") => ": correct s3.region",
         Some("RequestTimeTooSkewed") => ": correct this machine's clock",

@@ -269,7 +269,7 @@ fn replaced_data_is_not_deleted_while_the_controller_runs_on_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_that_shall_rejoin_keeps_its_data_and_founds_no_cluster() {
+async fn a_controller_that_must_rejoin_keeps_its_data_and_creates_no_cluster() {
     let _alone = GROUP.lock().await;
     assert!(
         prepare_to_rejoin(&Machine::without_keys().paths).unwrap_err().to_string().contains("--data-dir")

@@ -59,8 +59,8 @@ fn time_of(milliseconds: i64) -> Timestamp {
 
 fn warn_of_gap(until: Timestamp) {
     tracing::warn!(
-        "this controller's history lacks changes from before {}, because it was not recording or the cluster was restored: an object that \
-         changed then is known only as it was afterwards; another controller may have these changes",
+        "this controller's history lacks changes from before {}, because it was not recording or the cluster was restored. For an object \
+         that changed during this gap, only its state after the gap is known. Another controller may have these changes",
         shown(until)
     );
 }
@@ -194,7 +194,7 @@ impl LocalHistory {
             );
         };
         reversal.gap_until.into_iter().for_each(warn_of_gap);
-        let failed = "the local history needs the present values, from the controller that runs here";
+        let failed = "the local history needs the current objects from the controller on this machine, which must be running";
         let end = self.runtime.block_on(self.readable_from(last)).context(failed)?;
         if end != last {
             warn_of_gap(Timestamp::now());

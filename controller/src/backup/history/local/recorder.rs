@@ -139,7 +139,7 @@ impl Recorder {
             let mut reply = match reply {
                 Some(reply) if reply.compact_revision > 0 => return Ok(()),
                 Some(reply) if !reply.canceled => reply,
-                _ => return Err(Fault::Datastore(io::Error::other("it has ended the watch"))),
+                _ => return Err(Fault::Datastore(io::Error::other("the datastore has ended the watch"))),
             };
             failures.note(Ok::<_, io::Error>(()));
             let now = Timestamp::now();

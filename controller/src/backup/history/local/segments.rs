@@ -21,7 +21,7 @@ const BYTES_MAX: u64 = 256 << 20;
 const SEGMENT_FOR: Duration = Duration::from_mins(30);
 const SEGMENT_BYTES: u64 = 4 << 20;
 /// The history leaves a twentieth of the disk free for the datastore, within these bounds. The lower bound exceeds the 72 MiB
-/// that the datastore needs to accept writes by more than one file of the raft log, so the history always gives way first.
+/// that the datastore needs to accept writes by more than one file of the raft log, so the history is always deleted first.
 const RESERVE_BYTES_MIN: u64 = 128 << 20;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 const LEVEL: i32 = 1;
@@ -189,7 +189,7 @@ impl Writer {
         }
         match freed < missing_bytes {
             true => {
-                Err(io::Error::new(io::ErrorKind::StorageFull, "its disk is nearly full, so it was deleted"))
+                Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full, so the local history was deleted"))
             }
             false => Ok(()),
         }

@@ -31,7 +31,7 @@ const MACHINE_STATE: [&str; 3] =
 /// Annotation of a Node that a Plan has cordoned.
 const CORDONED: &str = "autopilot.k0sproject.io/cordoned";
 const NEVER: &str =
-    "k0s keeps it in line with the machines, their releases and their keys, which an undo does not change";
+    "k0s keeps this object consistent with the machines, their releases and their keys, and an undo does not change those";
 
 /// The part of an object's name that the user must give for an undo to restore the object.
 #[derive(Debug, PartialEq, Eq)]
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_comes_back_gives_no_machine_an_order() {
+    fn a_restored_object_makes_no_machine_act() {
         let protected = |resource, mut stored: Value, live: Value| {
             protect(&Name::global(resource, "name"), &mut stored, &live);
             stored

@@ -31,7 +31,7 @@ pub fn protect(name: &Name, stored: &mut Value, live: &Value) -> Result<(), Stri
     }
     match of_claim(stored).filter(|old| !live.is_null() && of_claim(live).as_ref() != Some(old)) {
         Some(old) => Err(format!(
-            "it no longer has the volume {}: if that was retained, delete the claim and repeat the undo",
+            "it no longer has the volume {}: if that volume was retained, delete the claim and repeat the undo",
             old.name
         )),
         None => Ok(()),
@@ -73,7 +73,7 @@ pub async fn drop_lost(client: &Client, steps: &mut [Step]) -> kube::Result<Vec<
         lost.push((
             step.name.clone(),
             format!(
-                "its volume {} was not retained or has another claim, so it asks for an empty one",
+                "its volume {} was not retained or has another claim, so this claim requests a new, empty volume",
                 volume.name
             ),
         ));
