@@ -79,7 +79,7 @@ impl Condition {
         self.repair.show(
             Severity::Warning,
             self.evidence.exists().then(|| {
-                "this controller's data differed from that of the others, and was replaced".to_owned()
+                "this controller's data differed from that of the other controllers, and was replaced".to_owned()
             }),
             &format!("check this machine's memory and disk, then remove {}", self.evidence.display()),
         );
@@ -132,16 +132,17 @@ impl Condition {
         let is_fenced = found.alarms.iter().any(|alarm| alarm == "CORRUPT")
             && self.members.alarms().await.is_ok_and(|all| all.iter().any(|alarm| alarm.member_id == FENCE));
         match found.alarms.first() {
-_ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because it was exported", "continue with upstream's k0s; only if no controller has done so, `k0s etcd alarm disarm` resumes here"),
+_ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because it was exported", "continue with upstream's k0s. Only if \
+    no controller has started upstream's k0s yet, you can cancel the export with `k0s etcd alarm disarm`"),
             None => self.own.resolve(),
             Some(alarm) if alarm == "NOSPACE" => self.own.report(
                 Severity::NotReady,
                 "refuses writes because of the alarm NOSPACE: a controller's disk is full, or the data has reached its quota",
-                "free disk space, and writes resume; at the quota, run `k0s etcd compact`, `defrag` and `alarm disarm`",
+                "free disk space, and writes resume. If the data has reached its quota, run `k0s etcd compact`, `defrag` and `alarm disarm`",
             ),
             Some(alarm) if alarm == "LOSTCOMMITS" => self.own.report(
                 Severity::Error,
-                "went on after its database had lost acknowledged writes",
+                "continued after its database had lost acknowledged writes",
                 "apply your last changes again, then run `k0s etcd alarm disarm`",
             ),
             Some(alarm) => {
@@ -160,13 +161,14 @@ _ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because i
             let voters = group.members.iter().filter(|member| !member.is_learner).count();
             self.quorum.show(
                 Severity::Warning,
-                (voters == 2).then(|| "has two voters, so it stops when either fails".to_owned()),
+                (voters == 2).then(|| "has two voters, so it stops when either voter fails".to_owned()),
                 "join another controller, or a small machine with `k0s controller --witness`",
             );
             match laggards(&progress, &group).as_slice() {
                 [] => self.others.resolve(),
                 laggards => {
-                    let remedy = "see `k0s status` there, and remove a controller that is gone with `k0s etcd leave --peer-address`";
+                    let remedy = "run `k0s status` on that controller. If the controller is gone for good, remove it with `k0s etcd leave \
+                        --peer-address`";
                     self.others.report(Severity::Error, laggards.join(", "), remedy);
                 }
             }
@@ -175,7 +177,7 @@ _ if is_fenced => self.own.report(Severity::NotReady, "refuses writes, because i
                 self.full_disks.resolve();
             } else if let Ok(alarms) = self.members.alarms().await {
                 let remedy =
-                    "free disk space there; until then, the loss of another member can stop all writes";
+                    "free disk space on that member. Until then, the loss of another member can stop all writes";
                 let message = full_disks(&alarms, &group);
                 found.alarms.extend(message.as_ref().map(|_| "NOSPACE".to_owned()));
                 self.full_disks.show(Severity::Warning, message, remedy);

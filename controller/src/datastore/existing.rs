@@ -73,20 +73,21 @@ pub enum ExistingError {
     )]
     Beside { held: PathBuf, configured: String },
     #[error(
-        "{configured} contains no data, but this controller's cluster kept its data in {place}: configure that storage, bring it back (is the disk mounted?), \
-         restore a backup, or start with a join token of another controller; to begin with an empty cluster, remove {mark}"
+        "{configured} contains no data, but this controller's cluster kept its data in {place}: configure that storage, make it available \
+         again (is the disk mounted?), restore a backup, or start with a join token of another controller. To start with an empty \
+         cluster, remove {mark}"
     )]
     Lost { configured: String, place: String, mark: PathBuf },
     #[error(
-        "this controller shares its datastore with {0} others, which SQLite cannot do: let them leave first (`k0s etcd leave` on each), or \
-         start without --single and with --storage=raft"
+        "this controller shares its datastore with {0} other controllers, which SQLite cannot do: let them leave first (`k0s etcd leave` \
+         on each), or start without --single and with --storage=raft"
     )]
     Shared(usize),
     #[error("cannot convert the datastore to SQLite")]
     Conversion(#[source] Box<ConversionError>),
     #[error(
-        "both {held} and {configured} contain data of a cluster: to continue with the former, configure a new or empty database; to \
-         continue with the latter, move {held} away"
+        "both {held} and {configured} contain data of a cluster. To continue with the data in {held}, configure a new or empty database. \
+         To continue with the data in {configured}, move {held} away"
     )]
     Both { held: PathBuf, configured: String },
     #[error("cannot move the data of this cluster from {held} to {configured}")]
@@ -235,7 +236,7 @@ pub(crate) fn settle_as(
 fn convert_to_server(address: &SqlAddress, configured: String, paths: &Paths) -> Result<(), ExistingError> {
     let held = paths.database_dir();
     tracing::info!(
-        "moving the data in {} to {configured}, unless that contains data already",
+        "moving the data in {} to {configured}, unless that database contains data already",
         held.display()
     );
     let server = SqlOptions::from(address.clone());

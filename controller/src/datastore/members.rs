@@ -361,7 +361,7 @@ impl Members {
             |id: u64| group.member(id).is_some_and(|member| !member.is_learner) && !witnesses.contains(&id);
         let others =
             progress.members.iter().filter(|other| other.id != own && other.active && may_lead(other.id));
-        let none = "no other controller is healthy, so the cluster would stop: repair one first";
+        let none = "no other controller is healthy, so the cluster would stop: repair another controller first";
         let successor =
             others.max_by_key(|other| other.matched).ok_or(MembersError::Refused(none.to_owned()))?;
         self.move_leader(successor.id).await?;
@@ -392,8 +392,8 @@ impl Members {
             }
             if !is_logged && begun.elapsed() >= LOGGED_AFTER {
                 tracing::warn!(
-                    "waiting for the other members of the datastore: {error}. If all controllers have new addresses, name those of the \
-                     others: `k0s etcd reconnect ADDRESS...`"
+                    "waiting for the other members of the datastore: {error}. If all controllers have new addresses, name the new \
+                     addresses of the other controllers: `k0s etcd reconnect ADDRESS...`"
                 );
                 is_logged = true;
             }
@@ -419,7 +419,7 @@ impl Members {
             return Ok(());
         }
         let Some(other) = group.at(peer_url).filter(|other| other.id != id) else {
-            tracing::info!("the other controllers reach this one at {peer_url} from now on");
+            tracing::info!("the other controllers reach this controller at {peer_url} from now on");
             return self.readdress(id, peer_url).await;
         };
         // Two controllers may have swapped addresses, so free this member's old address. The others still learn its new
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_was_lost_is_no_refusal() {
+    fn a_lost_reply_does_not_count_as_a_refusal() {
         use kine_rs::api::error::{LEADER_CHANGED, TIMEOUT_LEADER_FAIL, UNHEALTHY_CLUSTER};
         let shown = |text| MembersError::from(CallError::Answered(tonic::Status::unavailable(text)));
         assert!(shown(UNHEALTHY_CLUSTER).is_refusal());

@@ -103,7 +103,7 @@ impl Etcd {
         }
         let url: Uri = url.parse()?;
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let stream = TcpStream::connect((host, url.port_u16().ok_or("it has no port")?)).await?;
+        let stream = TcpStream::connect((host, url.port_u16().ok_or("the URL has no port")?)).await?;
         stream.set_nodelay(true)?;
         let mut tls = match (&self.tls, url.scheme_str()) {
             (_, Some("http")) | (None, None) => return Ok(Box::new(stream)),
@@ -183,7 +183,7 @@ impl Relay {
         match request.uri().path() {
             "/etcdserverpb.Watch/Watch" => WatchServer::new(self).oneshot(request).await,
             "/members/progress" => Ok(plain(
-                "etcd does not report this: first finish with `k0s datastore move --to raft`".to_owned(),
+                "etcd does not report this: first finish the move with `k0s datastore move --to raft`".to_owned(),
             )),
             _ => Ok(self.etcd.oneshot(request.map(Body::new)).await.unwrap_or_else(|error| match is_grpc {
                 true => unreachable_etcd(&error).into_http(),

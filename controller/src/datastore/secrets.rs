@@ -106,7 +106,8 @@ impl KeyringStore {
                 Ok(Some(keyring)) => {
                     if is_wanted && keyring.wanted.is_none() {
                         tracing::warn!(
-                            "spec.api.encryptSecrets has no effect after a disable: run `k0s secrets-encrypt rotate`, or remove it"
+                            "spec.api.encryptSecrets has no effect after `k0s secrets-encrypt disable`: run `k0s secrets-encrypt rotate`, \
+                             or remove the setting"
                         );
                     }
                     // Only warn, because the API server must start even on a full disk.
@@ -147,7 +148,7 @@ pub async fn prepare(paths: &Paths, is_wanted: bool, is_alone: bool, owner: Opti
     loop {
         match async { KeyringStore::of(paths)?.try_prepare(is_wanted, is_alone, owner).await }.await {
             Ok(has_keyring) => return has_keyring,
-            Err(error) => problem.report(Severity::NotReady, format!("its start waits: {error}"), ""),
+            Err(error) => problem.report(Severity::NotReady, format!("cannot start yet: {error}"), ""),
         }
         tokio::time::sleep(RETRY_AFTER).await;
     }

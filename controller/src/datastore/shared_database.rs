@@ -37,17 +37,17 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 pub enum SharedDatabaseError {
     #[error(
         "{configured} is empty, but this controller's cluster kept its data in {place}: correct spec.storage.kine.dataSource, or restore \
-         a backup; to begin with an empty cluster, remove {mark}"
+         a backup. To start with an empty cluster, remove {mark}"
     )]
     Empty { configured: String, place: String, mark: PathBuf },
     #[error(
         "{configured} contains another store than the one that this controller's cluster had in {place}: correct \
-         spec.storage.kine.dataSource; to continue with this store, as after the restore of a snapshot, remove {mark}"
+         spec.storage.kine.dataSource. To continue with this store, for example after you have restored a snapshot, remove {mark}"
     )]
     Foreign { configured: String, place: String, mark: PathBuf },
     #[error(
         "{configured} does not contain the cluster that this controller has joined: set spec.storage.kine.dataSource as on the other \
-         controllers, or restore a backup; to begin another cluster, empty {data_dir}"
+         controllers, or restore a backup. To create a new cluster, empty {data_dir}"
     )]
     NotJoined { configured: String, data_dir: PathBuf },
     #[error(transparent)]

@@ -127,10 +127,10 @@ impl Evidence {
     pub fn refusal(&self, server: &Program) -> Option<String> {
         let reason = self.conflict(server)?;
         if std::env::var_os(IGNORE).is_some_and(|value| value == "1") {
-            tracing::warn!("going on because of {IGNORE}, although {reason}");
+            tracing::warn!("continuing because of {IGNORE}, although {reason}");
             return None;
         }
-        Some(format!("{reason}; if that is not the data's release, set {IGNORE}=1"))
+        Some(format!("{reason}. If k0s is wrong about the data's Kubernetes version, set {IGNORE}=1"))
     }
 
     fn conflict(&self, server: &Program) -> Option<String> {
@@ -148,7 +148,7 @@ impl Evidence {
         let next = minor.saturating_add(1);
         let way_out = match release.minor {
             own if own < minor => format!(
-                "Kubernetes cannot go back, so run 1.{minor}, or restore a backup from before the upgrade"
+                "Kubernetes cannot go back to an older version, so run 1.{minor}, or restore a backup from before the upgrade"
             ),
             own if own > next => format!(
                 "Kubernetes allows one minor release at a time, so run 1.{next} on all controllers first"
@@ -156,7 +156,8 @@ impl Evidence {
             _ => return None,
         };
         Some(format!(
-            "the cluster's data is of Kubernetes 1.{minor}, and {} is {release}: {way_out} (another k0s, or its programs in --bin-dir)",
+            "the cluster's data is of Kubernetes 1.{minor}, and {} is {release}: {way_out} (use another release of k0s, or put that \
+             version's programs in --bin-dir)",
             server.file.display()
         ))
     }

@@ -270,7 +270,7 @@ pub(super) fn must_force(
         }
         config::Datastore::Raft { force_new_cluster: true, .. } => {
             tracing::warn!(
-                "force-new-cluster: this controller continues alone, and the others have to join again"
+                "force-new-cluster: this controller continues alone, and the other controllers have to join again"
             );
             Ok(true)
         }

@@ -24,8 +24,8 @@ pub enum TakeoverError {
     NotStopped { dir: PathBuf },
     #[error(
         "the etcd in {dir} has {members} members, so k0s must keep it running. That needs the storage type etcd, and the program `etcd` \
-         that the old k0s has put into the data directory's `bin`: start the old k0s once if it is missing, or let the other controllers leave \
-         (`k0s etcd leave` on each)"
+         that the old k0s has put into the data directory's `bin`: start the old k0s once if that program is missing, or let the other \
+         controllers leave (`k0s etcd leave` on each)"
     )]
     Members { dir: PathBuf, members: usize },
     #[error(
@@ -36,8 +36,8 @@ pub enum TakeoverError {
     #[error("cannot take over the etcd in {dir}")]
     Read { dir: PathBuf, source: Box<EtcdDirError> },
     #[error(
-        "two histories are side by side, and neither was changed: the etcd in {dir} was used after the datastore in {own}. Move away \
-         the directory whose data you do not want"
+        "two histories are side by side, because the etcd in {dir} was used after the datastore in {own}. k0s has changed neither of \
+         them. Move away the directory whose data you do not want"
     )]
     UsedLater { dir: PathBuf, own: PathBuf },
     /// An error of a move, or of the etcd that runs until the move.

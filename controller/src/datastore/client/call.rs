@@ -85,7 +85,7 @@ mod tests {
     const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
     #[tokio::test]
-    async fn an_absent_a_closing_and_a_silent_datastore_have_not_refused() {
+    async fn an_absent_closing_or_silent_datastore_does_not_count_as_a_refusal() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("socket");
         let ask = async |within| current_revision(&socket, within).await.unwrap_err();

@@ -31,7 +31,7 @@ impl KeyringStore {
             if self.regain_keys(&mut keyring, revision, server).await? {
                 if self.replace(revision, &keyring).await? {
                     tracing::warn!(
-                        "the datastore had lost keys of Secrets, and has got them back from this controller's file"
+                        "the datastore had lost keys of Secrets, and has recovered them from this controller's file"
                     );
                 }
             } else if revision == 0 {

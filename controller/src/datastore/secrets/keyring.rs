@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_reads_before_it_writes_and_stays_for_one_more_rotation() {
+    fn a_key_decrypts_before_it_encrypts_and_stays_for_one_more_rotation() {
         let mut keyring = Keyring::default();
         let mut writer = "clear".to_owned();
         for round in 1..=3 {
