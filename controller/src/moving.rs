@@ -134,7 +134,7 @@ impl Keeper {
             if let Ok(Ok(Some(record))) = timeout(FIRST_LOOK_WITHIN, board.record()).await
                 && keeper.duty(&record)? != Duty::ReportArrival
             {
-                let reason = format!("{} has started meanwhile", keeper.site.name());
+                let reason = format!("{} has started during the move", keeper.site.name());
                 if let Some(ended) = board.end(record.id, reason).await?
                     && keeper.duty(&ended)? == Duty::Stop
                 {
@@ -188,7 +188,7 @@ impl Keeper {
             _ if self.store.in_use.is_upstream => self.unfinished.report(
                 Severity::Warning,
                 "is still upstream's etcd, so the move is not finished",
-                "when all controllers run this k0s, run `k0s datastore move --to raft` on one",
+                "when all controllers run this k0s, run `k0s datastore move --to raft` on one of them",
             ),
             Some(target) if !self.site.is_configured()? => self.unfinished.report(
                 Severity::Warning,
@@ -204,7 +204,7 @@ impl Keeper {
         loop {
             let record = tokio::select! {
                 record = self.next_move() => record?,
-                () = self.store.ended() => bail!("the datastore has ended"),
+                () = self.store.ended() => bail!("the datastore has stopped"),
             };
             let in_flight = Reporter::new("datastore");
             in_flight.show(
@@ -269,7 +269,7 @@ impl Keeper {
             "the cluster has moved from {} to {}: {}; then {then}",
             self.site.place()?,
             record.to,
-            target.map_or("configure that".to_owned(), |target| target.remedy())
+            target.map_or("configure the new storage".to_owned(), |target| target.remedy())
         ))
     }
 }

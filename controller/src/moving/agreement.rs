@@ -68,7 +68,7 @@ pub async fn check(team: &Team<'_>, site: &Site, old: Channel, size: u64) -> Res
             format!("remove {}", Vec::from_iter(names.iter().map(removal)).join(", remove "))
         }
         Verdict::NoMajority | Verdict::Compacted(_) => {
-            "no majority agrees, so find out which member has the right data, remove the others".to_owned()
+            "no majority agrees, so find out which member has the right data, remove the other members".to_owned()
         }
     };
     let listed = Vec::from_iter(hashes.iter().map(|(name, hash)| format!("{name} has {:08x}", hash.value)));
@@ -170,7 +170,7 @@ async fn hash(member: Channel, revision: i64) -> Result<DataHash> {
     {
         Ok(reply) => Ok(DataHash { value: reply.hash, compact_revision: reply.compact_revision }),
         Err(status) if status.code() == tonic::Code::OutOfRange => {
-            bail!("a compaction has overtaken the comparison of the members: repeat the command")
+            bail!("the datastore was compacted while the members' data was being compared: repeat the command")
         }
         Err(status) => bail!("a member cannot hash its data: {}", status.message()),
     }

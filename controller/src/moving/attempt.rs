@@ -53,7 +53,7 @@ pub async fn take_part(
 ) -> Result<()> {
     let board = Board::of(old.channel());
     let seen = board.read().await?;
-    ensure!(seen.cluster_id == record.from, "the move was in flight in a backup");
+    ensure!(seen.cluster_id == record.from, "the move was restored from a backup that was taken while it ran, and cannot continue");
     let Secrets { target, ca } = record.secrets(&site.paths)?;
     let own = Report {
         id: record.id,
@@ -155,7 +155,7 @@ impl Attempt<'_> {
             let database = database(datastore).context("SQLite is for one controller")?;
             let has_copy =
                 MoveRecord::in_database(&database).await?.is_some_and(|found| found.id == record.id);
-            ensure!(has_copy, "the data source leads to another database there than on {}", record.leader);
+            ensure!(has_copy, "the data source leads to another database on this controller than on {}", record.leader);
             return within(
                 limit,
                 "the new store did not open",
@@ -201,7 +201,7 @@ impl Attempt<'_> {
             team.meet(Step::Copied).await;
             for (name, address) in team.others().into_iter().filter(|_| store.in_use.is_raft()) {
                 let added = async {
-                    let mut failures = FailureLog::new(format!("the new group does not admit {name}"));
+                    let mut failures = FailureLog::new(format!("the new raft group does not admit {name}"));
                     loop {
                         // The group refuses a new learner until its last membership change has taken effect.
                         match failures
@@ -214,7 +214,7 @@ impl Attempt<'_> {
                 };
                 let place = within(
                     CATCH_UP_WITHIN,
-                    &format!("the new group did not admit {name} at {address}"),
+                    &format!("the new raft group did not admit {name} at {address}"),
                     added,
                 )
                 .await?;

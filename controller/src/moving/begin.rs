@@ -124,7 +124,7 @@ impl Request<'_> {
         let is_external = matches!(old, Datastore::ExternalEtcd(_));
         ensure!(
             !is_external || self.is_only_client || self.is_dry_run,
-            "the external etcd takes no writes after the move: confirm with --no-other-clients that only this cluster uses it"
+            "the external etcd will refuse writes after the move: confirm with --no-other-clients that only this cluster uses it"
         );
         let client = api_client::admin(paths, &spec.api)?;
         if let Some(reason) = cluster::too_old(&client).await.context("the Kubernetes API must answer")? {
@@ -137,7 +137,8 @@ impl Request<'_> {
                 let Voters { controllers, witnesses } = members.voter_names().await?;
                 ensure!(
                     witnesses.is_empty(),
-                    "only raft has witnesses: first run `k0s etcd leave` on each ({}), and then run this command on a controller ({})",
+                    "only raft has witnesses: first run `k0s etcd leave` on each witness ({}), and then run this command on a controller \
+                     ({})",
                     witnesses.join(", "),
                     controllers.join(", ")
                 );
@@ -153,7 +154,7 @@ impl Request<'_> {
         };
         ensure!(
             new.kind().is_shared() || controllers.len() == 1,
-            "SQLite is for one controller, and the cluster has {}: remove the others first",
+            "SQLite is for one controller, but the cluster has {}: remove the other controllers first",
             controllers.join(", ")
         );
         Ok(controllers)
@@ -185,7 +186,7 @@ pub async fn cancel(board: &Board, seen: &Seen) -> Result<String> {
         board.end(in_flight.context("no move is in flight")?.id, "it was cancelled".to_owned()).await?;
     match ended.map(|record| record.state) {
         Some(MoveState::Failed(reason)) => Ok(reason),
-        _ => bail!("the cluster has switched already"),
+        _ => bail!("the cluster has switched already, so the move cannot be cancelled"),
     }
 }
 

@@ -29,12 +29,12 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Returns the size of the old store, once all controllers have passed their checks.
 pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore) -> Result<u64> {
     let Site { paths, spec, .. } = site;
-    ensure!(!UpgradeRecord::is_on_trial(paths), "it is trying an upgrade: wait for the end");
+    ensure!(!UpgradeRecord::is_on_trial(paths), "it is trying an upgrade: wait for the end of the trial");
     for flag in ["etcd-servers", "etcd-servers-overrides"] {
         ensure!(
             !spec.api.extra_args.contains_key(flag)
                 && crate::plan::last_value(&spec.api.raw_args, flag).is_none(),
-            "its kube-apiserver has the argument {flag}, so it would not follow: remove that from spec.api"
+            "its kube-apiserver has the argument {flag}, so it would not use the new store: remove the argument from spec.api"
         );
     }
     let status = answer(MaintenanceClient::new(old.clone()).status(StatusRequest {}))
@@ -46,7 +46,7 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
     let database = database(target);
     disk(paths, size * (u64::from(team.leads()) + u64::from(database.is_none())))?;
     if let Some(database) = database {
-        ensure!(!site.is_sole, "--sole-controller needs raft or SQLite: restart it without that flag");
+        ensure!(!site.is_sole, "--sole-controller needs raft or SQLite: restart this controller without that flag");
         match team.leads() {
             true => {
                 vacant(&database, team.record.from, paths).await?;
@@ -57,7 +57,7 @@ pub async fn run(team: &Team<'_>, site: &Site, old: Channel, target: &Datastore)
     }
     if let Datastore::ExternalEtcd(external) = site.datastore()? {
         let users = answer(AuthClient::new(old.clone()).user_list(AuthUserListRequest {})).await?;
-        users.map_err(failed).context("a snapshot and the fence need etcd's role root")?;
+        users.map_err(failed).context("the move needs etcd's role root to take a snapshot and to make etcd refuse writes")?;
         only_tenant(&old.clone().into(), &external).await?;
     }
     let port = team.record.peer_port;
@@ -98,7 +98,7 @@ fn disk(paths: &Paths, bytes: u64) -> Result<()> {
     let needed = bytes + SPARE_BYTES;
     ensure!(
         bytes == 0 || free >= needed,
-        "{} has {} MiB free, and the move needs {} MiB: make room",
+        "{} has {} MiB free, and the move needs {} MiB: free some disk space",
         directory.display(),
         free >> 20,
         needed >> 20
@@ -163,7 +163,7 @@ async fn only_tenant(etcd: &Client, external: &ExternalCluster) -> Result<()> {
         };
         let Some(prefix) = own.iter().find(|prefix| first.key.starts_with(prefix.as_bytes())) else {
             bail!(
-                "the etcd has keys of another client, such as {:?}, and takes no writes after a move: move or delete them first",
+                "the etcd has keys of another client, such as {:?}, and will refuse writes after a move: move or delete those keys first",
                 String::from_utf8_lossy(&first.key)
             );
         };

@@ -125,11 +125,11 @@ pub async fn save(store: Channel, directory: &Path, progress: impl Fn(u64)) -> R
     let mut file = tempfile::tempfile_in(directory).with_context(unwritable)?;
     let mut bytes = 0;
     let mut client = MaintenanceClient::new(store).max_decoding_message_size(usize::MAX);
-    let replies = within(PIECE_WITHIN, "no snapshot began", client.snapshot(SnapshotRequest {}))
+    let replies = within(PIECE_WITHIN, "the snapshot did not begin", client.snapshot(SnapshotRequest {}))
         .await?
         .map_err(failed)?;
     let mut replies = replies.into_inner().try_ready_chunks(PIECES_MAX);
-    while let Some(pieces) = within(PIECE_WITHIN, "the snapshot did not go on", replies.next()).await? {
+    while let Some(pieces) = within(PIECE_WITHIN, "the snapshot made no progress", replies.next()).await? {
         let pieces = pieces.map_err(|error| failed(error.1))?;
         bytes += pieces.iter().map(|piece| piece.blob.len() as u64).sum::<u64>();
         let write = move || pieces.iter().try_for_each(|piece| file.write_all(&piece.blob)).map(|()| file);

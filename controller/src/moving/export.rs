@@ -41,7 +41,7 @@ pub async fn run(paths: &Paths, spec: &ClusterSpec, board: &Board, path: &Path) 
     let socket = paths.datastore_socket();
     ensure!(
         !existing::runs_etcd(&datastore, paths) && !matches!(datastore, Datastore::ExternalEtcd(_)),
-        "the data is in etcd already: put upstream's k0s back, one controller at a time"
+        "the data is in etcd already: reinstall upstream's k0s, one controller at a time"
     );
     ensure!(
         matches!(datastore, Datastore::Raft { .. }),
@@ -52,7 +52,7 @@ pub async fn run(paths: &Paths, spec: &ClusterSpec, board: &Board, path: &Path) 
     let keyring = secrets::KeyringStore::of(paths)?.read().await?;
     ensure!(
         keyring.is_none_or(|(keyring, _)| keyring.writer.is_none() && keyring.is_settled()),
-        "upstream's k0s could not read the Secrets: first run `k0s secrets-encrypt disable`"
+        "upstream's k0s would not be able to read the encrypted Secrets: first run `k0s secrets-encrypt disable`"
     );
     let members = Members::of(&socket);
     let mut group = members.list().await?.members;
@@ -92,7 +92,7 @@ pub async fn run(paths: &Paths, spec: &ClusterSpec, board: &Board, path: &Path) 
     };
     save.await.with_context(|| {
         format!(
-            "the cluster refuses writes now (`k0s etcd alarm disarm` ends that), but {file} was not saved"
+            "the cluster refuses writes now (`k0s etcd alarm disarm` allows them again), but {file} was not saved"
         )
     })?;
     Ok(Exported { members: members.collect(), witnesses, prefix })

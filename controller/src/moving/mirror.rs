@@ -37,7 +37,8 @@ const LEASES_IN_FLIGHT_MAX: usize = 256;
 /// The new store is up to date when it needs less time than this to get the old one's newest revision.
 const LAG_MAX: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-const OVERTAKEN: &str = "a compaction has overtaken the copy: repeat the command; if it happens again, raise etcd-compaction-interval in spec.api.extraArgs";
+const OVERTAKEN: &str = "a compaction has removed changes that were not copied yet: repeat the command. If this happens again, raise \
+    etcd-compaction-interval in spec.api.extraArgs";
 
 pub struct Mirror<'a> {
     old: Client,
@@ -131,7 +132,7 @@ impl<'a> Mirror<'a> {
     }
 
     async fn write(&self, commands: Vec<Command>) -> Result<Vec<Reply>> {
-        within(WRITE_WITHIN, "the new store took no write", self.store.order_all(commands))
+        within(WRITE_WITHIN, "the new store did not complete a write", self.store.order_all(commands))
             .await?
             .context("the new store refuses a write")
     }
@@ -212,7 +213,7 @@ impl<'a> Mirror<'a> {
                 let key = String::from_utf8_lossy(&pair.key);
                 ensure!(
                     kind == EventType::Delete || key.starts_with(move_record::KEY),
-                    "a program other than the controllers has written {key:?} to the old store: stop it"
+                    "a program other than the controllers has written {key:?} to the old store: stop that program"
                 );
                 revision = pair.mod_revision;
             }

@@ -180,14 +180,14 @@ async fn fence(old: &Store, limit: Duration) -> bool {
 pub(super) async fn fence_server(old: &Store) {
     if !fence(old, FENCE_SERVER_WITHIN).await {
         tracing::warn!(
-            "the old store is unreachable, so it may lack its fence: keep programs other than this k0s from using it"
+            "the old store is unreachable, so it may still accept writes: keep programs other than this k0s from using it"
         );
     }
 }
 
 /// Repeats `ask` until it succeeds. There is no time limit, because the controller can do nothing else without a store.
 async fn until_ok<T, F: Future<Output = Result<T>>>(ask: impl Fn() -> F) -> T {
-    let mut failures = FailureLog::new("the move of the datastore waits");
+    let mut failures = FailureLog::new("the move of the datastore cannot continue yet");
     loop {
         if let Some(answer) = note(&mut failures, ask().await) {
             return answer;

@@ -43,10 +43,10 @@ impl fmt::Display for Reason {
         out.write_str(match self {
             Reason::InUse => "this data is in use",
             Reason::Unknown => {
-                "the database has changed since the move, so another controller or cluster may be using it; drop it yourself if none does"
+                "the database has changed since the move, so another controller or cluster may be using it. If it is unused, drop it yourself"
             }
             Reason::LastCopy => {
-                "the datastore in use does not continue this data, which may be the last copy; remove it yourself if you do not need it"
+                "the datastore in use does not continue this data, so this may be the last copy. Remove it yourself if you do not need it"
             }
         })
     }
@@ -87,7 +87,7 @@ pub async fn run(
     let mut handled = BTreeSet::new();
     for (id, target) in &unused {
         let database =
-            move_record::database(&target.datastore(storage, paths)?).context("it is no database")?;
+            move_record::database(&target.datastore(storage, paths)?).context("the target of the move is not a database")?;
         let name = format!("the tables in the {}", database.address);
         let found = match leftover::find(&database, seen.cluster_id, &unused).await {
             Ok(found) => found.filter(|found| handled.insert(found.cluster_id)),

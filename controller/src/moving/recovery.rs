@@ -93,7 +93,7 @@ async fn ask(
     if let Datastore::Raft { .. } = switch.target.datastore(&site.spec.storage, &site.paths)? {
         new.open(site, &switch.target, switch.peer_port, Origin::Existing).await.map_err(failed).ok();
     }
-    let reason = format!("{} has restarted meanwhile", site.name());
+    let reason = format!("{} has restarted during the move", site.name());
     let was_local = site.is_local()?;
     // Open a local store now. A server may be gone for good, so it is opened below, while the new store is being asked.
     if was_local {

@@ -1,4 +1,4 @@
-//! Decides from the controllers' reports whether a move can go on. Pure: `team` gives it the reports and the time.
+//! Decides from the controllers' reports whether a move can continue. Pure: `team` gives it the reports and the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_goes_on_only_while_exactly_its_controllers_report() {
+    fn a_move_continues_only_while_exactly_its_controllers_report() {
         let running = |rounds| outcome(MoveState::Running, rounds);
         assert_eq!(
             running(&[(0, &[]), (19, &[("a", 1)]), (30, &[("a", 2), ("b", 3)]), (60, &[("a", 4), ("b", 5)])]),

@@ -44,7 +44,7 @@ impl Team<'_> {
             roll_call.check(self.record, &seen, begun.elapsed())?;
             ensure!(
                 written.is_some() || !seen.reports.contains_key(&self.name),
-                "it has restarted meanwhile"
+                "it has restarted during the move"
             );
             self.all.send_replace(seen.reports);
             let own = self.own.borrow().clone();

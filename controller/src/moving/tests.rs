@@ -200,7 +200,7 @@ fn new_database() -> Target {
     Target { kind: "postgres".to_owned(), data_source, ..Target::default() }
 }
 
-/// The same database under another host name.
+/// Names the same database by another host name.
 fn renamed(database: &Target) -> Target {
     let data_source = database.data_source.reveal().replace("127.0.0.1", "localhost").into();
     assert_ne!(data_source, database.data_source);

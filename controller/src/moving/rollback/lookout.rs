@@ -69,9 +69,9 @@ impl Lookout {
                 Ok(Ok(has_rolled_back)) => return has_rolled_back.then(|| host(&address).to_owned()),
                 // Log only at debug level, because the status already reports a controller that is down.
                 Ok(Err(error)) => {
-                    tracing::debug!(%address, "cannot ask whether it has rolled back: {error:#}")
+                    tracing::debug!(%address, "cannot ask whether that controller has rolled back: {error:#}")
                 }
-                Err(_) => tracing::debug!(%address, "cannot ask whether it has rolled back: no answer"),
+                Err(_) => tracing::debug!(%address, "cannot ask whether that controller has rolled back: no answer"),
             }
             None
         });

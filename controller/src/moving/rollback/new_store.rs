@@ -40,7 +40,7 @@ pub async fn check_unused(others: &[String], new_database: Option<&Target>, path
             Ok(has_user) => {
                 running = has_user.then(|| format!("a machine that uses the {}", database.address))
             }
-            Err(error) => tracing::warn!("cannot ask the new store for its users: {error:#}"),
+            Err(error) => tracing::warn!("cannot find out whether a controller still uses the new store: {error:#}"),
         }
     }
     ensure!(
@@ -77,8 +77,8 @@ async fn has_user(database: &SqlOptions) -> Result<bool> {
 pub async fn fence(rollback: &Rollback, paths: &Paths) {
     if let Err(error) = try_fence(rollback, paths).await {
         tracing::warn!(
-            "the new database was not fenced, so a controller could still use it: if it comes back, repeat `k0s datastore rollback`, \
-             or drop it ({error:#})"
+            "the new database was not fenced, so a controller could still use it: when the database is reachable again, repeat `k0s \
+             datastore rollback`, or drop the database ({error:#})"
         );
     }
 }
