@@ -67,7 +67,7 @@ impl Claim {
             let renewal = json!({"metadata": {"annotations": annotations}, "spec": {"renewTime": now()}});
             if let Err(error) = api::merge(&self.leases, &self.name, renewal).await {
                 tracing::warn!(
-                    "cannot renew the lease {}, which keeps other operations out: {}",
+                    "cannot renew the lease {}, which blocks conflicting operations: {}",
                     self.name,
                     api::reason(&error)
                 );

@@ -77,7 +77,7 @@ impl Records {
         Some(InFlight {
             operation: Operation::Move,
             progress: format!("the cluster is being moved to {} ({work})", record.to),
-            remedy: "wait for its end, or cancel it with `k0s datastore move --cancel`".to_owned(),
+            remedy: "wait for the move to finish, or cancel it with `k0s datastore move --cancel`".to_owned(),
             restarts: None,
         })
     }
@@ -103,7 +103,7 @@ impl Records {
             operation: Operation::Plan,
             progress,
             remedy: format!(
-                "wait for its end, or cancel it with `k0s kubectl delete plan {}`, which rolls back the upgraded machines",
+                "wait for the Plan to finish, or cancel it with `k0s kubectl delete plan {}`, which rolls back the upgraded machines",
                 plan::NAME
             ),
             restarts: in_turn.map(|target| Restarted { address: address_of(&target.name) }),
@@ -125,7 +125,7 @@ impl Records {
         let progress = match self.rollout.stage {
             Stage::RollingBack => format!("these controllers have yet to roll back: {names}"),
             Stage::Running if plan.is_none() => {
-                format!("the Plan has ended half way, and these controllers may roll back: {names}")
+                format!("the Plan has ended halfway, and these controllers may roll back: {names}")
             }
             Stage::Running | Stage::Ended => return None,
         };
@@ -133,8 +133,8 @@ impl Records {
             operation: Operation::ClusterRollback,
             progress,
             remedy: format!(
-                "wait for its end, remove a controller that is gone with `k0s kubectl delete controlnode {first}`, \
-                 or cancel the rollback with `k0s kubectl delete configmap -n {} {}`",
+                "wait for the rollback to finish, remove a controller that is gone with `k0s kubectl delete controlnode {first}`, or \
+                 cancel the rollback with `k0s kubectl delete configmap -n {} {}`",
                 rollout::SYSTEM,
                 rollout::NAME
             ),
@@ -170,8 +170,8 @@ impl Records {
                     lease.annotations().get(NODE).unwrap_or(&name)
                 ),
                 remedy: format!(
-                    "wait for the end of the trial, or cancel it there with `k0s upgrade --rollback`; \
-                     if that machine is gone, run `k0s kubectl delete lease -n {NAMESPACE} {name}`"
+                    "wait for the end of the trial, or cancel it on that controller with `k0s upgrade --rollback`. If that machine is \
+                     gone, run `k0s kubectl delete lease -n {NAMESPACE} {name}`"
                 ),
                 restarts: Some(Restarted { address }),
             })
@@ -184,7 +184,7 @@ impl Records {
         Some(InFlight {
             operation: Operation::Join,
             progress: format!("the member at {host} has not caught up yet"),
-            remedy: format!("wait for it, or cancel the join with `k0s etcd leave --peer-address {host}`"),
+            remedy: format!("wait for it to catch up, or cancel the join with `k0s etcd leave --peer-address {host}`"),
             restarts: None,
         })
     }
@@ -195,13 +195,13 @@ pub fn rotation(record: &RotationRecord) -> Option<InFlight> {
         Phase::Done => return None,
         Phase::Trust => "follow it with `k0s certificate status`, or cancel it with `k0s certificate cancel`",
         Phase::Issue | Phase::Renew if record.keys.is_empty() => {
-            "it ends by itself, and `k0s certificate rotate` waits for that"
+            "the rotation finishes by itself, and `k0s certificate rotate` waits until it has finished"
         }
         Phase::Issue | Phase::Renew => {
             "when `k0s certificate status` shows the phase Waiting, finish it with `k0s certificate drop-old`"
         }
         Phase::Waiting => "finish it with `k0s certificate drop-old`",
-        Phase::Drop => "it ends by itself, and `k0s certificate drop-old` waits for that",
+        Phase::Drop => "the rotation finishes by itself, and `k0s certificate drop-old` waits until it has finished",
     };
     let activity = if record.activity.is_empty() { record.phase.meaning() } else { &record.activity };
     Some(InFlight {

@@ -279,7 +279,7 @@ impl Board {
         let is_in_flight = self.record().await?.is_some_and(|record| record.state.is_in_flight());
         ensure!(
             !is_in_flight,
-            "the datastore is being moved: wait for the end, or run `k0s datastore move --cancel`"
+            "the datastore is being moved: wait for the move to finish, or run `k0s datastore move --cancel`"
         );
         Ok(())
     }

@@ -60,7 +60,7 @@ pub async fn with<T, F: Future<Output = T>>(
     };
     // Deleting the claim can fail, because the operation may have stopped the API server or blocked all writes.
     if !matches!(timeout(WRITE_WITHIN, claim.release()).await, Ok(Ok(()))) {
-        tracing::debug!("the claim of this operation stays for {:?}", claim::LASTS);
+        tracing::debug!("the lease of this operation was not deleted, and expires within {:?}", claim::LASTS);
     }
     passed
 }
@@ -74,7 +74,7 @@ async fn write_claim(surveyor: &Surveyor, operation: Operation) -> Result<Claim,
     let written =
         timeout(WRITE_WITHIN, Claim::write(surveyor.client()?, operation, surveyor.address())).await;
     let written = written.map_err(|_| "the Kubernetes API does not answer".to_owned())?;
-    written.map_err(|error| format!("the Kubernetes API takes no lease: {}", api::reason(&error)))
+    written.map_err(|error| format!("the operation's lease cannot be written to the Kubernetes API: {}", api::reason(&error)))
 }
 
 /// Waits for conflicting earlier claims to end, and decides then. A claim ends soon, when its operation is refused or has written
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_possible_repair_passes_a_silent_cluster_and_none_passes_a_known_conflict() {
+    fn only_a_possible_repair_may_begin_on_a_silent_cluster_and_a_known_conflict_always_refuses() {
         let silent = || Survey { unread: Some("the API does not answer".to_owned()), ..Survey::default() };
         for operation in [Operation::Upgrade, Operation::Rollback] {
             assert!(decide(operation.into(), silent()).unwrap().unread.is_some());

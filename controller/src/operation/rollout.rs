@@ -21,7 +21,7 @@ pub const SYSTEM: &str = "kube-system";
 pub const KEY: &str = "record";
 /// A ConfigMap holds 1 MiB. The rest is left for the fields that are filled in later.
 const BYTES_MAX: usize = 960 * 1024;
-/// The number of nodes that a baseline keeps if it has no room for all.
+/// The number of nodes that a baseline keeps if the record has no room for all nodes.
 const SAMPLE_NODES: usize = 500;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

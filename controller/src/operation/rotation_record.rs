@@ -233,8 +233,8 @@ impl RotationRecord {
         let is_dropped = |kind: &Key| in_use(dir, *kind).is_some_and(|key| self.dropped.contains(&key));
         let Some((_, file)) = Key::ALL.into_iter().find(is_dropped).map(Key::files) else { return Ok(()) };
         let message = format!(
-            "the cluster has dropped the key in pki/{file}: copy pki from another controller or restore a later archive, and restart k0s; \
-             to use this key again, set {ACCEPT}=1"
+            "the cluster has dropped the key in pki/{file}: copy pki from another controller or restore a later archive, and restart k0s. \
+             To use this key again, set {ACCEPT}=1"
         );
         Err(io::Error::new(io::ErrorKind::InvalidData, message))
     }

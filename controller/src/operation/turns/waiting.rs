@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_controller_waits_for_those_before_it_and_passes_over_a_silent_one() {
+    async fn a_controller_waits_for_those_before_it_and_skips_a_silent_one() {
         for (turn_within, expected_looks) in [(Duration::MAX, 5), (Duration::ZERO, 2)] {
             let looks = Cell::new(0);
             let look = || {
