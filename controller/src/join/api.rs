@@ -313,7 +313,7 @@ impl Service {
                 ));
             }
             // The machine with this address is joining from scratch, so its old member's data is gone.
-            tracing::info!(member = format!("{:x}", same.id), %url, "removing the member that the new one replaces");
+            tracing::info!(member = format!("{:x}", same.id), %url, "removing the member that the joining controller replaces");
             members.remove(same.id).await?;
             move_record::forget_member(members, same).await;
         } else if let Some(other) = group.members.iter().find(|member| member.is_learner) {
@@ -327,7 +327,7 @@ impl Service {
                 *unstarted = None;
             }
             if unstarted.is_none() || first_seen.elapsed() < ABANDONED_AFTER {
-                let text = format!("another controller is joining, at {at}; one can join at a time");
+                let text = format!("another controller is joining, at {at}, and only one controller can join at a time");
                 return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, text));
             }
             tracing::warn!(

@@ -41,7 +41,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 const JOINED_WITHIN: Duration = Duration::from_secs(5 * 60);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
-/// If this environment variable is `1`, the controller joins although it is weaker than the cluster.
+/// If this environment variable is `1`, the controller joins although its security settings are weaker than the cluster's.
 const ACCEPT: &str = "K0S_ACCEPT_DIFFERENT_SETTINGS";
 
 /// This machine, as the others will know it.
@@ -67,8 +67,8 @@ pub enum JoinError {
     #[error("the CA certificate in the join token cannot be used")]
     Ca,
     #[error(
-        "{server} refuses the join token: it has expired, was invalidated, or is not one for controllers; make a new one there \
-         with `k0s token create --role=controller`"
+        "{server} refuses the join token: it has expired, was invalidated, or is not a token for controllers. Create a new token on that \
+         controller with `k0s token create --role=controller`"
     )]
     Unauthorised { server: String },
     #[error(
@@ -220,7 +220,7 @@ impl Api<'_> {
                     if refusal.is_none() {
                         deadline = Instant::now() + KNOWN_WITHIN;
                     }
-                    format!("{}, unless it is pre-shared and its Secret is on its way", refusal.insert(error))
+                    format!("{}, unless the token is pre-shared and its Secret is on its way", refusal.insert(error))
                 }
                 Err(Failure::Final(error)) => return Err(error),
                 Err(Failure::Passing(reason)) => reason,

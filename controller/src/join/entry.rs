@@ -75,13 +75,13 @@ pub enum EntryError {
     )]
     HasLeft { data_dir: PathBuf },
     #[error(
-        "{data_dir} contains a cluster of its own, so this controller cannot join the one of the join token: empty the directory, or start \
-         without a token"
+        "{data_dir} contains a cluster of its own, so this controller cannot join the cluster of the join token: empty the directory, or \
+         start without a token"
     )]
     OwnCluster { data_dir: PathBuf },
     #[error(
-        "a controller on SQLite cannot join others, because no other controller can use its file: leave out --storage and spec.storage, or \
-         configure them as on the other controllers"
+        "a controller on SQLite cannot join other controllers, because no other controller can use its file: leave out --storage and \
+         spec.storage, or configure them as on the other controllers"
     )]
     NotShared,
 }
