@@ -71,8 +71,8 @@ pub enum PkiError {
     #[error("{path} cannot be used")]
     Unusable { path: PathBuf, source: CertificateError },
     #[error(
-        "found {certificate} but not its key {key}: copy the key from another controller or from a backup; only if no copy \
-         exists, follow \"Replace a lost CA\" in the manual, because all controllers need the same new CA"
+        "found {certificate} but not its key {key}: copy the key from another controller or from a backup. Only if no copy exists, follow \
+         \"Replace a lost CA\" in the manual, because all controllers need the same new CA"
     )]
     AuthorityWithoutKey { certificate: PathBuf, key: PathBuf },
     #[error(
@@ -90,8 +90,8 @@ pub enum PkiError {
     )]
     ClockBehind { now: OffsetDateTime },
     #[error(
-        "{path} belongs to another cluster than the one to join: if this machine's old cluster is not needed any more, empty the \
-         data directory and start again"
+        "{path} belongs to another cluster than the one that this controller is joining: if this machine's old cluster is not needed any \
+         more, empty the data directory and start again"
     )]
     OtherAuthority { path: PathBuf },
     #[error("the name {name:?} cannot be used for a client certificate: {reason}")]

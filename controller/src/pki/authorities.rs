@@ -238,7 +238,7 @@ pub fn problems(dir: &Path) -> Vec<String> {
 pub fn check_existing(dir: &Path) -> Result<(), PkiError> {
     let files = PairFiles::new(dir, CLUSTER_CA.name);
     match (read(&files.certificate)?, read(&files.key)?) {
-        // The start repairs such a CA.
+        // k0s repairs such a CA when it starts.
         _ if super::renewal::has_premature(dir, OffsetDateTime::now_utc()) => Ok(()),
         (Some(certificate), Some(key)) => {
             Authority::load(CertifiedKey { certificate, key }, OffsetDateTime::now_utc())

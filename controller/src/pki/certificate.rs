@@ -71,7 +71,7 @@ pub enum CertificateError {
     #[error("its key is not a PEM private key, or it is encrypted")]
     NotAKey(#[source] rustls_pki_types::pem::Error),
     #[error(
-        "its key cannot be used: it must be RSA from 2048 bits, ECDSA on P-256, P-384 or P-521, or Ed25519"
+        "its key cannot be used: it must be RSA with at least 2048 bits, ECDSA on P-256, P-384 or P-521, or Ed25519"
     )]
     UnusableKey(#[source] rcgen::Error),
     #[error("the key does not belong to the certificate")]
@@ -125,7 +125,7 @@ pub fn read_authority(pem: &CertifiedKey) -> Result<(KeyPair, Vec<u8>), Certific
     Ok((key, der))
 }
 
-/// Where a CA comes from. This decides whether k0s may issue it again.
+/// The origin of a CA, which decides whether k0s may issue the CA again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// A self-signed CA with one of the names that k0s gives. k0s repairs it by itself.

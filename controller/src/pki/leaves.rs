@@ -181,7 +181,7 @@ pub fn issue(
             if error.source.kind() == io::ErrorKind::StorageFull
                 && needed(request).all(|leaf| PairFiles::new(dir, leaf.name).certificate.exists()) =>
         {
-            tracing::warn!("the certificates of the last start stay in use: {error}: {}", error.source);
+            tracing::warn!("the disk is full, so the certificates of the last start stay in use: {error}: {}", error.source);
             Ok(Issued { at: now, lifetime: lifetime.min(KEPT_FOR) })
         }
         written => written.map(|()| Issued { at: now, lifetime }),

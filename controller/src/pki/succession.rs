@@ -41,13 +41,13 @@ pub struct Successor {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Caveat {
     #[error(
-        "the old CA may not sign other CAs (pathlen:0), so kubeconfigs and older pods that know only it lose the API as soon as the new \
-         CA is in use"
+        "the old CA may not sign other CAs (pathlen:0), so kubeconfigs and older pods that know only the old CA lose access to the API as \
+         soon as the new CA is in use"
     )]
     NoBridge,
     #[error(
-        "the new chain has a certificate that has signed the old CA, so the old CA's certificates stay valid after the drop; to lock \
-         them out, leave the chain out of the file"
+        "the new chain has a certificate that has signed the old CA, so the old CA's certificates stay valid after `k0s certificate \
+         drop-old`. To make them invalid, leave the chain out of the file"
     )]
     CommonRoot,
 }
@@ -57,7 +57,7 @@ pub enum Unfit {
     #[error(transparent)]
     Certificate(#[from] CertificateError),
     #[error(
-        "\"{subject}\" is valid from {} to {}: check this machine's clock, or have it issued again",
+        "\"{subject}\" is valid from {} to {}: check this machine's clock, or have the certificate issued again",
         certificate::shown(.from),
         certificate::shown(.to)
     )]
@@ -65,7 +65,7 @@ pub enum Unfit {
     #[error("\"{0}\" is not in this CA's chain: leave it out, or add the certificate that links it")]
     Foreign(String),
     #[error(
-        "\"{subject}\" has {flaw}, which would lock out parts of Kubernetes: have it issued again without"
+        "\"{subject}\" has {flaw}, which would lock out parts of Kubernetes: have the certificate issued again without this flaw"
     )]
     Flaw { subject: String, flaw: &'static str },
 }
