@@ -48,7 +48,7 @@ pub struct OwnCa {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Begun {
     Now,
-    /// The same rotation is already in flight, so no key was made.
+    /// An identical rotation is already in flight, so no key was made.
     Earlier,
 }
 
@@ -99,7 +99,7 @@ impl Request<'_> {
         let write = async |permit: permit::Permit| store.begin(version, &record, &permit.unchanged).await;
         if !permit::with(&surveyor, Operation::Rotation, write).await?? {
             permit::check(&surveyor, Operation::Rotation).await?;
-            return refuse("the record was changed at the same moment: repeat the command");
+            return refuse("the state of the rotation was changed at the same moment: repeat the command");
         }
         Ok(Begun::Now)
     }
@@ -122,7 +122,7 @@ impl Request<'_> {
         }
         if self.kinds.contains(&Key::Datastore) && !matches!(datastore, Datastore::Raft { .. }) {
             return refuse(
-                "--ca=datastore: only raft has this CA, and this cluster has another storage: leave it out",
+                "--ca=datastore: only raft has this CA, and this cluster has another storage: leave `datastore` out of --ca",
             );
         }
         let client = api_client::admin(self.paths, &self.spec.api)
@@ -157,7 +157,7 @@ impl Request<'_> {
         };
         if let Some(other) = Key::ALL.into_iter().filter(|other| *other != kind).find(has_it) {
             return refuse(format!(
-                "{} is in use as {other}, whose holders would gain the rights of both: give another key",
+                "{} is in use as {other}, so anyone who has it would gain the rights of both keys: use another key",
                 key.display()
             ));
         }
@@ -175,7 +175,7 @@ impl Request<'_> {
         // Aggregated API servers read the front proxy's CAs from the API, so that CA needs no bridge certificate.
         if matches!(kind, Key::Cluster | Key::Datastore) {
             let (public, private) = kind.files();
-            let cannot_vouch = || format!("pki/{public} cannot vouch for a new CA");
+            let cannot_vouch = || format!("pki/{public} cannot be used to sign the new CA");
             let old = CertifiedKey {
                 certificate: read(&self.paths.pki(public))?,
                 key: read(&self.paths.pki(private))?,
@@ -235,7 +235,7 @@ fn check_arguments(kind: Key, spec: &ClusterSpec) -> Result<(), BeginError> {
             .find(|flag| extra.contains_key(**flag) || crate::plan::last_value(raw, flag).is_some())
         {
             return refuse(format!(
-                "spec.{section} sets {flag}, so that component would not follow {kind}: remove the argument, and restart k0s"
+                "spec.{section} sets {flag}, so that component would not follow the rotation of {kind}: remove the argument, and restart k0s"
             ));
         }
     }

@@ -176,7 +176,7 @@ impl Certificates {
             self.ca_files.show(
                 Severity::Warning,
                 message,
-                "have the CA issued again without that, and restart k0s",
+                "have the CA issued again without this flaw, and restart k0s",
             );
         }
     }
@@ -188,7 +188,7 @@ impl Certificates {
         for (kind, ca) in renewal::CAS.into_iter().zip(all).filter_map(|(kind, ca)| Some((kind, ca?))) {
             let file = paths.pki(kind.files().0);
             if std::fs::read_to_string(&file).is_ok_and(|text| text.trim() != ca.pem.certificate.trim()) {
-                let message = format!("{} has changed since the start", file.display());
+                let message = format!("{} has changed since k0s started", file.display());
                 return self.ca.report(Severity::Warning, message, "restart k0s to use it");
             }
             ending.extend((ca.not_after() - now < renewal::ENDS_SOON).then_some((kind, ca.not_after())));
@@ -201,7 +201,7 @@ impl Certificates {
             format!("{} {verb} {}", paths.pki(kind.files().0).display(), end.date())
         };
         let dates: Vec<_> = ending.iter().map(describe).collect();
-        let message = format!("{}; no certificate outlives its CA", dates.join(", "));
+        let message = format!("{}, and certificates expire together with their CA", dates.join(", "));
         let renew = "check the clock; then run `k0s certificate renew-ca` on each controller";
         if ending.iter().any(|(_, end)| *end < now) {
             return self.ca.report(Severity::NotReady, message, renew);

@@ -151,7 +151,7 @@ impl Part for Certificates {
                 let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": OF_NODES}, "data": data});
                 api::apply(&self.cx.within::<ConfigMap>(SYSTEM), &map)
                     .await
-                    .describe("cannot give them to the nodes")?;
+                    .describe("cannot publish the CA certificates for the nodes")?;
             }
             Step::Delete(pod) => {
                 let deleted = self.cx.within::<Pod>(SYSTEM).delete(pod, &DeleteParams::default()).await;

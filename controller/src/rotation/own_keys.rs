@@ -88,7 +88,7 @@ impl OwnKeys {
         while !self.store.needs_api()
             && let Err(failure) = self.try_catch_up(certificates).await
         {
-            problem.report(Severity::NotReady, format!("the start of kube-apiserver waits: {failure}"), "");
+            problem.report(Severity::NotReady, format!("kube-apiserver cannot start yet: {failure}"), "");
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
@@ -113,10 +113,10 @@ impl OwnKeys {
             unless_unopened(secrets::KeyringStore::of(&self.paths)?.seal_anew().await)?;
         }
         if !self.store.replace(version, &applied).await? {
-            return Err(Failure::Transient("the record was changed at the same moment".to_owned()));
+            return Err(Failure::Transient("the state of the rotation was changed at the same moment".to_owned()));
         }
         tracing::warn!(
-            "the datastore had gone back to an earlier stage of a rotation of keys, which now continues with this controller's keys"
+            "the datastore had reverted to an earlier stage of a rotation of keys. The rotation now continues with this controller's keys"
         );
         Ok(())
     }
