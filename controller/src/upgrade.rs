@@ -185,9 +185,9 @@ impl Upgrade {
         let lock = lock(&installed)?;
         if let Some(UpgradeRecord { state: UpgradeState::Trial, starts, .. }) = UpgradeRecord::read(paths)? {
             let remedy =
-                if starts == 0 { "start or restart k0s to begin the trial" } else { "wait for its end" };
+                if starts == 0 { "start or restart k0s to begin the trial" } else { "wait until the trial ends" };
             return Err(UpgradeError::Refused(format!(
-                "another upgrade is on trial: {remedy}, or end it with `k0s upgrade --rollback`"
+                "another upgrade is on trial: {remedy}, or cancel the upgrade with `k0s upgrade --rollback`"
             )));
         }
         let mut upgrade = Upgrade {
@@ -281,7 +281,7 @@ impl Drop for Upgrade {
 pub(crate) fn refuse_own_rotation(paths: &Paths) -> Result<(), UpgradeError> {
     if paths.pki(crate::pki::journal::FILE).exists() {
         return Err(UpgradeError::Refused(
-            "a rotation of keys is in flight: end it first, as `k0s certificate status` shows".to_owned(),
+            "a rotation of keys is in flight: finish it first (see `k0s certificate status`)".to_owned(),
         ));
     }
     Ok(())
@@ -312,11 +312,11 @@ pub async fn status(paths: &Paths) -> Option<Status> {
 /// The reason why a machine with this status is not healthy.
 pub fn illness(status: &Status) -> Option<String> {
     if status.ready != Some(true) {
-        return Some(status.problems.first().map_or("it is not ready".to_owned(), ToString::to_string));
+        return Some(status.problems.first().map_or("k0s is not ready".to_owned(), ToString::to_string));
     }
     let lag = status.datastore.as_ref().and_then(|datastore| datastore.lag_entries);
     let is_behind = lag.is_some_and(|lag| lag > crate::datastore::condition::LAG_ENTRIES_MAX);
-    is_behind.then(|| "its member of the datastore has not caught up".to_owned())
+    is_behind.then(|| "this machine's member of the datastore has not caught up".to_owned())
 }
 
 pub fn restart(pid: u32) -> io::Result<()> {

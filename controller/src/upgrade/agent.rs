@@ -111,7 +111,7 @@ impl Part for Follower {
                     &objects
                         .get_metadata(&self.agent.name)
                         .await
-                        .describe("cannot read its signal")?
+                        .describe("cannot read this machine's Autopilot signal")?
                         .metadata,
                 )
             }
@@ -172,14 +172,14 @@ impl Part for Follower {
                     Ok(confirmed) => agent.obey(&confirmed).await,
                     Err(refusal) => Err(failed(format!("the signal is refused, because {refusal}"))),
                 };
-                agent.report(signal, &outcome).await.describe("cannot report its state")
+                agent.report(signal, &outcome).await.describe("cannot report the state of the upgrade")
             }
             Step::Report(outcome, signal) => {
-                agent.report(signal, outcome).await.describe("cannot report its state")
+                agent.report(signal, outcome).await.describe("cannot report the state of the upgrade")
             }
             Step::Succeed(signal) => {
-                agent.uncordon().await.describe("cannot uncordon its node")?;
-                agent.report(signal, &Ok(Some(Phase::Completed))).await.describe("cannot report its state")
+                agent.uncordon().await.describe("cannot uncordon this machine's node")?;
+                agent.report(signal, &Ok(Some(Phase::Completed))).await.describe("cannot report the state of the upgrade")
             }
             Step::Restart(release) => {
                 tracing::info!("restarting to try {release}");
@@ -203,14 +203,14 @@ fn follow_trial(signal: Signal, record: Option<UpgradeRecord>) -> Option<Step> {
             return (starts == 0).then_some(Step::Restart(to));
         }
         Some(UpgradeRecord { state: UpgradeState::Installed, .. }) => Ok(Some(Phase::UnCordoning)),
-        Some(UpgradeRecord { from, reason, .. }) => Err(failed(format!("went back to {from}: {reason}"))),
+        Some(UpgradeRecord { from, reason, .. }) => Err(failed(format!("rolled back to {from}: {reason}"))),
         None if Release::parse(signal.message()) == Some(Release::own()) => Ok(Some(Phase::UnCordoning)),
         None if Release::parse(&file.version) == Some(Release::own())
             || file.forceupdate && signal.attempt.is_empty() =>
         {
             return Some(Step::Succeed(signal));
         }
-        None => Err(failed("it has no record of this upgrade")),
+        None => Err(failed("the machine has no record of this upgrade")),
     };
     Some(Step::Report(outcome, signal))
 }
@@ -347,7 +347,7 @@ impl Agent {
             |source: &profile::Source| source.cached().is_some_and(|profile| profile.accepts_upgrades);
         match (signal.phase(), &signal.command.k0supdate, &signal.command.airgapupdate) {
             _ if !self.profile.as_ref().is_none_or(is_allowed) => {
-                Err(failed("the controllers have autopilot among their disabled components"))
+                Err(failed("autopilot is disabled on the controllers (--disable-components)"))
             }
             (None, Some(file), _)
                 if !file.forceupdate && Release::parse(&file.version) == Some(Release::own()) =>
@@ -373,11 +373,11 @@ impl Agent {
         if sha256.is_none() && !paths.release_key().exists() {
             if !source.is_protected() {
                 return Err(failed(format!(
-                    "the Plan has no sha256 for {source}, which anybody on the way could change: add it, or use https"
+                    "the Plan has no sha256 for {source}, so the file could be tampered with in transit: add the sha256, or use https"
                 )));
             }
             tracing::warn!(
-                "the Plan has no sha256 for {source}, and this machine has no release key: the file is trusted as it comes"
+                "the Plan has no sha256 for {source}, and this machine has no release key: the file is used without verification"
             );
         }
         Ok(Wanted { source, sha256, version: (!file.forceupdate).then(|| file.version.clone()) })
@@ -393,10 +393,10 @@ impl Agent {
         }
         *self.prepared.get() = None;
         if !self.takes_k0s {
-            return Err(failed("this node is a controller: name it among the controllers"));
+            return Err(failed("this node is a controller: list it under targets.controllers in the Plan"));
         }
         let installed = guard::announced(&self.paths)
-            .ok_or_else(|| failed("this k0s has read standard input, so it cannot restart"))?;
+            .ok_or_else(|| failed("this k0s has read standard input at its start, so it cannot restart itself"))?;
         tracing::info!("getting {} for the Plan {}", file.version, signal.plan_id);
         let fetcher = self.fetcher(signal).await;
         let wanted = Agent::wanted(file, &self.paths)?;
@@ -479,8 +479,8 @@ mod tests {
             (Phase::Restart, Some((UpgradeState::Trial, 0)), &["Restart(\"new\")"]),
             (Phase::Restart, Some((UpgradeState::Trial, 1)), &[]),
             (Phase::Restart, Some((UpgradeState::Installed, 1)), &["UnCordoning"]),
-            (Phase::Restart, Some((UpgradeState::RolledBack, 1)), &["went back to old: ill"]),
-            (Phase::Restart, None, &["it has no record"]),
+            (Phase::Restart, Some((UpgradeState::RolledBack, 1)), &["rolled back to old: ill"]),
+            (Phase::Restart, None, &["has no record"]),
             (Phase::Failed, None, &["Forget"]),
         ] {
             Decision::of::<Follower>(Facts {
@@ -516,7 +516,7 @@ mod tests {
         for (told, is_prepared, expected) in [
             (crate::config::release::K0S, true, "Restart(\"v"),
             (crate::config::release::K0S, false, "Report(Ok(Some(UnCordoning))"),
-            ("", false, "it has no record"),
+            ("", false, "has no record"),
         ] {
             let signal = Some(signal.in_phase(Phase::Restart, told));
             Decision::of::<Follower>(Facts { signal, record: Ok(None), is_prepared, failed_attempt: None })
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_checksum_needs_a_protected_way() {
+    fn a_file_without_a_checksum_needs_a_protected_transport() {
         let machine = crate::datastore::tests::Machine::without_keys();
         let is_taken = |url: &str| {
             Agent::wanted(&File { url: url.to_owned(), ..File::default() }, &machine.paths).is_ok()

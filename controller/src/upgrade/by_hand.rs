@@ -81,7 +81,7 @@ impl ByHand<'_> {
         let late = || Failure::Transient("the Kubernetes API does not answer".to_owned());
         if let Err(failure) = tokio::time::timeout(WRITE_WITHIN, write).await.unwrap_or_else(|_| Err(late()))
         {
-            tracing::warn!("cannot tell the other controllers about the trial: {failure}");
+            tracing::warn!("cannot notify the other controllers of the trial: {failure}");
         }
     }
 
@@ -94,7 +94,7 @@ impl ByHand<'_> {
     }
 
     fn warn_if_controller(&self) {
-        const UNASKED: &str = "the cluster cannot be asked, because k0s does not run or does not answer";
+        const UNASKED: &str = "the cluster's state is unknown, because k0s is not running or does not answer";
         if self.paths.pki(journal::FILE).exists() {
             tracing::warn!(
                 "going ahead although this controller is in the middle of a rotation of keys: {UNASKED}"

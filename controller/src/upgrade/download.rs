@@ -49,7 +49,7 @@ pub enum DownloadError {
     Checksum { from: String, found: String, expected: String },
     #[error("{0} has no PEM public key: correct or remove it")]
     Key(PathBuf),
-    #[error("{key} asks for a signature: {reason}")]
+    #[error("the release key {key} requires a valid signature: {reason}")]
     Signature { key: PathBuf, reason: String },
 }
 
@@ -141,7 +141,7 @@ impl Source {
         while let Some(piece) = pieces.try_next().await? {
             content.extend_from_slice(&piece);
             if content.len() > SMALL_BYTES_MAX {
-                return Err(self.failed(format!("it has more than {SMALL_BYTES_MAX} bytes"), true));
+                return Err(self.failed(format!("the file is larger than {SMALL_BYTES_MAX} bytes"), true));
             }
         }
         Ok(content)
@@ -154,7 +154,7 @@ impl Source {
         match hex::decode(&first).is_ok_and(|digest| digest.len() == Sha256::output_size()) {
             true => Ok(first),
             false => {
-                Err(self.with_suffix(".sha256").failed("it does not begin with a SHA-256".to_owned(), true))
+                Err(self.with_suffix(".sha256").failed("the file does not begin with a SHA-256 checksum".to_owned(), true))
             }
         }
     }
@@ -224,7 +224,7 @@ impl Source {
             if written.max(size.unwrap_or(0)) > room {
                 return Err(unwritable(io::Error::new(
                     io::ErrorKind::StorageFull,
-                    "no space left on the disk: make room",
+                    "no space left on the disk: free some space",
                 ))
                 .into());
             }
@@ -306,7 +306,7 @@ async fn copy_and_check(
     match signed.is_none_or(|(keys, signature)| keys.have_signed(&digest, &signature)) {
         true => Ok(()),
         false => Err(FetchError::Failed(unsigned(format!(
-            "{} is not a signature of that file by this key (P-256, P-384 or RSA)",
+            "{} is not a signature of the downloaded file by this key (P-256, P-384 or RSA)",
             source.with_suffix(".sig")
         )))),
     }
@@ -345,9 +345,9 @@ mod tests {
         assert!(get("00").await.unwrap_err().contains("not 00"));
         let pair = KeyPair::generate().unwrap();
         std::fs::write(&key, pair.public_key_pem()).unwrap();
-        assert!(get(&right).await.unwrap_err().contains("asks for a signature: cannot get"));
+        assert!(get(&right).await.unwrap_err().contains("requires a valid signature: cannot get"));
         std::fs::write(&signature, pair.sign(b"old").unwrap()).unwrap();
-        assert!(get(&right).await.unwrap_err().contains("is not a signature of that file"));
+        assert!(get(&right).await.unwrap_err().contains("is not a signature of the downloaded file"));
         std::fs::write(&signature, pair.sign(b"new").unwrap()).unwrap();
         assert_eq!(get(&right).await, Ok(()));
     }

@@ -180,7 +180,7 @@ impl Fleet {
         };
         let record = Rollout::api(client).get_metadata_opt(&format!("{}{minor}", skew::RECORD)).await?;
         Ok(record.map(|_| {
-            format!("all controllers have passed their trials of Kubernetes 1.{minor}, so only a restore of a backup goes back")
+            format!("all controllers have passed their trials of Kubernetes 1.{minor}, so only a restore of a backup can undo the upgrade")
         }))
     }
 }

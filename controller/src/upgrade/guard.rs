@@ -118,7 +118,7 @@ pub async fn run(paths: &Paths) -> io::Result<()> {
         if record.state == UpgradeState::Trial {
             // Record the trial as rolled back. Otherwise a Plan would restart k0s forever.
             let reason = format!(
-                "it was not tried, because k0s runs from {}, not from {}",
+                "the new release was not tried, because k0s runs from {}, not from {}",
                 own.0.display(),
                 record.installed.display()
             );
@@ -153,7 +153,7 @@ pub async fn run(paths: &Paths) -> io::Result<()> {
 /// Returns only if the trial fails, with the reason.
 async fn try_new_file(paths: &Paths, own: &Installed, record: &mut UpgradeRecord) -> String {
     if record.starts >= STARTS_MAX {
-        return format!("it was started {STARTS_MAX} times without becoming healthy");
+        return format!("the new release was started {STARTS_MAX} times without becoming healthy");
     }
     record.starts += 1;
     if let Err(error) = record.write(paths) {
@@ -162,7 +162,7 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut UpgradeRecord
     tracing::info!("trying {}; it has {} s to become healthy", record.to, record.seconds);
     let mut guard = match Guard::start(&own.on_trial(), own) {
         Ok(guard) => guard,
-        Err(error) => return format!("it cannot be run: {error}"),
+        Err(error) => return format!("the new binary cannot be run: {error}"),
     };
     notify(NotifyState::Ready).await;
     if let Some(timeout) = sd_notify::watchdog_enabled() {
@@ -179,7 +179,7 @@ async fn try_new_file(paths: &Paths, own: &Installed, record: &mut UpgradeRecord
                 end_like(status, own);
             }
             kill_process_group(pid, Signal::KILL).ok();
-            return format!("it has exited ({status}); `k0s logs k0s` may say why");
+            return format!("the new release has exited ({status}); `k0s logs k0s` may say why");
         }
     };
     // `k0s upgrade --rollback` may have ended the trial a moment ago.
@@ -235,11 +235,11 @@ async fn watch_health(paths: &Paths, record: &UpgradeRecord, has_answered: &mut 
         sleep(LOOK_EVERY).await;
         let status = super::status(paths).await;
         *has_answered |= status.is_some();
-        match status.map_or(Some("it does not answer".to_owned()), |status| before.illness(status)) {
+        match status.map_or(Some("k0s does not answer".to_owned()), |status| before.illness(status)) {
             None if healthy_since.get_or_insert_with(Instant::now).elapsed() >= HEALTHY_FOR => return Ok(()),
             None => {}
             Some(reason) if started.elapsed() >= within => {
-                return Err(format!("it is not healthy after {} s: {reason}", within.as_secs()));
+                return Err(format!("the new release is not healthy after {} s: {reason}", within.as_secs()));
             }
             Some(_) => healthy_since = None,
         }

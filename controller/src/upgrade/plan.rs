@@ -34,7 +34,7 @@ pub const REOPENED: &str = "autopilot.k0sproject.io/reopened";
 pub const RESTARTED: &str = "autopilot.k0sproject.io/restarted";
 /// Time for a machine to notice its signal.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(300);
-/// A generous time limit for a download, because the machine itself gives up a download that stalls.
+/// A generous time limit for a download, because the machine itself aborts a download that stalls.
 const DOWNLOAD_WITHIN: Duration = Duration::from_secs(6 * 3600);
 /// Time for the backup, and for the stops and starts around a trial.
 const RESTART_WITHIN: Duration = Duration::from_secs(900);
@@ -98,10 +98,10 @@ pub fn next(signal: &Signal, waited: Duration) -> Action {
         Some(Phase::Failed | Phase::FailedDownload) => Action::Fail(message.to_owned()),
         Some(Phase::Cordoning) if waited < limit => Action::Clear,
         _ if waited < limit => Action::Wait,
-        None => late("it is down, or its k0s has no Autopilot: it has not answered"),
-        Some(Phase::Downloading) => late("it has not got the file"),
-        Some(Phase::Cordoning) => late("it could not be restarted"),
-        Some(Phase::ApplyingUpdate | Phase::Restart) => late("it has not come back"),
+        None => late("the machine is down, or its k0s has no Autopilot: it has not answered"),
+        Some(Phase::Downloading) => late("the machine has not finished its download"),
+        Some(Phase::Cordoning) => late("the machine could not be restarted"),
+        Some(Phase::ApplyingUpdate | Phase::Restart) => late("the machine has not come back"),
     }
 }
 
@@ -162,7 +162,7 @@ impl Plan {
         let kinds: Result<_, _> = words.map(|word| Kind::from_str(word, true)).collect();
         kinds.map_err(|_| {
             format!(
-                "the annotation {IGNORE} is {:?}: give removed-apis, budgets, or both with a comma",
+                "the annotation {IGNORE} is {:?}: give removed-apis, budgets, or both separated by a comma",
                 self.ignored
             )
         })
@@ -242,7 +242,7 @@ impl Command {
                 self.file(platform).expect("it is one of the keys");
             if !self.is_airgap && !forceupdate && Release::parse(&version).is_none() {
                 return Err(format!(
-                    "{name}.version is {version:?}: write it as `k0s version` of the new file prints it"
+                    "{name}.version is {version:?}: write it as `k0s version` of the new binary prints it"
                 ));
             }
             let field = format!("{name}.platforms.{platform}");

@@ -12,7 +12,7 @@ use super::signal::Role;
 use super::trial::probes::Prober;
 use crate::kubernetes::reconcile::Failure;
 
-/// The user may have all but `Skew` ignored.
+/// The kind of a check. The user can ignore the findings of every kind except `Skew`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Kind {
     #[value(skip)]

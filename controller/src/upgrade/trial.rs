@@ -134,7 +134,7 @@ impl Judge {
                 let profile = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM).get(profile).await?;
                 if !profile.data.is_some_and(|data| data.contains_key(OFFERED)) {
                     tracing::warn!(
-                        "the controllers are of a release that cannot check this node: only its status counts"
+                        "the controllers run a release that cannot check this node, so only the node's own status decides the trial"
                     );
                     return Ok(Vec::new());
                 }

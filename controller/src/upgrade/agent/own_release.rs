@@ -119,16 +119,16 @@ impl Part for OwnRelease {
         let (Step::Tell(own) | Step::RollBack(own)) = step;
         let rollout = match step {
             Step::RollBack(_) => {
-                Some(Rollout::read(&client).await.describe("cannot confirm the order to go back")?)
+                Some(Rollout::read(&client).await.describe("cannot confirm the order to roll back")?)
             }
             Step::Tell(_) => None,
         };
         let Some(Rollout { reason, .. }) = rollout.filter(|rollout| rollout.rolls_back(&own.upgrade)) else {
-            return tell(own).await.map(drop).describe("cannot tell it to the cluster");
+            return tell(own).await.map(drop).describe("cannot report the release to the cluster");
         };
-        let failure = format!("cannot go back to {}", own.previous);
+        let failure = format!("cannot roll back to {}", own.previous);
         let installed =
-            guard::announced(paths).ok_or("this k0s cannot restart".to_owned()).describe(&failure)?;
+            guard::announced(paths).ok_or("this k0s cannot restart itself".to_owned()).describe(&failure)?;
         machine::examine(paths, &installed).await.describe(&failure)?;
         tracing::warn!("going back to {}, because {reason}", own.previous);
         machine::roll_back(paths, &installed, reason)

@@ -115,7 +115,7 @@ impl Bundle {
             false => format!("{} needs https or a release key", wanted.source),
         };
         tracing::warn!(
-            "the upgrade brings no images, so the add-ons keep theirs until the nodes get the new ones: {reason}"
+            "the upgrade brings no images, so the add-ons keep their current images until the nodes get the new ones: {reason}"
         );
         Ok(None)
     }

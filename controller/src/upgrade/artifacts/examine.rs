@@ -32,7 +32,7 @@ pub async fn new_file(file: &Path, expected: &Expected, paths: &Paths) -> Result
         Payload::open(file).map_err(|error| format!("is damaged: {}", with_causes(&error)))?;
     let unpacked_bytes = unpacked_bytes.map(|payload| payload.unpacked_bytes());
     if unpacked_bytes.is_none() && worker::host::executables::has_programs_inside() {
-        return Err("is not this k0s as one file: it has no programs inside, or is cut short".to_owned());
+        return Err("is not a full k0s binary: it has no programs inside, or is truncated".to_owned());
     }
     let version = run(Command::new(file).arg("version"), b"").await;
     let version = version.map_err(|reason| format!("does not run on this machine: {reason}"))?;
@@ -100,7 +100,7 @@ fn check_room(paths: &Paths, needed: u64) -> Result<(), String> {
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     match free < needed {
         true => Err(format!(
-            "needs {} MB in {}, which has {} MB free: make room",
+            "needs {} MB in {}, which has {} MB free: free some space",
             needed / 1_000_000,
             paths.data_dir.display(),
             free / 1_000_000

@@ -49,13 +49,13 @@ impl Expected {
         let [own_major, own_minor, _] = own.kubernetes;
         if major != own_major || minor.abs_diff(own_minor) > 1 {
             return Err(format!(
-                "is {version}, and this is {}: Kubernetes allows one minor release at a time",
+                "is {version}, and this machine runs {}: Kubernetes allows one minor release at a time",
                 release::K0S
             ));
         }
         if new < own && self.older == Older::Refused {
             return Err(format!(
-                "is {version}, which is older than {}: to go back, use `k0s upgrade --allow-downgrade`, or name that version in the Plan",
+                "is {version}, which is older than {}: to downgrade, use `k0s upgrade --allow-downgrade`, or name that version in the Plan",
                 release::K0S
             ));
         }
@@ -79,7 +79,7 @@ pub async fn bundle(source: &Source, file: &Path, version: &str, paths: &Paths) 
     let file = file.to_owned();
     let names = blocking(move || images::names_in(&file))
         .await
-        .map_err(|error| format!("{source} is no bundle of images: {error}"))?;
+        .map_err(|error| format!("{source} is not an image bundle: {error}"))?;
     let counts = paths.release_key().exists()
         && version.contains("+k0s.")
         && names.iter().any(|name| name.contains("/kube-proxy:"));
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_release_must_be_the_expected_one_skip_no_minor_release_and_go_back_only_when_asked() {
+    fn a_release_must_be_the_expected_one_skip_no_minor_release_and_be_older_only_on_request() {
         for (version, expected, older, refusal) in [
             ("v1.37.3+k0s.100", Some("1.37.3+k0s.100"), Older::Refused, None),
             ("v1.38.0+k0s.101", None, Older::Refused, None),
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_and_a_bundle_tell_their_release() {
+    fn the_release_is_read_from_a_file_name_and_from_a_bundle() {
         assert_eq!(release_in("https://a/k0s-v1.37.3%2Bk0s.101-amd64", "k0s").unwrap(), "v1.37.3+k0s.101");
         assert_eq!(release_in("/k0s-airgap-bundle-v1.37.3+k0s.101-amd64", "k0s"), None);
         assert!(is_proxy_of("a/kube-proxy:v1.37.3", "v1.37.3+k0s.100"));

@@ -46,7 +46,7 @@ impl Fetcher<'_> {
                     cas.iter().flat_map(|file| tls_setup::certificates(file)).flatten().collect(),
                 );
                 for relay in planned.relays().await.unwrap_or_default() {
-                    tracing::info!("{error}; asking the controller at {relay}");
+                    tracing::info!("{error}; trying to download from the controller at {relay}");
                     match download::verified_by(&route, &relay.child(&name), sha256, &key, to).await {
                         Err(FetchError::Unavailable(error)) => {
                             tracing::warn!("{}", error.to_string().replace(&name, ""))

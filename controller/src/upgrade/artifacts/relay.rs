@@ -137,7 +137,7 @@ impl Offer {
     async fn get(&self, paths: &Paths, name: &str) -> Result<(), UpgradeError> {
         let copy = place(paths, name)?;
         if !copy.exists() {
-            tracing::info!("getting {} for the machines that cannot", self.source);
+            tracing::info!("downloading {} for the machines that cannot download it themselves", self.source);
             let partial = copy.with_extension("partial");
             download::verified(&self.source, self.sha256.as_deref(), &paths.release_key(), &partial).await?;
             crate::upgrade::rename(&partial, &copy)?;

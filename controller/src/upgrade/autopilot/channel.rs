@@ -126,9 +126,9 @@ impl Channels {
             source.read(token.as_deref().map(str::trim)).await.map_err(|error| with_causes(&error))?;
         let index = text::decode(&content).ok().and_then(|text| serde_saphyr::from_str::<Index>(&text).ok());
         let index =
-            index.ok_or_else(|| format!("{source} is no channel file with version and downloadURLs"))?;
+            index.ok_or_else(|| format!("{source} is not a channel file with the fields version and downloadURLs"))?;
         let offered = Release::parse(&index.version)
-            .ok_or_else(|| format!("{source} has the version {:?}", index.version))?;
+            .ok_or_else(|| format!("{source} has the version {:?}, which is not a valid k0s version", index.version))?;
         let offer = Offer {
             update_config: name,
             version: &index.version,

@@ -32,7 +32,7 @@ pub fn between(plan: &Plan, old: Option<&Status>, new: &Status) -> Vec<News> {
             TargetState::SignalSent => normal("Upgrading", format!("{name} gets {what}")),
             TargetState::SignalCompleted => normal("Upgraded", format!("{name} has {what}")),
             TargetState::SignalMissingNode => {
-                warning("PassedOver", format!("{name} gets {what} when it is back"))
+                warning("PassedOver", format!("{name} was skipped, and gets {what} when it is back"))
             }
             TargetState::SignalApplyFailed => warning("MachineFailed", new.commands[at].description.clone()),
             _ => continue,
@@ -50,7 +50,7 @@ pub fn between(plan: &Plan, old: Option<&Status>, new: &Status) -> Vec<News> {
             new.current().map(|at| warning("Waiting", says(&new.commands[at].description)))
         }
         (Some(State::Completed), State::SchedulableWait) => {
-            Some(normal("Reopened", says("runs again for late workers")))
+            Some(normal("Reopened", says("runs again for workers that have missed the upgrade")))
         }
         (_, State::SchedulableWait) => Some(normal("Started", says("runs"))),
         _ => new.failure().map(|failure| warning(&reason, says(&failure))),

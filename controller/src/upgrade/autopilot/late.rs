@@ -20,7 +20,7 @@ use crate::upgrade::signal::Role;
 const AGAIN_AFTER: Duration = Duration::from_secs(3600);
 /// The window is polled, because no watch fires when it opens.
 const WINDOW_CHECKED_EVERY: Duration = Duration::from_secs(10);
-const ROLLED_BACK: &str = "its upgrade was taken back";
+const ROLLED_BACK: &str = "the Plan's upgrade was rolled back";
 
 /// The release that the Plan installs last. `None` if the Plan brings only images.
 fn release(facts: &Facts, plan: &Plan) -> Option<Release> {

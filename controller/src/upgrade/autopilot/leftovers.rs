@@ -38,7 +38,7 @@ pub async fn remove(client: &Client, fleet: &Fleet, rollout: &Rollout, plan: &Pl
         orders.await;
     };
     if tokio::time::timeout(REMOVED_WITHIN, work).await.is_err() {
-        tracing::warn!("the cleanup after the Plan {} has not ended within {REMOVED_WITHIN:?}", plan.id);
+        tracing::warn!("the cleanup after the Plan {} has not finished within {REMOVED_WITHIN:?}", plan.id);
     }
 }
 

@@ -38,10 +38,10 @@ pub fn decide(facts: &Facts, decision: &mut Decision<Step>) {
         .filter(|(_, plan)| stored.as_ref().is_some_and(|status| current(plan, status).is_some()));
     if let Some(reason) = stored.as_ref().and_then(Status::failure) {
         let remedy = if facts.is_from_channel {
-            "the UpdateConfig tries again if no machine has restarted, and otherwise waits for its next release; \
-             deleting the Plan lets it try this release again"
+            "the UpdateConfig tries again if no machine has restarted, and otherwise waits for the next release; \
+             to try this release again, delete the Plan"
         } else {
-            "remove the cause, then change the Plan or its id; deleting it lets an UpdateConfig go on"
+            "remove the cause, then change the Plan or its id; to let an UpdateConfig continue, delete the Plan"
         };
         decision.problem(Subject::error(SUBJECT).remedy(remedy), reason);
     }
@@ -135,7 +135,7 @@ fn end_failure(facts: &Facts, plan: &Plan, status: &mut Status) {
     let outcome = match rollout.stage {
         _ if rollout.attempt != plan.attempt => String::new(),
         _ if upgraded.is_empty() => "; all machines have their old release".to_owned(),
-        Stage::RollingBack => format!("; the cluster goes back to its old release, and waits for {upgraded}"),
+        Stage::RollingBack => format!("; the cluster is rolling back to its old release, and waits for {upgraded}"),
         _ => format!("; the new release stays on {upgraded}, because {}", rollout.reason),
     };
     let failed = status

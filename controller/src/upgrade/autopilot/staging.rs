@@ -50,10 +50,10 @@ pub fn advance(
 ) {
     let to_roll_back = facts.fleet.to_roll_back(&facts.rollout);
     let rolling_back =
-        to_roll_back.first().map(|(id, _)| format!("{} goes back from the last upgrade", id.1));
+        to_roll_back.first().map(|(id, _)| format!("{} is still rolling back the last upgrade", id.1));
     if let Some(reason) = rolling_back.or(facts.unready.clone()) {
         return match status.state == State::Schedulable && facts.waited > ANSWER_WITHIN.min(plan.patience()) {
-            true => status.describe(State::ApplyFailed, format!("it could not begin, because {reason}")),
+            true => status.describe(State::ApplyFailed, format!("the Plan could not begin, because {reason}")),
             false => status.describe(State::Schedulable, format!("waits, because {reason}")),
         };
     }

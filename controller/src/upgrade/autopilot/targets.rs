@@ -98,7 +98,7 @@ pub fn enter(discovered: Discovered, command: &Command, progress: &mut Progress,
                 None => (TargetState::SignalMissingNode, Some(format!("there is no {kind} {name}"))),
                 Some(platform) if command.file(&platform).is_none() => (
                     TargetState::SignalMissingPlatform,
-                    Some(format!("platforms lacks {platform}, which {name} needs")),
+                    Some(format!("the field platforms lacks {platform}, which {name} needs")),
                 ),
                 Some(_) => (TargetState::SignalPending, None),
             };
@@ -111,7 +111,7 @@ pub fn enter(discovered: Discovered, command: &Command, progress: &mut Progress,
         Targets { controllers: targets(controllers, "ControlNode"), workers: targets(workers, "Node") };
     // An image command may match no machine, because a channel's Plan has one even in a cluster without nodes.
     if !command.is_airgap && targets.controllers.is_empty() && targets.workers.is_empty() {
-        problems.push("targets matches no machine".to_owned());
+        problems.push("the field targets matches no machine".to_owned());
     }
     if problems.len() > PROBLEMS_MAX {
         let more = problems.split_off(PROBLEMS_MAX).len();
@@ -130,7 +130,7 @@ pub fn oversize(object: &resource::Plan, status: &Status) -> Option<String> {
     let bytes = json!([object.spec, object.metadata.annotations, status]).to_string().len() + growth;
     (bytes > PLAN_BYTES_MAX).then(|| {
         format!(
-            "its commands have {machines} targets together, which need {} KiB, and a Plan can hold {} KiB; \
+            "the Plan's commands have {machines} targets in total, which need {} KiB, and a Plan can hold {} KiB; \
              use selectors instead of lists of names, or split the commands or the workers among several Plans",
             bytes / 1024,
             PLAN_BYTES_MAX / 1024

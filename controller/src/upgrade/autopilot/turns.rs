@@ -64,8 +64,8 @@ pub fn advance(
                 continue;
             }
             None if role == Role::Worker => TurnState::Off,
-            None => TurnState::Ended(Err("its object was deleted".to_owned())),
-            Some((_, None)) => TurnState::Ended(Err("the Plan has no file for its platform".to_owned())),
+            None => TurnState::Ended(Err("the machine's ControlNode was deleted".to_owned())),
+            Some((_, None)) => TurnState::Ended(Err("the Plan has no file for the machine's platform".to_owned())),
             Some((machine, _))
                 if left_out.contains(&id)
                     || facts.fleet.is_off(&id) && !has_restarted(machine, is_pending) =>
@@ -139,7 +139,7 @@ pub fn advance(
         .collect();
     if !off.is_empty() {
         notes.push(format!(
-            "passed over until they are back: {}",
+            "these workers are skipped until they are back: {}",
             fleet::named(off.iter().map(|target| &target.name))
         ));
     }

@@ -20,7 +20,7 @@ pub fn of(strategy: &Strategy) -> Option<&Periodic> {
 pub fn is_open(periodic: &Periodic, now: &Zoned) -> Result<bool, String> {
     let Periodic { days, start_time, length } = periodic;
     let wrong = |name: &str, example: &str| {
-        format!("upgradeStrategy.periodic.{name} is {}: write it as in {example}", json!(periodic)[name])
+        format!("upgradeStrategy.periodic.{name} is {}: give a value such as {example}", json!(periodic)[name])
     };
     let start = Time::strptime("%H:%M", start_time).map_err(|_| wrong("startTime", "03:00"))?;
     let length = length

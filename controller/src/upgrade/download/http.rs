@@ -102,7 +102,7 @@ impl Transfer {
         let is_local = is_unchecked && is_loopback(url);
         let policy = redirect::Policy::custom(move |next| {
             match is_unchecked && next.url().scheme() != "https" && !(is_local && is_loopback(next.url())) {
-                true => next.error("it leads to plain HTTP, which needs a sha256"),
+                true => next.error("the URL redirects to plain HTTP, which needs a sha256"),
                 false => redirect::Policy::limited(REDIRECTS_MAX).redirect(next),
             }
         });
@@ -150,7 +150,7 @@ impl Transfer {
             if failure.is_final || is_late || !self.has_answered && attempts == FIRST_ATTEMPTS {
                 return Err(failure);
             }
-            tracing::warn!("the download goes on in {} s: {}", pause.as_secs(), failure.reason);
+            tracing::warn!("retrying the download in {} s: {}", pause.as_secs(), failure.reason);
             sleep(pause).await;
         }
     }
@@ -170,13 +170,13 @@ impl Transfer {
             }
         }
         match self.read < self.size.unwrap_or(self.returned) {
-            true => Err(Failure { is_final: false, ..refusal("the reply ends before the file") }),
+            true => Err(Failure { is_final: false, ..refusal("the server's reply ended before the end of the file") }),
             false => Ok(None),
         }
     }
 
     async fn ask(&mut self) -> Result<Response, Failure> {
-        let mut request = self.request.try_clone().ok_or_else(|| refusal("its token is not valid"))?;
+        let mut request = self.request.try_clone().ok_or_else(|| refusal("the access token is not valid"))?;
         if self.returned > 0 {
             request = request.header(RANGE, format!("bytes={}-", self.returned));
         }
@@ -188,7 +188,7 @@ impl Transfer {
         if self.returned == 0 {
             (self.version, self.size) = (version, reply.content_length());
         } else if self.is_unchecked && version != self.version {
-            return Err(refusal("it has changed during the download"));
+            return Err(refusal("the file has changed during the download"));
         }
         let start = || {
             reply
@@ -205,7 +205,7 @@ impl Transfer {
         let start = if reply.status() == StatusCode::PARTIAL_CONTENT { start() } else { Some(0) };
         self.read = start
             .filter(|start| *start <= self.returned)
-            .ok_or_else(|| refusal("the server has sent another range"))?;
+            .ok_or_else(|| refusal("the server has sent a different byte range than was requested"))?;
         Ok(reply)
     }
 }
@@ -242,7 +242,7 @@ mod tests {
     const BROKEN: (&str, u16, &str) = ("", 200, "content-length: 6\r\n\r\nab");
 
     #[tokio::test]
-    async fn a_download_goes_on_after_a_break_with_or_without_ranges() {
+    async fn a_download_resumes_after_a_break_with_or_without_ranges() {
         let replies = &[
             ("", 429, "retry-after: 1\r\n\r\n"),
             BROKEN,
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_version_a_long_pause_and_an_exposed_redirect_end_it() {
+    async fn a_changed_file_a_long_pause_or_an_unprotected_redirect_fails_the_download() {
         assert!(
             get(&[BROKEN, ("", 200, "etag: new\r\n\r\nuvwxyz")]).await.unwrap_err().contains("has changed")
         );

@@ -44,7 +44,7 @@ impl Before {
             problems.retain(|problem| problem.severity.prevents_readiness() && problem.subject != TRIAL);
             if problems.is_empty() || Instant::now() > end {
                 problems.iter().for_each(|problem| {
-                    tracing::warn!("this will not count against the new release: {problem}")
+                    tracing::warn!("this existing problem will not count against the new release: {problem}")
                 });
                 return Before {
                     problems: problems.into_iter().map(|problem| problem.subject).collect(),

@@ -53,14 +53,15 @@ fn of_pod(pod: &ObjectMeta, budgets: &[PodDisruptionBudget]) -> Option<Finding> 
     let name = format!("{namespace}/{}", budget.name_any());
     let text = match own.next() {
         Some(other) => format!(
-            "the disruption budgets {name} and {} select the same pod, which therefore cannot be evicted: remove one",
+            "the disruption budgets {name} and {} select the same pod, which therefore cannot be evicted: remove one of the budgets",
             other.name_any()
         ),
         None => {
             let (desired, expected) =
                 counts(budget).filter(|(desired, expected)| desired >= expected && *expected > 0)?;
             format!(
-                "the disruption budget {name} needs {desired} of its {expected} pods, so none can be evicted: add a replica, or relax it"
+                "the disruption budget {name} needs {desired} of its {expected} pods, so no pod can be evicted: add a replica, \
+                 or relax the budget"
             )
         }
     };

@@ -109,7 +109,8 @@ fn findings(
             }
             (true, None) => continue,
             _ => format!(
-                "{api}, which a client has used since an API server started: update it (the audit log marks its requests with k8s.io/removed-release)"
+                "{api}, which a client has used since an API server started: \
+                 update that client (the audit log marks its requests with k8s.io/removed-release)"
             ),
         };
         findings.push(Finding { refusal: Some(Kind::RemovedApis), text });
@@ -117,7 +118,8 @@ fn findings(
     for (id @ (group, resource), example) in examples {
         if !removed.contains_key(id) && served[id].iter().all(|version| version.contains("alpha")) {
             let text = format!(
-                "{resource}.{group} is an alpha API, which any release may remove, and the cluster has {example}: read the notes of 1.{minor}"
+                "{resource}.{group} is an alpha API, which any release may remove, and the cluster has the object {example}: \
+                 read the release notes of Kubernetes 1.{minor}"
             );
             findings.push(Finding { refusal: None, text });
         }

@@ -46,7 +46,7 @@ fn broken_rule(a: (Role, u32), b: (Role, u32)) -> Option<&'static str> {
         ),
         ((Role::Controller, server), (Role::Worker, kubelet)) if server - kubelet > KUBELET_OLDER_MAX => {
             Some(
-                "the version skew of a worker is at most three minor releases, so upgrade or delete it first",
+                "the version skew of a worker is at most three minor releases, so upgrade or delete that worker first",
             )
         }
         _ => None,

@@ -28,7 +28,7 @@ pub struct Facts {
 
 fn subject() -> Subject {
     Subject::warning("ControlNode")
-        .remedy("if the name is refused, give another in the variable AUTOPILOT_HOSTNAME")
+        .remedy("if the name is refused, set another name in the environment variable AUTOPILOT_HOSTNAME")
 }
 
 impl OwnControlNode {
@@ -89,7 +89,7 @@ impl Part for OwnControlNode {
             decision.problem(
                 subject,
                 format!(
-                    "{} has the address {other}, so a Plan does not tell this controller from that one",
+                    "{} has the address {other}, which is another controller's, so a Plan cannot distinguish the two controllers",
                     wanted.name_any()
                 ),
             );

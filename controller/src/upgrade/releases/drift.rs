@@ -66,7 +66,7 @@ impl Part for Releases {
         }
         if !differing.is_empty() {
             let named = fleet::named(differing.iter().map(|[name, runs, _]| format!("{name} ({runs})")));
-            let subject = Subject::warning(SUBJECT).remedy("upgrade them, unless a Plan is doing that");
+            let subject = Subject::warning(SUBJECT).remedy("upgrade these machines, unless a Plan is already upgrading them");
             decision.problem(subject, format!("these machines do not run {expected}: {named}"));
         }
         decision.step(Subject::warning(SUBJECT), (fleet, differing));

@@ -159,11 +159,11 @@ impl Part for RecordedRelease {
                 decision.step(subject.clone(), Step::Forget(lease.clone()));
                 decision.again_after = Some(OTHERS_CHECKED_EVERY);
                 let remedy = format!(
-                    "upgrade it, or, if it is gone for good, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
+                    "upgrade that controller, or, if it is gone for good, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
                 );
                 return decision.problem(
                     subject.remedy(remedy),
-                    format!("1.{minor} is not recorded: a controller has an earlier release"),
+                    format!("Kubernetes 1.{minor} is not recorded: a controller has an earlier release"),
                 );
             }
         }
@@ -171,7 +171,7 @@ impl Part for RecordedRelease {
     }
 
     async fn act(&self, step: &Step) -> Result<(), Failure> {
-        let failure = format!("1.{} is not recorded", self.minor);
+        let failure = format!("Kubernetes 1.{} is not recorded", self.minor);
         match step {
             Step::NoteInLease(name) => {
                 let note = json!({"metadata": {"annotations": {MINOR: self.minor.to_string()}}});

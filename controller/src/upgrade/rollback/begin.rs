@@ -19,11 +19,11 @@ const ID_BYTES_MIN: usize = 24;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BeginError {
-    #[error("it runs without Autopilot: run `k0s upgrade --rollback` on each machine")]
+    #[error("the cluster runs without Autopilot: run `k0s upgrade --rollback` on each machine")]
     NoAutopilot,
     #[error("{0}: apply a Plan for the earlier release")]
     ControllerStays(String),
-    #[error("no machine has an upgrade that it could take back")]
+    #[error("no machine has an upgrade that it could roll back")]
     NothingUpgraded,
     /// The previous release could not run again.
     #[error("{0}")]
@@ -79,7 +79,7 @@ fn rollback_record(
             next.upgrades.clear();
         }
         for ((role, name), member) in fleet.0.iter().filter(|(_, member)| member.release() == newest) {
-            let stays = format!("{name} has no upgrade to {} that it could take back", member.standing.runs);
+            let stays = format!("{name} has no upgrade to {} that it could roll back", member.standing.runs);
             match (member.standing.upgrade.as_str(), role) {
                 ("", Role::Controller) => return Err(BeginError::ControllerStays(stays)),
                 ("", Role::Worker) => tracing::warn!("{stays}"),

@@ -118,7 +118,7 @@ fn next_stage(Facts { object, rollout, fleet, waited, .. }: &Facts) -> Option<Ro
             fleet.0.iter().filter(|(id, member)| rollout.machines.contains(&id.1) && !member.is_off);
         let is_done = targets.all(|(_, member)| member.release() == Release::parse(&rollout.to));
         return (is_running && *waited >= REPLACED_WITHIN).then(|| match is_done {
-            true => ended(rollout.clone(), "every machine had it when the Plan was deleted".to_owned()),
+            true => ended(rollout.clone(), "every machine had this release when the Plan was deleted".to_owned()),
             false => rolled_back(rollout.clone(), "the Plan was deleted".to_owned()),
         });
     };
@@ -209,8 +209,8 @@ impl Part for ClusterRollback {
         }
         if !to_roll_back.is_empty() {
             let names = fleet::named(to_roll_back.iter().map(|(id, _)| &id.1));
-            let remedy = "`k0s status` on a machine says what it waits for";
-            decision.problem(subject.clone().remedy(remedy), format!("it is being taken back on {names}"));
+            let remedy = "run `k0s status` on a machine to see what it waits for";
+            decision.problem(subject.clone().remedy(remedy), format!("the upgrade is being rolled back on {names}"));
         }
         let (controllers, mut due): (Vec<_>, Vec<_>) =
             to_roll_back.into_iter().partition(|(id, _)| id.0 == Role::Controller);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn half_an_upgrade_goes_back_with_the_workers_first_and_the_controllers_in_turn() {
+    fn half_an_upgrade_rolls_back_with_the_workers_first_and_the_controllers_in_turn() {
         for (stage, upgraded, expected) in [
             (Stage::Running, &["c0"][..], &["stage: RollingBack"][..]),
             (Stage::Running, &["c0", "c1", "w"], &["stage: Ended"]),

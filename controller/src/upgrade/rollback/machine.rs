@@ -20,7 +20,7 @@ pub fn roll_back(paths: &Paths, installed: &Installed, reason: String) -> Result
     let _lock = lock(installed)?;
     let record = UpgradeRecord::read(paths)?;
     if let Some(UpgradeRecord { state: UpgradeState::RolledBack, from, to, .. }) = &record {
-        return Err(UpgradeError::Refused(format!("this machine has already gone back from {to} to {from}")));
+        return Err(UpgradeError::Refused(format!("this machine has already rolled back from {to} to {from}")));
     }
     let is_previous_installed = match &record {
         Some(record) => record.state == UpgradeState::Trial || is_put_back(installed)?,
@@ -35,7 +35,7 @@ pub fn roll_back(paths: &Paths, installed: &Installed, reason: String) -> Result
 fn put_back(installed: &Installed) -> Result<(), UpgradeError> {
     let previous = installed.previous();
     if !previous.is_file() {
-        return Err(UpgradeError::Refused(format!("there is no {} to go back to", previous.display())));
+        return Err(UpgradeError::Refused(format!("there is no previous binary {} to roll back to", previous.display())));
     }
     remove(&installed.rolled_back())?;
     // Keep the newer binary by a hard link, which needs no space, because the rollback must work on a full disk.
@@ -56,7 +56,7 @@ async fn skew(paths: &Paths) -> Option<String> {
     let UpgradeRecord { from, installed, .. } = UpgradeRecord::read(paths).ok()??;
     if let Some(target) = Moves::in_use(paths) {
         return Some(format!(
-            "{from} may not follow the move of the datastore: {}; then restart k0s",
+            "{from} might not know that the datastore was moved: {}; then restart k0s",
             target.remedy()
         ));
     }
@@ -76,7 +76,7 @@ pub async fn refusal(paths: &Paths, installed: &Installed) -> Option<String> {
         Some(installed.previous()).filter(|file| file.is_file() && !UpgradeRecord::is_on_trial(paths))?;
     match examine::configuration(&file, paths).await {
         Err(refusal @ ValidationError::Refused(_)) => Some(format!(
-            "{} {refusal}; correct that, or go back all the same after `k0s stop`",
+            "{} {refusal}; correct the configuration, or run `k0s stop` first to roll back anyway",
             file.display()
         )),
         Ok(()) | Err(ValidationError::NotTried(_)) => None,

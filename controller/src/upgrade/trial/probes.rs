@@ -275,7 +275,7 @@ impl Prober {
     }
 }
 
-/// Every batch reports the controllers again.
+/// Appends only the new items, because every batch reports the controllers again.
 fn add_new<T: PartialEq>(all: &mut Vec<T>, mut found: Vec<T>) {
     found.retain(|one| !all.contains(one));
     all.append(&mut found);
