@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsupported_settings_are_left_out_alone_and_mistakes_refuse_all() {
+    fn an_unsupported_setting_is_skipped_but_a_mistake_refuses_the_whole_object() {
         let mut own = K0sConfig::default();
         own.spec.api.address = "192.0.2.1".parse().unwrap();
         own.spec.storage.etcd.peer_address = "192.0.2.1".to_owned();

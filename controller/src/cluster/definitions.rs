@@ -85,7 +85,7 @@ impl Part for Definitions {
             }
             Step::Announce(definition @ CustomResourceDefinition { spec, .. }) => {
                 if spec.names.kind == "Chart" {
-                    self.extend(definition).await.describe("cannot get its new fields")?;
+                    self.extend(definition).await.describe("cannot add the new fields to the CRD")?;
                 }
                 let kind = GroupVersionKind::gvk(&spec.group, &spec.versions[0].name, &spec.names.kind);
                 let objects =
@@ -95,7 +95,7 @@ impl Part for Definitions {
                 listed.map(|_| self.cx.served.send_modify(|served| served.extend([definition.name_any()])))
             }
         }
-        .describe("is not served")
+        .describe("the API server does not serve this kind")
     }
 }
 

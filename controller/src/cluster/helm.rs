@@ -206,9 +206,9 @@ impl Part for Charts {
                 }
             } else if last.is_some_and(Attempts::is_stalled) {
                 decision.postpone(Subject::error(&name)).edition(edition);
-                let remedy = format!("change it, or give its annotation {} a new value", attempts::RETRY);
+                let remedy = format!("change the Chart, or give its annotation {} a new value", attempts::RETRY);
                 decision
-                    .problem(Subject::warning(name).remedy(remedy), "has failed too often to be tried again");
+                    .problem(Subject::warning(name).remedy(remedy), "has failed too often, and is no longer retried");
             } else {
                 let operation = Operation {
                     chart: chart.clone(),
@@ -288,11 +288,12 @@ fn compare(helm: &Helm, others: &OtherFiles, decision: &mut Decision<Step>) {
     let leases = differing.map(|(lease, _)| lease.as_str()).collect::<Vec<_>>().join(", ");
     if !leases.is_empty() {
         let remedy = format!(
-            "give all controllers the same charts, or delete the lease of one that is gone (namespace {})",
+            "give all controllers the same charts, or delete the lease of a controller that is gone (namespace {})",
             leadership::NAMESPACE
         );
         let message = format!(
-            "the files of the controllers differ, those with the leases {leases} from this one's: a chart stays installed while any file has it"
+            "the k0s.yaml files of the controllers differ: the controllers with the leases {leases} have other charts than \
+             this one, and a chart stays installed while any of these files lists it"
         );
         decision.problem(Subject::warning("spec.extensions.helm").remedy(remedy), message);
     }
@@ -349,7 +350,7 @@ mod tests {
             (true, Some(""), &["delete"][..]),
             (false, Some(""), &["operate"]),
             (true, None, &["operate"]),
-            (true, Some("b=1,a=2"), &["operate", "the files of the controllers differ"]),
+            (true, Some("b=1,a=2"), &["operate", "files of the controllers differ"]),
         ] {
             let mut object = Chart::new("k0s-addon-chart-a", Spec::default());
             object

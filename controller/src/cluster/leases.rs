@@ -163,7 +163,7 @@ pub async fn too_old(client: &Client) -> kube::Result<Option<String>> {
         all.iter().find(|lease| all.len() > 1 && runs(lease) && !lease.annotations().contains_key(ON_TRIAL));
     Ok(old.map(|lease| {
         format!(
-            "the controller {} has a release that cannot take part: upgrade it first",
+            "the controller {} runs a release that is too old for this operation: upgrade it first",
             lease.name_any().trim_start_matches(PREFIX)
         )
     }))

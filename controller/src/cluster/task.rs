@@ -72,7 +72,7 @@ impl Handle {
         self.refusal.send_replace(Some(reason));
     }
 
-    /// Makes the task give up its leases and end.
+    /// Makes the task release its leases and end.
     pub fn stop(&mut self) {
         drop(self.stop.take());
     }

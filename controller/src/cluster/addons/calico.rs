@@ -1,6 +1,6 @@
 //! Calico: a pod network with VXLAN or BGP, and network policies.
 //!
-//! Its workloads are here; `rights` has its roles, and `definitions` its custom resources.
+//! This file has Calico's workloads, `rights` has its roles, and `definitions` has its custom resources.
 
 pub(crate) mod definitions;
 mod rights;

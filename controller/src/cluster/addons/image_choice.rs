@@ -140,7 +140,7 @@ pub fn decide(
 
         let problem = match (chosen, chosen.and_then(lacking)) {
             (Some(name), Some(node)) if nodes[node].is_some() || cannot_pull(name) => {
-                Some(format!("the node {node} lacks {name}, which the cluster uses"))
+                Some(format!("the node {node} lacks the image {name}, which the cluster uses"))
             }
             (Some(name), _) if !has_the_version(name) => {
                 Some(format!("the cluster runs {name}, because not all nodes have {part} {version}"))

@@ -86,14 +86,14 @@ impl Part for Ranges {
         let mut facts = Facts {
             config: desired.config,
             arguments: cx.settings.controller_manager_arguments.clone(),
-            nodes: self.nodes.read().describe("cannot check them")?.into_iter().collect(),
-            service: self.service.only().describe("cannot check them")?,
+            nodes: self.nodes.read().describe("cannot check the ranges")?.into_iter().collect(),
+            service: self.service.only().describe("cannot check the ranges")?,
             ..Facts::default()
         };
         if let Some((ranges, addresses)) = &self.of_services {
-            let ranges = ranges.read().describe("cannot check them")?.into_values().flatten();
+            let ranges = ranges.read().describe("cannot check the ranges")?.into_values().flatten();
             facts.service_ranges = ranges.filter_map(|range| range.parse().ok()).collect();
-            facts.service_addresses = addresses.read().describe("cannot check them")?.into_values().collect();
+            facts.service_addresses = addresses.read().describe("cannot check the ranges")?.into_values().collect();
         }
         Ok(facts)
     }
@@ -103,12 +103,12 @@ impl Part for Ranges {
             (
                 "pod addresses",
                 of_pods(&facts),
-                "set spec.network.podCIDR back, or delete the Node objects and restart their machines",
+                "set spec.network.podCIDR back to its previous value, or delete the Node objects and restart their machines",
             ),
             (
                 "service addresses",
                 of_services(&facts),
-                "set spec.network.serviceCIDR back and restart k0s: it cannot change in a cluster",
+                "set spec.network.serviceCIDR back to its previous value and restart k0s: this range cannot change in an existing cluster",
             ),
         ] {
             if let Some(problem) = problem {
@@ -166,7 +166,7 @@ fn of_services(facts: &Facts) -> Option<String> {
     let expected = spec.network.api_service_addresses(spec.primary_address_family());
     (!expected.contains(&address)).then(|| {
         format!(
-            "the service kubernetes has the address {address}, which is not the first of {}, so pods cannot use the API",
+            "the service kubernetes has the address {address}, which is not the first address of {}, so pods cannot use the API",
             joined(&spec.service_cidrs())
         )
     })

@@ -131,7 +131,7 @@ impl Part for ApiEndpoints {
     async fn observe(&self) -> Result<Facts, Failure> {
         let resolved = lookup_host((self.host.as_str(), self.port))
             .await
-            .describe("cannot resolve it")
+            .describe("cannot resolve the host name")
             .describe(FAILURE)?;
         let addresses = resolved.map(|address| address.ip()).collect();
         Ok(Facts {
@@ -145,14 +145,15 @@ impl Part for ApiEndpoints {
     fn decide(Facts { subject, addresses, is_from_dns, is_ipv6 }: Facts, decision: &mut Decision<Step>) {
         decision.again_after = is_from_dns.then_some(RESOLVE_EVERY);
         if addresses.is_empty() {
-            return decision.problem(subject, format!("{FAILURE}: it has no address"));
+            return decision.problem(subject, format!("{FAILURE}: the host has no address"));
         }
         decision.step(subject.clone(), Step::Endpoints(addresses.iter().copied().collect()));
         let of_family: Vec<_> =
             addresses.into_iter().filter(|address| address.is_ipv6() == is_ipv6).collect();
         if of_family.is_empty() {
             let family = family(is_ipv6);
-            return decision.problem(subject, format!("{FAILURE}: it has no {family} address, as the service kubernetes needs, so pods cannot reach the API"));
+            return decision.problem(subject, format!("{FAILURE}: the host has no {family} address, \
+                which the service kubernetes needs, so pods cannot reach the API"));
         }
         decision.step(subject.key("slice"), Step::Slice(of_family));
     }
@@ -179,8 +180,8 @@ mod tests {
                 &["192.0.2.2, fd00::1", "Slice([192.0.2.1, 192.0.2.2])"][..],
             ),
             ("192.0.2.1 fd00::1", true, &["Endpoints", "Slice([fd00::1])"]),
-            ("192.0.2.1", true, &["Endpoints", "it has no IPv6 address"]),
-            ("", false, &["it has no address"]),
+            ("192.0.2.1", true, &["Endpoints", "the host has no IPv6 address"]),
+            ("", false, &["the host has no address"]),
         ] {
             let addresses = addresses.split_whitespace().map(|ip| ip.parse().unwrap()).collect();
             Decision::of::<ApiEndpoints>(Facts {

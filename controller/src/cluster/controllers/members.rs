@@ -169,7 +169,7 @@ impl EtcdMembers {
             permit::with(&self.surveyor, Operation::Leave, |_| self.members.remove(member.id)).await;
         removed_now.map_err(|refusal| Failure::Transient(refusal.to_string()))?.map_err(failure)?;
         move_record::forget_member(&self.members, member).await;
-        tracing::info!("removed the controller {} from the datastore, as its EtcdMember asks", member.name);
+        tracing::info!("removed the controller {} from the datastore, as its EtcdMember requests", member.name);
         Ok(self.record_removal(object, &removed(object, &now())).await?)
     }
 

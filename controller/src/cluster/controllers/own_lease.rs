@@ -188,12 +188,12 @@ impl Part for Controllers {
             let subject = Subject::error(format!("virtual address {address}")).remedy(SEVERAL_HOLDERS);
             decision.problem(
                 subject,
-                format!("{other} holds it, too: the two controllers do not hear each other"),
+                format!("{other} holds it, too: the two controllers do not receive each other's VRRP packets"),
             );
         }
         for Controller { node, lease, .. } in down {
             let remedy = format!(
-                "start k0s there; if it is gone for good, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
+                "start k0s on that controller; if the controller is gone for good, run `k0s kubectl -n {NAMESPACE} delete lease {lease}`"
             );
             decision.problem(
                 Subject::warning("other controllers").key(lease).remedy(remedy),

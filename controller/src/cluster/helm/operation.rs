@@ -61,7 +61,7 @@ impl Operation {
         match &self.rival {
             _ if chart.is_deleted() => remove(self, client, program).await,
             Some(rival) => Err(Failure::Lasting(format!(
-                "the chart {rival} has this release: remove one of the two, or choose another releaseName"
+                "the chart {rival} has this release already: remove one of the two charts, or choose another releaseName"
             ))),
             None if chart.is_as_upstream_left_it() => mark(client, chart, &chart.digest()).await,
             None => deploy(self, client, program, note).await,
@@ -89,7 +89,8 @@ async fn deploy(
     ] {
         if !wanted.is_empty() && !has.is_empty() && wanted != has {
             return Err(Failure::Lasting(format!(
-                "{field} is {wanted:?}, but a release cannot move: set it back to {has:?}, or remove the chart first"
+                "{field} is {wanted:?}, but a release cannot move to another name or namespace: set the field back to {has:?}, \
+                 or remove the chart first"
             )));
         }
     }
@@ -215,5 +216,5 @@ async fn patch(client: &Client, chart: &Chart, metadata: Value) -> Result<(), Fa
     api::merge(&Chart::api(client), &chart.name_any(), json!({"metadata": metadata}))
         .await
         .map(drop)
-        .describe("cannot update the object")
+        .describe("cannot update the Chart object")
 }

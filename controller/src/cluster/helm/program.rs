@@ -120,7 +120,7 @@ impl Home {
         // SAFETY: the closure makes one system call, and allocates nothing.
         unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
         let output = timeout(within, command.process_group(0).output()).await;
-        let output = output.map_err(|_| format!("Helm has not ended within {within:?}"))?;
+        let output = output.map_err(|_| format!("Helm has not finished within {within:?}"))?;
         let output = output.map_err(|error| format!("cannot run {}: {error}", self.executable.display()))?;
         if output.status.success() {
             return Ok(output.stdout);

@@ -77,7 +77,7 @@ impl Stored<'_> {
         };
         let secret = self.secrets.get(&name).await?;
         let patch = patch(secret).ok_or_else(|| format!("cannot read Helm's Secret {name}"))?;
-        api::merge(&self.secrets, &name, patch).await.map(drop).describe("cannot end the last attempt")
+        api::merge(&self.secrets, &name, patch).await.map(drop).describe("cannot update the revision in Helm's Secret")
     }
 }
 

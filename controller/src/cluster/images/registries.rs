@@ -91,7 +91,7 @@ impl Registries {
         {
             let invalid = |error| {
                 format!(
-                    "the last ones stay, because {} is not valid: {}",
+                    "the previous registry settings stay in use, because {} is not valid: {}",
                     file.display(),
                     with_causes(&error)
                 )
@@ -140,7 +140,7 @@ async fn read(file: &str) -> Result<String, String> {
     let read = move || match path.metadata()?.is_file() {
         true => Source::File(path).read(),
         // Reading a pipe would block.
-        false => Err(std::io::Error::other("it is no regular file")),
+        false => Err(std::io::Error::other("it is not a regular file")),
     };
     let bytes =
         blocking(read).await.map_err(|error| format!("cannot read {file}: {error}"))?.unwrap_or_default();
@@ -197,7 +197,7 @@ impl Part for Registries {
             if let Err(failure) = access {
                 decision.failed(
                     Subject::error(format!("{SUBJECT}: {}", registry.host))
-                        .remedy("correct that; nodes keep their last settings for it"),
+                        .remedy("correct this setting; until then, nodes keep their last settings for this registry"),
                     failure.clone(),
                 );
             }

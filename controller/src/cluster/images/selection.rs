@@ -120,10 +120,10 @@ impl Facts {
             if let Some(last) = self.taken_back.get(&wanted) {
                 let subject = Subject::error(SUBJECT)
                     .key(&wanted)
-                    .remedy("take the upgrade back, or restart this controller to try again");
+                    .remedy("roll back the upgrade, or restart this controller to try again");
                 decision.problem(
                     subject,
-                    format!("the cluster has gone back to {last}, because the pods of {wanted} kept exiting"),
+                    format!("the cluster has reverted to the image {last}, because the pods of {wanted} kept exiting"),
                 );
                 held.insert(wanted, last.clone());
                 continue;
@@ -133,7 +133,7 @@ impl Facts {
             if let Some((node, reason)) =
                 pulls.iter().find_map(|pull| Some((&pull.node, self.pulled.get(pull)?.clone().err()?)))
             {
-                let remedy = "give the node this release's image bundle, or delete it if it is gone";
+                let remedy = "give the node this release's image bundle, or delete the node if it is gone";
                 decision.problem(
                     Subject::warning(SUBJECT).key(&wanted).remedy(remedy),
                     format!(
@@ -235,7 +235,7 @@ impl Part for ImageNames {
         };
         if let Some(choices) = record {
             let record = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": RECORD}, "data": choices});
-            api::apply(&self.cx.within::<ConfigMap>(SYSTEM), &record).await.describe("cannot record them")?;
+            api::apply(&self.cx.within::<ConfigMap>(SYSTEM), &record).await.describe("cannot record the chosen images")?;
             tracing::info!("{} system images come from the nodes' bundles now", choices.len());
         }
         self.cx.images.send_if_modified(|last| std::mem::replace(last, publish.clone()) != *publish);
@@ -301,7 +301,7 @@ impl ImageNames {
         let outcome = pull
             .run(&self.cx, policy)
             .await
-            .describe(&format!("cannot have {} pull {}", pull.node, pull.image))?;
+            .describe(&format!("cannot make the node {} pull {}", pull.node, pull.image))?;
         if outcome.is_err() {
             self.first_failure.get().get_or_insert_with(Instant::now);
         }

@@ -160,7 +160,7 @@ impl Applier {
             return Ok(written);
         }
         for other in self.ledger().stacks_with(&id).filter(|other| *other != stack) {
-            tracing::warn!("{id} is in the stacks {other} and {stack}; it is now as {stack} has it");
+            tracing::warn!("{id} is in the stacks {other} and {stack}; the version from {stack} is now applied");
         }
         if id.is_definition() {
             let definitions: Api<CustomResourceDefinition> = Api::all(self.client.clone());
@@ -202,7 +202,7 @@ impl Applier {
                 return Ok(());
             }
             if self.ledger().is_needed(id, &live.data) {
-                tracing::debug!("{id} has left stack {stack}, and stays while objects of a stack need it");
+                tracing::debug!("{id} is no longer in stack {stack}, but is kept while objects of a stack need it");
                 return Ok(());
             }
             let uid = Preconditions { uid: live.uid(), resource_version: None };

@@ -19,7 +19,8 @@ impl Unconfirmed {
         let mark = self.0.display();
         summary(differences).map_err(|changes| {
             format!(
-                "the restored files are not applied, because they would {changes}: bring them up to date, or remove {mark} to apply them as they are"
+                "the restored files are not applied, because they would {changes}: bring the files up to date, \
+                 or remove {mark} to apply them as they are"
             )
         })?;
         Ok(std::fs::remove_file(&self.0).map_err(|error| format!("cannot remove {mark}: {error}"))?)

@@ -110,7 +110,7 @@ impl Approvals {
     async fn approve(&self, request: &CertificateSigningRequest) -> Result<(), Failure> {
         let review = self.cx.all().create(&PostParams::default(), &access_review(&request.spec)).await?;
         if !review.status.is_some_and(|status| status.allowed) {
-            return Err(Failure::Lasting("it may not request certificates".to_owned()));
+            return Err(Failure::Lasting("the requester is not allowed to request certificates".to_owned()));
         }
         let message = "Auto approving kubelet serving certificate after SubjectAccessReview.";
         answer(&self.cx, request, ("Approved", "Autoapproved by K0s CSRApprover"), message).await?;
@@ -139,7 +139,7 @@ impl Part for Approvals {
     fn decide(facts: Facts, decision: &mut Decision<CertificateSigningRequest>) {
         for request in facts.pending {
             let name = request.name_any();
-            let remedy = format!("if the request is right, run: k0s kubectl certificate approve {name}");
+            let remedy = format!("if the request is legitimate, run: k0s kubectl certificate approve {name}");
             let subject = Subject::warning(format!("certificate request {name}")).remedy(remedy);
             if let Err(broken) = check(&request.spec, &facts.reserved) {
                 decision.problem(subject, format!("{}: {broken}", not_approved(&request)));
@@ -211,11 +211,11 @@ enum Broken {
     Unreadable,
     #[error("its organization must be system:nodes")]
     Organization,
-    #[error("its common name {0:?} must be system:node:NAME and the name of the requester")]
+    #[error("its common name {0:?} must have the form system:node:NAME and equal the name of the requester")]
     CommonName(String),
     #[error("it must have addresses or DNS names, and no names of other kinds")]
     Names,
-    #[error("its usages must be digital signature, server auth and, if wanted, key encipherment")]
+    #[error("its usages must be digital signature, server auth and, optionally, key encipherment")]
     Usages,
     #[error("{0} is a name of the API server")]
     Reserved(String),

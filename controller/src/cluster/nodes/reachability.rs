@@ -123,7 +123,7 @@ impl Part for Nodes {
             .collect();
         if !unready.is_empty() {
             let subject = Subject::error("nodes").remedy(
-                "run `k0s check` here or `k0s status` there, and delete nodes that are gone for good",
+                "run `k0s check` on this controller or `k0s status` on those nodes, and delete nodes that are gone for good",
             );
             decision.problem(subject, format!("not ready: {}", named(&unready)));
         }

@@ -74,11 +74,11 @@ impl Part for NodeRoles {
                 let subject = Subject::warning(format!("node {node}"));
                 if OF_CONTROLLERS.contains(&role.as_str()) && !controllers.contains(&node) {
                     let remedy = format!(
-                        "if that is right, run: k0s kubectl label node {node} {ROLE_PREFIX}{role}=true"
+                        "if the node should have this role, run: k0s kubectl label node {node} {ROLE_PREFIX}{role}=true"
                     );
                     decision.problem(
                         subject.remedy(remedy),
-                        format!("asks for the role {role}, but no controller runs on it"),
+                        format!("requests the role {role}, but no controller runs on it"),
                     );
                 } else {
                     decision.step(subject, GiveRole { node, role });

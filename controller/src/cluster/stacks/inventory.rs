@@ -24,7 +24,7 @@ pub struct Inventory {
 
 fn subject() -> Subject {
     Subject::warning("stacks")
-        .remedy("until that works, such objects are not deleted when they have left their stack")
+        .remedy("until the listing works, k0s does not delete such objects after their manifests are removed")
 }
 
 fn is_workload(kind: &ApiResource) -> bool {
@@ -52,7 +52,7 @@ impl Part for Inventory {
         let discovery = Discovery::new(self.cx.client.clone())
             .run_aggregated()
             .await
-            .describe("cannot list the kinds")?;
+            .describe("cannot list the kinds of objects that the API serves")?;
         let kinds = discovery.groups().flat_map(|group| group.resources_by_stability());
         let kinds = kinds
             .filter(|(_, can)| can.supports_operation(verbs::LIST) && can.supports_operation(verbs::DELETE));

@@ -178,10 +178,11 @@ impl Part for Sources {
             );
         }
         if has_pushgateway {
-            let remedy = "scrape each controller instead, then delete <data>/manifests/metrics, which deletes the namespace k0s-system";
+            let remedy = "scrape the metrics of each controller instead, then delete <data>/manifests/metrics, \
+                which deletes the namespace k0s-system";
             decision.problem(
                 Subject::warning("k0s-pushgateway").remedy(remedy),
-                "is left from upstream k0s, and gets no metrics",
+                "is left over from upstream k0s, and gets no metrics",
             );
         }
         match found {

@@ -46,7 +46,7 @@ impl Kinds {
             sleep(ASK_AGAIN_AFTER).await;
         }
         let hint = if version.starts_with("helm.k0sproject.io/") {
-            ": it is missing with --disable-components=helm"
+            ": the kind does not exist if k0s runs with --disable-components=helm"
         } else {
             ""
         };

@@ -48,7 +48,7 @@ pub enum Refusal {
          kube-node-lease delete lease {lease}`"
     )]
     OtherController { name: String, lease: String },
-    #[error("the name {0} is that of a lease of the controllers; {RENAME}")]
+    #[error("the name {0} is reserved for a lease of the controllers; {RENAME}")]
     Reserved(String),
     #[error("the name {0} belongs to another machine, which is running; {RENAME}, or stop the other one")]
     Living(String),
