@@ -31,7 +31,8 @@ use crate::kubernetes::reconcile::Driver;
 const CLOSED_WITHIN: Duration = Duration::from_millis(20);
 
 pub(crate) const SEVERAL_HOLDERS: &str = "give the controllers the same vrrpInstances, and let VRRP (IP protocol 112) pass between them; without multicast, set unicastPeers";
-pub(crate) const SILENT: &str = "check the holder's firewall, also for a REDIRECT that upstream's k0s has left in `iptables -t nat -S`, and that no other machine has the address";
+pub(crate) const SILENT: &str = "check the firewall of the controller that holds the address, \
+    look in `iptables -t nat -S` for a REDIRECT left by upstream k0s, and make sure that no other machine has the address";
 
 /// True if the proxy or kube-apiserver listens on the virtual addresses.
 pub(crate) fn leads_to_api(spec: &ClusterSpec) -> bool {

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_waits_for_an_equal_and_replaces_one_that_leaves_or_is_not_ready() {
+    fn a_backup_waits_for_a_holder_of_equal_priority_and_replaces_one_that_leaves_or_is_not_ready() {
         let now = Instant::now();
         for (priority, wait) in [(READY, 3 * SECOND + SKEW), (LEAVING, SKEW), (NOT_READY, SKEW)] {
             let mut election = backup(now - SECOND);

@@ -50,7 +50,7 @@ impl Interface {
         let index = of_default_route(is_ipv6)?.or(with_own);
         let found = links.find(|link| Some(link.index) == index);
         found.ok_or_else(|| {
-            io::Error::other("this machine has no default route that would show the interface")
+            io::Error::other("this machine has no default route from which k0s could choose the interface")
         })
     }
 

@@ -110,7 +110,7 @@ async fn listen_patiently(address: SocketAddr, spec: &ClusterSpec) -> TcpListene
             Err(error) => problem.report(
                 Severity::Warning,
                 format!("cannot listen: {error}"),
-                "stop the program that has this port; for the API's port, leave permit-port-sharing out of spec.api.extraArgs",
+                "stop the program that uses this port; if it is the API's port, remove permit-port-sharing from spec.api.extraArgs",
             ),
         }
         sleep(LISTEN_AGAIN_AFTER).await;

@@ -56,9 +56,9 @@ pub async fn run(
         holders.set(&settings.addresses, None);
         let remedy = match error.kind() {
             io::ErrorKind::PermissionDenied => "run k0s as root".to_owned(),
-            _ => format!("check the network, and {}", settings.field),
+            _ => format!("check the network, and the settings in {}", settings.field),
         };
-        problem.report(Severity::Error, format!("this controller cannot hold it: {error}"), remedy);
+        problem.report(Severity::Error, format!("this controller cannot hold the address: {error}"), remedy);
         sleep(OPEN_AGAIN_AFTER).await;
     }
 }
@@ -176,7 +176,7 @@ impl<'a> Router<'a> {
         if self.claimed.take().is_none() {
             return Ok(());
         }
-        tracing::info!("this controller gives the virtual address {} up", joined(&self.settings.addresses));
+        tracing::info!("this controller releases the virtual address {}", joined(&self.settings.addresses));
         self.settings.addresses.iter().try_for_each(|address| self.link.interface.remove(*address))
     }
 }
