@@ -150,10 +150,10 @@ fn pod_ranges(config: &K0sConfig, args: &[String], findings: &mut Findings) {
             // With a custom provider this is only a warning, because that pod network may not use the nodes' ranges.
             match service.prefix() <= range.prefix() && config.spec.network.provider != Provider::Custom {
                 true => findings.errors.push(format!(
-                    "{overlap}, so no node gets addresses for pods: choose ranges that are apart"
+                    "{overlap}, so no node gets addresses for pods: choose ranges that do not overlap"
                 )),
                 false => {
-                    findings.warnings.push(format!("{overlap}: nodes get no addresses from the common part"))
+                    findings.warnings.push(format!("{overlap}: nodes get no addresses from the overlapping part"))
                 }
             }
         }

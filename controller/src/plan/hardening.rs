@@ -38,8 +38,9 @@ pub(super) fn admission_plugins(config: &K0sConfig) -> Vec<&'static str> {
 /// Returns a warning for each of the user's arguments that overrides a part of the hardening.
 pub(super) fn warnings(config: &K0sConfig) -> impl Iterator<Item = String> {
     [
-        (ADMISSION, "sets neither Pod Security nor a rate limit of events: add both to that file"),
-        ("encryption-provider-config", "encrypts nothing: if it has before, first run `k0s secrets-encrypt disable` without this argument"),
+        (ADMISSION, "sets neither Pod Security nor a rate limit of events: add both to the file that this flag names"),
+        ("encryption-provider-config", "encrypts nothing: if k0s has encrypted Secrets before, \
+            first run `k0s secrets-encrypt disable` without this argument"),
     ]
     .into_iter()
     .filter(|(flag, _)| config.is_hardened() && is_given(config, flag))

@@ -27,7 +27,7 @@ impl Default for LogLevels {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogLevelError {
-    #[error("{0:?} is not component=level")]
+    #[error("{0:?} does not have the form component=level")]
     NotAPair(String),
     #[error("unknown component {0:?}: must be one of {names}", names = DEFAULTS.map(|(name, _)| name).join(", "))]
     UnknownComponent(String),
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn errors_of_log_levels_name_the_component() {
         for (text, expected) in [
-            ("kube-apiserver", "\"kube-apiserver\" is not component=level"),
+            ("kube-apiserver", "\"kube-apiserver\" does not have the form component=level"),
             (
                 "apiserver=1",
                 "unknown component \"apiserver\": must be one of containerd, etcd, konnectivity-server, kube-apiserver, kube-controller-manager, kube-scheduler, kubelet",

@@ -50,10 +50,11 @@ impl Program {
         let own = Kubernetes::default();
         match self.release {
             None => Some(format!(
-                "{file} names no release of Kubernetes with --version: k0s takes it for {own}, and cannot check version skew"
+                "{file} prints no Kubernetes version with --version: k0s assumes {own}, and cannot check version skew"
             )),
             Some(release) if !(MINOR_MIN..=own.minor).contains(&release.minor) => Some(format!(
-                "{file} is Kubernetes {release}, and this k0s knows 1.{MINOR_MIN} to 1.{}: it may refuse its arguments, and add-ons may not work",
+                "{file} is Kubernetes {release}, and this k0s knows 1.{MINOR_MIN} to 1.{}: \
+                 the program may refuse the arguments that k0s gives it, and add-ons may not work",
                 own.minor
             )),
             Some(_) => None,
@@ -66,7 +67,7 @@ impl Program {
         let older_max = if name == KUBELET { 3 } else { 1 };
         (release.minor > server.minor || server.minor - release.minor > older_max).then(|| {
             format!(
-                "{} is Kubernetes {release}, which an API server of {server} does not support, so it may wait for APIs that do not \
+                "{} is Kubernetes {release}, which an API server of {server} does not support, so {name} may wait for APIs that do not \
                  exist: use a {name} of 1.{}",
                 self.file.display(),
                 server.minor
