@@ -107,7 +107,7 @@ enum Command {
     // This variant exists only for the help text. `run` recognises the command earlier, and passes its arguments to kubectl.
     #[command(visible_alias = "kc", disable_help_flag = true)]
     Kubectl,
-    /// Run containerd's client ctr with the containerd of this machine
+    /// Run ctr, the client of containerd, against this machine's containerd
     // Like `Kubectl`, this variant exists only for the help text.
     #[command(disable_help_flag = true)]
     Ctr,
@@ -205,7 +205,7 @@ struct PathFlags {
     /// Directory of sockets and lock files [default: /run/k0s for root, else <data-dir>/run]
     #[arg(long, global = true, value_name = "DIR")]
     run_dir: Option<PathBuf>,
-    /// Socket of `k0s status` [default: <run-dir>/status.sock]
+    /// Socket through which `k0s status` reaches the running k0s [default: <run-dir>/status.sock]
     #[arg(long, global = true, value_name = "FILE")]
     status_socket: Option<PathBuf>,
 }
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_take_a_value_and_of_a_flag_given_twice_the_last_counts() {
+    fn switches_take_a_value_and_a_repeated_flag_has_its_last_value() {
         let controller = |line: &str| match parsed(line).unwrap().command {
             Command::Controller(controller) => format!("{controller:?}"),
             other => panic!("{other:?}"),

@@ -32,7 +32,7 @@ pub struct Airgap {
 enum AirgapCommand {
     /// Print the images that a cluster runs
     ListImages {
-        /// Directory with the Kubernetes executables, whose release kube-proxy follows [default: that of the running k0s]
+        /// Directory with the Kubernetes executables, whose version is used for the kube-proxy image [default: that of the running k0s]
         #[arg(long, value_name = "DIR")]
         bin_dir: Option<PathBuf>,
         /// Include the images of components that the configuration disables
@@ -41,7 +41,7 @@ enum AirgapCommand {
         /// Configuration file; - is standard input [default: that of the running k0s, else /etc/k0s/k0s.yaml if it exists]
         #[arg(short, long, value_name = "FILE")]
         config: Option<PathBuf>,
-        /// Platform of the nodes; every image exists for all architectures of Linux
+        /// Platform of the nodes. The list is the same for all Linux architectures
         #[arg(long, value_name = "OS/ARCHITECTURE", default_value = host_platform(), value_parser = linux_platform)]
         platform: String,
     },
@@ -59,10 +59,10 @@ struct Bundle {
     /// Platform of the images
     #[arg(long, value_name = "OS/ARCHITECTURE", default_value = host_platform())]
     platform: String,
-    /// Images to download at a time
+    /// Number of images to download in parallel
     #[arg(long, value_name = "N", default_value_t = 3)]
     concurrency: u8,
-    /// Registries whose TLS certificate cannot be verified
+    /// Allow insecure connections to registries, without verifying certificates or without TLS
     #[arg(long, value_name = "HOW", default_value = "no")]
     insecure_registries: Insecure,
     /// File with logins to registries, in the format of Docker's config.json; may be repeated [default: config.json in $DOCKER_CONFIG or ~/.docker]
@@ -126,7 +126,7 @@ impl Bundle {
         let output = self.output.filter(|file| !is_stdout(file));
         ensure!(
             output.is_some() || !std::io::stdout().is_terminal(),
-            "the archive is not written to a terminal: name a file with --output"
+            "refusing to write the archive to a terminal: name a file with --output"
         );
         ensure!(self.concurrency > 0, "--concurrency must be greater than 0");
         let download = Download {
@@ -170,7 +170,7 @@ fn named_images(mut names: Vec<String>) -> anyhow::Result<BTreeSet<String>> {
         names = without_comments.flat_map(str::split_whitespace).map(str::to_owned).collect();
     }
     if names.is_empty() {
-        bail!("no images are named");
+        bail!("no images were given: pass their names as arguments or on standard input");
     }
     Ok(names.iter().map(|name| airgap::full_name(name)).collect())
 }
@@ -178,7 +178,7 @@ fn named_images(mut names: Vec<String>) -> anyhow::Result<BTreeSet<String>> {
 fn linux_platform(platform: &str) -> Result<String, &'static str> {
     match platform.starts_with("linux/") {
         true => Ok(platform.to_owned()),
-        false => Err("nodes of this release run Linux, such as linux/amd64"),
+        false => Err("only Linux nodes are supported: use a platform such as linux/amd64"),
     }
 }
 

@@ -35,7 +35,7 @@ pub struct Backup {
     /// Directory for the archive, or the bucket of spec.backup; - writes it to standard output
     #[arg(long, value_name = "DIR", default_value = ".")]
     save_path: PathBuf,
-    /// Save this controller's data even if it cannot reach a majority; the newest writes may be missing then
+    /// Back up this controller's data even if it cannot reach a majority of the members. The newest writes may then be missing
     #[arg(long)]
     without_quorum: bool,
 }
@@ -44,7 +44,7 @@ pub struct Backup {
 enum Command {
     #[command(flatten)]
     Inspect(inspect::Inspect),
-    /// Restore into a scratch directory, and read every object through an API server that reaches nothing
+    /// Test a backup: restore it into a temporary directory, and read every object through an isolated API server
     Drill(drill::Drill),
     #[command(flatten)]
     Order(orders::Order),
@@ -92,13 +92,14 @@ impl Backup {
                 tracing::warn!("the backup may lack the newest writes: {error}");
             }
             Err(error @ BackupError::NotCurrent(_)) => {
-                return Err(error).context("no backup was taken: use another controller, or save what this one has with --without-quorum");
+                return Err(error).context("no backup was taken: use another controller, or add --without-quorum to back up this \
+                    controller's own data");
             }
             checked => checked?,
         }
         if is_stdout {
             let stdout = std::io::stdout();
-            ensure!(!stdout.is_terminal(), "the archive is not written to a terminal: use --save-path DIR");
+            ensure!(!stdout.is_terminal(), "refusing to write the archive to a terminal: use --save-path DIR");
             let stdout = stdout.as_fd().try_clone_to_owned().context("cannot write to standard output")?;
             return Ok(backup::write(File::from(stdout), &located.paths, &configuration)?);
         }

@@ -26,7 +26,7 @@ use crate::kubernetes::api_client;
 use crate::operation::rotation_record::{Phase, RotationRecord, RotationStore};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Time without progress after which the command gives up. The rotation continues without it.
+/// Time without progress after which the command stops waiting. The rotation continues without it.
 const STALLED_AFTER: Duration = Duration::from_secs(600);
 /// Time for the datastore or the API server of this controller to answer again.
 const SILENT_MAX: Duration = Duration::from_secs(120);
@@ -45,7 +45,8 @@ pub struct Certificate {
 enum Command {
     /// Show every certificate of this machine with its expiry date
     List(Output),
-    /// Replace the certificates and keys of all machines, or a CA, or the service-account key; or wait for the rotation in flight
+    /// Replace the certificates and keys of all machines, a CA, or the service-account key. If that rotation is already in
+    /// progress, wait for it
     Rotate(rotate::Rotate),
     /// Show the phase of the rotation, and what still depends on the old keys
     Status(Output),
@@ -53,7 +54,7 @@ enum Command {
     Cancel,
     /// Stop trusting the keys that a rotation has replaced. This cannot be undone
     DropOld {
-        /// Drop them although these still depend on them
+        /// Drop the old keys even if these kinds of dependents still need them
         #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
         ignore: Vec<Kind>,
     },
@@ -63,9 +64,9 @@ enum Command {
         #[arg(short, long, value_name = "FILE")]
         config: Option<PathBuf>,
     },
-    /// Let this worker trust a CA that its cluster has replaced, as after the restore of an older backup
+    /// Let this worker trust a replaced CA again, for example after an older backup was restored
     AcceptCa {
-        /// File with a join token that has this CA
+        /// File with a join token that contains the CA to trust
         #[arg(long, value_name = "FILE")]
         token_file: PathBuf,
     },
@@ -126,10 +127,10 @@ impl Controller {
         work: impl AsyncFnOnce(&Controller) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let running = status::of(located)?;
-        ensure!(running.role == "controller", "run this command on a controller; it concerns all machines");
+        ensure!(running.role == "controller", "run this command on a controller, because a rotation affects all machines");
         ensure!(
             running.version == release::K0S,
-            "the running k0s is {}, and this one {}: restart it first",
+            "the running k0s is {}, but this k0s binary is {}: restart k0s first",
             running.version,
             release::K0S
         );
@@ -157,7 +158,7 @@ impl Controller {
         let is_cancelled = self.store.read().await?.0.is_cancelled();
         ensure!(
             is_cancelled,
-            "the new keys are in use already: end this rotation with `k0s certificate drop-old`, and begin another"
+            "the new keys are in use already: finish this rotation with `k0s certificate drop-old`, and then start a new rotation"
         );
         self.wait().await
     }
@@ -180,7 +181,7 @@ impl Controller {
 
     /// Shows the progress until the rotation is done or waits for the operator, and then prints the rotation's status.
     async fn wait(&self) -> anyhow::Result<()> {
-        const GOES_ON: &str = "the rotation goes on without this command";
+        const GOES_ON: &str = "the rotation continues in the background";
         let mut last = RotationRecord::default();
         let mut moved = Instant::now();
         let mut answered = Instant::now();

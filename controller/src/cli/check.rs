@@ -62,7 +62,7 @@ impl Check {
         let located = instance::locate(self.paths.choices())?;
         ensure!(
             located.paths.pki("admin.crt").try_exists().unwrap_or(true),
-            "{} has no keys of a controller",
+            "{} does not contain the keys of a controller",
             located.paths.data_dir.display()
         );
         let options = check::Options {

@@ -43,7 +43,7 @@ pub enum Config {
         #[arg(long)]
         include_images: bool,
     },
-    /// Check a configuration file; with --config, it prints nothing if the file is valid
+    /// Check a configuration file. With --config, nothing is printed if the file is valid
     Validate {
         /// Configuration file; - is standard input [default: that of the running k0s, else that of the service, else /etc/k0s/k0s.yaml]
         #[arg(short, long, value_name = "FILE")]

@@ -66,10 +66,10 @@ pub struct Controller {
     /// Run pods on this machine, too
     #[arg(long)]
     enable_worker: bool,
-    /// Run a cluster of this machine alone, with pods
+    /// Run a single-node cluster: this machine also runs pods, and no other machine can join
     #[arg(long)]
     single: bool,
-    /// On raft: let workers join, but no other controller, and write less to the disk. On SQLite this always holds
+    /// On raft: let workers join but no other controller, which reduces disk writes. A controller on SQLite always works this way
     #[arg(long)]
     sole_controller: bool,
     /// Join only as a voter of the datastore, without a control plane, so that either of two controllers can fail
@@ -80,26 +80,26 @@ pub struct Controller {
     no_taints: bool,
     #[command(flatten)]
     node: NodeFlags,
-    /// Give the name of a node to another machine only after `kubectl delete node`; the same on all controllers
+    /// Let another machine take a node's name only after `kubectl delete node`. Must be the same on all controllers
     #[arg(long)]
     strict_node_names: bool,
     /// Read the cluster-wide configuration from the ClusterConfig object in the API
     #[arg(long)]
     enable_dynamic_config: bool,
-    /// Serve the metrics of k0s, the datastore and the components on one HTTPS port, and keep the Service k0s-metrics for it
+    /// Serve the metrics of k0s, the datastore and the components on one HTTPS port, and maintain the Service k0s-metrics for that port
     #[arg(long)]
     enable_metrics_scraper: bool,
-    /// Port of --enable-metrics-scraper; the same on all controllers
+    /// Port for --enable-metrics-scraper. Must be the same on all controllers
     #[arg(long, value_name = "PORT", default_value_t = monitoring::DEFAULT_PORT, requires = "enable_metrics_scraper",
         value_parser = clap::value_parser!(u16).range(1..))]
     metrics_port: u16,
     /// Give nodes the addresses in their annotation k0sproject.io/node-ip-external
     #[arg(long)]
     enable_k0s_cloud_provider: bool,
-    /// Time after which the cloud provider checks all nodes again; it follows their changes at once
+    /// Interval at which the cloud provider checks all nodes again. It also reacts to changes of nodes at once
     #[arg(long, value_name = "DURATION", default_value = "2m")]
     k0s_cloud_provider_update_frequency: GoDuration,
-    /// Accepted for scripts; the cloud provider listens on no port
+    /// Has no effect, because the cloud provider listens on no port. Accepted for existing scripts
     #[arg(long, value_name = "PORT")]
     k0s_cloud_provider_port: Option<u16>,
     #[command(flatten)]
@@ -107,10 +107,10 @@ pub struct Controller {
     /// Create directories, certificates and kubeconfigs, then exit
     #[arg(long)]
     init_only: bool,
-    /// Time for kube-apiserver to stop
+    /// Time limit for kube-apiserver to stop
     #[arg(long, value_name = "DURATION")]
     api_server_stop_timeout: Option<GoDuration>,
-    /// Nice value of the datastore's threads that serve requests, from -20 to 0; 0: do not raise their priority
+    /// Nice value of the datastore's threads that serve requests, from -20 to 0. With 0, their priority is not raised
     #[arg(long, value_name = "NICE", default_value_t = SERVING_NICE, allow_negative_numbers = true,
         value_parser = clap::value_parser!(i32).range(SERVING_NICE_RANGE))]
     datastore_nice: i32,
@@ -225,7 +225,7 @@ impl Controller {
         let token = token_source(self.join_token.clone(), self.token_file.clone())?;
         ensure!(
             token.is_none() || !self.single,
-            "--single is for a cluster of this machine alone, so it cannot join another one: leave out --single or the join token"
+            "--single is for a cluster of this machine alone, so it cannot join another cluster: leave out --single or the join token"
         );
         if matches!(token, Some(TokenSource::Stdin)) && *configuration == Source::Stdin {
             bail!(
@@ -279,12 +279,14 @@ impl Controller {
         let is_local = matches!(datastore, Datastore::Raft { .. } | Datastore::Sqlite { .. });
         ensure!(
             !self.sole_controller || is_local && token.is_none(),
-            "--sole-controller needs raft or SQLite, and no join token, because k0s must know that no other controller exists: leave it out"
+            "--sole-controller needs raft or SQLite, and no join token, because k0s must know that no other controller exists: \
+             leave out --sole-controller"
         );
         let is_in_group = matches!(datastore, Datastore::Raft { force_new_cluster: false, .. });
         ensure!(
             !self.witness || is_in_group && !self.single && !self.sole_controller,
-            "--witness is a voter among controllers on raft: leave it out with another storage, --single, --sole-controller or force-new-cluster"
+            "--witness is a voter among controllers on raft, so it cannot be combined with another storage, --single, \
+             --sole-controller or force-new-cluster"
         );
         Ok(())
     }
@@ -296,7 +298,7 @@ fn follow_moves(loaded: LoadedConfig, paths: &Paths, warn: impl Fn(&str)) -> any
     let LoadedConfig { mut config, warnings, file } = loaded;
     let moved = existing::moved_from(&config.spec.storage, paths);
     if let Some(target) = &moved {
-        warn(&format!("the datastore has moved, and k0s follows it: {}", target.remedy()));
+        warn(&format!("the datastore has moved, and k0s uses the new storage: {}", target.remedy()));
         config.spec.storage = target.applied_to(&config.spec.storage);
     }
     let datastore = config.spec.datastore(&paths.data_dir)?;
@@ -363,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_that_runs_pods_is_tainted_unless_it_is_alone_or_shall_not_be() {
+    fn a_controller_that_runs_pods_is_tainted_unless_it_is_single_or_has_no_taints() {
         let taint = |flags: &[&str]| Line::parse_from([&["k0s"], flags].concat()).controller.taint();
         assert_eq!(taint(&["--enable-worker"]), Some("node-role.kubernetes.io/control-plane:NoSchedule"));
         assert_eq!(taint(&["--enable-worker", "--no-taints"]), None);

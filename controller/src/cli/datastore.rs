@@ -34,7 +34,7 @@ pub struct Datastore {
 enum Command {
     /// Move the running cluster to another storage
     Move(moving::Move),
-    /// Roll the stopped cluster back to the data from before its last move; all later writes are lost
+    /// Roll the stopped cluster back to the data from before its last move. All later writes are lost
     Rollback(rollback::Rollback),
     /// Stop all writes to the cluster, and save its data as a snapshot for upstream's etcd
     Export(export::Export),

@@ -34,7 +34,7 @@ const CHANGE_OF_DATASTORE: &str = "\
 To change between this datastore and SQLite, restart the only controller with another --storage:
   k0s controller --storage=sqlite   one controller, in one file
   k0s controller --storage=raft     other controllers can join (the default)
-The data is converted in place at the start. With several controllers, let the others leave first.";
+The data is converted in place at the start. If there are other controllers, remove them first.";
 
 #[derive(Debug, Args)]
 #[command(after_help = CHANGE_OF_DATASTORE)]
@@ -51,7 +51,7 @@ pub struct Etcd {
 enum EtcdCommand {
     /// Print the members of the datastore
     MemberList {
-        /// json has names and peer URLs; yaml and table also have ids, roles, health and lag
+        /// Output format: json shows names and peer URLs, and yaml and table also show IDs, roles, health and lag
         #[arg(short, long, value_name = "FORMAT", default_value = "json")]
         output: Format,
     },
@@ -61,7 +61,7 @@ enum EtcdCommand {
         #[arg(long, value_name = "ADDRESS")]
         peer_address: Option<String>,
     },
-    /// Find the other controllers after all of them have got new addresses; run it on one controller
+    /// Reconnect the controllers after all their addresses have changed. Run this command on one controller
     Reconnect {
         /// New peer addresses of the other controllers
         #[arg(required = true, value_name = "ADDRESS", value_parser = host)]
@@ -72,7 +72,7 @@ enum EtcdCommand {
         #[arg(short, long, value_name = "FORMAT", default_value = "yaml")]
         output: Document,
     },
-    /// Check every member; fails if one is unhealthy or has raised an alarm
+    /// Check every member, and fail if a member is unhealthy or has raised an alarm
     Health,
     #[command(flatten)]
     Maintenance(Maintenance),
@@ -154,8 +154,8 @@ impl Etcd {
             // These commands have no use for an address.
             _ if matches!(self.command, EtcdCommand::Maintenance(_)) => String::new(),
             Datastore::Postgres(_) | Datastore::Mysql(_) => bail!(
-                "wrong storage type: this cluster's datastore is {}, which has no members: all controllers use one database. To list \
-                 them: k0s kubectl get leases -n kube-system -l apiserver.kubernetes.io/identity=kube-apiserver",
+                "wrong storage type: this cluster's datastore is {}, which has no members: all controllers use one database. To \
+                 list the controllers: k0s kubectl get leases -n kube-system -l apiserver.kubernetes.io/identity=kube-apiserver",
                 datastore.kind()
             ),
             other => bail!(
@@ -328,9 +328,9 @@ async fn reconnect(members: &Members, addresses: &[String], paths: &Paths) -> an
         }
     };
     tokio::time::timeout(RECONNECTED_WITHIN, reconnected).await.ok().with_context(|| {
-        format!("{obstacle}: check that the other controllers run and can be reached at {}. This one keeps trying", urls.join(", "))
+        format!("{obstacle}: check that the other controllers run and can be reached at {}. This controller keeps trying", urls.join(", "))
     })?;
-    eprintln!("the datastore has a quorum, and every member is reached (`k0s etcd member-list`)");
+    eprintln!("the datastore has a quorum, and every member is reachable (see `k0s etcd member-list`)");
     Ok(())
 }
 
@@ -379,7 +379,7 @@ async fn health(members: &Members) -> anyhow::Result<()> {
                 .map(|member| format!("{} ({})", member.name, member.peer_urls.join(",")))
                 .collect();
             let text = format!(
-                "the datastore cannot be written: most of its members are unreachable. They are {}",
+                "the datastore cannot be written: most of its members are unreachable. Its members are {}",
                 known.join(", ")
             );
             return Err(anyhow::anyhow!("{error}").context(text));

@@ -7,7 +7,7 @@ const KNOWN: &str = "IPv6SingleStack";
 
 #[derive(Debug, Args)]
 pub struct FeatureGates {
-    /// Accepted for scripts; the only gate, IPv6SingleStack, is not needed. Kubernetes' gates are in spec.featureGates
+    /// Has no effect, because the only gate, IPv6SingleStack, is always on. Set the feature gates of Kubernetes in spec.featureGates
     #[arg(long, global = true, value_name = "NAME=BOOL,…", value_delimiter = ',', value_parser = check)]
     feature_gates: Vec<()>,
 }
@@ -19,7 +19,7 @@ fn check(gate: &str) -> Result<(), String> {
         "" if gate.trim().is_empty() => Ok(()),
         KNOWN if BOOLEANS.contains(&value.trim().to_lowercase().as_str()) => Ok(()),
         KNOWN => Err(format!("write {KNOWN}=true")),
-        _ => Err(format!("the only gate of k0s is {KNOWN}; put those of Kubernetes into spec.featureGates")),
+        _ => Err(format!("the only feature gate of k0s is {KNOWN}: set the feature gates of Kubernetes in spec.featureGates")),
     }
 }
 

@@ -35,7 +35,7 @@ impl Fetch {
     pub fn run(self) -> anyhow::Result<()> {
         files::use_usual_umask();
         self.logs.install();
-        ensure!(!executables::has_programs_inside(), "this k0s has its programs inside");
+        ensure!(!executables::has_programs_inside(), "there is nothing to fetch, because this k0s binary already includes its programs");
         let paths = Paths::resolve(self.paths.choices(), super::is_root())?;
         Purpose::Data.of(&paths.data_dir).claim(Access::new(0o755))?;
         check_replaceable(&paths)?;
@@ -90,7 +90,7 @@ async fn from_release(address: &Source, paths: &Paths, dir: &Path) -> anyhow::Re
     };
     let bundle = dir.with_file_name("k0s");
     let source = get("k0s", &bundle).await?;
-    Payload::open(&bundle)?.context("the k0s of this release has no programs inside")?.unpack(dir)?;
+    Payload::open(&bundle)?.context("the k0s binary at this address does not include the programs")?.unpack(dir)?;
     let version = Command::new(dir.join(payload::PROGRAM))
         .arg("version")
         .output()
@@ -98,7 +98,7 @@ async fn from_release(address: &Source, paths: &Paths, dir: &Path) -> anyhow::Re
     let version = String::from_utf8_lossy(&version.stdout);
     ensure!(
         version.trim() == release::K0S,
-        "{source} is {:?}, not the release of its name: check the address",
+        "{source} is {:?}, not the release that its file name says: check the address",
         version.trim()
     );
     let images = dir.join(IMAGES);
@@ -108,7 +108,7 @@ async fn from_release(address: &Source, paths: &Paths, dir: &Path) -> anyhow::Re
 }
 
 fn build(dir: &Path) -> anyhow::Result<()> {
-    const WAY_OUT: &str = "name the address of a release: `k0s fetch ADDRESS`";
+    const WAY_OUT: &str = "give the URL or directory of a release: `k0s fetch ADDRESS`";
     let Some(checkout) = Path::new(SOURCE_DIR).parent().filter(|checkout| checkout.join("xtask").is_dir())
     else {
         bail!("the sources that this k0s was built from are gone: {WAY_OUT}");

@@ -43,7 +43,7 @@ enum Command {
     List {
         #[command(flatten)]
         objects: Objects,
-        /// An age such as 2h, or a time
+        /// Show the changes since this time, or since an age such as 2h
         #[arg(long, value_name = "TIME", default_value = "1h")]
         since: String,
     },
@@ -53,7 +53,7 @@ enum Command {
         objects: Objects,
         #[command(flatten)]
         point: PointFlags,
-        /// Print the values of Secrets; otherwise each Secret is a comment
+        /// Print the values of Secrets. Without this flag, each Secret is printed as a comment, with its values hidden
         #[arg(long)]
         show_secrets: bool,
     },
@@ -71,7 +71,7 @@ enum Command {
         #[arg(long)]
         show_secrets: bool,
     },
-    /// Put objects back as they were; it deletes none
+    /// Restore objects to an earlier state. No object is deleted
     #[command(group = clap::ArgGroup::new("when").args(["at", "at_revision"]).required(true))]
     Undo {
         #[command(flatten)]
@@ -89,13 +89,14 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct Objects {
-    /// Such as deploy/web or cm,svc [default: all but events, leases and, except in list, objects that Kubernetes makes from others]
+    /// Objects to select, such as deploy/web or cm,svc [default: all except events and leases; only `list` includes objects that
+    /// Kubernetes derives from others]
     #[arg(value_name = "KIND[/NAME]")]
     object: Option<String>,
     /// Namespace of the objects [default: all]
     #[arg(short, long)]
     namespace: Option<String>,
-    /// A directory or s3://bucket/prefix [default: the local history, unless spec.backup is continuous]
+    /// The backup target to read: a directory or s3://bucket/prefix [default: the local history, unless spec.backup is continuous]
     #[arg(long)]
     target: Option<String>,
     #[command(flatten)]
@@ -146,7 +147,7 @@ impl Query<'_> {
     fn state(&self, point: Point, is_wanted: fn(&Selection, &Name) -> bool) -> anyhow::Result<State> {
         let state = self.source.state(point, |name| is_wanted(&self.selection, name))?;
         eprintln!(
-            "the last change that {} has by then is of {}, revision {}",
+            "the last change in {} up to that time was at {}, revision {}",
             self.source.name(),
             shown(state.reached.0),
             state.reached.1
@@ -210,7 +211,7 @@ impl Query<'_> {
             if let Some(Err(reason)) =
                 served.as_ref().map(|served| self.source.runtime().block_on(served.fit(name, object)))
             {
-                tracing::warn!("{name} may not be accepted: {reason}");
+                tracing::warn!("the API server might reject {name}: {reason}");
             }
         })
     }

@@ -65,7 +65,7 @@ impl Install {
         files::use_usual_umask();
         LogFlags { verbose: false, debug: false }.install();
         let arguments = service_arguments(command, arguments)?;
-        let executable = installed_file().context("cannot find the path of this program")?;
+        let executable = installed_file().context("cannot find the path of the k0s binary")?;
         let (controller, worker) = match self.role {
             InstallRole::Controller(controller) => (Some(controller.options(Instant::now())?), None),
             InstallRole::Worker(worker) => (None, Some(worker.options(Instant::now())?.role)),
@@ -103,7 +103,7 @@ impl Install {
         // A witness without pods runs no other program.
         let paths = paths.filter(|_| has_control_plane || node.is_some());
         if let Some(doubt) = paths.and_then(|paths| check::machine::doubts(paths, has_control_plane)) {
-            tracing::warn!("the service will not start as things are: {doubt}");
+            tracing::warn!("the service will not start until this problem is fixed: {doubt}");
         }
 
         if let Some(options) = controller {
@@ -173,7 +173,7 @@ fn check_start(
             preflight::before_start(roles, &paths.data_dir, ignore).err().map(|error| error.to_string()),
         );
     }
-    refuse(&problems).context("the service could not start, so it was not installed")
+    refuse(&problems).context("the service would fail to start, so it was not installed")
 }
 
 fn variable(given: &str) -> anyhow::Result<(String, String)> {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_given_with_a_value_or_taken_over() {
+    fn variables_are_given_with_a_value_or_copied_from_the_environment() {
         assert_eq!(variable("A=b=c").unwrap(), ("A".to_owned(), "b=c".to_owned()));
         assert_eq!(variable("PATH").unwrap().1, std::env::var("PATH").unwrap());
         assert_eq!(variable("K0S_NOT_SET").unwrap(), ("K0S_NOT_SET".to_owned(), String::new()));

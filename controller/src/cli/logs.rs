@@ -38,13 +38,13 @@ impl Logs {
         let shown = directory.display();
         let known = match reader::components(&directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                bail!("{shown} does not exist: k0s has not run here yet, or with another --data-dir")
+                bail!("{shown} does not exist: k0s has not run here yet, or it ran with another --data-dir")
             }
             known => known.with_context(|| format!("cannot read {shown}"))?,
         };
         if let Some(component) = self.component.as_ref().filter(|&name| !known.contains(name)) {
             bail!(
-                "{component:?} has no log in {shown}; these have one: {}; for pods, use `k0s kubectl logs`",
+                "{component:?} has no log in {shown}. These components have a log: {}. For pods, use `k0s kubectl logs`",
                 Vec::from_iter(known).join(", ")
             );
         }

@@ -1,4 +1,4 @@
-//! What each command needs from the machine on which it is run, and what the user is told if the machine lacks it.
+//! Lists each command's requirements on the machine, and words the advice for a machine that does not meet them.
 //!
 //! Invariant: [`NEEDS`] has a row for every command, which a test checks, and `cli::run` applies that row around the command.
 //! A command is refused before it begins only if it cannot work, as on a machine with the wrong role. Otherwise it runs, and
@@ -35,7 +35,7 @@ enum Need {
     Backups,
 }
 
-/// What a witness does with a command whose [`Need`] it meets.
+/// The behaviour of a command on a witness that meets its [`Need`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnWitness {
     /// The command concerns only this machine, reaches the cluster through the datastore or the relayed API, or asks the cluster
@@ -140,7 +140,7 @@ const NEEDS: &[(Need, OnWitness, &[&str])] = &[
 
 const ON_WORKER: &str = "this machine is a worker: run this command on a controller";
 
-/// What the command that was typed needs, and the directories in which it looks for k0s.
+/// The need of the command that was typed, and the directories in which it looks for k0s.
 pub struct Requirement {
     need: Need,
     choices: PathChoices,
@@ -300,7 +300,7 @@ fn advice(need: Need, situation: &Situation, paths: &Paths, flags: &str) -> Opti
     };
     let has_ended = matches!(situation.state, State::Failing | State::StoppedService | State::Stopped);
     Some(match super::last_failure::read(paths).filter(|_| has_ended) {
-        Some(failure) => format!("{advice}\nFirst fix the error with which k0s last ended: {failure}"),
+        Some(failure) => format!("{advice}\nFirst fix the error with which k0s last exited: {failure}"),
         None => advice,
     })
 }

@@ -30,7 +30,7 @@ pub struct Reset {
     /// Configuration file, for the names of the system users [default: /etc/k0s/k0s.yaml if it exists]
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Directory of the kubelet, if k0s ran with this flag [default: <data-dir>/kubelet]
+    /// Directory of the kubelet, if k0s was started with --kubelet-root-dir [default: <data-dir>/kubelet]
     #[arg(long, value_name = "DIR")]
     kubelet_root_dir: Option<PathBuf>,
     /// The container runtime whose pods are removed, if k0s did not run containerd: remote:unix:///path/to/socket

@@ -112,5 +112,5 @@ fn check_configuration(source: &Source, arguments: &[String], paths: &Paths) -> 
         data_dir: &paths.data_dir,
     };
     let loaded = LoadedConfig::load(source, &overrides, &HostAddresses::detect()?);
-    loaded.map(drop).context("k0s was not restarted, because it could not start again")
+    loaded.map(drop).context("k0s was not restarted, because it would fail to start again")
 }

@@ -40,11 +40,12 @@ pub struct Restore {
     /// An archive (- is standard input), or the directory or s3://bucket/prefix of scheduled backups [default with --config or --at: spec.backup.target]
     #[arg(value_name = "FILE|TARGET", required_unless_present_any = ["config", "identity", "at", "at_revision", "archive", "series", "rejoin"])]
     source: Option<PathBuf>,
-    /// Restore over this machine's stopped cluster, and keep its data until the restored cluster is ready. --config is then the
+    /// Restore over this machine's stopped cluster, and keep the old data until the restored cluster is ready. --config is then the
     /// configuration of the next start [default: that of the service, else that of the archive]
     #[arg(long)]
     replace: bool,
-    /// On each other controller of a restored cluster: set its data aside, so that its next start joins with a token
+    /// Set this controller's data aside, so that it joins a restored cluster with a token at its next start. Run this on each of
+    /// the other controllers
     #[arg(long, conflicts_with_all = ["source", "replace", "at", "at_revision", "archive", "series", "config_out"])]
     rejoin: bool,
     #[command(flatten)]
@@ -57,7 +58,7 @@ pub struct Restore {
     /// the archive comes from standard input]
     #[arg(long, value_name = "FILE")]
     config_out: Option<PathBuf>,
-    /// Directory with the Kubernetes executables that the controller will run; their release must fit the backup
+    /// Directory with the Kubernetes executables that the controller will run. Their version must be compatible with the backup
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
 }
@@ -100,7 +101,7 @@ impl Restore {
                 origin.flags.iter().flat_map(|flag| shlex::try_quote(flag)).map(|flag| format!(" {flag}")),
             );
             if origin.release != release::K0S {
-                tracing::warn!("the cluster ran k0s {}, and this is {}", origin.release, release::K0S);
+                tracing::warn!("the cluster ran k0s {}, and this k0s binary is {}", origin.release, release::K0S);
             }
         }
         let given = self.paths.choices();
@@ -177,7 +178,8 @@ fn advise_on_backups(configuration: &[u8]) {
     let documents = document::parse_all(configuration).unwrap_or_default();
     if documents.first().is_some_and(|root| root.pointer("/spec/backup").is_some()) {
         eprintln!(
-            "unless this is a trial, run `k0s backup adopt` after the start, so that the cluster goes on with its backups"
+            "unless this restore is only a test, run `k0s backup adopt` after the start, so that the cluster continues its \
+             scheduled backups"
         );
     }
 }

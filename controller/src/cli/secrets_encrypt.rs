@@ -29,7 +29,7 @@ pub struct SecretsEncrypt {
 enum Command {
     /// Show the keys, and how many Secrets are stored with each
     Status,
-    /// Encrypt all Secrets with a new key, or wait for the rotation in flight
+    /// Encrypt all Secrets with a new key, or wait for the rotation that is in progress
     Rotate,
     /// Store all Secrets in clear text again
     Disable,
@@ -59,11 +59,11 @@ async fn change(store: &KeyringStore, command: Command) -> anyhow::Result<()> {
         .with_context(|| format!("Secrets are not encrypted; to encrypt them, {TURN_ON}"))?;
     match command {
         Command::Rotate if keyring.wanted.is_some() && !keyring.is_settled() => {
-            eprintln!("a rotation is in flight, so no further key is made");
+            eprintln!("a rotation is already in progress, so no additional key is created");
             return Ok(());
         }
         Command::Disable if keyring.wanted.is_none() => {
-            eprintln!("encryption was disabled before, so this command has changed nothing");
+            eprintln!("encryption was already disabled, so this command has changed nothing");
             return Ok(());
         }
         Command::Rotate => keyring.rotate(),
@@ -85,11 +85,11 @@ async fn wait(store: &KeyringStore, paths: &Paths) -> anyhow::Result<()> {
             return Ok(());
         }
         if std::mem::replace(&mut last, stage(&keyring)) != last {
-            eprintln!("{last}; this takes about a minute, and goes on without this command");
+            eprintln!("{last}; this takes about a minute, and continues even if you interrupt this command");
         }
         let problems = crate::upgrade::status(paths).await.into_iter().flat_map(|status| status.problems);
         if let Some(problem) = problems.into_iter().find(|problem| problem.subject == SUBJECT) {
-            bail!("{}; the controllers go on when that is mended", problem.message);
+            bail!("{}; the controllers will continue when this problem is fixed", problem.message);
         }
         sleep(LOOK_EVERY).await;
     }

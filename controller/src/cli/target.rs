@@ -43,7 +43,7 @@ pub struct TargetFlags {
     /// File with aws_access_key_id and aws_secret_access_key [default: the variables of these names, else ~/.aws/credentials]
     #[arg(long, value_name = "FILE")]
     s3_credentials_file: Option<String>,
-    /// Name the bucket in the path, not in the host
+    /// Use path-style URLs, which have the bucket's name in the path instead of the host name
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     s3_path_style: Option<bool>,
     /// Get the credentials from the cloud's metadata service
@@ -54,7 +54,7 @@ pub struct TargetFlags {
 /// One of the histories in a target.
 #[derive(Debug, Clone, Args)]
 pub struct ChoiceFlags {
-    /// Archive of `k0s backup list` to begin with [default: the newest that fits]
+    /// Archive to start from, as `k0s backup list` names it [default: the newest suitable archive]
     #[arg(long, value_name = "NAME")]
     archive: Option<String>,
     /// Series of backups to use, if several copies of the cluster have written to the target
@@ -65,7 +65,7 @@ pub struct ChoiceFlags {
 /// A state of the cluster in the past.
 #[derive(Debug, Clone, Args)]
 pub struct PointFlags {
-    /// '2027-01-05 14:02' or 14:02 in this machine's time zone, RFC 3339, or an age such as 10m [default: the newest state]
+    /// Point in time: '2027-01-05 14:02' or 14:02 in this machine's time zone, RFC 3339, or an age such as 10m [default: the newest state]
     #[arg(long, value_name = "TIME")]
     pub at: Option<String>,
     /// Revision of the datastore, which is an object's resourceVersion
@@ -168,9 +168,9 @@ fn parse_time(text: &str, now: &Zoned) -> anyhow::Result<Timestamp> {
         .parse()
         .ok()
         .or_else(of_today)
-        .context("write '2027-01-05 14:02', 14:02, 2027-01-05T13:02:00Z or 10m")?;
+        .context("write a time such as '2027-01-05 14:02', 14:02, 2027-01-05T13:02:00Z or 10m")?;
     let zoned = now.time_zone().to_ambiguous_timestamp(local).unambiguous();
-    zoned.ok().context("the clocks were changed at this time: add the offset, as in +01:00")
+    zoned.ok().context("this local time is ambiguous or does not exist, because the clocks were changed: add the UTC offset, as in +01:00")
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ enum TokenCommand {
         #[arg(required = true, value_name = "ID")]
         ids: Vec<String>,
     },
-    /// Create a token without a running cluster: a manifest of its Secret, and the token, as files
+    /// Create a token without a running cluster, and write the token and the manifest of its Secret to files
     PreShared(PreShared),
 }
 
@@ -72,7 +72,7 @@ struct PreShared {
     /// The cluster's CA certificate
     #[arg(long, value_name = "FILE")]
     cert: PathBuf,
-    /// URL to join: of the Kubernetes API for a worker, of the join API (port 9443) for a controller
+    /// URL to join: the Kubernetes API for a worker, or the join API (port 9443) for a controller
     #[arg(long)]
     url: String,
     /// Role of the joining machine: worker or controller
@@ -107,7 +107,8 @@ impl Create {
                 Ok(token) => {
                     if self.expiry.is_none() {
                         eprintln!(
-                            "This token never expires. Limit the next one with --expiry=1h, and revoke this one with `k0s token invalidate`."
+                            "This token never expires. You can revoke it with `k0s token invalidate`, and create a token that \
+                             expires with --expiry=1h."
                         );
                     }
                     return super::print(&format!("{token}\n"));
@@ -205,7 +206,7 @@ fn invalidate(paths: PathFlags, ids: &[String]) -> anyhow::Result<()> {
     if let Some(wrong) = ids.iter().find(|id| !join_token::is_id(id)) {
         // Show only the beginning, because the argument may be a whole token with its secret.
         let shown: String = wrong.chars().take(6).collect();
-        bail!("\"{shown}…\" is not a token ID: `k0s token list` shows them");
+        bail!("\"{shown}…\" is not a token ID: `k0s token list` shows the IDs");
     }
     with_client(paths, async |client| {
         for id in ids {

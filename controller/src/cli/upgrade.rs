@@ -40,31 +40,31 @@ pub struct Upgrade {
     paths: PathFlags,
     #[command(flatten)]
     logs: LogFlags,
-    /// The new k0s
+    /// The new k0s binary
     #[arg(value_name = "FILE|URL", required_unless_present = "rollback")]
     source: Option<String>,
-    /// Checksum of the new k0s [default: the one in FILE.sha256 or URL.sha256]
+    /// Checksum of the new k0s binary [default: the one in FILE.sha256 or URL.sha256]
     #[arg(long, value_name = "HEX")]
     sha256: Option<String>,
-    /// Time in which the new k0s must become healthy; otherwise the old one runs again
+    /// Time in which the new release must become healthy. Otherwise this machine rolls back to the old release
     #[arg(long, value_name = "DURATION", default_value = "10m")]
     timeout: GoDuration,
     /// Install the new k0s at once, without checks of the cluster, a backup or an automatic rollback
     #[arg(long)]
     no_trial: bool,
-    /// Accept a file of an older release
+    /// Accept the k0s binary of an older release
     #[arg(long)]
     allow_downgrade: bool,
-    /// Image bundle of the new release [default: the one beside the new k0s, on a node that has bundles]
+    /// Image bundle of the new release [default: the bundle next to the new k0s binary, if this node uses image bundles]
     #[arg(long, value_name = "FILE|URL")]
     images: Option<String>,
     /// Check the files, this machine and the cluster, and change nothing
     #[arg(long, conflicts_with = "no_trial")]
     dry_run: bool,
-    /// Upgrade although these checks fail
+    /// Upgrade even if these checks fail
     #[arg(long, value_name = "CHECK,…", value_delimiter = ',')]
     ignore: Vec<Kind>,
-    /// Upgrade this controller although another one is being upgraded; the datastore may lose its quorum meanwhile
+    /// Upgrade this controller even if another controller is being upgraded. The datastore may lose its quorum meanwhile
     #[arg(long)]
     force: bool,
     /// Roll back to the k0s binary from before the last upgrade
@@ -85,13 +85,15 @@ impl Upgrade {
             let installed = match &running {
                 Some(status) => guard::announced(&located.paths).with_context(|| {
                     format!(
-                        "the running k0s ({}) cannot restart by itself: stop it with `k0s stop`, replace its file, and start it again",
+                        "the running k0s ({}) cannot restart by itself: stop it with `k0s stop`, replace the k0s binary, and \
+                         start k0s again",
                         status.version
                     )
                 })?,
                 None => {
                     let last = UpgradeRecord::read(&located.paths)?.filter(|_| self.rollback);
-                    last.map_or_else(guard::installed, |last| Ok(Installed(last.installed))).context("cannot find the path of this program")?
+                    last.map_or_else(guard::installed, |last| Ok(Installed(last.installed)))
+                        .context("cannot find the path of the k0s binary")?
                 }
             };
             match &self.source {
@@ -179,8 +181,8 @@ impl Upgrade {
             );
             if located.role() == Some(Role::Controller) {
                 eprintln!(
-                    "Warning: no backup was taken and the cluster was not checked, because both need a running k0s. To have them, \
-                     cancel this upgrade with `k0s upgrade --rollback{}`, start k0s, and repeat the upgrade",
+                    "Warning: no backup was taken and the cluster was not checked, because both need a running k0s. To get the \
+                     backup and the checks, cancel this upgrade with `k0s upgrade --rollback{}`, start k0s, and repeat the upgrade",
                     located.flags()
                 );
             }
@@ -201,10 +203,11 @@ impl Upgrade {
             Some(prober) => {
                 wait_for_end_of_emulation(&prober).await;
                 eprintln!(
-                    "upgraded to {version}; once all controllers have it, a rollback needs `k0s restore --replace` with the backup from before the upgrade"
+                    "upgraded to {version}; once all controllers run this release, a rollback needs `k0s restore --replace` \
+                     with the backup from before the upgrade"
                 );
             }
-            None => eprintln!("upgraded to {version}; `k0s upgrade --rollback` goes back"),
+            None => eprintln!("upgraded to {version}; to roll back, run `k0s upgrade --rollback`"),
         }
         Ok(())
     }
@@ -251,10 +254,10 @@ async fn roll_back(located: &Located, installed: &Installed, running: Option<Sta
             bail!(reason);
         }
         machine::roll_back(paths, installed, BY_HAND.to_owned())?;
-        eprintln!("{} is the k0s from before the last upgrade again", installed.0.display());
+        eprintln!("rolled back: {} is now the k0s binary from before the last upgrade", installed.0.display());
         if installed.rolled_back().exists() {
             eprintln!(
-                "the newer binary is kept as {}: use it for `restore --replace` if the older one refuses the data",
+                "the newer binary is kept as {}: use it for `restore --replace` if the older binary refuses the data",
                 installed.rolled_back().display()
             );
         }
@@ -284,7 +287,7 @@ async fn wait_for_trial(paths: &Paths, id: &str, within: Duration) -> anyhow::Re
     while Instant::now() < deadline {
         sleep(LOOK_EVERY).await;
         let record = UpgradeRecord::read(paths)?.filter(|record| record.id == id);
-        match record.context("another upgrade has replaced this one")? {
+        match record.context("another upgrade has replaced this upgrade")? {
             UpgradeRecord { state: UpgradeState::Trial, .. } => {}
             UpgradeRecord { state: UpgradeState::Installed, .. } => return Ok(()),
             UpgradeRecord { state: UpgradeState::RolledBack, from, to, reason, .. } => {
@@ -293,7 +296,7 @@ async fn wait_for_trial(paths: &Paths, id: &str, within: Duration) -> anyhow::Re
             }
         }
     }
-    bail!("the trial has not ended: see `k0s status`; it goes on when k0s starts")
+    bail!("the trial has not ended: see `k0s status`. If k0s is stopped, the trial continues at its next start")
 }
 
 /// Waits for the components' second restart, which happens once all controllers have the new minor release.
@@ -332,7 +335,8 @@ async fn restart(paths: &Paths, running: Option<Status>) -> anyhow::Result<()> {
     wait_for_answer(paths, Some(&running.k0s_vars.invocation_id)).await?;
     drop(bar);
     eprintln!(
-        "k0s has restarted, and may not be ready yet: wait until `k0s status` says that it is ready before you go on to another machine"
+        "k0s has restarted, and may not be ready yet: wait until `k0s status` says that it is ready before you continue with \
+         another machine"
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What commands need to know about a witness. A witness has the datastore and the keys, but no control plane, no backups and
+//! Adapts commands to a witness. A witness has the datastore and the keys, but no control plane, no backups and
 //! no local history.
 //!
 //! Invariant: a command either works on a witness, or refuses and names the controllers. `needs` decides which.

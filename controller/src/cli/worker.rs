@@ -54,7 +54,7 @@ pub struct Worker {
     /// Serve this node's readiness and problems as metrics, over HTTPS
     #[arg(long)]
     enable_metrics_scraper: bool,
-    /// Port of --enable-metrics-scraper
+    /// Port for --enable-metrics-scraper
     #[arg(long, value_name = "PORT", default_value_t = crate::health::monitoring::DEFAULT_PORT, requires = "enable_metrics_scraper",
         value_parser = clap::value_parser!(u16).range(1..))]
     metrics_port: u16,
@@ -88,10 +88,10 @@ pub struct NodeFlags {
     /// Container runtime to use instead of containerd: remote:unix:///path/to/socket
     #[arg(long, value_name = "remote:URL")]
     cri_socket: Option<String>,
-    /// Confine containers by SELinux; needs the policy container-selinux
+    /// Confine containers with SELinux. This needs the policy container-selinux
     #[arg(long, conflicts_with = "cri_socket")]
     selinux: bool,
-    /// Where iptables keeps its rules: nft, legacy or auto
+    /// The iptables backend: nft, legacy or auto
     #[arg(long, value_name = "MODE", default_value = "auto")]
     iptables_mode: ModeChoice,
     /// Has no effect, as in upstream

@@ -43,7 +43,7 @@ impl Drill {
         let server = SearchPath::of(&located.paths).find(plan::KUBE_APISERVER)?;
         let (reader, catalog) = self.target.open(&located, Detail::EachFile)?;
         let (lineage, chain) =
-            catalog.route(self.point.point()?, self.choice.choice()).context("cannot use the target")?;
+            catalog.route(self.point.point()?, self.choice.choice()).context("cannot use the backup target")?;
         let directory = scratch::directory()?;
         let paths = directory.paths()?;
         let (restored, (time, revision)) =

@@ -21,7 +21,7 @@ use crate::config;
 
 #[derive(Debug, Subcommand)]
 pub enum Inspect {
-    /// Show the archives of a target, and the time that each can be restored to
+    /// List the archives in a backup target, each with the latest time to which it can restore the cluster
     #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
@@ -30,7 +30,7 @@ pub enum Inspect {
         #[arg(short, long, value_name = "FORMAT")]
         out: Option<Format>,
     },
-    /// Read every scheduled archive and all changes of a target, and report what is damaged, missing or foreign
+    /// Read all scheduled archives and changes in a backup target, and report damaged, missing or unknown files
     Verify {
         #[command(flatten)]
         target: Named,
@@ -41,7 +41,7 @@ pub enum Inspect {
 
 #[derive(Debug, Args)]
 pub struct Named {
-    /// A directory or s3://bucket/prefix [default: spec.backup.target]
+    /// The backup target: a directory or s3://bucket/prefix [default: spec.backup.target]
     target: Option<String>,
     #[command(flatten)]
     flags: TargetFlags,
@@ -49,7 +49,7 @@ pub struct Named {
 
 #[derive(Debug, Args)]
 pub struct AgeFlag {
-    /// Fail if the state is older than this, such as 10m or 1d
+    /// Fail if the backed-up state of the cluster is older than this age, such as 10m or 1d
     #[arg(long, value_name = "AGE", value_parser = |text: &str| config::age(text).ok_or("write an age such as 10m or 1d"))]
     max_age: Option<Duration>,
 }
@@ -124,13 +124,13 @@ fn list(catalog: &Catalog, format: Option<Format>) -> anyhow::Result<String> {
 
 fn verify(reader: &Reader, mut catalog: Catalog, age: &AgeFlag) -> anyhow::Result<()> {
     catalog.clusters.retain(|_, lineage| lineage.archives().next().is_some());
-    ensure!(!catalog.clusters.is_empty(), "the target has no scheduled archive");
+    ensure!(!catalog.clusters.is_empty(), "the backup target has no scheduled archive");
     let mut faults: Vec<String> =
         catalog.foreign.iter().map(|file| format!("{}: it is not a file of k0s", file.name)).collect();
     let mut archives = 0;
     let mut changes = 0;
     let mut ends = String::new();
-    let bar = worker::host::progress::waiting("reading the target");
+    let bar = worker::host::progress::waiting("reading the backup target");
     for lineage in catalog.clusters.values_mut() {
         for series in &mut lineage.series {
             keep_sound(reader, series, &mut faults)?;
@@ -160,7 +160,7 @@ fn verify(reader: &Reader, mut catalog: Catalog, age: &AgeFlag) -> anyhow::Resul
     crate::cli::print(&format!(
         "{report}{archives} archives and {changes} files of changes are sound\n{ends}"
     ))?;
-    ensure!(faults.is_empty(), "the target has faults");
+    ensure!(faults.is_empty(), "the backup target has faults");
     Ok(())
 }
 

@@ -29,13 +29,13 @@ const FAILS_AFTER: Duration = Duration::from_secs(20);
 pub enum Order {
     /// Save an archive to spec.backup.target, and print its name
     Now {
-        /// Keep it until `k0s backup unpin`
+        /// Protect the archive from automatic deletion until you run `k0s backup unpin`
         #[arg(long)]
         pin: bool,
     },
-    /// Give spec.backup.target to this cluster; any other copy of it stops writing there
+    /// Make this cluster the owner of spec.backup.target. Any other copy of the cluster stops writing backups there
     Adopt,
-    /// Keep an archive, whatever spec.backup.keep says
+    /// Protect an archive from automatic deletion, regardless of spec.backup.keep
     Pin(Pin),
     /// Let a pinned archive expire
     Unpin(Pin),
@@ -43,7 +43,7 @@ pub enum Order {
 
 #[derive(Debug, Args)]
 pub struct Pin {
-    /// A name of `k0s backup list`
+    /// Name of the archive, as `k0s backup list` shows it
     archive: String,
     #[command(flatten)]
     flags: TargetFlags,
@@ -110,7 +110,8 @@ fn save(located: &Located, adopts: bool) -> anyhow::Result<String> {
     })?;
     ensure!(
         !matches!(target.parse(), Ok(Location::Directory(path)) if !path.join(&archive).exists()),
-        "the controller that `k0s status` names has saved {archive} to its own {target}: all controllers must share that directory"
+        "another controller (see `k0s status`) has saved {archive} to its own {target}, which this machine does not see: all \
+         controllers must share that directory"
     );
     Ok(archive)
 }
@@ -151,7 +152,7 @@ impl Pin {
         catalog
             .lineage(Choice { archive: Some(archive), series: None })
             .map_err(anyhow::Error::msg)
-            .context("cannot use the target")?;
+            .context("cannot use the backup target")?;
         reader
             .runtime
             .block_on(reader.target.put_bytes(&name, Bytes::new()))

@@ -67,7 +67,7 @@ impl Report {
         let kinds: Vec<_> = sections.iter().map(|(kind, _)| format!("{kind:?}").to_lowercase()).collect();
         ensure!(
             left.is_empty(),
-            "the old keys are still needed\n{left}\nTo drop them all the same, add --ignore={}",
+            "the old keys are still needed\n{left}\nTo drop the old keys anyway, add --ignore={}",
             kinds.join(",")
         );
         Ok(())

@@ -12,19 +12,19 @@ use crate::rotation::begin::{Begun, OwnCa, Request};
 
 #[derive(Debug, Args)]
 pub struct Rotate {
-    /// Replace these CAs; without a value the cluster's
+    /// Replace these CAs. Without a value, replace the cluster's CA
     #[arg(long, value_name = "CA,…", num_args = 0..=1, value_delimiter = ',', default_missing_value = "cluster")]
     ca: Vec<Ca>,
-    /// Certificate of your own new CA, with its chain [default: k0s makes one]
+    /// Certificate of your own new CA, with its chain [default: k0s creates the new CA]
     #[arg(long, value_name = "FILE", requires_all = ["ca", "key"])]
     cert: Option<PathBuf>,
-    /// Private key of that CA, not encrypted
+    /// Unencrypted private key of the CA in --cert
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
     /// Replace the key that signs the tokens of service accounts
     #[arg(long)]
     service_account: bool,
-    /// Accept a new CA that old clients cannot follow, or whose chain keeps the old one valid
+    /// Accept a new CA even if clients that know only the old CA lose access, or if its chain keeps the old CA valid
     #[arg(long, requires = "ca")]
     force: bool,
 }
@@ -41,7 +41,7 @@ impl Rotate {
     pub(super) async fn begin(&self, controller: &Controller) -> anyhow::Result<()> {
         ensure!(
             self.cert.is_none() || self.ca.len() == 1,
-            "--cert is for one CA: replace the others in rotations of their own"
+            "--cert is for one CA: replace each other CA in a separate rotation"
         );
         let request = Request {
             paths: &controller.paths,
@@ -55,7 +55,7 @@ impl Rotate {
             is_forced: self.force,
         };
         if request.begin().await? == Begun::Earlier {
-            eprintln!("this rotation is in flight, so no further key is made");
+            eprintln!("this rotation is already in progress, so no additional key is created");
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ pub async fn wait(located: &Located, limit: Duration) {
             if !is_starting {
                 return;
             }
-            bar.get_or_insert_with(|| progress::waiting("waiting for k0s to finish its start"));
+            bar.get_or_insert_with(|| progress::waiting("waiting for k0s to finish starting"));
             tokio::time::sleep(LOOK_EVERY).await;
         }
     };

@@ -21,7 +21,7 @@ use crate::moving::begin::{self, Request};
 use crate::operation::move_record::{Board, MoveState, Step};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// The command gives up after this time without progress. It is longer than the controllers wait for each other.
+/// The command stops waiting after this time without progress. It is longer than the controllers wait for each other.
 const UNCHANGED_MAX: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Args)]
@@ -32,7 +32,7 @@ pub struct Move {
     /// URL of the database, without a password
     #[arg(long, value_name = "URL")]
     data_source: Option<Secret>,
-    /// Take the database from this k0s.yaml
+    /// Read the settings of the new database from this k0s.yaml
     #[arg(long, short, value_name = "FILE", conflicts_with = "data_source")]
     config: Option<PathBuf>,
     /// Check whether the move is possible, and change nothing
@@ -41,7 +41,7 @@ pub struct Move {
     /// Confirm that only this cluster uses the external etcd
     #[arg(long)]
     no_other_clients: bool,
-    /// Port of raft while upstream's etcd has 2380
+    /// Temporary port for raft, while upstream's etcd still uses port 2380
     #[arg(long, value_name = "PORT", default_value_t = 2382, value_parser = clap::value_parser!(u16).range(1..))]
     interim_port: u16,
     /// Cancel the move that is in progress
@@ -53,7 +53,8 @@ impl Move {
     pub(super) async fn run(self, controller: &Controller, located: &Located) -> anyhow::Result<()> {
         let Controller { paths, spec, board } = controller;
         let seen = board.read().await.context(
-            "the datastore must run (`k0s status`), and in an etcd with authentication k0s needs the role root",
+            "cannot read the state of the move: check that the datastore is running (`k0s status`) and, if it is an etcd with \
+             authentication, that k0s has the role root",
         )?;
         let Some(kind) = &self.to else {
             eprintln!("the old datastore stays in use: {}", begin::cancel(board, &seen).await?);
@@ -136,7 +137,7 @@ async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
                 continue;
             }
         };
-        let record = seen.record.filter(|record| record.id == id).context("another move has begun since")?;
+        let record = seen.record.filter(|record| record.id == id).context("another move has started in the meantime")?;
         for warning in seen.reports.values().flat_map(|report| &report.warnings) {
             if warned.insert(warning.clone()) {
                 eprintln!("Warning: {warning}");
@@ -148,18 +149,19 @@ async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
                 .filter(|(_, report)| report.step != Step::Done)
                 .map(|(name, _)| name.as_str()),
         );
-        outstanding = "the controllers do not go on".to_owned();
+        outstanding = "the controllers are making no progress".to_owned();
         let (work, done, total) = match record.state {
             MoveState::Failed(reason) => bail!("the old datastore stays in use: {reason}"),
             MoveState::Checked => return Ok(()),
             MoveState::Arrived if late.is_empty() => return Ok(()),
             MoveState::Arrived => {
                 outstanding = format!(
-                    "the cluster uses {}, but {} has yet to follow (remove a machine that is lost with `k0s etcd leave --peer-address ADDRESS`)",
+                    "the cluster uses {}, but {} has not finished the move yet (remove a lost machine with \
+                     `k0s etcd leave --peer-address ADDRESS`)",
                     record.to,
                     late.join(", ")
                 );
-                ("switched; retiring the old store".to_owned(), 0, 0)
+                ("switched to the new store; retiring the old store".to_owned(), 0, 0)
             }
             _ => seen.reports.get(&record.leader).and_then(|leader| leader.progress.clone()).unwrap_or((
                 "checking all controllers".to_owned(),
@@ -185,5 +187,5 @@ async fn watch(board: &Board, id: u64) -> anyhow::Result<()> {
         }
         bar.iter().for_each(|bar| bar.set_position(done));
     }
-    bail!("{outstanding}: see `k0s status` on each, and repeat the command when all run")
+    bail!("{outstanding}: see `k0s status` on each controller, and repeat this command when all controllers are running")
 }

@@ -15,7 +15,8 @@ pub struct Rollback {
     /// Show the time and the revision after which writes would be lost, and change nothing. k0s may be running
     #[arg(long)]
     dry_run: bool,
-    /// Roll back on this controller although another one led the move, which must not roll back
+    /// Roll back on this controller although another controller led the move. No other controller may roll back, or the cluster
+    /// splits in two
     #[arg(long)]
     force: bool,
 }
@@ -26,7 +27,8 @@ impl Rollback {
         // A witness has no old data, because no move begins while the cluster has a witness.
         if let Some(witness) = Witness::of(located) {
             bail!(
-                "this machine is a witness, which has no old data: only a controller that took part in the move has it; try this command on {}",
+                "this machine is a witness, which has no old data: only a controller that took part in the move can roll back, \
+                 so try this command on {}",
                 witness.controllers()
             );
         }

@@ -25,13 +25,13 @@ pub enum Maintenance {
     /// List or clear the alarms, which make the datastore refuse writes
     #[command(subcommand)]
     Alarm(AlarmCommand),
-    /// Drop the history of all keys before a revision; kube-apiserver does this every five minutes
+    /// Delete the history of all keys before a revision. kube-apiserver does this every five minutes
     Compact {
         /// The oldest revision that stays readable [default: the current one]
         #[arg(value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
         revision: Option<i64>,
     },
-    /// Free the space of compacted history; with raft, on this controller only
+    /// Free the disk space of compacted history. On raft, this affects only this controller
     Defrag,
 }
 

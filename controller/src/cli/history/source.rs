@@ -57,7 +57,7 @@ impl<'a> HistorySource<'a> {
     /// The name of this source in messages.
     pub fn name(&self) -> &'static str {
         match self {
-            HistorySource::Target { .. } => "the target",
+            HistorySource::Target { .. } => "the backup target",
             HistorySource::Local(_) => "the local history",
         }
     }

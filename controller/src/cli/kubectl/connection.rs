@@ -17,7 +17,7 @@ use crate::plan::KUBE_APISERVER;
 
 const CONNECTED_WITHIN: Duration = Duration::from_secs(1);
 
-/// Whether a command line of kubectl connects to the cluster of the administrator's kubeconfig.
+/// Says whether a command line of kubectl connects to the cluster of the administrator's kubeconfig.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Connects {
     Never,

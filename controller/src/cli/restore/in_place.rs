@@ -42,8 +42,8 @@ impl Controller {
         }
         ensure!(
             !UpgradeRecord::is_on_trial(&paths),
-            "an upgrade is on trial, and the next start would continue it on the restored data: end it with `k0s upgrade --rollback`, \
-             and repeat this command"
+            "an upgrade is on trial, and the next start would continue it on the restored data: cancel the upgrade with \
+             `k0s upgrade --rollback`, and repeat this command"
         );
         Ok(Controller { paths, of_service })
     }
@@ -109,7 +109,7 @@ impl Controller {
             (None, None) => "and start this controller with --token-file FILE".to_owned(),
         };
         eprintln!(
-            "this controller joins at its next start: make a token on the restored controller with `k0s token create \
+            "this controller joins at its next start: create a token on the restored controller with `k0s token create \
              --role=controller`, {start}"
         );
         Ok(())
@@ -122,8 +122,8 @@ impl Controller {
         }
         if !kept.is_empty() {
             eprintln!(
-                "k0s deletes it when this controller is ready again, so copy it before the start if you may need it; +k0s.101 keeps it \
-                 until you run `k0s datastore prune`"
+                "k0s deletes the replaced data when this controller is ready again, so copy it before the start if you may need \
+                 it. Release +k0s.101 keeps it until you run `k0s datastore prune`"
             );
         }
         Ok(())

@@ -69,7 +69,7 @@ impl BackupSource<'_> {
         let (reader, catalog) =
             self.target.open(given.as_deref(), &instance::locate(choices)?, Detail::EachFile)?;
         let (lineage, chain) =
-            catalog.route(point, self.choice.choice()).context("nothing was restored from the target")?;
+            catalog.route(point, self.choice.choice()).context("nothing was restored from the backup target")?;
         let (restore, reached) = backup::fetch(&reader, lineage, &chain, destination)?;
         eprintln!("restoring the cluster as it was at {}, revision {}", shown(reached.0), reached.1);
         Ok((restore, chain.files.unwrap_or(chain.archive).file.name.clone().into()))

@@ -46,7 +46,7 @@ impl Upgrade {
             None => self.of_worker(paths, version).await?,
         };
         for failed in before.baseline.iter().flat_map(|baseline| &baseline.failed) {
-            tracing::warn!("this will not count against the new release: {failed}");
+            tracing::warn!("this check already fails before the upgrade, so it will not count against the new release: {failed}");
         }
         Ok(before)
     }

@@ -21,19 +21,19 @@ use crate::upgrade::rollback::begin;
 use crate::upgrade::trial::probes::Prober;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-const REFUSED: &str = "the cluster cannot go back, and nothing was changed";
+const REFUSED: &str = "the cluster cannot be rolled back, and nothing was changed";
 
 /// Rolls the cluster back, and waits for it. `within` is the time limit for each machine.
 pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration) -> anyhow::Result<()> {
     let client = prober.client()?;
     let read = tokio::try_join!(Fleet::read(&client), Rollout::read(&client));
     let (fleet, mut rollout) = read.context(
-        "this controller's API does not answer: use another, or leave out --cluster on each machine",
+        "this controller's API does not answer: use another controller, or run this command without --cluster on each machine",
     )?;
     if fleet.to_roll_back(&rollout).is_empty() {
         rollout = begin::record_rollback(prober, installed, &fleet, &rollout).await.context(REFUSED)?;
     }
-    let _bar = progress::waiting("taking the cluster back");
+    let _bar = progress::waiting("rolling the cluster back");
     let mut left = String::new();
     let mut since = Instant::now();
     let mut has_upgraded = !fleet.upgraded(&rollout).is_empty();
@@ -50,11 +50,12 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
         if now.is_empty() {
             match fleet::named(fleet.upgraded(&rollout).iter().map(|(id, _)| &id.1)).as_str() {
                 "" if !has_upgraded => eprintln!(
-                    "stopped the Plan, which had upgraded no machine; once more takes back the upgrade before it"
+                    "stopped the Plan, which had upgraded no machine. To roll back the upgrade before that Plan, run this command again"
                 ),
                 "" => eprintln!("the cluster has its old release again"),
                 off => {
-                    eprintln!("the cluster has its old release again; these follow when they are back: {off}")
+                    eprintln!("the cluster has its old release again; these machines are offline, and will roll back when they \
+                        return: {off}")
                 }
             }
             return Ok(());
@@ -64,7 +65,7 @@ pub async fn roll_back(prober: &Prober, installed: &Installed, within: Duration)
             (left, since) = (now, Instant::now());
         }
     }
-    bail!("the cluster goes on without this command, but still waits for {left}: see `k0s status` there")
+    bail!("the rollback continues in the background, but is still waiting for {left}: see `k0s status` there")
 }
 
 /// Marks the running Plan as failed. A leader that runs `+k0s.100` does not read the rollout's record, and would continue it.
