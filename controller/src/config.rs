@@ -162,11 +162,11 @@ section! {
         /// Feature gates of Kubernetes.
         feature_gates "featureGates": Vec<FeatureGate> = Vec::new(),
         metrics_server "metricsServer": Option<MetricsServer> = None,
-        /// Backups that k0s takes by itself.
+        /// Scheduled backups.
         backup "backup": Option<BackupSpec> = None,
         /// The local history, from which `k0s history undo` puts objects back. It is not a backup.
         history "history": Option<HistorySpec> = None,
-        /// `cis` applies the settings of the CIS Kubernetes Benchmark. The same on all controllers.
+        /// `cis` applies the settings of the CIS Kubernetes Benchmark. Must be the same on all controllers.
         hardening "hardening" (zero_is_default): Option<Hardening> = None,
         /// Mirrors, CAs and logins of registries, for all nodes. A change needs no restart.
         registries "registries": Vec<Registry> = Vec::new(),
@@ -266,7 +266,7 @@ impl LoadedConfig {
         if document.is_followed {
             report.warn_of(
                 &FieldPath::root(),
-                "only the first YAML document was read; what follows the second `---` was not",
+                "only the first YAML document was read; everything after the second `---` was ignored",
             );
         }
         let root = FieldPath::root();

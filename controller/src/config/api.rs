@@ -104,7 +104,7 @@ impl Api {
         self.only_bind_to_address = meaning == "true";
         self.extra_args.remove("bind-address");
         let path = FieldPath::from("spec.api.extraArgs").key("bind-address");
-        let message = format!("{path} was read as spec.api.onlyBindToAddress: {meaning}; write that instead");
+        let message = format!("{path} was read as spec.api.onlyBindToAddress: {meaning}; set that field instead");
         report.warn_of(&path, message);
     }
 
@@ -142,7 +142,7 @@ impl Api {
         let extra_args = at.child("extraArgs");
         for (argument, instead) in RESERVED_ARGUMENTS {
             if self.extra_args.contains_key(argument) {
-                let detail = format!("other parts of k0s depend on it: use {instead}");
+                let detail = format!("other parts of k0s depend on this argument: use {instead}");
                 report.forbidden(&extra_args.key(argument), detail);
             }
         }
@@ -160,7 +160,7 @@ impl Api {
             };
             if let Some(n) = self.raw_args.iter().position(|raw| is_it(&raw)) {
                 let detail =
-                    format!("other parts of k0s depend on --{argument}: set it by its field or in extraArgs");
+                    format!("other parts of k0s depend on --{argument}: set it in its own field or in extraArgs");
                 report.forbidden(&at.child("rawArgs").index(n), detail);
             }
         }

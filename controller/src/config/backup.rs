@@ -18,7 +18,7 @@ section! {
     pub(crate) struct BackupSpec: rules {
         /// Times of the archives, as cron writes them, or `@daily`, or `@every 2h`.
         schedule "schedule" (zero_is_default): String = "0 */6 * * *".to_owned(),
-        /// A number of archives, or the time that a restore can go back, such as `30d`.
+        /// A number of archives, or the period for which the cluster stays restorable, such as `30d`.
         keep "keep": Keep = Keep::Count(14),
         /// A directory, or `s3://bucket/prefix`.
         target "target": String = String::new(),
@@ -27,13 +27,13 @@ section! {
         /// Public keys of `age`. The private key of any of them opens the backups.
         encrypt_to "encryptTo": Vec<String> = Vec::new(),
         s3 "s3": S3Spec = S3Spec::default(),
-        /// Archives that stay when `keep` is a time. By default 3.
+        /// Minimum number of archives to keep when `keep` is a period. By default 3.
         keep_at_least "keepAtLeast": Option<i32> = None,
-        /// Days for which the first archive of each day stays.
+        /// Keep the first archive of each day for this many days.
         keep_daily "keepDaily": i32 = 0,
-        /// Likewise, weeks.
+        /// Keep the first archive of each week for this many weeks.
         keep_weekly "keepWeekly": i32 = 0,
-        /// Likewise, months.
+        /// Keep the first archive of each month for this many months.
         keep_monthly "keepMonthly": i32 = 0,
         /// Delete nothing, because the bucket expires old files.
         append_only "appendOnly": bool = false,
@@ -48,13 +48,13 @@ section! {
         region "region": String = String::new(),
         /// PEM file with further CAs to trust. By default `$AWS_CA_BUNDLE`.
         ca_file "caFile": String = String::new(),
-        /// Name the bucket in the path, not in the host. The default for every server but Amazon's.
+        /// Put the bucket's name in the URL's path instead of its host name. The default for every server but Amazon's.
         path_style "pathStyle": Option<bool> = None,
         /// File with `aws_access_key_id` and `aws_secret_access_key`. By default the variables of these names, else `~/.aws/credentials`.
         credentials_file "credentialsFile": String = String::new(),
         /// Get the credentials from the cloud's metadata service.
         use_metadata_service "useMetadataService": bool = false,
-        /// For a bucket whose policy demands it.
+        /// Request server-side encryption, for a bucket whose policy requires it.
         encryption "serverSideEncryption" (zero_is_default): Option<ServerSideEncryption> = None,
         /// The key for `aws:kms`. By default the bucket's.
         kms_key_id "kmsKeyID": String = String::new(),
@@ -84,7 +84,7 @@ impl Field for Keep {
             _ => report.invalid(
                 at,
                 rendered(&node),
-                "must be a number of archives from 1 on, or an age such as 30d",
+                "must be a number of archives (at least 1), or an age such as 30d",
             ),
         }
     }
@@ -117,7 +117,7 @@ impl FromStr for Location {
             let path = text.strip_prefix("file://").unwrap_or(text);
             return match path.contains("://") {
                 true => Err(
-                    "must be a directory or s3://bucket/prefix; the server's URL belongs into s3.endpoint",
+                    "must be a directory or s3://bucket/prefix; the server's URL belongs in s3.endpoint",
                 ),
                 false => Ok(Location::Directory(path.into())),
             };
@@ -125,12 +125,12 @@ impl FromStr for Location {
         let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
             return Err(
-                "must begin with s3:// and a bucket's name alone; the server and the credentials belong into s3",
+                "must have only a bucket's name after s3://; the server and the credentials belong in spec.backup.s3",
             );
         }
         let prefix = prefix.trim_matches('/').to_owned();
         object_store::path::Path::parse(&prefix)
-            .map_err(|_| "its prefix must have no empty part, '.' or '..'")?;
+            .map_err(|_| "must not have an empty, '.' or '..' segment in its prefix")?;
         Ok(Location::Bucket { name: name.to_owned(), prefix })
     }
 }

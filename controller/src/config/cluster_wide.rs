@@ -63,8 +63,9 @@ pub fn merged(own: &K0sConfig, object: &Value, report: &mut Report) -> K0sConfig
     merged.settle();
     let service_range = |dual: &DualStack| dual.ipv6_service_cidr.filter(|_| dual.enabled);
     if service_range(&merged.dual_stack) != service_range(&network.dual_stack) {
-        report.warn_of(&"spec.network.dualStack".into(), "spec.network.dualStack differs from this controller's file, from which kube-apiserver takes the ranges of services: \
-             change the file of every controller, too, and restart them",
+        report.warn_of(&"spec.network.dualStack".into(), "spec.network.dualStack differs from this controller's file, from \
+            which kube-apiserver takes the service ranges: make the same change in every controller's configuration file, and \
+            restart the controllers",
         );
     }
     config

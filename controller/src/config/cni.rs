@@ -24,7 +24,7 @@ section! {
         mtu "mtu": i32 = 0,
         /// Port of its metrics; 0 turns them off.
         metrics_port "metricsPort": i32 = 8080,
-        /// Whether a pod can reach itself through a service.
+        /// Lets a pod reach itself through a service.
         hairpin "hairpin": Hairpin = Hairpin::Enabled,
         /// Deprecated: use `hairpin`.
         hairpin_mode "hairpinMode": bool = false,
@@ -57,7 +57,7 @@ section! {
     pub struct Calico {
         /// `vxlan`, or `bird` for routes over BGP, which dual stack needs. `ipip` is an old name of `bird`.
         mode "mode" (zero_is_default): CalicoMode = CalicoMode::Vxlan,
-        /// When traffic between nodes goes through a tunnel. Counts when Calico creates its pools.
+        /// Chooses which traffic between nodes goes through a tunnel. It takes effect only when Calico creates its IP pools.
         overlay "overlay" (zero_is_default): Overlay = Overlay::Always,
         /// UDP port of mode `vxlan`.
         vxlan_port "vxlanPort" (always): i32 = 4789,
@@ -72,7 +72,7 @@ section! {
             "/usr/libexec/k0s/kubelet-plugins/volume/exec/nodeagent~uds".to_owned(),
         /// How Calico finds a node's address, such as `interface=eth.*`.
         ip_autodetection_method "ipAutodetectionMethod": String = String::new(),
-        /// Falls back to the IPv4 one.
+        /// The detection method for IPv6 addresses. By default the method for IPv4.
         ipv6_autodetection_method "ipV6AutodetectionMethod": String = String::new(),
         /// Variables of calico-node; they replace those that k0s sets.
         env_vars "envVars": BTreeMap<String, String> = BTreeMap::new(),
@@ -98,7 +98,7 @@ impl Calico {
         if (1..MTU_MIN).contains(&self.mtu) {
             report.warn_of(
                 &at.child("mtu"),
-                format!("{at}.mtu: {} is too small for IP; 0 lets Calico choose it", self.mtu),
+                format!("{at}.mtu: {} is too small for IP: set 0 to let Calico choose the MTU", self.mtu),
             );
         }
         if self.mode == CalicoMode::Vxlan && self.overlay == Overlay::Never {
@@ -119,7 +119,7 @@ impl Calico {
             {
                 report.warn_of(
                     &at.child(name),
-                    format!("{at}.{name}: {} is no method; write one such as interface=eth0", quoted(method)),
+                    format!("{at}.{name}: {} is not a detection method: write a method such as interface=eth0", quoted(method)),
                 );
             }
         }

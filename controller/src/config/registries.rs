@@ -14,7 +14,7 @@ pub const ANY: &str = "*";
 
 section! {
     pub struct Registry: rules {
-        /// As in the names of images, or in the URL of a mirror. The mirrors of `*` serve all registries that have none.
+        /// As in the names of images, or in the URL of a mirror. The mirrors of `*` serve all registries that have no mirrors of their own.
         host "host": String = String::new(),
         /// URLs that are tried in this order, before the registry itself.
         mirrors "mirrors": Vec<String> = Vec::new(),

@@ -50,7 +50,7 @@ impl FromStr for Schedule {
         ));
         match schedule.next_after(Timestamp::now()) {
             Some(_) => Ok(schedule),
-            None => Err("there is no such day".to_owned()),
+            None => Err("the schedule names a date that never occurs".to_owned()),
         }
     }
 }

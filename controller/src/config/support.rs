@@ -15,24 +15,24 @@ use super::{Datastore, K0sConfig};
 pub(super) const NEED_KEEPALIVED: &[(&str, &str)] = &[
     (
         "spec.network.controlPlaneLoadBalancing.keepalived.virtualServers",
-        "IPVS; without it, k0s spreads the connections itself",
+        "it needs IPVS: remove the field, and k0s balances the connections itself",
     ),
     (
         "spec.network.controlPlaneLoadBalancing.keepalived.configTemplateVRRP",
-        "a template for keepalived; use vrrpInstances alone",
+        "it needs keepalived: use only vrrpInstances",
     ),
     (
         "spec.network.controlPlaneLoadBalancing.keepalived.configTemplateVS",
-        "a template for keepalived; use vrrpInstances alone",
+        "it needs keepalived: use only vrrpInstances",
     ),
 ];
 
 /// Fields that are accepted only because existing files have them, each with the reason for the warning if it is set.
 pub(super) const WITHOUT_EFFECT: &[(&str, &str)] = &[
-    ("spec.telemetry.enabled", "nothing is ever sent anywhere"),
+    ("spec.telemetry.enabled", "k0s never sends telemetry"),
     ("spec.installConfig.users.etcdUser", "the datastore is in the k0s process"),
     ("spec.installConfig.users.kineUser", "the datastore is in the k0s process"),
-    ("spec.extensions.storage", "as in upstream k0s since 1.31"),
+    ("spec.extensions.storage", "upstream k0s has also ignored it since 1.31"),
     ("spec.images.calico.windows", "Calico for Windows is not part of this release"),
     ("spec.images.pushgateway", "each controller serves its metrics itself"),
     ("spec.images.windows.kubeproxy", "kube-proxy for Windows is not part of this release"),

@@ -55,14 +55,14 @@ section! {
     pub struct VrrpInstance: rules {
         /// Addresses with the length of their prefix.
         virtual_ips "virtualIPs": Vec<Cidr> = Vec::new(),
-        /// Name or MAC address; empty: the one of the default route.
+        /// Name or MAC address of the network interface. By default the interface of the default route.
         interface "interface": String = String::new(),
-        /// 0: 51 plus the place in the list.
+        /// 0 chooses 51 plus the index of this instance in the list.
         virtual_router_id "virtualRouterID": i32 = 0,
         advert_interval_seconds "advertIntervalSeconds" (zero_is_default): i32 = 1,
-        /// Tells clusters on one network apart; it is sent in clear text, and only with IPv4.
+        /// Distinguishes the clusters on one network. It is sent in clear text, and only with IPv4.
         auth_pass "authPass": Secret = Secret::default(),
-        /// Empty: multicast.
+        /// If this list is empty, multicast is used.
         unicast_peers "unicastPeers": Vec<String> = Vec::new(),
         unicast_source_ip "unicastSourceIP": String = String::new(),
         /// Has no effect: a virtual address is never chosen as a source.
@@ -174,7 +174,7 @@ impl ControlPlaneLoadBalancing {
             if let Some(other) =
                 router.peers.iter().chain(&router.source).find(|other| other.is_ipv6() != is_ipv6)
             {
-                let detail = "is of another family than a virtual address: use one instance for each family";
+                let detail = "is not of the same IP family as the virtual address: use one VRRP instance for each family";
                 report.invalid(&at.child("unicastPeers"), quoted(&other.to_string()), detail);
             }
             let place = |router: &VirtualRouter| (router.id, router.is_ipv6(), router.interface.clone());
@@ -182,7 +182,7 @@ impl ControlPlaneLoadBalancing {
                 report.invalid(
                     &at.child("virtualRouterID"),
                     router.id,
-                    "an earlier instance on this interface has it",
+                    "an earlier VRRP instance on this interface already uses this ID",
                 );
             }
         }
@@ -221,7 +221,7 @@ impl Keepalived {
         for (n, instance) in self.vrrp_instances.iter().enumerate() {
             if instance.virtual_router_id == 0 && FIRST_ROUTER_ID + n > ROUTER_ID_MAX {
                 let path = at.child("vrrpInstances").index(n).child("virtualRouterID");
-                report.required(&path, "there is no number left to choose automatically");
+                report.required(&path, "no router ID is left to choose automatically");
             }
         }
     }

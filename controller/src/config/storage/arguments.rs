@@ -75,8 +75,8 @@ impl Etcd {
 
     pub(super) fn warn_of_arguments(&self, at: &FieldPath, report: &mut Report) {
         if self.timing().is_none() {
-            report.warn_of(&at.child("extraArgs"), format!("{at}.extraArgs.heartbeat-interval and election-timeout have no effect: give milliseconds, with a timeout of at least five \
-                 intervals and at most {ELECTION_MS_MAX}"
+            report.warn_of(&at.child("extraArgs"), format!("{at}.extraArgs.heartbeat-interval and election-timeout have no \
+                effect: give milliseconds, with an election timeout of at least five heartbeat intervals and at most {ELECTION_MS_MAX}"
             ));
         }
         let is_known = |name: &str| {
