@@ -208,7 +208,7 @@ impl Containerd {
                     "the stored login was not accepted: renew it",
                 )
             }
-            None => (anonymously(), "no login is stored: name a file with --registries-config, or make one"),
+            None => (anonymously(), "no login is stored: name a file with --registries-config, or log in"),
         };
         fetched.map_err(|error| match error {
             AirgapError::Images(reason) if REFUSALS.iter().any(|words| reason.contains(words)) => {

@@ -64,7 +64,7 @@ pub enum ResetError {
     NotDirectory { path: PathBuf, flag: &'static str },
     #[error(transparent)]
     Service(#[from] ServiceError),
-    #[error("not everything could be removed; correct this and run the command again:\n{}", .0.join("\n"))]
+    #[error("not everything could be removed; fix these problems and run the command again:\n{}", .0.join("\n"))]
     Incomplete(Vec<String>),
 }
 
@@ -81,7 +81,7 @@ pub fn run(options: &Options) -> Result<(), ResetError> {
         directories_of(options).iter().zip(&own).filter(|((path, _), own)| own.is_none() && has_files(path))
     {
         if !own.iter().flatten().any(|other| other.contains(path)) {
-            tracing::warn!("{} ({flag}) has no sign of k0s, so it is left as it is", path.display());
+            tracing::warn!("{} ({flag}) does not appear to belong to k0s, so it is left as it is", path.display());
         }
     }
 

@@ -61,12 +61,12 @@ const OOM_SCORE_ADJUST: i32 = -999;
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     #[error(
-        "neither systemd nor OpenRC runs on this machine: have its service manager run `k0s controller` or `k0s worker`"
+        "neither systemd nor OpenRC runs on this machine: configure this machine's service manager to run `k0s controller` or `k0s worker`"
     )]
     NoManager,
     #[error("{file} exists already: replace it with --force")]
     Exists { file: PathBuf },
-    #[error("{other} is installed on this machine, and one k0s can run here: remove it with `k0s reset`")]
+    #[error("{other} is installed on this machine, and only one k0s can run here: remove that service with `k0s reset`")]
     OtherRole { other: &'static str },
     /// `text` names the value without showing it, because it may be a secret.
     #[error(
@@ -74,10 +74,10 @@ pub enum ServiceError {
     )]
     LineBreak { text: String },
     #[error(
-        "systemd does not run {0:?}, because its path has a quote or a backslash: move k0s to another directory"
+        "systemd cannot run {0:?}, because its path has a quote or a backslash: move k0s to another directory"
     )]
     Executable(PathBuf),
-    #[error("cannot find the command that {file} runs: remove this service with its manager first")]
+    #[error("cannot find the command that {file} runs: remove this service with the service manager first")]
     NoCommand { file: PathBuf },
     #[error(transparent)]
     File(#[from] FileError),

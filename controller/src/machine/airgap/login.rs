@@ -110,7 +110,7 @@ fn of_helper(config: &Value, registry: &str) -> Option<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let reply = runtime.and_then(|runtime| runtime.block_on(ask(&program, &server)));
     let reply =
-        reply.inspect_err(|error| tracing::warn!("{program} gives no login to {registry}: {error}")).ok()?;
+        reply.inspect_err(|error| tracing::warn!("the credential helper {program} returned no login for {registry}: {error}")).ok()?;
     let user = reply["Username"].as_str().map(|user| if user == "<token>" { TOKEN_USER } else { user })?;
     Some(basic(user, reply["Secret"].as_str().filter(|secret| !secret.is_empty())?))
 }
@@ -128,7 +128,7 @@ async fn ask(program: &str, server: &str) -> io::Result<Value> {
     }
     match String::from_utf8_lossy(&output.stdout).contains("credentials not found") {
         true => Ok(Value::Null),
-        false => Err(io::Error::other(format!("it ended with {}", output.status))),
+        false => Err(io::Error::other(format!("it failed with {}", output.status))),
     }
 }
 

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_group_of_the_service_goes_and_others_stay() {
+    fn the_group_of_the_service_is_removed_and_others_stay() {
         let hierarchy = tempfile::tempdir().unwrap();
         let groups = ["k0sworker", "openrc.k0sworker", "openrc.sshd"].map(|name| hierarchy.path().join(name));
         groups.iter().try_for_each(fs::create_dir).unwrap();

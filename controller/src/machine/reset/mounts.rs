@@ -15,7 +15,7 @@ pub enum MountError {
     List(#[source] io::Error),
     #[error("cannot unmount {path}")]
     Unmount { path: PathBuf, source: io::Error },
-    #[error("{0} stays mounted: it belongs to the machine or container that this one runs in")]
+    #[error("{0} stays mounted: the mount belongs to the host or container in which this machine runs")]
     Locked(PathBuf),
 }
 
