@@ -27,7 +27,7 @@ pub struct Datastore {
     socket: Socket,
 }
 
-/// What a datastore needs from its controller to start.
+/// The options with which a controller starts its datastore.
 pub struct StartOptions<'a> {
     pub paths: &'a Paths,
     pub accounts: &'a Accounts,
@@ -62,7 +62,7 @@ impl Datastore {
         Ok(Datastore { store, socket })
     }
 
-    /// Tells when the other controllers have removed this one from the datastore.
+    /// Reports when the other controllers have removed this one from the datastore.
     pub fn removal(&self) -> Removal {
         self.store.in_use.removal.clone()
     }

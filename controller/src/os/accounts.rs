@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_without_a_system_user_are_roots() {
+    fn accounts_without_a_system_user_fall_back_to_root() {
         let root = accounts(true);
         assert_eq!(root.owner(Account::KubeScheduler), Some(Owner { uid: 7 }));
         assert_eq!(
