@@ -117,11 +117,12 @@ pub struct Settings {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(
-        "the log begins after entry {log}, but the state contains entries only up to {state}: restore both from one backup, or remove both and join again"
+        "the raft log begins after entry {log}, but the stored data contains entries only up to {state}: restore both from one backup, or \
+         remove both and join again"
     )]
     StateBehind { log: u64, state: u64 },
     #[error(
-        "the state contains entries up to {state}, but the log ends at {log}: they do not belong together"
+        "the stored data contains entries up to {state}, but the raft log ends at {log}: they do not belong together"
     )]
     StateAhead { log: u64, state: u64 },
     #[error("cannot read a membership change in the log: {0}")]

@@ -52,13 +52,15 @@ pub enum PrepareError {
     #[error(transparent)]
     Log(#[from] OpenError),
     #[error(
-        "{damage}: if there are other members, remove this one there (`etcdctl member remove {member:x}`, or `k0s etcd leave --peer-address ADDRESS`) and join again with an empty data directory; otherwise restore a backup"
+        "{damage}: if there are other members, remove this member from the cluster (`etcdctl member remove {member:x}`, or \
+         `k0s etcd leave --peer-address ADDRESS`) and join again with an empty data directory; otherwise restore a backup"
     )]
     Unrepairable { damage: Damage, member: u64 },
     #[error("{dir} contains no raft log: create a cluster or join one")]
     Empty { dir: String },
     #[error(
-        "the raft log in {dir} is gone, but the member has taken part in a cluster: remove it there, empty the directory, and join again"
+        "the raft log in {dir} is gone, but the member has taken part in a cluster: remove the member from the cluster, empty the \
+         directory, and join again"
     )]
     Lost { dir: String },
     #[error(
@@ -71,7 +73,7 @@ pub enum PrepareError {
         "this member has not received the cluster's data yet, so force-new-cluster would make an empty cluster: start it without that setting"
     )]
     NothingReceived,
-    #[error("member {0:x} is not among the members given")]
+    #[error("member {0:x} is not in the list of members")]
     NotListed(u64),
     #[error(
         "member {0:x} has already been bootstrapped, and its data is gone: remove it from the cluster, and add it again"

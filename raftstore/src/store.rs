@@ -476,9 +476,9 @@ impl Stopped {
 /// Ends the process of a member whose history differs from that of the others. Its data is left unchanged.
 pub fn stop_diverged(cause: &dyn std::fmt::Display, member: u64) -> ! {
     let reason = format!(
-        "{cause}. The data of this member is unchanged. To keep the data of the others, remove this member there (`etcdctl member remove \
-         {member:x}`, or `k0s etcd leave --peer-address ADDRESS`) and let it join again with an empty data directory. To keep the data of \
-         this member, stop the others and start it with force-new-cluster"
+        "{cause}. The data of this member is unchanged. To keep the data of the others, remove this member from their cluster \
+         (`etcdctl member remove {member:x}`, or `k0s etcd leave --peer-address ADDRESS`) and let it join again with an empty data \
+         directory. To keep the data of this member, stop the others and start it with force-new-cluster"
     );
     console::stop_process("stopping: this member and the others have different histories", &reason)
 }

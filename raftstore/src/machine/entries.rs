@@ -185,7 +185,7 @@ impl<F: VfsFile> Entries<F> {
         Ok((stored.kind, stored.term, payload))
     }
 
-    /// Reads an entry without which this member can't go on. If that fails the process exits, and the next start repairs the log.
+    /// Reads an entry without which this member can't continue. If that fails the process exits, and the next start repairs the log.
     pub fn read_needed(&self, index: u64) -> (Kind, u64, Bytes) {
         self.read(index).unwrap_or_else(|error| {
             let reason = format!("cannot read entry {index} of the raft log: {error}");

@@ -18,26 +18,27 @@ use std::collections::BTreeMap;
 /// Election timeouts for which a member looks for a leader of its own history, before a leader of another history makes it stop.
 const SEARCHED_TIMEOUTS: u64 = 3;
 
-/// Reason for which a member can't go on with the others.
+/// Reason why a member can't continue with the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Divergence {
     #[error(
-        "the cluster was founded with other data than this member has: its members were not all restored from the same snapshot"
+        "this member's data differs from the data that the cluster was created with: the members were not all restored from the same \
+         snapshot"
     )]
     Founding,
     #[error(
-        "this member belongs to an earlier cluster with the same members and flags: the others were since founded anew, or restored from a \
-         snapshot"
+        "this member belongs to an earlier cluster with the same members and flags: the other members have since created a new cluster, or \
+         were restored from a snapshot"
     )]
     Name,
     #[error(
-        "this member has committed entries that the leader does not have: the disks of the other members were put back to older copies, \
-         or they were founded anew"
+        "this member has committed entries that the leader does not have: the disks of the other members were reverted to older copies, or \
+         those members have created a new cluster"
     )]
     Entries,
     #[error(
-        "this member has founded a cluster of its own, but an earlier cluster with the same ids still runs and counts it as a member: its \
-         directory was emptied, restored or put back"
+        "this member has founded a cluster of its own, but an earlier cluster with the same ids still runs and counts it as a member: this \
+         member's data directory was emptied, restored or reverted to an older copy"
     )]
     Refounded,
 }
@@ -129,11 +130,12 @@ impl<F: VfsFile> Machine<F> {
             let member = format_args!("{:x}", message.from);
             match difference {
                 Divergence::Founding => {
-                    tracing::warn!(member, "ignoring a member that was founded with other data")
+                    tracing::warn!(member, "ignoring a member whose cluster was created with different data")
                 }
                 _ => tracing::warn!(
                     member,
-                    "ignoring a member of another cluster with the same ids: one of the two was founded anew, or restored"
+                    "ignoring a member of another cluster with the same ids: one of the two clusters was recreated, or restored from a \
+                     snapshot"
                 ),
             }
         }
@@ -155,7 +157,7 @@ impl<F: VfsFile> Machine<F> {
 
     fn await_founding_state(&mut self, founding: u64) {
         tracing::warn!(
-            "this member has no data, and the cluster is founded with data: fetching it from another member"
+            "this member has no data, but the cluster was created with existing data: fetching that data from another member"
         );
         self.lineages.awaited = Some(founding);
         let raft = &mut self.node.raft;

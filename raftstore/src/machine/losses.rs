@@ -34,8 +34,8 @@ impl<F: VfsFile> Machine<F> {
         if self.quarantine == 0 {
             tracing::error!(
                 confirmed = commit,
-                "this member has lost entries that it had confirmed: its disk was put back to an older copy, or has dropped synced \
-                 writes. It fetches them from the leader, and does not vote until it has them"
+                "this member has lost entries that it had confirmed: its disk was reverted to an older copy, or has lost synced writes. \
+                 The member fetches the entries from the leader, and does not vote until it has them"
             );
         }
         if self.quarantine < commit {

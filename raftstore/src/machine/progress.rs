@@ -22,7 +22,7 @@ const LARGE_PART: usize = 16;
 /// Ticks within which a member that is reachable answers a heartbeat.
 const HEARD_TICKS: u64 = 2;
 
-/// Why a leader has yielded.
+/// Reason why a leader has stepped down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stall {
     #[error("its disk does not complete a write of the raft log")]

@@ -91,16 +91,16 @@ pub enum ConnectError {
     Io(#[from] io::Error),
     #[error("the member refuses the connection: {0}")]
     Refused(Refusal),
-    #[error("{0:?} is not the URL of a member: http://HOST:PORT or unix://PATH, with TLS https or unixs")]
+    #[error("{0:?} is not the URL of a member: use http://HOST:PORT or unix://PATH (https:// or unixs:// for TLS)")]
     Url(String),
     #[error("{0} needs TLS, and this member has no certificate for the other members")]
     NoTls(String),
-    #[error("{0} is without TLS, and this member has a certificate: use https in all peer URLs, or in none")]
+    #[error("{0} does not use TLS, but this member has a certificate: use https in all peer URLs, or in none")]
     InTheClear(String),
     #[error("its certificate belongs to another member")]
     Certificate,
     #[error(
-        "client certificate authentication failed: it has none of the names that are allowed for members"
+        "client certificate authentication failed: the certificate has none of the names that are allowed for members"
     )]
     Name,
     #[error("it refuses this member's certificate (remote error: tls: {0})")]

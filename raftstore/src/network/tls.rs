@@ -71,7 +71,7 @@ pub enum TlsError {
     Config { certificate: PathBuf, error: rustls::Error },
     #[error("{path} contains no certificate revocation list")]
     Revocations { path: PathBuf },
-    #[error("authority {authority}: {error}")]
+    #[error("certificate authority {authority}: {error}")]
     Authority { authority: PathBuf, error: rustls::client::VerifierBuilderError },
 }
 
@@ -106,7 +106,7 @@ impl Tls {
             match load(&self.files) {
                 Ok(configs) => *current = (configs, now),
                 Err(error) => {
-                    tracing::warn!(%error, "keeping the previous certificate for the other members")
+                    tracing::warn!(%error, "cannot reload the TLS files for connections between members; keeping the previous certificate")
                 }
             }
         }

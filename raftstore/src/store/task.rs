@@ -153,7 +153,7 @@ impl Task {
         self.machine.requests_wait(self.shared.requests.each_ref().map(Watch::is_unanswered));
         self.machine.tick();
         if let Some(stall) = self.machine.take_stall() {
-            tracing::error!("this member gives up the leadership: {stall}");
+            tracing::error!("this member steps down as leader: {stall}");
         }
         self.report_awaited();
     }
@@ -166,8 +166,8 @@ impl Task {
             let members: Vec<String> = awaited.iter().map(describe).collect();
             tracing::warn!(
                 members = members.join(", "),
-                "damage to the raft log may have erased this member's latest vote: it stays inactive until these members have \
-                 answered. Start them; or remove one that is lost for good (`etcdctl member remove ID`)"
+                "damage to the raft log may have erased this member's latest vote: this member stays inactive until the listed members \
+                 have answered. Start them, or remove any member that is permanently lost (`etcdctl member remove ID`)"
             );
         }
     }
