@@ -77,7 +77,7 @@ pub enum OpenError {
     Raft(#[from] raft::OpenError),
     #[error(transparent)]
     Sql(#[from] sql::Failure),
-    #[error("a store in memory cannot be made from a file; give --endpoint sqlite:///path/to/file")]
+    #[error("an in-memory store cannot be created from a file; use --endpoint sqlite:///path/to/file")]
     NotDurable,
     #[error("{0} already contains a store; a new one needs an empty location")]
     Occupied(String),

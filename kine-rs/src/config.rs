@@ -292,9 +292,9 @@ fn reason_against(scheme: &str) -> Option<&'static str> {
         "litestream" => {
             "Litestream needs a write-ahead log that no other program shortens, and this server keeps it small"
         }
-        "nats" | "jetstream" => "NATS is no database of this store",
-        "t4" => "S3 is no database of this store",
-        "http" | "https" | "unix" | "unixs" => "that is a server already: point the clients at it",
+        "nats" | "jetstream" => "this server cannot store its data in NATS",
+        "t4" => "this server cannot store its data in S3",
+        "http" | "https" | "unix" | "unixs" => "the endpoint is already an etcd server, so connect the clients to it directly",
         _ => return None,
     })
 }
@@ -318,9 +318,9 @@ pub fn sqlite_file(rest: &str) -> Result<PathBuf, ParseError> {
             ("_sync" | "_synchronous", _) => {
                 return refuse("commits are always durable (FULL); --unsafe-no-fsync turns that off");
             }
-            ("mode", _) => return refuse("the file is read and written"),
+            ("mode", _) => return refuse("the database is always opened for reading and writing"),
             ("_kine_disable_compact_wal_checkpoint" | "_kine_disable_wal_autocheckpoint", _) => {
-                return refuse("the WAL is always kept bounded");
+                return refuse("this server always limits the size of the WAL");
             }
             _ => {}
         }

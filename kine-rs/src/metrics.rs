@@ -102,7 +102,7 @@ impl Default for Metrics {
         let insert_errors = counters(
             &registry,
             "kine_insert_errors_total",
-            "Inserts that found their revision taken",
+            "Inserts that failed because their revision was already used",
             &["retriable"],
         );
         for retriable in ["true", "false"] {
@@ -111,7 +111,7 @@ impl Default for Metrics {
         let compactions = counters(
             &registry,
             "kine_compact_total",
-            "Compactions by interval and their result",
+            "Periodic compactions, by result",
             &["result"],
         );
         Metrics {
@@ -179,10 +179,10 @@ impl Upkeep {
                 "Time to send a snapshot",
                 (0.01, 2.0, 17),
             ),
-            hash_seconds: histogram("etcd_mvcc_hash_duration_seconds", "Time of a Hash", (0.01, 2.0, 15)),
+            hash_seconds: histogram("etcd_mvcc_hash_duration_seconds", "Duration of Hash requests", (0.01, 2.0, 15)),
             hash_rev_seconds: histogram(
                 "etcd_mvcc_hash_rev_duration_seconds",
-                "Time of a HashKV",
+                "Duration of HashKV requests",
                 (0.01, 2.0, 15),
             ),
             compaction_ms: histogram(

@@ -270,7 +270,7 @@ async fn catch_up(store: &Store, mut closed: watch::Receiver<bool>) {
     tokio::select! {
         read = tokio::time::timeout(CATCH_UP_MAX, store.read(Freshness::Linearizable)) => {
             if !matches!(read, Ok(Ok(_))) {
-                tracing::warn!("no leader was found; clients are served, but what they read may be old");
+                tracing::warn!("no leader was found; clients are served, but they may read outdated data");
             }
         }
         () = is_true(&mut closed) => {}

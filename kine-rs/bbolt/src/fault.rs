@@ -17,11 +17,11 @@ pub(super) const FIRST_PAGE: u64 = 2;
 pub enum ReadError {
     #[error("reading {len} bytes at offset {offset}")]
     Io { offset: u64, len: usize, source: io::Error },
-    #[error("asking for the file's length")]
+    #[error("reading the file's length")]
     Size(#[source] io::Error),
     #[error("not a bbolt file, or damaged at its start: meta page 0: {meta0}; meta page 1: {meta1}")]
     NoMeta { meta0: MetaFault, meta1: MetaFault },
-    #[error("the file is cut off: it has {actual} bytes, its meta page says {expected}")]
+    #[error("the file is cut off: it has {actual} bytes, but its meta page says {expected}")]
     CutOff { actual: u64, expected: u64 },
     #[error("the bbolt file is damaged")]
     Corrupt(#[from] Corruption),
@@ -58,7 +58,7 @@ pub enum Fault {
     ElementFlags { flags: u32 },
     #[error("a key of {len} bytes")]
     KeyLength { len: u32 },
-    #[error("a value of {len} bytes, which is more than we read into memory")]
+    #[error("a value of {len} bytes, which is too large to read into memory")]
     ValueLength { len: u32 },
     #[error("data at bytes {start} to {end} of the page, which is not inside {min} to {max}")]
     DataOutside { start: u64, end: u64, min: u64, max: u64 },

@@ -30,7 +30,7 @@ pub(super) struct MetaPage {
 /// Reason why a meta page is not valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MetaFault {
-    #[error("the file ends before it")]
+    #[error("the file ends before this page")]
     Missing,
     #[error("magic number {0:#010x}, expected {MAGIC:#010x}")]
     Magic(u32),

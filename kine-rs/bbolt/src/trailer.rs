@@ -27,7 +27,7 @@ pub enum TrailerError {
     )]
     Missing { file_len: u64 },
     #[error(
-        "SHA-256 after the last page is {stored:02x?}, the content has {computed:02x?}: the file is damaged"
+        "the SHA-256 after the last page is {stored:02x?}, but the SHA-256 of the content is {computed:02x?}: the file is damaged"
     )]
     Mismatch { stored: Digest, computed: Digest },
     #[error("reading the snapshot")]

@@ -166,7 +166,7 @@ impl Drop for Withdraw<'_> {
         // is deleted with its lease.
         let delete = self.contender.delete();
         if let Err(error) = self.api.store.submit(Caller::Server, Command::Txn(delete.into())) {
-            tracing::debug!(%error, "the key of an abandoned contender remains until its lease ends");
+            tracing::debug!(%error, "the key of an abandoned contender remains until its lease expires");
         }
     }
 }

@@ -462,7 +462,7 @@ impl http_body::Body for Long {
                 Ok(Frame::trailers(trailers))
             }
             Err(error) => {
-                tracing::warn!(%error, "a reply was broken off");
+                tracing::warn!(%error, "a reply was aborted before it was complete");
                 Err(Status::unavailable(error.to_string()))
             }
         }))

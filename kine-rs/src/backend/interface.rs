@@ -163,7 +163,7 @@ pub enum CommitError {
     #[error("no space left for the database")]
     Full,
     /// Nothing of the batch was stored.
-    #[error("the batch is larger than the log takes")]
+    #[error("the batch is too large for the log")]
     TooLarge,
     /// Nothing of the batch was stored, because the store is stopping while another program holds the database's lock.
     #[error("the store stops while another program holds the lock of the database")]

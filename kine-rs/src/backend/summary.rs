@@ -18,7 +18,7 @@ pub struct Summary {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the copy differs from its source, which is still the store: {copy:?} instead of {original:?}")]
+#[error("the copy differs from its source: {copy:?} instead of {original:?}. The source remains the store in use")]
 pub struct CopyDiffers {
     original: Summary,
     copy: Summary,

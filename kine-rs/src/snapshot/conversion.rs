@@ -94,7 +94,7 @@ pub fn complete(member: &RaftOptions) -> io::Result<()> {
     if database.exists() {
         if sqlite_has_data(&member.database) {
             let (other, own) = (member.database.display(), database.display());
-            let text = format!("{other} is in the way of {own}, which contains the store: move it away");
+            let text = format!("{other} is in the way of {own}, which contains the store: move {other} away");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
         }
         let rows = rows_directory(&member.database);

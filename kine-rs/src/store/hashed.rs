@@ -26,7 +26,7 @@ impl Hashed {
         match store.hash(view, revision, pin).await {
             Ok(hash) => Some(Hashed { revision, compact_revision, hash }),
             Err(error) => {
-                tracing::error!(%error, revision, "the stored data could not be compared with the other members'");
+                tracing::error!(%error, revision, "the stored data could not be compared with the data of the other members");
                 None
             }
         }

@@ -73,7 +73,7 @@ async fn a_founder_with_another_snapshot_refuses_and_keeps_it() {
     restore(&group, &[1, 2], "two").await;
     spawn_all(&mut group);
     put(&group, 1, "later", "new").await;
-    assert_refuses(&mut group, 0, "founded with other data");
+    assert_refuses(&mut group, 0, "differs from the data that the cluster was created with");
     assert_eq!(keys(&group, 2).await, pairs([("later", "new"), ("saved", "two")]));
     assert_eq!(keys_alone(&mut group, 0).await, pairs([("saved", "one")]));
 }

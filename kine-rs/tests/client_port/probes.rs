@@ -26,7 +26,7 @@ fn sample(metrics: &str, name: &str) -> Option<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_tell_what_clients_did() {
+async fn metrics_report_what_clients_did() {
     let server = Server::start(Config::default());
     let mut kv = KvClient::connect(server.url()).await.expect("connected");
     for key in ["a", "b", "c"] {

@@ -105,7 +105,7 @@ fn a_store_goes_on_without_an_image_that_can_not_be_written() {
         std::fs::write(&fault, format!("index {EIO} {spared}")).expect("room");
         assert!(fill(&server, "key", ROWS), "{}", server.log());
         let deadline = Instant::now() + WITHIN;
-        while !server.log().contains("no image of the index") {
+        while !server.log().contains("cannot update the image of the index") {
             assert!(Instant::now() < deadline, "the failure was not logged: {}", server.log());
             std::thread::yield_now();
         }

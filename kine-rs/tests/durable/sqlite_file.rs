@@ -76,7 +76,7 @@ fn a_newer_format_is_refused_and_not_touched() {
     let connection = Connection::open(&database).expect("a database");
     connection.pragma_update(None, "user_version", 3).expect("written");
     connection.close().expect("closed");
-    assert_untouched(&database, "has format 3, this release knows up to 2");
+    assert_untouched(&database, "has format 3, but this release supports formats up to 2");
 }
 
 /// The tables of format 1, with an entry for every row.

@@ -135,11 +135,11 @@ pub enum SnapshotReadError {
     Trailer(#[from] TrailerError),
     #[error("reading the snapshot's database")]
     Database(#[from] ReadError),
-    #[error("no bucket {0:?}: a bbolt file, but not etcd's")]
+    #[error("no bucket {0:?}: the file is a bbolt database, but not an etcd database")]
     NoBucket(&'static str),
     #[error("bucket {bucket:?}, key {key}")]
     Record { bucket: &'static str, key: String, source: RecordFault },
-    #[error("the buckets beside {KEY:?} have more than {IMAGE_BYTES_MAX} bytes")]
+    #[error("the buckets other than {KEY:?} have more than {IMAGE_BYTES_MAX} bytes")]
     ImageTooLarge,
 }
 

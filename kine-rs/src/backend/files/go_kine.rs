@@ -25,9 +25,9 @@ const APISERVER_KEY: &[u8] = b"compact_rev_key_apiserver";
 /// Reason why the table can't be from a kine.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsound {
-    #[error("row {0} of table kine has no name or no place in the order")]
+    #[error("row {0} of table kine has no name or is out of order")]
     Row(i64),
-    #[error("table kine is at revision {0}, after which there are too few")]
+    #[error("table kine is at revision {0}, which is too close to the highest possible revision")]
     Revision(i64),
 }
 

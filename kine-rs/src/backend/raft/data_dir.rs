@@ -35,8 +35,8 @@ pub enum DataDirError {
     )]
     TwoStores { database: PathBuf, rows: PathBuf, log: PathBuf },
     #[error(
-        "{rows} contains the data of a member, but its raft log {log} is missing: bring that back (is its disk mounted?). If it is lost, \
-         move the data directory away; then restore a backup, or remove this member from its cluster and let it join again"
+        "{rows} contains the data of a member, but its raft log {log} is missing: put the raft log back (is its disk mounted?). If the log \
+         is lost, move the data directory away. Then restore a backup, or remove this member from its cluster and let it join again"
     )]
     LogMissing { rows: PathBuf, log: PathBuf },
     #[error(

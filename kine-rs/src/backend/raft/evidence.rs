@@ -29,7 +29,7 @@ pub fn keep(database: &Path) {
             "the data of this member differed from the majority's, and is replaced; check this machine's memory and disk"
         ),
         Err(error) => {
-            tracing::warn!(dir = %kept.display(), %error, "cannot keep the data that differed from the majority's")
+            tracing::warn!(dir = %kept.display(), %error, "cannot keep a copy of the data that differed from the majority's")
         }
     }
 }

@@ -67,7 +67,7 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
         Err(error) if options.may_be_unreachable && error.kind() == io::ErrorKind::AddrInUse => {
             tracing::warn!(
                 url,
-                "the peer address is in use by another process: other members cannot reach this one"
+                "the peer address is in use by another process: other members cannot reach this member"
             );
             None
         }
@@ -100,7 +100,7 @@ pub fn open(options: &Options) -> Result<Opened, OpenError> {
     rowfiles::import::unmark(&rows.dir)?;
     // A failure is only logged, because a member must be able to start on a full disk.
     if let Err(error) = continuation::mark(&options.log_dir, &opened.state) {
-        tracing::warn!(dir = %options.log_dir.display(), %error, "cannot note that this member began with data");
+        tracing::warn!(dir = %options.log_dir.display(), %error, "cannot record that this member was created with existing data");
     }
     let rowfiles::Opened { writer, state, link, images } = opened;
     log.advertise(options.advertised.clone());

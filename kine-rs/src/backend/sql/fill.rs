@@ -108,7 +108,7 @@ impl<'a> Filler<'a> {
         };
         if !quick(self.address, append(self.connection, &appending)).await? {
             let reason =
-                "it became read-only, or another program has changed table kine_batches while it was filled";
+                "the database became read-only, or another program changed table kine_batches while the data was being written";
             return Err(Failure::refused(self.address, reason.to_owned()));
         }
         self.uncommitted_bytes += self.unsent_bytes + ITEM_BYTES * (batch.rows.len() + batch.records.len());

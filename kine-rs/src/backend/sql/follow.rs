@@ -59,7 +59,7 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
                 shared.health.failed(&error);
                 failures += 1;
                 shared.disturbances.failed(failures);
-                tracing::debug!(%error, "the order of batches cannot be read");
+                tracing::debug!(%error, "cannot read the newest batches from the database");
                 connection = None;
                 tokio::time::sleep(RETRY_AFTER).await;
             }

@@ -71,7 +71,7 @@ fn open_file(address: &Address) -> Option<File> {
 }
 
 fn warn(error: &io::Error) {
-    tracing::warn!(%error, "cannot note the last batch in the data directory: the next start may not notice lost commits");
+    tracing::warn!(%error, "cannot record the last batch in the data directory: the next start may not notice lost commits");
 }
 
 #[cfg(test)]

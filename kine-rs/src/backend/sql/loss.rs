@@ -128,8 +128,8 @@ pub async fn resume(connection: &mut Connection, address: &Address, known: Known
         return Err(Failure::incomplete(address));
     }
     tracing::error!(
-        "{address}: it has lost commits that were acknowledged, up to revision {}. Going on with the data that it has, because of \
-         fenced_failover=true; clients read everything again, and the alarm LOSTCOMMITS stays until you disarm it",
+        "{address}: it has lost commits that were acknowledged, up to revision {}. Continuing with the remaining data, because \
+         fenced_failover=true is set. Clients read everything again, and the alarm LOSTCOMMITS stays until you disarm it",
         known.revision
     );
     Ok(())

@@ -21,8 +21,9 @@ const UNFINISHED: i64 = 0;
 const TAKING_OVER: i64 = -2;
 const RESTORING: i64 = -3;
 /// Error after commits were lost. The text ends with the statement that lets processes use the database again.
-pub const LOST: &str = "it has lost commits that were acknowledged: it was restored from a backup, or a replica took over that did not have everything. \
-     No process uses it until you decide. To continue with the data that it has, run this in the database: UPDATE kine_head SET format = 1";
+pub const LOST: &str = "it has lost commits that were acknowledged: it was restored from a backup, or a replica that was behind became the \
+    primary. No process uses the database until you decide. To continue with the data that it has, run this in the database: \
+    UPDATE kine_head SET format = 1";
 
 /// The schema. `kine_head` has one row, whose lock serializes appends. Placeholders such as `{bytes}` are filled in for
 /// each database.
@@ -170,7 +171,7 @@ async fn reserve_late(connection: &mut Connection, address: &Address) -> Result<
             return Err(Failure::refused(address, reason.to_owned()));
         }
         tracing::warn!(
-            "{address}: the data in table kine was never taken over, and a Go kine that is started here serves it. \
+            "{address}: the data in table kine was never taken over, and a Go kine that is started on this database would serve that data. \
              Drop or rename that table"
         );
         return Ok(());
@@ -178,7 +179,7 @@ async fn reserve_late(connection: &mut Connection, address: &Address) -> Result<
     match takeover::reserve(connection, address).await {
         Err(failure) if !failure.is_outage() => {
             tracing::warn!(
-                "{failure}. Until then, a Go kine that is started here by mistake serves other data"
+                "{failure}. Until this is fixed, a Go kine that is started on this database by mistake would serve different data"
             );
             *connection = Connection::open(address).await?;
             Ok(())

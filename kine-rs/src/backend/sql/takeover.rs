@@ -82,7 +82,8 @@ pub async fn reserve(connection: &mut Connection, address: &Address) -> Result<(
 pub async fn refuse_second(connection: &mut Connection, address: &Address) -> Result<(), Failure> {
     if has(connection, address, KEPT, "id").await? {
         let reason = format!(
-            "it has a table {KEPT} from an earlier takeover; drop it, or rename it to {TABLE} if you need its data, and start again"
+            "it has a table {KEPT} from an earlier takeover; drop that table, or rename it to {TABLE} if you need its data, and start \
+             again"
         );
         return Err(Failure::refused(address, reason));
     }

@@ -52,7 +52,7 @@ pub async fn run(address: Arc<Address>, shared: Arc<Shared>) {
     let mut tending = Tending::default();
     loop {
         if let Err(error) = tending.tend(&address, &shared).await {
-            tracing::debug!(%error, "cannot report to the other processes on the database that this one runs");
+            tracing::debug!(%error, "cannot report to the other processes on the database that this process is running");
             tending.connection = None;
         }
         tokio::time::sleep(INTERVAL).await;
@@ -75,7 +75,7 @@ impl Tending {
         }
         let peers = quick(address, greet(&mut connection, shared.process, now)).await?;
         if shared.peers.swap(peers.len(), Ordering::Relaxed) != peers.len() {
-            tracing::info!("{address}: {} other processes use it", peers.len());
+            tracing::info!("{address}: {} other processes use this database", peers.len());
         }
         let is_keeper = peers.iter().all(|peer| *peer > shared.process);
         self.hold_rows(shared, if is_keeper { KEEPER_WAITS } else { OTHERS_WAIT });

@@ -185,7 +185,8 @@ impl Log for Turns {
                     return Ok(self.later(Event::Lost));
                 }
                 tracing::warn!(
-                    "{}: writes have failed, because other processes were faster {attempts} times; check the link to the database",
+                    "{}: writes have failed, because other processes wrote first in {attempts} attempts; check the network connection to \
+                     the database",
                     session.address
                 );
                 Ok(self.later(Event::Unresolved))

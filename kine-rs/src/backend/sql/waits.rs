@@ -71,7 +71,7 @@ async fn examine(address: &Address, shared: &Shared, idle: &mut Option<Idle>) ->
         tracing::warn!("{address}: a write does not commit; {wait}");
     }
     if is_postgres && quick(address, connection.count(END_SILENT)).await? > 0 {
-        tracing::warn!("{address}: ended the session of a silent process, which held up writes");
+        tracing::warn!("{address}: ended the session of an unresponsive process, which was blocking writes");
     }
     *idle = Some(connection.into());
     Ok(())

@@ -19,7 +19,8 @@ pub enum OpenError {
     #[error("directory {path}: {error}")]
     Directory { path: PathBuf, error: std::io::Error },
     #[error(
-        "database {path} has format {found}, this release knows up to {FORMAT}; it was left untouched, use a newer release"
+        "database {path} has format {found}, but this release supports formats up to {FORMAT}. The database was left untouched: use a \
+         newer release"
     )]
     NewerFormat { path: PathBuf, found: i64 },
     #[error(
@@ -28,7 +29,7 @@ pub enum OpenError {
     Foreign { path: PathBuf, application_id: i64 },
     #[error("database {path} is not empty; it was left untouched, use another path or move it away")]
     NotEmpty { path: PathBuf },
-    #[error("database {path} is open in another process; stop it (a Go kine?) and start again")]
+    #[error("database {path} is open in another process; stop that process (perhaps a Go kine) and start again")]
     InUse { path: PathBuf },
     #[error(
         "database {path} has a table \"kine\" without column {missing}, which no kine from 0.9 to 0.16 writes; \
@@ -38,12 +39,13 @@ pub enum OpenError {
     #[error("database {path} is corrupt: {detail}; restore a backup or move the file away")]
     Corrupt { path: PathBuf, detail: String },
     #[error(
-        "the rows of {path} are in {dir} now, because the store became a member of a raft group: start it as one. To go back to \
-         SQLite, save a snapshot and restore it under another name"
+        "the rows of {path} are in {dir} now, because the store became a member of a raft group: start the store as a raft member. To \
+         return to SQLite, save a snapshot and restore it under another name"
     )]
     Moved { path: PathBuf, dir: PathBuf },
     #[error(
-        "{path} only marks a store whose rows were in {dir}, which is missing: bring that back, or remove {path} to begin an empty store"
+        "{path} only marks a store whose rows were in {dir}, which is missing: put that directory back, or remove {path} to begin an empty \
+         store"
     )]
     OnlyStub { path: PathBuf, dir: PathBuf },
     #[error(

@@ -81,7 +81,7 @@ fn check_index(connection: &Connection, index: &LoadedIndex, stop: impl Fn(&str)
         Err(Unusable::Sqlite(error)) => stop(&format!("index {file} cannot be checked: {error}")),
         Err(why) => {
             files.tidy(false);
-            stop(&format!("index {file}: {why}; it was removed, and the next start reads all rows"));
+            stop(&format!("index {file}: {why}. The index file was removed, and the next start reads all rows"));
         }
     }
 }

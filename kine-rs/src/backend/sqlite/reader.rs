@@ -49,7 +49,7 @@ impl SqliteReader {
         }
         match open(&self.path) {
             Err(error) if error.sqlite_error_code() == Some(ErrorCode::CannotOpen) => {
-                tracing::debug!(%error, "a read waits for the connection of another");
+                tracing::debug!(%error, "cannot open another connection to the database, so a read waits for a free connection");
                 let mut pool = self.returned.wait_while(self.pool(), |pool| pool.is_empty()).expect(POISONED);
                 Ok(pool.pop().expect("the pool was found not to be empty"))
             }

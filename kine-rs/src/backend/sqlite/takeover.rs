@@ -53,7 +53,7 @@ pub(super) fn take_over(path: &Path) -> Result<(), OpenError> {
     // SQLite can't change the page size of a file that has a WAL. The writer turns the WAL on again.
     let vacuum = format!("PRAGMA journal_mode = DELETE; PRAGMA page_size = {PAGE_SIZE}; VACUUM");
     if let Err(error) = connection.execute_batch(&vacuum) {
-        tracing::warn!(%error, "the file keeps its large pages, so small writes cost more than in a new one");
+        tracing::warn!(%error, "cannot reduce the page size of the database, so small writes cost more than in a new database");
     }
     connection.close().map_err(|(_, error)| failed(error))
 }

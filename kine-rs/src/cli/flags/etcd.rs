@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_time_between_pings_is_never_none() {
+    fn the_minimum_ping_interval_is_never_zero() {
         let least = |flags: &[&str]| etcd(flags).unwrap().config.connections.client_ping_interval_min;
         assert_eq!(least(&[]), Some(Duration::from_secs(5)));
         assert_eq!(least(&["--grpc-keepalive-min-time=30s"]), Some(Duration::from_secs(30)));

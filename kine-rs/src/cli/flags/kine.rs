@@ -87,10 +87,10 @@ impl From<DatabaseTls> for SqlTls {
     name = "kine",
     version = concat!("version v", env!("CARGO_PKG_VERSION"), " (kine-rs)"),
     disable_version_flag = true,
-    after_help = "kine snapshot restore makes a database from a snapshot of etcd or of kine: see kine snapshot --help"
+    after_help = "To create a database from a snapshot of etcd or of kine, use `kine snapshot restore`. See `kine snapshot --help`."
 )]
 pub struct Args {
-    /// Where to listen: host:port, tcp://host:port, or unix:///path, with TLS when there is a certificate
+    /// Address to listen on: host:port, tcp://host:port, or unix:///path, with TLS when there is a certificate
     #[arg(long, env = "KINE_LISTEN_ADDRESS", default_value = "0.0.0.0:2379")]
     listen_address: String,
     /// Database: sqlite:///path/to/file (default ./db/state.db), postgres://user:password@host:port/database,
@@ -114,7 +114,8 @@ pub struct Args {
     /// Clients must show a certificate signed by this CA
     #[arg(long, env = "KINE_TRUSTED_CA_FILE", value_parser = PathBuf::from_str)]
     trusted_ca_file: Option<PathBuf>,
-    /// Where to serve /metrics, /health and /version; without a host: this machine only, or everywhere with TLS; 0: nowhere
+    /// Address for /metrics, /health and /version; 0 turns them off. Without a host, only this machine can connect, or any
+    /// machine if TLS is used
     #[arg(long, env = "KINE_METRICS_BIND_ADDRESS", default_value = METRICS_ADDRESS)]
     metrics_bind_address: String,
     /// Serve metrics without TLS, even if clients use TLS
@@ -131,24 +132,24 @@ pub struct Args {
     /// etcd release to report to clients
     #[arg(long, env = "KINE_EMULATED_ETCD_VERSION", default_value = EMULATED_ETCD_VERSION)]
     emulated_etcd_version: String,
-    /// Compact to the revision of this long ago, this often; 0: leave it to the clients
+    /// Interval of automatic compactions, each of which removes history older than the interval; 0: only clients compact
     #[arg(long, env = "KINE_COMPACT_INTERVAL", default_value = "0s", value_parser = parse_duration)]
     compact_interval: Duration,
     /// Vary --compact-interval by this many percent either way
     #[arg(long, env = "KINE_COMPACT_INTERVAL_JITTER", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=100))]
     compact_interval_jitter: u32,
-    /// Revisions that --compact-interval leaves
+    /// Minimum number of revisions that automatic compaction keeps
     #[arg(long, env = "KINE_COMPACT_MIN_RETAIN", default_value_t = 1000, value_parser = clap::value_parser!(i64).range(0..))]
     compact_min_retain: i64,
     /// Log accesses to the database that take at least this long; 0 or less: never
     #[arg(long, env = "KINE_SLOW_SQL_THRESHOLD", default_value = "1s", allow_hyphen_values = true,
         value_parser = parse_or_nothing)]
     slow_sql_threshold: Duration,
-    /// Log such accesses as warnings if they take at least this long
+    /// Log slow accesses to the database as warnings if they take at least this long
     #[arg(long, env = "KINE_SLOW_SQL_WARNING_THRESHOLD", default_value = "5s", allow_hyphen_values = true,
         value_parser = parse_or_nothing)]
     slow_sql_warning_threshold: Duration,
-    /// Memory for values that were read or written lately, in MiB
+    /// Memory for values that were read or written recently, in MiB
     #[arg(long, env = "KINE_CACHE_MIB", default_value_t = 32)]
     cache_mib: usize,
     /// Size of the database, in bytes, at which writes are refused with NOSPACE; 0: no quota
@@ -164,7 +165,7 @@ pub struct Args {
     /// Log format: plain or json
     #[arg(long, env = "KINE_LOG_FORMAT", default_value = "plain")]
     pub log_format: LogFormat,
-    /// Log more
+    /// Log debug messages
     #[arg(long, env = "KINE_DEBUG", value_parser = parse_bool, num_args = 0..=1,
         require_equals = true, default_missing_value = "true", default_value = "false", hide_default_value = true)]
     pub debug: bool,
@@ -177,7 +178,7 @@ pub struct Args {
 
 /// Flags about databases on a network, and about other stores of kine.
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Accepted for kine's sake, without effect here")]
+#[command(next_help_heading = "Accepted for compatibility with the Go kine, without effect here")]
 struct Pool {
     #[arg(long, env = "KINE_DATASTORE_MAX_IDLE_CONNECTIONS", allow_hyphen_values = true)]
     datastore_max_idle_connections: Option<String>,

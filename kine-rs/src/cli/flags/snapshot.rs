@@ -24,13 +24,13 @@ enum Task {
         file: PathBuf,
         #[command(flatten)]
         target: Target,
-        /// Take a file without its SHA-256: one copied from a data directory (member/snap/db)
+        /// Accept a file without a SHA-256 checksum, such as a file copied from a data directory (member/snap/db)
         #[arg(long)]
         skip_hash_check: bool,
-        /// Raise the revision by this much, so that no client takes the new store for the old one
+        /// Raise the revision by this much, so that no client mistakes the new store for the old one
         #[arg(long, default_value_t = 0, requires = "mark_compacted")]
         bump_revision: u64,
-        /// Mark everything up to the raised revision as compacted; goes with --bump-revision
+        /// Mark everything up to the raised revision as compacted; requires --bump-revision
         #[arg(long, requires = "bump_revision")]
         mark_compacted: bool,
     },
@@ -38,10 +38,10 @@ enum Task {
 
 #[derive(Debug, clap::Args)]
 struct Target {
-    /// The database to make: sqlite:///path/to/file, or postgres://... or mysql://... without a store
+    /// Database to restore into: sqlite:///path/to/file, postgres://... or mysql://...; it must not contain a store yet
     #[arg(long, env = "KINE_ENDPOINT", hide_env_values = true, required_unless_present = "data_dir")]
     endpoint: Option<String>,
-    /// Make the data directory of a member instead, for this program under the name etcd
+    /// Create a member's data directory instead of a database, for running this program under the name etcd
     #[arg(long, conflicts_with = "endpoint")]
     data_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -86,7 +86,7 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<(), RunError> {
     let restored = restore(source, &endpoint, Restore { trailer, bump_revision, keeps_alarms: true })
         .map_err(|source| RunError::Restore { path: path.clone(), source })?;
     for name in &restored.unknown {
-        eprintln!("Warning: left out, as this release does not know it: {name}");
+        eprintln!("Warning: skipped a part of the snapshot that this release does not know: {name}");
     }
     println!(
         "restored {} at revision {}: {} revision records, {} leases",

@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn old_files_go_and_the_others_are_compressed() {
+    fn old_files_are_removed_and_the_others_are_compressed() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("server.log");
         let names = Names::of(&path);

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_knows_itself() {
+    fn the_statistics_of_this_process_can_be_read() {
         let process = Process::read().expect("/proc is there");
         assert!(process.resident_bytes > 1 << 20 && process.virtual_bytes > process.resident_bytes);
         assert!(process.open_fds > Some(2) && process.start_time_seconds > 1.6e9);

@@ -46,9 +46,9 @@ impl Now {
         self.gauge("etcd_server_has_leader", "Whether there is a leader", f64::from(place.leader != 0));
         self.gauge("etcd_server_is_leader", "Whether this member leads", f64::from(place.leader == own));
         self.gauge("etcd_server_is_learner", "Whether this member is a learner", place.is_learner.into());
-        self.gauge("etcd_server_proposals_committed_total", "Changes ordered", place.committed as f64);
+        self.gauge("etcd_server_proposals_committed_total", "Changes committed", place.committed as f64);
         self.gauge("etcd_server_proposals_applied_total", "Changes applied", place.applied as f64);
-        self.gauge("etcd_server_proposals_pending", "Commands that wait", store.proposals_pending() as f64);
+        self.gauge("etcd_server_proposals_pending", "Pending commands", store.proposals_pending() as f64);
         let known = self.gauges("etcd_network_known_peers", "Members known", &["Local", "Remote"]);
         for other in api.recorded_members(&view) {
             known.with_label_values(&[member.as_str(), &format!("{:x}", other.id)]).set(1.0);
@@ -69,7 +69,7 @@ impl Now {
         }
         self.gauge("etcd_debugging_mvcc_keys_total", "Keys that exist", keys as f64);
         self.gauge("etcd_debugging_mvcc_current_revision", "Newest revision", view.revision as f64);
-        self.gauge("etcd_debugging_mvcc_compact_revision", "Compacted up to", view.compact_revision as f64);
+        self.gauge("etcd_debugging_mvcc_compact_revision", "Last compacted revision", view.compact_revision as f64);
         self.gauge("etcd_debugging_auth_revision", "Revision of the accounts", view.auth.revision as f64);
         let watches = store.hub().counts().await;
         self.gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams", watches.streams as f64);
@@ -119,7 +119,7 @@ impl Now {
         }
         self.gauge(
             "etcd_server_snapshot_apply_in_progress_total",
-            "Snapshots of a leader being taken in",
+            "Snapshots from the leader that are being applied",
             0.0,
         );
         self.gauge("etcd_debugging_store_watchers", "Watchers of the v2 store", 0.0);
@@ -129,18 +129,18 @@ impl Now {
         let Some(process) = Process::read() else { return };
         self.counter("process_cpu_seconds_total", "CPU time used", process.cpu_seconds);
         if let Some((received, sent)) = process.network_bytes {
-            self.counter("process_network_receive_bytes_total", "Bytes received, with IP's", received as f64);
-            self.counter("process_network_transmit_bytes_total", "Bytes sent, with IP's", sent as f64);
+            self.counter("process_network_receive_bytes_total", "Bytes received, including IP headers", received as f64);
+            self.counter("process_network_transmit_bytes_total", "Bytes sent, including IP headers", sent as f64);
         }
-        self.gauge("process_start_time_seconds", "Start, since 1970", process.start_time_seconds);
+        self.gauge("process_start_time_seconds", "Start time of the process, in seconds since 1970", process.start_time_seconds);
         self.gauge("process_virtual_memory_bytes", "Virtual memory", process.virtual_bytes as f64);
         self.gauge("process_resident_memory_bytes", "Resident memory", process.resident_bytes as f64);
         let optional = [
             ("process_open_fds", "Open file descriptors", process.open_fds),
             ("os_fd_used", "Open file descriptors", process.open_fds),
-            ("process_max_fds", "Most file descriptors allowed", process.max_fds),
-            ("os_fd_limit", "Most file descriptors allowed", process.max_fds),
-            ("process_virtual_memory_max_bytes", "Most virtual memory allowed", process.virtual_bytes_max),
+            ("process_max_fds", "Maximum number of open file descriptors", process.max_fds),
+            ("os_fd_limit", "Maximum number of open file descriptors", process.max_fds),
+            ("process_virtual_memory_max_bytes", "Maximum amount of virtual memory", process.virtual_bytes_max),
         ];
         for (name, help, value) in optional {
             if let Some(value) = value {

@@ -39,7 +39,7 @@ impl Accept {
                             });
                         }
                     }
-                    Err(error) if is_of_one_client(&error) => tracing::debug!(%error, "a client left at once"),
+                    Err(error) if is_of_one_client(&error) => tracing::debug!(%error, "a client disconnected immediately"),
                     Err(error) => {
                         tracing::warn!(%error, "no connection can be accepted");
                         // The pause ends early when the server closes, and the next iteration then leaves the loop.

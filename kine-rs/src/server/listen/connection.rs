@@ -62,7 +62,7 @@ impl ConnectionServer {
         match accepted {
             Accepted::Tcp(stream, remote) => {
                 if let Err(error) = stream.set_nodelay(true) {
-                    return tracing::debug!(%error, "a client left at once");
+                    return tracing::debug!(%error, "a client disconnected immediately");
                 }
                 let acceptor = match &self.security {
                     Security::Plain => None,

@@ -74,7 +74,7 @@ impl Acceptor {
         if stamp != current.stamp {
             match load(&self.options) {
                 Ok(config) => *current = Loaded { config, stamp },
-                Err(error) => tracing::warn!(%error, "keeping the previous certificates"),
+                Err(error) => tracing::warn!(%error, "cannot reload the TLS files; keeping the previous certificates"),
             }
         }
         current.config.clone()

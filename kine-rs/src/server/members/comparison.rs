@@ -49,8 +49,8 @@ pub async fn run(store: Store, group: Handle, interval: Duration) {
                 revision = there.revision,
                 here = here.hash,
                 leader = there.hash,
-                "the data of this member differs from the leader's, and no majority has either: changes are refused (alarm CORRUPT). \
-                 Start the other members, or remove the damaged one; then clear the alarm"
+                "the data of this member differs from the leader's, and no majority of members agrees with either copy: changes are \
+                 refused (alarm CORRUPT). Start the other members, or remove the damaged member. Then clear the alarm"
             );
             leader::report_corrupt(&group).await;
         }
@@ -87,7 +87,7 @@ async fn examine(store: &Store, group: &Handle) -> bool {
         } else if here != right {
             group.set_differs(true);
             group.damaged(format!(
-                "this member's hash of revision {} is {}, and the majority's {}",
+                "this member's hash of revision {} is {}, but the majority's hash is {}",
                 here.revision, here.hash, right.hash
             ));
         }

@@ -164,7 +164,7 @@ impl Worker {
                     if let Err(error) = result
                         && !told.load(Ordering::Relaxed)
                     {
-                        tracing::warn!(%error, "no image of the index; a restart now reads more rows");
+                        tracing::warn!(%error, "cannot update the image of the index, so a restart will read more rows");
                     }
                 }
             })

@@ -25,7 +25,7 @@ pub enum WatchRefusal {
     Denied(String),
 }
 
-/// One thing to send on a stream.
+/// An item to send on a watch stream.
 #[derive(Debug)]
 pub enum Item {
     /// A response without events.

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_records_are_refused_and_those_of_the_backend_passed_over() {
+    fn damaged_records_are_refused_and_those_of_the_backend_are_skipped() {
         let stored = |bucket, key: &[u8], value: &[u8]| StoredRecord {
             bucket,
             key: key.to_vec(),

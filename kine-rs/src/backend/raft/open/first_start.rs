@@ -44,7 +44,7 @@ impl FirstStart<'_> {
                 // The rows' lock was released when they were closed, but the database's lock still keeps other starts from
                 // converting it.
                 if let Err(error) = self.abandon() {
-                    tracing::warn!(%error, "cannot remove the copy of the database; the next start does");
+                    tracing::warn!(%error, "cannot remove the copy of the database; the next start will remove it");
                 }
                 Err(error)
             }

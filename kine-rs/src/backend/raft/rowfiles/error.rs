@@ -13,7 +13,7 @@ pub enum OpenError {
     #[error("{path}: {error}")]
     Io { path: PathBuf, error: io::Error },
     #[error(
-        "{path} has format {found}, this release reads {FORMAT}; it was left untouched, use a newer release"
+        "{path} has format {found}, but this release reads format {FORMAT}. The file was left untouched: use a newer release"
     )]
     Format { path: PathBuf, found: u32 },
     #[error("{path} is damaged: restore a backup, or remove this member and let it join again")]

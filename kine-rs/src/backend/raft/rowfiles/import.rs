@@ -86,7 +86,7 @@ impl Import {
         let failed = |error| OpenError::io(&self.database, error);
         if self.has_kine_table {
             let kept = sqlite::set_aside(&self.database).map_err(failed)?;
-            tracing::info!(file = %kept.display(), "the database is no longer used; it is kept for the table of the Go kine");
+            tracing::info!(file = %kept.display(), "the database is no longer used; it is kept because it contains the table of the Go kine");
         }
         stub::write(&self.database).map_err(failed)?;
         tracing::info!(database = %self.database.display(), "the row files have replaced the database");

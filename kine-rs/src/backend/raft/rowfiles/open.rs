@@ -129,7 +129,7 @@ enum Unusable {
     Row(Location),
     #[error(transparent)]
     Gap(#[from] Gap),
-    #[error("it knows more rows than there are")]
+    #[error("it refers to rows that are not stored")]
     Ahead,
     #[error(transparent)]
     Read(#[from] ReadError),

@@ -171,7 +171,7 @@ impl Shared {
             // Free the old files gradually. A file that a reader still holds is freed when that reader closes it.
             for old in run.segments.into_iter().filter_map(Arc::into_inner) {
                 if let Err(error) = old.file.free() {
-                    tracing::debug!(file = %old.path.display(), %error, "the file is freed at once");
+                    tracing::debug!(file = %old.path.display(), %error, "cannot free an old row file gradually, so it is freed all at once");
                 }
             }
         }

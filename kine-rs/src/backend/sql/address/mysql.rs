@@ -190,7 +190,7 @@ fn reason_against(name: &str) -> Option<&'static str> {
     let mut ours = MYSQL_SESSION.iter().chain(MYSQL_SESSION_IF_KNOWN).map(|(name, _)| *name);
     match name {
         "readTimeout" | "writeTimeout" => Some("the datastore has a time limit for each statement"),
-        "maxAllowedPacket" => Some("the server's max_allowed_packet counts"),
+        "maxAllowedPacket" => Some("the datastore uses the server's max_allowed_packet"),
         "compress" => Some("the datastore does not compress its connections"),
         "allowOldPasswords" => Some("passwords of MySQL before 4.1 are not supported"),
         "transaction_isolation" | "tx_isolation" => Some(SET_BY_US),

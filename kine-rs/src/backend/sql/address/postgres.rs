@@ -402,7 +402,7 @@ fn methods(list: Option<String>) -> Result<Vec<&'static str>, AddressError> {
         name.filter(|name| METHODS.contains(name))
     });
     let listed: Vec<&str> = listed.collect::<Option<_>>().ok_or_else(|| {
-        invalid("require_auth", &format!("it must list some of {}, all with ! or none", METHODS.join(", ")))
+        invalid("require_auth", &format!("it must list some of {}, with a ! before either every method or no method", METHODS.join(", ")))
     })?;
     Ok(METHODS.iter().copied().filter(|method| listed.contains(method) != is_negated).collect())
 }
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn the_endpoint_counts_before_the_service_and_that_before_variables() {
+    fn the_endpoint_overrides_the_service_file_which_overrides_variables() {
         let home = tempfile::tempdir().unwrap();
         let services = "[other]\nport=1\n[mine]\n# comment\nhost = db\nuser=service\n[last]\nport=2\n";
         std::fs::write(home.path().join(".pg_service.conf"), services).unwrap();

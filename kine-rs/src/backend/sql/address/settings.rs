@@ -10,7 +10,7 @@ pub(super) const DATABASE_DEFAULT: &str = "kubernetes";
 /// Parameter that kine does not have: the file with the password.
 pub(super) const PASSWORD_FILE: &str = "password_file";
 pub(super) const FENCED_FAILOVER: &str = "fenced_failover";
-pub(super) const SET_BY_US: &str = "the datastore needs a value of its own";
+pub(super) const SET_BY_US: &str = "the datastore sets this parameter itself";
 
 /// Files for TLS towards the database, from kine's flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -32,7 +32,7 @@ pub async fn wait_until_gone(connection: &mut Connection, address: &Address) -> 
 }
 
 pub fn in_use(address: &Address, sign: &str) -> Failure {
-    Failure::refused(address, format!("a Go kine uses it ({sign}); stop it everywhere and start again"))
+    Failure::refused(address, format!("a Go kine uses it ({sign}); stop the Go kine everywhere and start again"))
 }
 
 /// Watches the table for `QUIET_MIN`. Returns a description of the first users that appear, or `None` if there were none.

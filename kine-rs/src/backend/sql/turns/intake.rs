@@ -32,12 +32,12 @@ macro_rules! batches {
     };
 }
 
-/// Reason why a turn can't go on.
+/// Reason why a turn can't continue.
 pub enum Trouble {
     Failure(Failure),
     /// Batches or rows that this process has not absorbed yet were already deleted.
     TooFarBehind,
-    /// The store goes on without batches that this process knows.
+    /// The store continues without batches that this process knows.
     Resumed,
 }
 
@@ -207,7 +207,7 @@ impl Session {
             None => Batch { term: self.term, rows, ..Batch::default() },
             Some(Ok(batch)) => Batch { rows, ..batch },
             Some(Err(error)) => {
-                stop_process(&format!("{}: a batch of another process: {error}", self.address))
+                stop_process(&format!("{}: cannot decode a batch that another process wrote: {error}", self.address))
             }
         };
         self.reach(*place, Some(&batch));

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_file_makes_flags_void() {
+    fn flags_are_ignored_when_a_configuration_file_is_given() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let yaml = "name: from-file\nwatch-progress-notify-interval: 5000000000\nlog-outputs: [stderr, /dev/null]\n\
             max-txn-ops: 8\nmax-txn-ops: 9\nlisten-client-urls: ''\nclient-transport-security:\n  cert-file: c\n  client-cert-auth: true\n\

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_gos() {
+    fn numbers_are_parsed_as_in_go() {
         assert_eq!(["1_0", "0x1F", "017", "0b11", "-5"].map(number), [10, 31, 15, 3, -5].map(Ok));
         let error = |kind, value| check(kind, value).unwrap_err();
         let bad = [(Kind::Uint, "x"), (Kind::Uint, "-1"), (Kind::Int, ""), (Kind::Int, "1__0")];
